@@ -49,6 +49,7 @@ COMMANDS = {
     "web": "zbroker.cli.commands.web:web",
     "key": "zbroker.cli.commands.key:key",
     "user": "zbroker.cli.commands.user:user",
+    "plain": "zbroker.cli.commands.plain:plain",
     "kafka": "zbroker.cli.commands.kafka:kafka",
     "backup": "zbroker.cli.commands.backup:backup",
     "restore": "zbroker.cli.commands.backup:restore",

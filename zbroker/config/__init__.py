@@ -10,6 +10,7 @@ port or makes a folder.
 
 from __future__ import annotations
 
+import ipaddress
 import os
 import re
 from collections.abc import Callable, Mapping
@@ -20,6 +21,7 @@ from typing import Any
 import msgspec
 
 from zbroker import topics
+from zbroker._util.plain_address import PLAIN_PORT
 from zbroker.config import addresses, paths, yaml
 from zbroker.config.addresses import CLIENT_PORTS, PORTS_PER_NODE
 from zbroker.config.services import ServiceConfig, read_dev_services, read_services
@@ -148,6 +150,13 @@ class Config(msgspec.Struct, frozen=True):
     """What the file says that works, but may not be meant."""
     services: tuple[ServiceConfig, ...] = ()
     """The services of the cluster's file, including those of other nodes, and those of this node's file."""
+    plain: Address | None = None
+    """The address of the plain port, if this node runs it."""
+
+    @property
+    def servers(self) -> tuple[Address, ...]:
+        """The addresses of all nodes, this node's first."""
+        return tuple(dict.fromkeys(node.address for node in (self.this_node, *self.cluster.nodes)))
 
     @property
     def this_node(self) -> NodeConfig:
@@ -192,7 +201,7 @@ def template() -> str:
 
 def _config(root: YamlValue) -> Config:
     fields = root.fields(
-        ("node", "data", "cluster", "http", "http_hosts", "limits", "kafka", "services", "dev_services"),
+        ("node", "data", "cluster", "http", "http_hosts", "limits", "kafka", "plain", "services", "dev_services"),
         required=("node", "data", "cluster"),
         expected="a node's configuration",
     )
@@ -212,7 +221,11 @@ def _config(root: YamlValue) -> Config:
     if "http" in fields:
         http = _listen_address(fields["http"], config, "127.0.0.1:5554", addresses.http_address_or_name)
         config = msgspec.structs.replace(config, http=http)
-    return msgspec.structs.replace(config, kafka=_kafka(fields["kafka"], config)) if "kafka" in fields else config
+    if "kafka" in fields:
+        config = msgspec.structs.replace(config, kafka=_kafka(fields["kafka"], config))
+    if "plain" in fields:
+        config = msgspec.structs.replace(config, plain=_plain(fields["plain"], config))
+    return config
 
 
 def _services(fields: Mapping[str, YamlValue], cluster: YamlValue, config: Config) -> tuple[ServiceConfig, ...]:
@@ -231,7 +244,7 @@ def _path(item: YamlValue, expected: str) -> Path:
 def _listen_address(
     item: YamlValue, config: Config, example: str, parse: Callable[[str], Address] = addresses.http_address
 ) -> Address:
-    """The address for HTTP or Kafka. Its port must not be one of the ports of a node on this machine."""
+    """The address for HTTP or a gateway. Its port must not be one of the ports of a node on this machine."""
     listen = item.parsed(parse, f"HOST:PORT, such as {example}")
     here = plain_host(config.this_node.address.host)
     for node in config.cluster.nodes:
@@ -264,12 +277,27 @@ def _kafka(item: YamlValue, config: Config) -> GatewaySettings:
         elif name != "listen":
             values[name] = str(_path(value, "the path of a PEM file"))
     settings = GatewaySettings(
-        listen=listen, servers=tuple(dict.fromkeys(each.address for each in (own, *config.cluster.nodes))),
+        listen=listen, servers=config.servers,
         node=own.name, key=str(config.cluster.key or ""), open=config.cluster.open, **values,
     )  # fmt: skip
     if problem := settings.problem():
         item.fail(problem)
     return settings
+
+
+def _plain(item: YamlValue, config: Config) -> Address:
+    """Returns the plain port's address, which stands alone or in a mapping."""
+    if item.is_mapping:
+        item = item.fields(("listen",), required=("listen",), expected="the plain port")["listen"]
+    listen = _listen_address(item, config, f"127.0.0.1:{PLAIN_PORT}")
+    if config.kafka is not None and listen.port == config.kafka.listen.port:
+        item.fail(f"found port {listen.port}, expected another than that of 'kafka'")
+    if not (config.cluster.key or config.cluster.open or ipaddress.ip_address(listen.host).is_loopback):
+        item.fail(
+            f"the plain port on {listen} can be reached by others, and there is no key; give the cluster keys, or "
+            "write 'open: true' beside the cluster's name to let everybody in"
+        )
+    return listen
 
 
 def _parse_auto_create(text: str) -> int:

@@ -15,6 +15,7 @@ from pathlib import Path
 import msgspec
 
 from zbroker import config
+from zbroker._util.plain_address import PLAIN_PORT
 from zbroker.config import addresses
 from zbroker.errors import ConfigError
 from zbroker.machines import LOCALHOST, first_voters, group_by_host, plain_host
@@ -36,6 +37,8 @@ _NODE = """\
 node: {name}
 data: data                       # made at the first start. Never copy it to another machine
 cluster: cluster.yaml            # the same file on every machine
+
+plain: "{plain_host}:{plain}"            # for ZeroMQ clients in any language, with the same keys
 
 # http: 0.0.0.0:{http}             # /metrics and /health, for your monitoring
 # kafka: {{listen: "{any_host}:{kafka}", tls_cert: kafka.pem, tls_key: kafka-tls.key}}   # for Kafka's clients
@@ -227,8 +230,11 @@ def write_folders(
             (own := folder / node).mkdir(0o700)
             made.append(own)
             any_host = "[::]" if ":" in address.host else "0.0.0.0"
+            listen = "127.0.0.1" if plain_host(address.host) == LOCALHOST else any_host
             texts = {
-                "node.yaml": _NODE.format(name=_scalar(node), plain_name=node, any_host=any_host, **ports[node]),
+                "node.yaml": _NODE.format(
+                    name=_scalar(node), plain_name=node, any_host=any_host, plain_host=listen, **ports[node]
+                ),
                 "cluster.yaml": cluster,
                 unit_name(node): _UNIT.format(
                     name=node, path=path, home=HOME, low_ports=_LOW_PORTS if address.port < 1024 else ""
@@ -269,7 +275,7 @@ def _defaults(nodes: Sequence[tuple[str, Address]]) -> str:
 
 
 def _optional_ports(nodes: Sequence[tuple[str, Address]]) -> Iterator[tuple[str, dict[str, int]]]:
-    """Yields each node's name, and ports for HTTP and Kafka that nothing else of the cluster has on its host."""
+    """Yields each node's name, and ports for HTTP and gateways that nothing else of the cluster has on its host."""
     taken = {
         (plain_host(host), port + offset) for _, (host, port) in nodes for offset in range(addresses.PORTS_PER_NODE)
     }
@@ -282,7 +288,11 @@ def _optional_ports(nodes: Sequence[tuple[str, Address]]) -> Iterator[tuple[str,
 
     for name, address in nodes:
         host = plain_host(address.host)
-        yield name, {"http": take(host, address.port + addresses.PORTS_PER_NODE), "kafka": take(host, KAFKA_PORT)}
+        ports = {"http": take(host, address.port + addresses.PORTS_PER_NODE), "kafka": take(host, KAFKA_PORT)}
+        plain = min(address.port + PLAIN_PORT - DEFAULT_PORT, PORT_MAX)
+        if (host, plain) in taken:  # by a further node, whose next port is for HTTP
+            plain = min(plain + addresses.PORTS_PER_NODE + 1, PORT_MAX)
+        yield name, {**ports, "plain": take(host, plain)}
 
 
 def _scalar(text: str) -> str:

@@ -1,8 +1,8 @@
-"""Runs a node's Kafka gateway as a child process, and starts it again when it ends or hangs.
+"""Runs a node's Kafka gateway or plain port as a child process, and starts it again when it ends or hangs.
 
-The node binds the port and passes the socket on. So a port that is taken stops the node's start, and clients that come
-during a restart of the gateway wait instead of being refused. The gateway regularly writes a byte or its metrics to
-its standard output, and ends when its standard input closes, so it never outlives the node.
+The node binds the port and passes the socket on. So clients that come during a restart of the gateway wait instead of
+being refused. The gateway regularly writes a byte or its metrics to its standard output, and ends when its standard
+input closes, so it never outlives the node.
 """
 
 from __future__ import annotations
@@ -15,14 +15,19 @@ import subprocess
 import sys
 import threading
 import time
+from collections.abc import Callable
+from functools import partial
 
 import msgspec
 
+from zbroker._util.plain_address import open_plain_port
 from zbroker.broker.interfaces import ReportEvent
-from zbroker.errors import AddressInUse
+from zbroker.config import Config
+from zbroker.errors import AddressInUse, ZBrokerError
 from zbroker.kafka_shared.metrics import DOWN, Counts, decode_line, exposition
 from zbroker.kafka_shared.settings import GatewaySettings, check_installed, open_listener, tls_context
 from zbroker.node.restart_loop import keep_running
+from zbroker.units import Address
 
 SILENCE_MAX_S = 10
 """After so many seconds without a sign of life the gateway is killed, which tells its clients to connect anew."""
@@ -30,28 +35,50 @@ START_MAX_S = 60
 PAUSE_MAX_S = 10.0
 STOP_TIMEOUT_S = 3.0
 BIND_TIMEOUT_S = 2.0
+FAILURES_MIN = 2
+"""So many runs in a row that fail within `PAUSE_MAX_S` are a finding."""
 
 
 class GatewayProcess:
-    """A gateway, and the thread that watches it. The constructor raises `ConfigError` or `AddressInUse`."""
+    """A gateway, and the thread that watches it.
 
-    def __init__(self, settings: GatewaySettings, log_format: str, log_level: str, report: ReportEvent) -> None:
-        check_installed()
-        tls_context(settings)
-        self._listener = _bind(settings)
-        self._command = [
-            sys.executable, "-P", "-m", "zbroker", "kafka", "--log-format", log_format, "--log-level", log_level,
-            "--for-node", str(self._listener.fileno()), msgspec.json.encode(settings).decode(),
-        ]  # fmt: skip
+    Args:
+        title: the gateway's name in sentences.
+        arguments: returns the arguments of `zbroker`, given the descriptor of the listening socket.
+        needs_port: whether the constructor raises if the port cannot be bound. Otherwise each start tries again.
+    """
+
+    def __init__(
+        self,
+        title: str,
+        listen: Callable[[], socket.socket],
+        arguments: Callable[[int], list[str]],
+        report: ReportEvent,
+        *,
+        needs_port: bool,
+    ) -> None:
+        self.title = title
         self._counts: Counts = DOWN
+        self._listen = listen
+        self._listener: socket.socket | None = None
+        if needs_port:
+            self._listener = _bind(listen)
+        self._arguments = arguments
         self._report = report
+        self._failures = 0
+        self._reason = ""
         self._stopping = threading.Event()
         self._process: subprocess.Popen[bytes] | None = None
-        self._thread = threading.Thread(target=self._keep_running, name="kafka gateway", daemon=True)
+        self._thread = threading.Thread(target=self._keep_running, name=title, daemon=True)
         self._thread.start()
 
+    @property
+    def problem(self) -> str:
+        """How the gateway keeps failing; empty if it runs, or has failed only once."""
+        return self._reason if self._failures >= FAILURES_MIN else ""
+
     def metrics(self) -> bytes:
-        """Its latest metrics in Prometheus's format."""
+        """Returns a Kafka gateway's latest metrics in Prometheus's format."""
         return exposition(self._counts)
 
     def close(self) -> None:
@@ -61,29 +88,41 @@ class GatewayProcess:
             if self._process is not None:
                 stop(self._process)
             self._thread.join(STOP_TIMEOUT_S)
-        self._listener.close()
+        if self._listener is not None:
+            self._listener.close()
 
     def _keep_running(self) -> None:
         keep_running(self._run_and_report, self._stopping.wait, PAUSE_MAX_S)
 
     def _run_and_report(self) -> None:
         try:
-            reason = self._run_once()
+            self._listener = self._listener or _bind(self._listen)
+            reason = self._run_once(self._listener.fileno())
+        except ZBrokerError as error:
+            reason = f"could not be started ({error})"
         except OSError as error:
             reason = f"could not be started ({error.strerror})"
         self._counts = DOWN
-        if reason and not self._stopping.is_set():
-            self._report("gateway_failed", reason=reason)
+        if not reason or self._stopping.is_set():
+            return
+        if self._listener is not None or reason != self._reason:  # a port may stay taken for months
+            self._report("gateway_failed", gateway=self.title, reason=reason)
+        self._reason = reason
+        self._failures += 1
 
-    def _run_once(self) -> str:
+    def _run_once(self, descriptor: int) -> str:
         """Runs the gateway until it ends. Returns how it has failed; nothing if somebody has stopped it in order."""
+        command = [sys.executable, "-P", "-m", "zbroker", *self._arguments(descriptor)]
+        steady_at = time.monotonic() + PAUSE_MAX_S
         # In a process group of its own the gateway gets no Ctrl-C, and gets SIGHUP if the node dies while it is frozen.
         self._process = process = subprocess.Popen(
-            self._command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, pass_fds=[self._listener.fileno()],
+            command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, pass_fds=[descriptor],
             process_group=0, env={name: value for name, value in os.environ.items() if not name.startswith("ZBROKER_")},
         )  # fmt: skip
         with process, selectors.DefaultSelector() as selector:
             assert process.stdout is not None
+            if self._stopping.is_set():  # `close` came before the process was there
+                process.terminate()
             selector.register(process.stdout, selectors.EVENT_READ)
             patience = START_MAX_S  # counts waits, so that a pause of the whole machine is one second at most
             unread = b""
@@ -94,17 +133,42 @@ class GatewayProcess:
                     patience = SILENCE_MAX_S
                     *lines, unread = (unread + data).split(b"\n")
                     self._counts = (lines and decode_line(lines[-1])) or self._counts
+                    if time.monotonic() > steady_at:
+                        self._failures = 0
                 else:
                     return f"ended with status {process.returncode}" if process.wait() else ""
             process.kill()
             return "hung and was killed"
 
 
-def _bind(settings: GatewaySettings) -> socket.socket:
+def kafka_gateway(settings: GatewaySettings, log_options: list[str], report: ReportEvent) -> GatewayProcess:
+    """Starts a Kafka gateway. Raises `ConfigError` or `AddressInUse`."""
+    check_installed()
+    tls_context(settings)
+
+    def arguments(descriptor: int) -> list[str]:
+        return ["kafka", *log_options, "--for-node", str(descriptor), msgspec.json.encode(settings).decode()]
+
+    return GatewayProcess("Kafka gateway", partial(open_listener, settings.listen), arguments, report, needs_port=True)
+
+
+def plain_port(listen: Address, config: Config, log_options: list[str], report: ReportEvent) -> GatewayProcess:
+    """Starts the plain port. New node files have it without being asked, so a taken port does not stop the node."""
+    servers = ",".join(map(str, config.servers))
+    key = ["--key", str(config.cluster.key)] if config.cluster.key else []
+
+    def arguments(descriptor: int) -> list[str]:
+        return ["plain", *log_options, "--for-node", str(descriptor), "--servers", servers, *key]
+
+    bind = partial(open_plain_port, listen, "'plain' in the node's file")
+    return GatewayProcess("plain port", bind, arguments, report, needs_port=False)
+
+
+def _bind(listen: Callable[[], socket.socket]) -> socket.socket:
     """After a crash of the node, its former gateway may still have the port for a moment."""
     deadline = time.monotonic() + BIND_TIMEOUT_S
     while time.monotonic() < deadline:
         with contextlib.suppress(AddressInUse):
-            return open_listener(settings.listen)
+            return listen()
         time.sleep(0.05)
-    return open_listener(settings.listen)
+    return listen()

@@ -26,7 +26,7 @@ from zbroker.node.disk.data_folder import DataFolder
 from zbroker.node.disk.disk_monitor import DiskMonitor
 from zbroker.node.disk.files import RealFiles
 from zbroker.node.disk.storage import ThreadedStorage
-from zbroker.node.gateway_process import GatewayProcess
+from zbroker.node.gateway_process import kafka_gateway, plain_port
 from zbroker.node.limits import descriptors
 from zbroker.node.limits.connection_limiter import ConnectionLimiter
 from zbroker.node.limits.memory import MemoryGuard
@@ -128,8 +128,11 @@ def run_node(
         disk_monitor = DiskMonitor(folder)
         stack.callback(disk_monitor.close)
         metrics_cache = _MetricsCache(broker, listener, peer_transport, disk_monitor)
-        gateway = None if config.kafka is None else GatewayProcess(config.kafka, log_format, log_level, report)
-        if gateway is not None:
+        log_options = ["--log-format", log_format, "--log-level", log_level]
+        kafka = None if config.kafka is None else kafka_gateway(config.kafka, log_options, report)
+        plain = None if config.plain is None else plain_port(config.plain, config, log_options, report)
+        gateways = [gateway for gateway in (kafka, plain) if gateway is not None]
+        for gateway in gateways:
             stack.callback(gateway.close)
         if config.http is not None:
             from zbroker.node.monitoring.http import HttpServer  # it brings ssl and email, which are slow to load
@@ -140,7 +143,7 @@ def run_node(
                 metrics_cache.get,
                 names=_http_names(config),
                 report=report,
-                more_metrics=bytes if gateway is None else gateway.metrics,
+                more_metrics=bytes if kafka is None else kafka.metrics,
             )
             stack.callback(server.close)
             report("http", address=str(config.http))

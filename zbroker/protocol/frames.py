@@ -12,7 +12,16 @@ import msgspec
 
 from zbroker.errors import MalformedMessage, MessageTooLarge, UnknownOperation, ZBrokerError, error_from_code
 from zbroker.protocol.batch import DECODE_ERRORS, STAMP_AT, Buffer, crc32c
-from zbroker.protocol.messages import PROTOCOL_VERSION, ClusterChange, ErrorReply, GroupHeartbeat, Push, Reply, Request
+from zbroker.protocol.messages import (
+    PROTOCOL_VERSION,
+    AsUser,
+    ClusterChange,
+    ErrorReply,
+    GroupHeartbeat,
+    Push,
+    Reply,
+    Request,
+)
 
 HEAD_MAX = 64 * 1024
 """Largest request head, bytes."""
@@ -39,7 +48,7 @@ _TEXT_MAX = 200
 _encoder = msgspec.msgpack.Encoder()
 encode = _encoder.encode
 """Encodes a message's head."""
-_decode_request: Callable[[Frame], Request] = msgspec.msgpack.Decoder(Request).decode
+_decode_request: Callable[[Frame], Request | AsUser] = msgspec.msgpack.Decoder(Request | AsUser).decode
 _decode_reply: Callable[[Frame], Reply] = msgspec.msgpack.Decoder(Reply).decode
 _decode_push = msgspec.msgpack.Decoder(Push).decode
 _decode_change = msgspec.msgpack.Decoder(ClusterChange).decode
@@ -89,7 +98,7 @@ def split_request(frames: Sequence[Frame]) -> tuple[tuple[bytes, ...], Frame, Se
     return envelope, rest[0], rest[1:]
 
 
-def decode_request(head: Frame) -> Request:
+def decode_request(head: Frame) -> Request | AsUser:
     """Decodes the head of a request.
 
     Raises:

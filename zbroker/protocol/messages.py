@@ -1490,6 +1490,19 @@ class AlterUsersReply(Message, tag_field="op", tag="alter_users"):
     """The change is committed."""
 
 
+class AsUser(Message, tag_field="op", tag="as_user", kw_only=True):
+    """Wraps a request, which then has another user's rights and rate. Only the cluster's key may send it.
+
+    The reply is that of the wrapped request. A field would not do: older nodes would ignore it, and allow everything.
+    """
+
+    key: Annotated[str, Meta(description="the user's public key in Z85", max_length=40)]
+    request: (
+        Metadata | InitProducerId | Produce | Fetch | ListOffsets
+        | GroupHeartbeat | CommitOffsets | FetchOffsets | DescribeGroup
+    )  # fmt: skip
+
+
 # Errors ---
 
 

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+from abc import ABC, abstractmethod
 from collections.abc import Callable
 from functools import partial
 from typing import NamedTuple
 
 from zbroker.client.admin.fetching import fetch_batches
-from zbroker.client.admin.operations import ask, find_topic
+from zbroker.client.admin.operations import Operation, Result, ask, find_topic
 from zbroker.client.aio.admin import AsyncAdmin
 from zbroker.client.batch_records import to_records
 from zbroker.client.records import Record, TopicPartition
@@ -40,20 +41,17 @@ class Fetched(NamedTuple):
     last_epoch: int = -1
 
 
-class FetchingClient(AsyncAdmin):
-    """An admin client that fetches records at any offset. A consumer would read ahead, and be pushed everything."""
+class Fetcher(ABC):
+    """Fetches records at any offset, through any client that runs operations."""
 
-    def __init__(self, servers: list[str], timeout: float, key: KeyFile | None, client_id: str) -> None:
-        super().__init__(servers, timeout, key=key or "", client_id=client_id)
-        self.servers, self.timeout, self.key = servers, timeout, key or ""
+    timeout: float
 
-    async def find(self, name: str) -> messages.Topic:
-        """A topic's id and leaders."""
-        return (await self._call(find_topic(name)))[1]
+    @abstractmethod
+    async def _call(self, operation: Operation[Result], /) -> Result:
+        """Runs an operation."""
 
-    async def user_list(self) -> list[messages.User]:
-        """Returns all users. It asks once, and does not wait long for a controller."""
-        return (await self._call(ask(messages.DescribeUsers(), messages.DescribeUsersReply, attempts=1))).users
+    async def _fetch_batches(self, message: messages.Fetch) -> tuple[messages.FetchReply, list[Batch]]:
+        return await self._call(fetch_batches(message, timeout=self.timeout))
 
     async def ends(self, topic: messages.Topic, partition: int, time: int | None = None) -> messages.ListOffsetsReply:
         """A partition's readable ends, and the offset of the first record not before a time (ms since the epoch)."""
@@ -73,12 +71,28 @@ class FetchingClient(AsyncAdmin):
         )  # fmt: skip
         place = TopicPartition(topic.name, partition)
         try:
-            reply, batches = await self._call(fetch_batches(message, timeout=self.timeout))
+            reply, batches = await self._fetch_batches(message)
         except (OffsetOutOfRange, DataDamaged, InvalidRecord) as error:
             gap = _gap(error, partition, offset)
             return Fetched(True, lambda: gap, are_deleted=isinstance(error, OffsetOutOfRange))
         decode = partial(_decode, place, batches, offset, reply)
         return Fetched(reply.next_offset > offset, decode, reply.leader_epoch, last_epoch=reply.last_fetched_epoch)
+
+
+class FetchingClient(AsyncAdmin, Fetcher):
+    """An admin client that fetches records at any offset. A consumer would read ahead, and be pushed everything."""
+
+    def __init__(self, servers: list[str], timeout: float, key: KeyFile | None, client_id: str) -> None:
+        super().__init__(servers, timeout, key=key or "", client_id=client_id)
+        self.servers, self.timeout, self.key = servers, timeout, key or ""
+
+    async def find(self, name: str) -> messages.Topic:
+        """A topic's id and leaders."""
+        return (await self._call(find_topic(name)))[1]
+
+    async def user_list(self) -> list[messages.User]:
+        """Returns all users. It asks once, and does not wait long for a controller."""
+        return (await self._call(ask(messages.DescribeUsers(), messages.DescribeUsersReply, attempts=1))).users
 
 
 def _gap(error: ZBrokerError, partition: int, offset: int) -> Chunk:

@@ -10,7 +10,7 @@ from typing import Any, TypeVar
 
 from zbroker.errors import NotReady
 from zbroker.protocol.messages import Topic
-from zbroker.serving.client import Fetched, FetchingClient
+from zbroker.serving.client import Fetched, Fetcher
 
 T = TypeVar("T")
 
@@ -35,7 +35,7 @@ async def together(coroutines: Iterable[Coroutine[Any, Any, T]]) -> list[T]:
     return [task.result() for task in tasks]
 
 
-async def fetch_next(client: FetchingClient, topic: Topic, partition: int, offset: int, size: int) -> Fetched:
+async def fetch_next(client: Fetcher, topic: Topic, partition: int, offset: int, size: int) -> Fetched:
     """Fetches at an offset that is known to be committed. A new leader may not know that yet."""
     deadline = monotonic() + client.timeout
     while monotonic() < deadline:

@@ -129,6 +129,7 @@ class NodeProcess:
         port: its base port.
         servers: the address for clients.
         kafka: the address for Kafka clients. Empty if the node has no gateway.
+        plain: the address of the plain port. Empty if the node has none.
         config: its configuration file.
         data: its data folder.
         log: the file that receives its standard error.
@@ -147,6 +148,7 @@ class NodeProcess:
         cluster: Mapping[str, Any] | None = None,
         key: Path | str | None = None,
         kafka: Mapping[str, Any] | None = None,
+        plain: bool = False,
     ) -> None:
         """Prepares a node without starting it.
 
@@ -156,6 +158,7 @@ class NodeProcess:
             cluster: the `cluster:` section of the configuration. By default the node forms a cluster alone.
             key: the cluster's key file, or `""` for no key. Defaults to `ZBROKER_TEST_KEY`.
             kafka: the settings of a Kafka gateway, which gets a free port. Pass `{}` for the defaults.
+            plain: run the plain port, on a free port.
         """
         folder = folder.absolute()  # the node would read a relative path as relative to its configuration file
         folder.mkdir(parents=True, exist_ok=True)
@@ -183,6 +186,9 @@ class NodeProcess:
         self.kafka = "" if kafka is None else kafka.get("listen") or f"127.0.0.1:{free_ports(1)}"
         if kafka is not None:
             config["kafka"] = {**kafka, "listen": self.kafka}
+        self.plain = f"127.0.0.1:{free_ports(1)}" if plain else ""
+        if plain:
+            config["plain"] = self.plain
         # JSON is YAML: no writer of YAML is needed for this.
         self.config.write_text(json.dumps(config, indent=1), encoding="utf-8")
 
@@ -313,6 +319,7 @@ class ClusterProcesses:
         log_format: str = "human",
         key: Path | str | None = None,
         kafka: Mapping[str, Any] | None = None,
+        plain: bool = False,
     ) -> None:
         """Prepares a cluster without starting it.
 
@@ -327,6 +334,7 @@ class ClusterProcesses:
             http: serve metrics and health on the first port after the four ports that each node uses.
             key: the cluster's key file, as for `NodeProcess`.
             kafka: the settings of a Kafka gateway, as for `NodeProcess`.
+            plain: run the plain port on each node.
         """
         base = free_ports((PORTS_A_NODE + 1) * nodes)
         ports = {f"node{number + 1}": base + (PORTS_A_NODE + 1) * number for number in range(nodes)}
@@ -347,7 +355,7 @@ class ClusterProcesses:
         self.nodes = {
             name: NodeProcess(
                 folder / name, port=port, topics=topics, limits=limits, http=http, log_format=log_format,
-                name=name, cluster=cluster, key=key, kafka=kafka,
+                name=name, cluster=cluster, key=key, kafka=kafka, plain=plain,
             )
             for name, port in ports.items()
         }  # fmt: skip
@@ -470,6 +478,7 @@ def running_node(
     cluster: Mapping[str, Any] | None = None,
     key: Path | str | None = None,
     kafka: Mapping[str, Any] | None = None,
+    plain: bool = False,
 ) -> Iterator[NodeProcess]:
     """Runs a node during a `with` block, and kills it at the end. Takes the same arguments as `NodeProcess`."""
     node = NodeProcess(
@@ -483,6 +492,7 @@ def running_node(
         cluster=cluster,
         key=key,
         kafka=kafka,
+        plain=plain,
     )
     try:
         yield node.start()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from abc import abstractmethod
 from collections import deque
 from collections.abc import Callable, Coroutine, Sequence
 from functools import partial
@@ -13,7 +14,7 @@ from zbroker.client.records import Record, TopicPartition
 from zbroker.errors import DataDamaged, Diverged, OffsetOutOfRange, ZBrokerError
 from zbroker.formats.times import Start, now_ms
 from zbroker.protocol.messages import Fetch, FetchReply, ListOffsets, ListOffsetsReply, Topic
-from zbroker.serving.client import Fetched, FetchingClient
+from zbroker.serving.client import Fetched, Fetcher, FetchingClient
 from zbroker.serving.reading import aside, fetch_next, together
 from zbroker.web.bookmarks import NONE, Gap, GapReason, Position
 from zbroker.web.spans import Entry, Span
@@ -36,7 +37,20 @@ async def for_each(items: Sequence[T], work: Callable[[T], Coroutine[Any, Any, o
     await together(take_turns() for _ in items[:AT_ONCE_MAX])
 
 
-class WebClient(FetchingClient):
+class ReadingClient(Fetcher):
+    """What a `PartitionReader` needs of a client."""
+
+    @property
+    @abstractmethod
+    def disconnects(self) -> int:
+        """How many connections the client has lost."""
+
+    @abstractmethod
+    async def run(self, operation: Operation[Result]) -> Result:
+        """Runs an operation. The timeout counts for each of its steps."""
+
+
+class WebClient(FetchingClient, ReadingClient):
     """A client that lives for long, and so learns of new leaders as consumers do."""
 
     _follows_changes = True
@@ -59,7 +73,7 @@ class WebClient(FetchingClient):
 class PartitionReader:
     """Reads committed records for one reader, and notices when the log no longer has what that reader has read."""
 
-    def __init__(self, client: WebClient, topic: Topic, partition: int) -> None:
+    def __init__(self, client: ReadingClient, topic: Topic, partition: int) -> None:
         self.topic = topic
         self.partition = partition
         self._client = client
@@ -70,6 +84,14 @@ class PartitionReader:
     def compacts(self) -> bool:
         """Whether compaction may remove records."""
         return "compact" in str(self.topic.settings.get("cleanup"))
+
+    @property
+    def _keeps_epochs(self) -> bool:
+        """Whether positions with a fingerprint have a leader epoch too."""
+        return self.compacts
+
+    async def _decoded(self, decode: Callable[[], T]) -> T:
+        return await aside(decode)
 
     async def ends(self, time: int | None = None) -> ListOffsetsReply:
         """Returns the partition's ends, and the first offset that is not before a time."""
@@ -106,9 +128,9 @@ class PartitionReader:
             fetched = await fetch_next(self._client, self.topic, self.partition, offset - 1, 1)
         except OffsetOutOfRange:
             return Position(offset)  # the log has lost its end, which the next read reports
-        records = (await aside(fetched.decode)).records
+        records = (await self._decoded(fetched.decode)).records
         if records and records[0].offset == offset - 1:
-            return Position.behind(records[0], fetched.last_epoch if self.compacts else NONE)
+            return Position.behind(records[0], fetched.last_epoch if self._keeps_epochs else NONE)
         return Position(offset, epoch=fetched.last_epoch)
 
     async def read(self, position: Position, size: int = FETCH_BYTES, *, wait: bool = False) -> Span:
@@ -123,7 +145,7 @@ class PartitionReader:
         self._verified = seen
         if not fetched.has_offsets:
             return Span([], position, is_last=True)
-        return await aside(partial(self._decode, position, fetched))
+        return await self._decoded(partial(self._decode, position, fetched))
 
     def _decode(self, position: Position, fetched: Fetched) -> Span:
         chunk = fetched.decode()
@@ -133,7 +155,7 @@ class PartitionReader:
             return Span([], Position(chunk.next_offset), (gap,))
         if chunk.records:
             position = Position.behind(chunk.records[-1])
-        epoch = fetched.last_epoch if self.compacts or position.fingerprint == NONE else NONE
+        epoch = fetched.last_epoch if self._keeps_epochs or position.fingerprint == NONE else NONE
         entries = [Entry(record, epoch) for record in chunk.records]
         position = position.moved_to(chunk.next_offset, epoch)
         return Span(entries, position, is_last=chunk.next_offset >= chunk.high_watermark)
@@ -169,7 +191,7 @@ class PartitionReader:
         if position.fingerprint == NONE:
             return Verdict.UNCHECKED
         fetched = await fetch_next(self._client, self.topic, self.partition, position.record_offset, 1)
-        chunk = await aside(fetched.decode)
+        chunk = await self._decoded(fetched.decode)
         found: Record | Absence = "unreadable" if chunk.problem else "empty"
         if chunk.records and chunk.records[0].offset == position.record_offset:
             found = chunk.records[0]

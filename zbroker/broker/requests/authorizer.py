@@ -144,6 +144,16 @@ class Authorizer:
 
     # Checks ---
 
+    def check_acting(self, key: str, now: int) -> None:
+        """Raises unless a key may send requests for other users. Only the cluster's key may."""
+        if not self._administrators:
+            raise InvalidRequest("this cluster has no keys, and so no users; send the request without `as_user`")
+        if key not in self._administrators:
+            user = self.user_of(key).name
+            error = Forbidden("only the cluster's key may act for a user", user=user, right="admin", name="as_user")
+            self.on_forbidden("as_user", error, now)
+            raise error
+
     def allows_subscription(self, key: str, subject: bytes, now: int) -> bool:
         """Whether a key may get the pushes whose subjects begin so."""
         user = self._by_key.get(key)

@@ -260,7 +260,7 @@ class RequestHandler:
     def on_turn(self, requests: Iterable[tuple[bytes, Sequence[Frame], str]], now: int, wall: int) -> None:
         """The requests that have arrived, each with its client, and that client's public key if it has one."""
         self._is_in_turn = True
-        for client, frames, key in requests:
+        for client, frames, sender in requests:
             number = 0
             try:  # whatever a request holds, at most one reply comes of it
                 envelope, head, bodies = wire.split_request(frames)
@@ -273,6 +273,11 @@ class RequestHandler:
                     number = wire.correlation_id(head)
                     raise
                 number = request.id
+                key = sender
+                if isinstance(request, messages.AsUser):
+                    self._authorizer.check_acting(sender, now)
+                    key = request.key
+                    request = request.request
                 to: RequestContext | None = RequestContext(client, envelope, number)
                 if to and self._settings.cluster_keys:
                     to = self._authorize(to, key, request, bodies, now)

@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-import contextlib
 import os
-import threading
 from typing import Any
 
 import click
 
-from zbroker.cli.commands.node import LogFormat, log_options
+from zbroker.cli.commands.node import LogFormat, exit_with_node, log_options
 from zbroker.cli.errors import check_system
 from zbroker.cli.parsing import ParsedText, WholeNumber, client_options, epilog
 from zbroker.errors import ConfigError
@@ -68,7 +66,7 @@ def kafka(
     check_system()
     http = given.pop("http")
     if for_node:
-        threading.Thread(target=_exit_when_stdin_closes, name="stdin", daemon=True).start()
+        exit_with_node()
     import socket
 
     import msgspec
@@ -93,10 +91,3 @@ def kafka(
         stderr_writer.replace_stderr()
         event_log.configure(log_format, log_level)
         run_gateway(settings, listener, timeout, http)
-
-
-def _exit_when_stdin_closes() -> None:
-    """The node has crashed. Its next start needs the port, and the gateway has nothing to save."""
-    with contextlib.suppress(OSError):
-        os.read(0, 1)
-    os._exit(1)

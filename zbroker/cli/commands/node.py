@@ -27,7 +27,7 @@ import signal
 import subprocess
 import sys
 import threading
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from datetime import datetime
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple, TypeVar
@@ -49,6 +49,7 @@ F = TypeVar("F", bound=Callable[..., Any])
 
 LogFormat = Literal["human", "json"]
 
+DEV_PORT = 5550
 PORT_STEP = 10
 """Distance between the base ports of two nodes of `zbroker dev`."""
 
@@ -118,7 +119,7 @@ def _stop_when_stdin_closes() -> None:
 @click.option(
     "--port",
     type=WholeNumber(1, 65532),
-    default=5550,
+    default=DEV_PORT,
     show_default=True,
     help="First of the four ports of the first node. Further nodes are at +10, +20, …",
 )
@@ -133,6 +134,13 @@ def _stop_when_stdin_closes() -> None:
     "following ports.",
 )
 @click.option(
+    "--plain",
+    metavar="PORT",
+    type=WholeNumber(0, 65000),
+    help="The plain port, for ZeroMQ clients in any language; 0 turns it off. Further nodes use the following ports. "
+    "The default is 5580, or a free port if that is taken or --port is changed.",
+)
+@click.option(
     "--services",
     metavar="FILE",
     type=click.Path(exists=True, dir_okay=False, path_type=Path),
@@ -145,6 +153,7 @@ def dev(
     port: int,
     keys: bool,
     kafka: int | None,
+    plain: int | None,
     services: Path | None,
     log_format: LogFormat,
     log_level: str,
@@ -173,9 +182,12 @@ def dev(
         _note_web_port(nodes, port)
         if keys:
             _make_dev_key(data.absolute() / DEV_KEY, port)
+        plain_ports = _plain_ports(nodes, port, kafka, plain)
         if nodes == 1 and services is None:
-            return _run_node(_dev_config(data.absolute(), port, keys, kafka), log_format, log_level)
-        files = write_configs(data.absolute(), nodes, port, keys=keys, kafka=kafka, services=services)
+            return _run_node(_dev_config(data.absolute(), port, keys, kafka, plain_ports), log_format, log_level)
+        files = write_configs(
+            data.absolute(), nodes, port, keys=keys, kafka=kafka, services=services, plain=plain_ports
+        )
         if services is not None:
             _check_services(files)
         if nodes == 1:
@@ -183,6 +195,33 @@ def dev(
 
             return _run_node(load(files["node1"]), log_format, log_level, files["node1"])
         return _run_cluster(files, port, log_format, log_level)
+
+
+def _plain_ports(nodes: int, port: int, kafka: int | None, chosen: int | None) -> list[int]:
+    """Returns each node's plain port. A port that was not asked for must not be in the way of anything."""
+    from zbroker._util.plain_address import PLAIN_PORT, free_port
+
+    if chosen is not None:
+        return list(range(chosen, chosen + nodes)) if chosen else []
+    reserved = set(range(port, port + PORT_STEP * nodes))
+    if kafka:
+        reserved.update(range(kafka, kafka + nodes))
+    ports: list[int] = []
+    for number in range(nodes):
+        wanted = PLAIN_PORT + number if port == DEV_PORT else 0
+        ports.append(free_port(wanted, {*reserved, *ports}))
+    return ports
+
+
+def exit_with_node() -> None:
+    """Has a gateway end when its node has crashed. The next start needs the port, and there is nothing to save."""
+
+    def wait() -> None:
+        with contextlib.suppress(OSError):
+            os.read(0, 1)
+        os._exit(1)
+
+    threading.Thread(target=wait, name="stdin", daemon=True).start()
 
 
 def _note_web_port(nodes: int, port: int) -> None:
@@ -227,7 +266,7 @@ def _dev_gateway(port: int) -> dict[str, Any]:
     return {"listen": f"127.0.0.1:{port}", "auto_create": 1}
 
 
-def _dev_config(folder: Path, port: int, keys: bool, kafka: int | None) -> Config:
+def _dev_config(folder: Path, port: int, keys: bool, kafka: int | None, plain: Sequence[int]) -> Config:
     from zbroker.config import loads
 
     settings = {
@@ -235,13 +274,14 @@ def _dev_config(folder: Path, port: int, keys: bool, kafka: int | None) -> Confi
         "data": "node1",
         "cluster": {"name": "dev", "nodes": {"node1": f"127.0.0.1:{port}"}, **({"key": DEV_KEY} if keys else {})},
         **({"kafka": _dev_gateway(kafka)} if kafka else {}),
+        **({"plain": f"127.0.0.1:{plain[0]}"} if plain else {}),
     }
     return loads(json.dumps(settings), folder / "dev.yaml")  # JSON is YAML
 
 
 def _run_node(config: Config, log_format: LogFormat, log_level: str, file: Path | None = None) -> int:
-    from zbroker.node import run_node
     from zbroker.node.monitoring import event_log
+    from zbroker.node.run import run_node
 
     if config.warning:
         event_log.configure(log_format, log_level)
@@ -266,7 +306,14 @@ def _run_cluster(files: Mapping[str, Path], port: int, log_format: str, log_leve
 
 
 def write_configs(
-    folder: Path, nodes: int, port: int, *, keys: bool = False, kafka: int | None = None, services: Path | None = None
+    folder: Path,
+    nodes: int,
+    port: int,
+    *,
+    keys: bool = False,
+    kafka: int | None = None,
+    services: Path | None = None,
+    plain: Sequence[int] = (),
 ) -> dict[str, Path]:
     """Writes the YAML files of a cluster on this machine, and returns each node's file by the node's name.
 
@@ -281,6 +328,8 @@ def write_configs(
     for number, (node, file) in enumerate(files.items()):
         gateway = f"kafka: {json.dumps(_dev_gateway(kafka + number))}\n" if kafka else ""
         text = f"node: {node}\ndata: {node}\ncluster: cluster.yaml\n{gateway}"
+        if plain:
+            text += f"plain: 127.0.0.1:{plain[number]}\n"
         if services is not None:
             path = str(services.absolute()).replace("$", "$$")
             text += f"dev_services: {json.dumps(path, ensure_ascii=False)}\n"

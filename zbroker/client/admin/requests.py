@@ -62,6 +62,7 @@ class AdminRequest(msgspec.Struct, frozen=True):
         after_version: holds the request back while the metadata have this version, for half of its time at most.
         delay: seconds for which the request is held back. They do not count towards its timeout.
         updates_metadata: whether metadata in the reply become the client's.
+        as_user: the public key of the user for whom it is sent; empty for the client itself.
     """
 
     message: messages.Request
@@ -73,6 +74,7 @@ class AdminRequest(msgspec.Struct, frozen=True):
     after_version: int | None = None
     updates_metadata: bool = True
     delay: float = 0.0
+    as_user: str = ""
 
     @property
     def outlasts_slow_link(self) -> bool:
@@ -128,7 +130,7 @@ class AdminRequests(LoopHandler):
             now=now, deadline=now + timeout, attempt_timeout=request.timeout, rounds=request.attempts,
             hedge_delay=CHANGE_HEDGE_DELAY if hasattr(message, "request_id") else HEDGE_DELAY,
             check=self._check_of(message, request.target), body=request.body,
-            outlasts_slow_link=request.outlasts_slow_link,
+            outlasts_slow_link=request.outlasts_slow_link, as_user=request.as_user,
         )  # fmt: skip
         self._requests[routed] = None
 

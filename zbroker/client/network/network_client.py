@@ -34,7 +34,17 @@ from zbroker.client.network.node_features import has_feature, too_old
 from zbroker.client.network.slow_nodes import SlowNodes
 from zbroker.errors import InternalError, RequestTimedOut, ServersUnreachable, ZBrokerError
 from zbroker.protocol.frames import body_crc, encode, from_error_reply
-from zbroker.protocol.messages import ErrorReply, Hello, HelloReply, Message, Produce, ProduceIf, Reply, RestoreRecords
+from zbroker.protocol.messages import (
+    AsUser,
+    ErrorReply,
+    Hello,
+    HelloReply,
+    Message,
+    Produce,
+    ProduceIf,
+    Reply,
+    RestoreRecords,
+)
 from zbroker.units import Address
 
 Body = bytes | bytearray | memoryview | None
@@ -114,6 +124,8 @@ class NetworkClient:
     def __init__(self) -> None:
         self.effects: list[Effect] = []
         self.has_key = False
+        self.acts_for_users = False
+        """Whether requests are sent for other users, so that a refusal says nothing about the client's own key."""
         self.requests: dict[int, InFlightRequest] = {}
         self.in_flight_counts: dict[Address, int] = {}
         self.connected: dict[Address, HelloReply] = {}
@@ -154,11 +166,15 @@ class NetworkClient:
         body: Body = None,
         oneway: bool = False,
         feature: str = "",
+        as_user: str = "",
     ) -> InFlightRequest:
         """Sends a request; `timeout` in seconds. A `oneway` request ends when the socket has taken it."""
         if address not in self.hellos and address not in self.first_asked_at:
             self.first_asked_at[address] = now
         head = self.next_head(message, body)
+        if as_user:
+            self.acts_for_users = True
+            head = encode(AsUser(id=message.id, key=as_user, request=message))  # type: ignore[arg-type]
         request_id = self._last_id = message.id
         size = len(head) if body is None else len(head) + len(body)
         request = InFlightRequest(request_id, address, message, now + timeout, on_complete, timeout, size)

@@ -94,6 +94,7 @@ class RoutedRequest:
         check: returns the error of a reply that cannot be used, such as old metadata; None if it can.
         body: the frame behind the request's head.
         outlasts_slow_link: whether the deadline moves for as long as an attempt's connection carries data.
+        as_user: the public key of the user for whom the request is sent; empty for the client itself.
     """
 
     def __init__(
@@ -112,6 +113,7 @@ class RoutedRequest:
         check: Callable[[messages.Reply], ZBrokerError | None] = lambda _reply: None,
         body: Body = None,
         outlasts_slow_link: bool = False,
+        as_user: str = "",
     ) -> None:
         self.state: Literal["waiting", "asked", "done"] = "waiting"
         self.route = route
@@ -129,6 +131,7 @@ class RoutedRequest:
         self.reply_body: Body = None
         """The frame behind the head of that reply."""
         self._body = body
+        self._as_user = as_user
         self._outlasts_slow_link = outlasts_slow_link
         self._message = message
         self._network = network
@@ -209,6 +212,7 @@ class RoutedRequest:
         self._in_flight[address] = self._network.send(
             address, self._sent, self._on_reply, now=now,
             timeout=min(self.attempt_timeout, self.deadline - now), body=self._body, feature=feature_of(self._sent),
+            as_user=self._as_user,
         )  # fmt: skip
 
     def _on_reply(self, request: InFlightRequest, outcome: ReplyOrError, body: Body, now: float) -> None:

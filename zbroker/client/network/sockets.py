@@ -219,6 +219,8 @@ class ClientSockets:
 
     def _on_denied(self, server: ServerSockets, reply: messages.ErrorReply, now: float) -> bool:
         """Looks at an error for a missing right or a removed key. Returns whether it has closed the connection."""
+        if self._handler.network.acts_for_users:
+            return False
         if reply.code == Forbidden.code and reply.id not in self._handler.network.requests and not self._has_warned:
             self._has_warned = True  # with `acks="none"`, nobody else would hear of it
             log.warning("%s: %s", self._name, reply.message)

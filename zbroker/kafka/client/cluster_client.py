@@ -10,6 +10,7 @@ from time import monotonic
 from typing import Any
 
 from zbroker.client.admin.right_probes import PROBE_PASSED, manage_probe, read_probes, refused_topics
+from zbroker.client.network.loop_connection import LoopConnection
 from zbroker.client.network.network_client import Body, ReplyOrError
 from zbroker.errors import (
     ClientClosed,
@@ -21,7 +22,6 @@ from zbroker.errors import (
     clone_error,
     error_from_code,
 )
-from zbroker.kafka.client.loop_connection import LoopConnection
 from zbroker.kafka.client.request_loop import Allowance, Call, Completed, Event, Partition, Pushed, RequestLoop
 from zbroker.kafka.client.tails import Tails
 from zbroker.kafka.pacing import paced

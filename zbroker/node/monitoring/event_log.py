@@ -208,7 +208,7 @@ EVENTS: dict[str, tuple[int, str]] = {
         "closed a subscriber at {peer}: {reason}; it can still fetch (see docs/limits.md)",
     ),
     "key_exposed": (logging.WARNING, "every user of this machine can read {file}; run `chmod 600 {file!q}`"),
-    "gateway_failed": (logging.ERROR, "the Kafka gateway {reason}, and is started again"),
+    "gateway_failed": (logging.ERROR, "the {gateway} {reason}, and is started again"),
     "service_started": (logging.INFO, "service {service} is started as process {pid}"),
     "service_output": (logging.INFO, "[{service}] {line}"),
     "service_lines_dropped": (logging.WARNING, "service {service} writes too much: the log lacks {lines:#line} of it"),

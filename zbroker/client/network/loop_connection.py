@@ -39,13 +39,13 @@ class LoopConnection:
         """Sockets with messages that their descriptors do not signal."""
         self._is_woken = False
         self._has_ended = False
-        self._wake()
+        self.wake()
 
     def post(self, command: Command) -> None:
         """Calls `command(now)` in the next turn, unless the client has ended by then."""
         if not self._has_ended:
             self._commands.append(command)
-            self._wake()
+            self.wake()
 
     def end(self, error: ZBrokerError) -> None:
         """Closes the sockets at once. Everything that is pending fails with this error."""
@@ -66,7 +66,8 @@ class LoopConnection:
     def _watch(self, descriptor: int) -> None:
         self._loop.add_reader(descriptor, self._turn, [(descriptor, POLLIN)])
 
-    def _wake(self) -> None:
+    def wake(self) -> None:
+        """Has the core stepped in the next turn."""
         if not self._is_woken:
             self._is_woken = True
             self._loop.call_soon(self._on_woken)
@@ -103,7 +104,7 @@ class LoopConnection:
         self._step_at(sockets.step(now))
         if sockets.used and (unsignalled := sockets.unsignalled()):
             self._unsignalled.update(unsignalled)
-            self._wake()
+            self.wake()
         self._handler.after_step()
 
     def _step_at(self, due: float) -> None:

@@ -1,0 +1,34 @@
+"""Where the plain port listens."""
+
+from __future__ import annotations
+
+import contextlib
+import socket
+from collections.abc import Container
+
+from zbroker._util import listening
+from zbroker.errors import AddressInUse
+from zbroker.units import Address
+
+PLAIN_PORT = 5580
+BACKLOG = 1024
+
+
+def open_plain_port(listen: Address, setting: str) -> socket.socket:
+    """Returns a listening socket. Raises `AddressInUse`, which names the `setting` to change."""
+    try:
+        return listening.listen(listen.host, listen.port, BACKLOG)
+    except OSError as error:
+        raise AddressInUse(f"cannot listen on {listen}: {error.strerror}; change {setting}") from None
+
+
+def free_port(wanted: int, reserved: Container[int]) -> int:
+    """Returns a free port on loopback that is not reserved: `wanted`, unless that is 0 or taken."""
+    if wanted and wanted not in reserved:
+        with contextlib.suppress(OSError), listening.listen("127.0.0.1", wanted, 1):
+            return wanted
+    while True:
+        with listening.listen("127.0.0.1", 0, 1) as probe:
+            port: int = probe.getsockname()[1]
+        if port not in reserved:
+            return port

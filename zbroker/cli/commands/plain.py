@@ -1,0 +1,56 @@
+"""`zbroker plain`: the plain port on a device, or as the child of a node."""
+
+from __future__ import annotations
+
+import ipaddress
+import socket
+
+import click
+
+from zbroker._util.plain_address import PLAIN_PORT, open_plain_port
+from zbroker.cli.commands.node import LogFormat, exit_with_node, log_options
+from zbroker.cli.errors import check_system
+from zbroker.cli.parsing import ParsedText, client_options, epilog
+from zbroker.units import Address, UnitError, parse_servers
+
+
+def _parse_listen(text: str) -> Address:
+    from zbroker.config.addresses import http_address
+
+    listen = http_address(text)
+    if not ipaddress.ip_address(listen.host).is_loopback:
+        raise UnitError(
+            f"found {listen}, expected a loopback address, because this port asks for no key; "
+            "for other machines, write `plain: HOST:PORT` in a node's file"
+        )
+    return listen
+
+
+@click.command(epilog=epilog("zbroker plain --key robot7.key"))
+@click.option(
+    "--listen", metavar="HOST:PORT", type=ParsedText(_parse_listen), default=f"127.0.0.1:{PLAIN_PORT}",
+    show_default=True, help="The loopback address and the port to listen on.",
+)  # fmt: skip
+@click.option("--for-node", type=int, hidden=True)
+@client_options
+@log_options
+def plain(
+    listen: Address, for_node: int | None, servers: str, timeout: float, log_format: LogFormat, log_level: str
+) -> None:
+    """Serve the plain port on this machine, until Ctrl-C.
+
+    This is for ZeroMQ libraries without CURVE. Every program on this machine can connect without a key, and acts as the
+    user of --key. Other clients use the nodes' own plain ports.
+    """
+    check_system()
+    if for_node is not None:
+        exit_with_node()
+    from zbroker.node.monitoring import event_log, stderr_writer
+    from zbroker.plain.server import run_port
+    from zbroker.security.keys import find_key
+
+    key = find_key(None)
+    with open_plain_port(listen, "--listen") if for_node is None else socket.socket(fileno=for_node) as listener:
+        stderr_writer.replace_stderr()
+        event_log.configure(log_format, log_level)
+        run_port(listener, parse_servers(servers), key, timeout, for_node=for_node is not None)

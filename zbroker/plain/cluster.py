@@ -1,0 +1,114 @@
+"""The port's connections to the cluster, which all users share.
+
+A node takes a limited number of requests from one connection, and each turn of a connection looks at all its requests.
+So there are several connections under load, and fetches that wait have their own.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import Sequence
+from math import inf
+from time import monotonic
+
+from zbroker.client.admin.requests import AdminRequest, AdminRequests
+from zbroker.client.network.loop_connection import LoopConnection
+from zbroker.client.network.metadata import MetadataCache
+from zbroker.client.network.network_client import NetworkClient, ReplyOrError
+from zbroker.errors import Overloaded, ShuttingDown, ZBrokerError
+from zbroker.protocol import messages
+from zbroker.security.keys import KeyFile
+from zbroker.units import Address
+
+REQUESTS_MAX = 500
+"""Of one connection."""
+CONNECTIONS_MAX = 20
+"""For fetches that wait, and again for other requests."""
+GROUPS_KEPT = 10_000
+
+
+class _Connection(AdminRequests):
+    """An admin client's core on the event loop."""
+
+    def __init__(self, servers: Sequence[Address], key: KeyFile | None) -> None:
+        network = NetworkClient()
+        super().__init__(network, MetadataCache(servers, network, random.random), random.random, GROUPS_KEPT)
+        self.has_ended = False
+        self.loop = LoopConnection(self, "zbroker-plain", sub_rcvhwm=1000, key=key)
+
+    @property
+    def has_room(self) -> bool:
+        return len(self._requests) < REQUESTS_MAX
+
+    def on_failure(self, error: ZBrokerError) -> None:
+        self.has_ended = True
+        super().on_failure(error)
+
+
+class Cluster:
+    """Sends requests, with the admin client's routing and retries. `timeout` is the seconds that each may take."""
+
+    def __init__(self, servers: Sequence[Address], key: KeyFile | None, timeout: float) -> None:
+        self.timeout = timeout
+        self._servers = servers
+        self._key = key
+        self._loop = asyncio.get_running_loop()
+        self._prompt = [_Connection(servers, key)]
+        self._waiting: list[_Connection] = []
+        self._former_disconnects = 0
+
+    @property
+    def version(self) -> int:
+        """The version of the cluster's metadata. Nodes push each change."""
+        return self._prompt[0].metadata.version
+
+    @property
+    def disconnects(self) -> int:
+        """How many connections to nodes were lost."""
+        return self._former_disconnects + sum(one.network.disconnects for one in self._prompt + self._waiting)
+
+    @property
+    def unreachable_reason(self) -> str:
+        """Why no node answers; empty while nodes answer."""
+        return self._prompt[0].metadata.unreachable_reason
+
+    @property
+    def frame_max(self) -> float:
+        """The bytes of the largest frame that all known nodes take."""
+        limits = [hello.max_frame_bytes for hello in self._prompt[0].network.hellos.values()]
+        return min(filter(None, limits), default=inf)
+
+    def send(self, request: AdminRequest) -> asyncio.Future[ReplyOrError]:
+        """Sends a request at the end of this turn. The future's result is the reply or the error."""
+        future: asyncio.Future[ReplyOrError] = self._loop.create_future()
+
+        def on_complete(outcome: ReplyOrError) -> None:
+            if not future.done():
+                future.set_result(outcome)
+
+        waits = isinstance(request.message, messages.Fetch) and request.message.max_wait
+        connection = self._with_room(self._waiting if waits else self._prompt)
+        if connection is None:
+            on_complete(Overloaded("too many requests of this port wait for the cluster; try another node"))
+        else:
+            connection.submit(request, on_complete, self.timeout, monotonic())
+            connection.loop.wake()
+        return future
+
+    def _with_room(self, connections: list[_Connection]) -> _Connection | None:
+        for index, connection in enumerate(connections):
+            if connection.has_ended:
+                self._former_disconnects += connection.network.disconnects + 1
+                connections[index] = _Connection(self._servers, self._key)
+            if connections[index].has_room:
+                return connections[index]
+        if len(connections) == CONNECTIONS_MAX:
+            return None
+        connections.append(_Connection(self._servers, self._key))
+        return connections[-1]
+
+    def close(self) -> None:
+        """Closes all connections."""
+        for connection in self._prompt + self._waiting:
+            connection.loop.end(ShuttingDown("the plain port stops"))

@@ -1,0 +1,199 @@
+"""A cursor as a member of a group. Every step may be repeated, through any port, because any reply can be lost."""
+
+from __future__ import annotations
+
+import random
+import re
+import secrets
+
+from zbroker.client.admin.operations import Kind, ask
+from zbroker.client.admin.requests import GroupCoordinator
+from zbroker.client.expired_offsets import describe_expiry
+from zbroker.client.network.request_size import split_list
+from zbroker.errors import (
+    MemberFenced,
+    NotOwned,
+    NotReady,
+    StaleMemberEpoch,
+    UnknownGroup,
+    UnknownTopic,
+    error_from_code,
+)
+from zbroker.formats.times import now_ms
+from zbroker.plain.client import UserClient
+from zbroker.plain.reads import Reader, place_of
+from zbroker.plain.replies import Frames, warning
+from zbroker.plain.tokens import Cursor, Member, format_token
+from zbroker.protocol import messages
+from zbroker.topics import PARTITIONS_MAX
+from zbroker.web.bookmarks import Position
+from zbroker.web.partitions import for_each
+
+_ID_PREFIX = "plain-"
+_FIRST_ADDED = re.compile(r"plain: whole from partition ([0-9]{1,5})")
+"""The metadata of commits. They tell a later member which partitions were added since the group began."""
+
+
+def new_member_id(former: str = "") -> str:
+    """Returns a member id. It begins with the time of the program's `consume`, which a `former` id passes on."""
+    began = former.rpartition("-")[0] or f"{_ID_PREFIX}{now_ms():012x}"
+    return f"{began}-{secrets.token_hex(8)}"
+
+
+class Membership:
+    """One request's work in a group. It changes the cursor."""
+
+    def __init__(self, client: UserClient, topic: messages.Topic, cursor: Cursor, member: Member) -> None:
+        self._client = client
+        self._topic = topic
+        self._cursor = cursor
+        self._member = member
+
+    async def renew(self) -> Frames | None:
+        """Commits, and sends the heartbeat. Returns the reply if the member's partitions have changed."""
+        try:
+            await self._commit()
+            assigned = await self._heartbeat()
+            return None if assigned == self._cursor.places.keys() else await self._take(assigned)
+        except MemberFenced:
+            await self._check_name()
+            return self._after_fence()
+
+    async def leave(self) -> Frames:
+        """Commits, and leaves the group."""
+        member = self._member
+        try:
+            await self._commit()
+        except MemberFenced:
+            return self._after_fence()
+        request = messages.GroupHeartbeat(group=member.group, member_id=member.id, member_epoch=-1)
+        await self._ask(request, messages.GroupHeartbeatReply)
+        return [b"ok"]
+
+    async def committed(self, partitions: list[int]) -> messages.FetchOffsetsReply:
+        """Returns the group's offsets."""
+        request = messages.FetchOffsets(group=self._member.group, partitions=self._named(partitions))
+        return await self._ask(request, messages.FetchOffsetsReply)
+
+    async def _ask(self, request: messages.Request, kind: type[Kind]) -> Kind:
+        return await self._client.run(ask(request, kind, GroupCoordinator(self._member.group)))
+
+    def _named(self, partitions: list[int]) -> list[messages.TopicPartitions]:
+        return [
+            messages.TopicPartitions(topic_id=self._cursor.topic_id, topic=self._cursor.topic, partitions=partitions)
+        ]
+
+    async def _commit(self) -> None:
+        cursor = self._cursor
+        member = self._member
+        metadata = f"plain: whole from partition {len(member.starts)}"
+        offsets = [
+            messages.GroupOffset(
+                topic_id=cursor.topic_id, partition=number, offset=offset, leader_epoch=epoch, metadata=metadata
+            )
+            for number, (offset, _, _, epoch) in cursor.places.items()
+            if number in member.uncommitted
+        ]
+        member.uncommitted = set()
+        for part in split_list(offsets) if offsets else ():
+            request = messages.CommitOffsets(
+                group=member.group, member_id=member.id, member_epoch=member.epoch, offsets=part,
+                commit_number=cursor.turn,
+            )  # fmt: skip
+            for refused in (await self._ask(request, messages.CommitOffsetsReply)).refused:
+                if refused.error not in (NotOwned.code, StaleMemberEpoch.code):  # the heartbeat settles these
+                    raise self._error_of(refused)
+                member.uncommitted.add(refused.partition)
+
+    def _error_of(self, offset: messages.GroupOffset) -> Exception:
+        place = f"{self._cursor.topic}/{offset.partition}"
+        sentence = f"group {self._member.group!r} cannot use its offset in {place} ({offset.error})"
+        if offset.error == UnknownTopic.code:  # the coordinator may not know the topic yet
+            return NotReady(sentence)
+        return error_from_code(offset.error or "internal", sentence, {})
+
+    async def _heartbeat(self) -> set[int]:
+        """Returns the partitions that the member may read."""
+        cursor = self._cursor
+        member = self._member
+        # A coordinator tells an assignment once, and that reply can be lost on its way to the client. It tells it again
+        # when a member newly claims a partition that it does not hold, so each heartbeat claims another impossible one.
+        impossible = random.randrange(PARTITIONS_MAX, 2**31)
+        request = messages.GroupHeartbeat(
+            group=member.group, member_id=member.id, member_epoch=member.epoch,
+            owned=self._named([*cursor.places, impossible]),
+        )  # fmt: skip
+        if member.epoch == 0:
+            request.subscribed_topics = [cursor.topic]
+            request.instance_id = member.name or None
+            request.client_id = member.name or "plain"
+            request.session_timeout = member.timeout * 1000
+            request.rebalance_timeout = 2 * request.session_timeout  # one fetch learns of it, and the next releases
+        reply = await self._ask(request, messages.GroupHeartbeatReply)
+        member.epoch = reply.member_epoch
+        if reply.assignment is None:
+            return set(cursor.places)
+        return {number for one in reply.assignment if one.topic_id == cursor.topic_id for number in one.partitions}
+
+    async def _take(self, assigned: set[int]) -> Frames:
+        """Gives the cursor its new partitions. The next heartbeat releases the others."""
+        cursor = self._cursor
+        cursor.places = {number: place for number, place in cursor.places.items() if number in assigned}
+        added = assigned - cursor.places.keys()
+        if added and (expired := await self._locate(added)):
+            # No commit yet: it would hide the expiry from a repeated request.
+            sentence = describe_expiry(self._member.group, cursor.topic, expired)
+            return warning(format_token(cursor), "offsets_expired", sentence)
+        await self._commit()
+        return [b"ok", format_token(cursor)]
+
+    async def _locate(self, added: set[int]) -> list[int]:
+        """Finds the places of new partitions. Returns the partitions whose offsets have expired."""
+        cursor = self._cursor
+        reply = await self.committed(sorted({0, *added}))
+        for one in reply.offsets:
+            if one.error:
+                raise self._error_of(one)
+            if found := _FIRST_ADDED.fullmatch(one.metadata):
+                del self._member.starts[int(found[1]) :]
+            if one.partition in added and one.offset >= 0:
+                cursor.places[one.partition] = place_of(Position(one.offset, epoch=one.leader_epoch))
+        await for_each(sorted(added - cursor.places.keys()), self._begin)
+        expired = {number for one in reply.expired if one.topic_id == cursor.topic_id for number in one.partitions}
+        return sorted(expired & added)
+
+    async def _begin(self, number: int) -> None:
+        reader = Reader(self._client, self._topic, number)
+        starts = self._member.starts
+        offset = starts[number] if number < len(starts) else await reader.offset_of("earliest")
+        self._cursor.places[number] = place_of(await reader.position_at(offset))
+        self._member.uncommitted.add(number)
+
+    async def _check_name(self) -> None:
+        """Raises `MemberFenced` if a later program has the member's name. Else the two would take turns for ever."""
+        member = self._member
+        if not member.name:
+            return
+        try:
+            reply = await self._ask(messages.DescribeGroup(group=member.group), messages.DescribeGroupReply)
+        except UnknownGroup:
+            return
+        for other in reply.members:
+            # A node that was frozen may still pass on the first fetch of an earlier program.
+            is_earlier = _ID_PREFIX < other.member_id.rpartition("-")[0] <= member.id.rpartition("-")[0]
+            if other.instance_id == member.name and not is_earlier:
+                raise MemberFenced(
+                    f"another program has joined group {member.group!r} as {member.name!r}; give each its own name="
+                )
+
+    def _after_fence(self) -> Frames:
+        member = self._member
+        member.id = new_member_id(member.id)
+        member.epoch = 0
+        member.uncommitted = set()
+        self._cursor.places = {}
+        sentence = (
+            f"this reader was no longer in group {member.group!r}, so the records of its last reply may come again; "
+            f"if it needs more than {member.timeout} s between two fetches, lower max= or raise timeout="
+        )
+        return warning(format_token(self._cursor), MemberFenced.code, sentence)

@@ -1,0 +1,158 @@
+"""The requests `consume`, `fetch` and `leave`."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from functools import partial
+
+from zbroker.client.lineage import Lineage
+from zbroker.errors import InvalidRequest
+from zbroker.plain.client import UserClient
+from zbroker.plain.members import Membership, new_member_id
+from zbroker.plain.reads import Read, Reader, Reads, place_of, wake
+from zbroker.plain.replies import Frames, record_frames, warning
+from zbroker.plain.requests import Consume
+from zbroker.plain.tokens import Cursor, Member, format_token
+from zbroker.protocol.messages import Topic
+from zbroker.web.bookmarks import Position
+from zbroker.web.partitions import for_each
+from zbroker.web.spans import Span
+
+WAIT_S = 1.0
+REPLY_BYTES = 1 << 20
+FETCH_BYTES_A_RECORD = 1000
+FETCH_BYTES_MIN = 4 << 10
+_BEGINNING = place_of(Position(0))
+
+
+async def consume(client: UserClient, request: Consume) -> Frames:
+    """Answers `consume`. A member joins with its first fetch, so that a repeated `consume` leaves nobody behind."""
+    topic = await client.look_up(request.topic, "read")
+    cursor = Cursor(topic.name, topic.topic_id, request.records_max, request.is_long)
+    starts = [0] * len(topic.partitions)
+
+    async def locate(number: int) -> None:
+        reader = Reader(client, topic, number)
+        starts[number] = await reader.offset_of("earliest" if request.from_earliest else "latest")
+        if not request.group:
+            cursor.places[number] = place_of(await reader.position_at(starts[number]))
+
+    await for_each(range(len(starts)), locate)
+    if request.group:
+        cursor.member = Member(
+            request.group, request.name, request.timeout, new_member_id(), [] if request.from_earliest else starts
+        )
+        await Membership(client, topic, cursor, cursor.member).committed([])  # checks the right on the group
+    return [b"ok", format_token(cursor)]
+
+
+async def leave(client: UserClient, cursor: Cursor) -> Frames:
+    """Answers `leave`."""
+    if cursor.member is None:
+        return [b"ok"]
+    topic = await client.topic(cursor.topic, "read", partial(_fits, cursor))
+    if topic.topic_id != cursor.topic_id:
+        cursor.places = {}
+    cursor.turn += 1
+    return await Membership(client, topic, cursor, cursor.member).leave()
+
+
+async def fetch(client: UserClient, cursor: Cursor, reads: Reads) -> Frames:
+    """Answers `fetch`."""
+    # Rounded, so that many waiting readers wake the process only a few times a second.
+    until = round(asyncio.get_running_loop().time() + WAIT_S, 1)
+    topic = await client.topic(cursor.topic, "read", partial(_fits, cursor))
+    cursor.turn += 1
+    if topic.topic_id != cursor.topic_id:
+        return move_to_topic(cursor, topic)
+    if not _fits(cursor, topic):
+        raise InvalidRequest(f"the cursor has partitions that {topic.name!r} lacks; get a new cursor with `consume`")
+    if cursor.member is None:
+        for number in range(len(cursor.places), len(topic.partitions)):
+            cursor.places[number] = _BEGINNING
+    elif reply := await Membership(client, topic, cursor, cursor.member).renew():
+        return reply
+    share = REPLY_BYTES // max(1, len(cursor.places))
+    size = max(FETCH_BYTES_MIN, min(share, cursor.records_max * FETCH_BYTES_A_RECORD))
+    own = [reads.at(client, topic, number, place, size) for number, place in cursor.places.items()]
+    if all(read.result is None for read in own):
+        await _wait(own, until)
+    first = cursor.turn % max(1, len(own))
+    return _collect(cursor, own[first:] + own[:first], reads)
+
+
+def _fits(cursor: Cursor, topic: Topic) -> bool:
+    return topic.topic_id == cursor.topic_id and max(cursor.places, default=0) < len(topic.partitions)
+
+
+def move_to_topic(cursor: Cursor, topic: Topic) -> Frames:
+    """Returns the warning for a cursor of another topic of the same name. Reading goes on behind what both share."""
+    places = {}
+    if cursor.member is None:
+        for number in range(len(topic.partitions)):
+            shared_end = Lineage(topic, number).shared_ends.get(cursor.topic_id, 0)
+            offset, fingerprint, since, _ = cursor.places.get(number, _BEGINNING)  # a restore changes leader epochs
+            position = Position(offset, fingerprint, since) if offset <= shared_end else Position(shared_end)
+            places[number] = place_of(position)
+        where = "with the first records that this cursor has not read"
+    else:
+        cursor.member.starts = []
+        where = "at the group's offsets, or else at the beginning"
+    cursor.places = places
+    cursor.topic_id = topic.topic_id
+    sentence = (
+        f"the cursor is from another cluster, or topic {topic.name!r} was restored or created again; reading goes on "
+        f"{where}"
+    )
+    return warning(format_token(cursor), "topic_changed", sentence)
+
+
+async def _wait(reads: Sequence[Read], until: float) -> None:
+    loop = asyncio.get_running_loop()
+    waiter: asyncio.Future[None] = loop.create_future()
+    timer = loop.call_at(until, wake, waiter)
+    for read in reads:
+        read.waiters.add(waiter)
+    await waiter
+    timer.cancel()
+    for read in reads:
+        read.waiters.discard(waiter)
+
+
+def _collect(cursor: Cursor, own: Sequence[Read], reads: Reads) -> Frames:
+    """Returns the reply with what has been read. Errors and gaps come first, so that busy partitions hide none."""
+
+    def advance(read: Read, span: Span, taken: int) -> None:
+        cursor.places[read.reader.partition] = reads.advance(read, span, taken)
+        if cursor.member is not None:
+            cursor.member.uncommitted.add(read.reader.partition)
+
+    spans = []
+    for read in own:
+        if isinstance(read.result, Exception):
+            reads.forget(read)
+            raise read.result
+        if read.result is not None:
+            spans.append((read, read.result))
+    for read, span in spans:
+        if span.gaps:
+            advance(read, span, 0)
+            return warning(format_token(cursor), span.gaps[0].reason, span.gaps[0].detail)
+    frames: Frames = []
+    room = cursor.records_max
+    size = 0
+    for read, span in spans:
+        taken = 0
+        for entry in span.entries[:room]:
+            record = record_frames(entry.record, cursor.is_long)
+            frames += record
+            taken += 1
+            size += sum(map(len, record))
+            if size >= REPLY_BYTES:
+                break
+        advance(read, span, taken)
+        room -= taken
+        if not room or size >= REPLY_BYTES:
+            break
+    return [b"ok", format_token(cursor), *frames]

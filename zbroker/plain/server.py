@@ -1,0 +1,125 @@
+"""Starts and stops the plain port, and does its regular work: `run_port` is the body of `zbroker plain`."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import gc
+import os
+import signal
+import socket
+from collections.abc import Awaitable, Sequence
+from time import monotonic
+
+from zbroker.errors import KeyRefused, ZBrokerError
+from zbroker.node.monitoring.event_log import reporter
+from zbroker.plain import reading, requests
+from zbroker.plain.answers import Answers, Respond, logger
+from zbroker.plain.client import UserClient
+from zbroker.plain.cluster import Cluster
+from zbroker.plain.listener import Listener
+from zbroker.plain.reads import Reads
+from zbroker.plain.replies import Frames
+from zbroker.plain.users import Users
+from zbroker.plain.writing import Writing
+from zbroker.security.keys import KeyFile
+from zbroker.units import Address
+
+TICK_S = 0.1
+GC_THRESHOLD = 20_000
+"""Each record is a few objects for a moment, which need no collection."""
+
+
+def run_port(
+    server_socket: socket.socket, servers: Sequence[Address], key: KeyFile | None, timeout: float, *, for_node: bool
+) -> None:
+    """Serves the plain port on a listening socket until SIGTERM or Ctrl-C. It waits for a cluster that is away.
+
+    A node's port speaks CURVE if there is a key, and acts for each caller. Any other port acts as its key's user.
+
+    Raises:
+        KeyRefused: the cluster does not take the key.
+        Overloaded: connections hold too much memory.
+    """
+
+    async def serve() -> None:
+        with contextlib.closing(Cluster(servers, key, timeout)) as cluster:
+            await _Port(server_socket, cluster, key if for_node else None).run(for_node=for_node)
+
+    gc.freeze()
+    gc.set_threshold(GC_THRESHOLD)
+    with contextlib.suppress(asyncio.CancelledError):
+        asyncio.run(serve())
+
+
+class _Port:
+    """The parts of a running port."""
+
+    def __init__(self, server_socket: socket.socket, cluster: Cluster, key: KeyFile | None) -> None:
+        self._address = Address(*server_socket.getsockname()[:2])
+        self._cluster = cluster
+        report = reporter()
+        self._users = Users(cluster, report, has_keys=key is not None)
+        self._writing = Writing(self._users.own)
+        self._reads = Reads()
+        self._answers = Answers(self._perform)
+        self._listener = Listener(server_socket, key, self._on_request, report)
+
+    async def run(self, *, for_node: bool) -> None:
+        work = asyncio.gather(self._tick(), self._each_second(for_node), self._follow_users())
+        for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
+            if signal.getsignal(number) is not signal.SIG_IGN:
+                asyncio.get_running_loop().add_signal_handler(number, work.cancel)
+        logger.info(
+            "the plain port (process %d) listens on tcp://%s",
+            os.getpid(),
+            self._address,
+            extra={"event": "plain_ready"},
+        )
+        with contextlib.closing(self._listener):
+            await work
+
+    def _on_request(self, key: str, frames: Frames, respond: Respond) -> None:
+        self._answers.on_request(self._users.client_of(key), frames, respond)
+
+    def _perform(self, client: UserClient, request: requests.Request) -> Awaitable[Frames]:
+        match request:
+            case requests.Produce():
+                return self._writing.produce(client, request)
+            case requests.Fetch():
+                return reading.fetch(client, request.cursor, self._reads)
+            case requests.NewTicket():
+                return self._writing.ticket(client, request)
+            case requests.Consume():
+                return reading.consume(client, request)
+            case requests.Leave():
+                return reading.leave(client, request.cursor)
+
+    async def _tick(self) -> None:
+        while True:
+            now = monotonic()
+            self._answers.on_tick(now, self._cluster.unreachable_reason)
+            self._listener.on_tick(int(now * 1000))
+            await asyncio.sleep(TICK_S)
+
+    async def _each_second(self, for_node: bool) -> None:
+        if for_node:
+            os.set_blocking(1, False)
+        while True:
+            self._reads.expire(monotonic())
+            self._users.expire(monotonic())
+            if for_node:
+                with contextlib.suppress(OSError):
+                    os.write(1, b".\n")  # the sign of life
+            await asyncio.sleep(1)
+
+    async def _follow_users(self) -> None:
+        while True:
+            try:
+                await self._users.refresh()
+                self._listener.zap.users = self._users
+            except KeyRefused:
+                raise
+            except ZBrokerError as error:  # callers hear of it, as `again`
+                logger.debug("the plain port waits for the cluster: %s", error)
+            await asyncio.sleep(TICK_S)

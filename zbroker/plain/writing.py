@@ -1,0 +1,198 @@
+"""The requests `ticket` and `produce`.
+
+A ticket's counter is the producer epoch of its batches. So a leader recognises a repeated request, whichever port has
+sent it, and fences a late copy. The records of a request for one partition are stored or refused together.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
+from functools import partial
+
+from msgspec.structs import replace
+
+from zbroker.client.admin.operations import ask
+from zbroker.client.network.network_client import ReplyOrError
+from zbroker.client.network.routed_request import with_known_outcome
+from zbroker.client.periods import stamps_records
+from zbroker.client.producer.partitioner import partition_of
+from zbroker.client.records import Record
+from zbroker.errors import (
+    Conflict,
+    InvalidRecord,
+    MessageTooLarge,
+    OutOfOrderSequence,
+    ProducerFenced,
+    ZBrokerError,
+)
+from zbroker.plain.appends import Combiner, append
+from zbroker.plain.client import UserClient
+from zbroker.plain.replies import Frames, is_final, warning
+from zbroker.plain.requests import NewTicket, Produce, Row
+from zbroker.plain.tokens import COUNTER_MAX, Ticket, format_token
+from zbroker.protocol.messages import InitProducerId, InitProducerIdReply, ProduceReply, Topic
+from zbroker.serving.reading import fetch_next
+
+INDEXES_SHOWN = 10
+_USED = "this ticket was used for other records; send the ticket of the last reply, and get a new ticket at each start"
+_CHANGED = (
+    "the ticket is from another cluster, or from before the topic was restored or created again; if this request was "
+    "a repetition, its records may be stored twice"
+)
+
+Outcome = int | ZBrokerError
+"""The offset of a batch's first record, or why there is none."""
+
+
+class Writing:
+    """Writes for all users. `own` has the port's key, with which duplicates are compared."""
+
+    def __init__(self, own: UserClient) -> None:
+        self._own = own
+        self._combiner = Combiner()
+
+    async def ticket(self, client: UserClient, request: NewTicket) -> Frames:
+        """Answers `ticket`."""
+        topic = await client.look_up(request.topic, "write")
+        return [b"ok", format_token(await _new_ticket(client, topic, request.is_long))]
+
+    async def produce(self, client: UserClient, request: Produce) -> Frames:
+        """Answers `produce`."""
+        if request.ticket is not None:
+            return await self._produce_once(client, request.ticket, request.rows)
+        topic = await client.topic(request.topic, "write")
+        rows = request.rows
+        shares = _shares(rows, len(topic.partitions), self._combiner.turn)
+        size = request.size // len(shares)
+        sent = {
+            number: self._combiner.append(client, topic, number, [rows[index] for index in indexes], size)
+            for number, indexes in shares.items()
+        }
+        outcomes = {number: _outcome(await future) for number, future in sent.items()}
+        return produce_reply(topic.name.encode(), shares, outcomes)
+
+    async def _produce_once(self, client: UserClient, ticket: Ticket, rows: Sequence[Row]) -> Frames:
+        topic = await client.topic(ticket.topic, "write", partial(_fits, ticket, client))
+        has_changed = not _fits(ticket, client, topic)
+        if has_changed:  # its producer id may be another writer's here
+            ticket = await _new_ticket(client, topic, ticket.is_long)
+        if ticket.counter == COUNTER_MAX:
+            following = await _new_ticket(client, topic, ticket.is_long)
+        else:
+            following = replace(ticket, counter=ticket.counter + 1, partitions=len(topic.partitions))
+        shares = _shares(rows, ticket.partitions, ticket.producer_id)
+        batches = {number: [rows[index] for index in indexes] for number, indexes in shares.items()}
+        sent = {number: append(client, topic, number, batch, ticket) for number, batch in batches.items()}
+        outcomes: dict[int, Outcome] = {}
+        for number, future in sent.items():
+            reply = await future
+            if isinstance(reply, ProduceReply) and reply.duplicate:
+                outcomes[number] = await self._compare(topic, number, reply.base_offset, batches[number])
+            elif isinstance(reply, InvalidRecord | MessageTooLarge):  # a leader never refuses a batch that it has
+                outcomes[number] = with_known_outcome(reply)
+            else:
+                outcomes[number] = _outcome(reply)
+        return produce_reply(format_token(following), shares, outcomes, has_changed=has_changed)
+
+    async def _compare(self, topic: Topic, partition: int, first: int, rows: Sequence[Row]) -> Outcome:
+        """Returns the outcome of a duplicate. Its leader has compared only the number of records."""
+        offset = first
+        end = first + len(rows)
+        stored: list[Record] = []
+        cause = "they were deleted, compacted or damaged since"
+        try:
+            while offset < end:
+                chunk = (await fetch_next(self._own, topic, partition, offset, 1)).decode()
+                stored += [record for record in chunk.records if record.offset < end]
+                offset = chunk.next_offset
+        except ZBrokerError as error:
+            if not is_final(error):
+                return error
+            cause = str(error)
+        has_own_times = not stamps_records(topic)
+        for record in stored:
+            timestamp, *content = rows[record.offset - first]
+            is_other_time = has_own_times and timestamp not in (None, record.timestamp)
+            if is_other_time or content != [record.key, record.value, tuple(record.headers)]:
+                return Conflict(_USED)
+        if len(stored) == len(rows):
+            return first
+        return Conflict(
+            f"records with this ticket were stored before, and cannot be compared ({cause}); unless the ticket was "
+            "used for other records, these records are stored once",
+            outcome_unknown=True,
+        )
+
+
+async def _new_ticket(client: UserClient, topic: Topic, is_long: bool) -> Ticket:
+    reply = await client.run(ask(InitProducerId(), InitProducerIdReply))
+    return Ticket(topic.name, topic.topic_id, client.cluster_id, len(topic.partitions), reply.producer_id, 0, is_long)
+
+
+def _fits(ticket: Ticket, client: UserClient, topic: Topic) -> bool:
+    has_same_ids = ticket.topic_id == topic.topic_id and ticket.cluster_id == client.cluster_id
+    return has_same_ids and ticket.partitions <= len(topic.partitions)
+
+
+def _shares(rows: Sequence[Row], partitions: int, spread: int) -> dict[int, list[int]]:
+    """Returns the indexes of each partition's records. `spread` chooses the partition for records without a key."""
+    shares = defaultdict(list)
+    for index, (_, key, _, _) in enumerate(rows):
+        shares[spread % partitions if key is None else partition_of(key, partitions)].append(index)
+    return shares
+
+
+def _outcome(reply: ReplyOrError) -> Outcome:
+    if isinstance(reply, ProduceReply):
+        return reply.base_offset
+    assert isinstance(reply, ZBrokerError)
+    return Conflict(_USED) if isinstance(reply, ProducerFenced | OutOfOrderSequence) else reply
+
+
+def produce_reply(
+    token: bytes, shares: Mapping[int, Sequence[int]], outcomes: Mapping[int, Outcome], *, has_changed: bool = False
+) -> Frames:
+    """Returns the reply for the outcomes of a request's batches. Raises the error for `again` or `error`."""
+    errors = {number: outcome for number, outcome in outcomes.items() if isinstance(outcome, ZBrokerError)}
+    if errors:
+        return _incomplete_reply(token, shares, errors, [_CHANGED] if has_changed else [])
+    if has_changed:
+        return warning(token, "topic_changed", f"the records are stored, but {_CHANGED}")
+    places = [b""] * sum(map(len, shares.values()))
+    for number, first in outcomes.items():
+        assert isinstance(first, int)
+        for offset, index in enumerate(shares[number], first):
+            places[index] = b"%d %d" % (number, offset)
+    return [b"ok", token, *places]
+
+
+def _incomplete_reply(
+    token: bytes, shares: Mapping[int, Sequence[int]], errors: Mapping[int, ZBrokerError], notes: list[str]
+) -> Frames:
+    for error in errors.values():
+        if not is_final(error):
+            raise error
+    refused = [number for number, error in errors.items() if not error.outcome_unknown]
+    doubted = [number for number, error in errors.items() if error.outcome_unknown]
+    if doubted:
+        indexes = sorted(index for number in doubted for index in shares[number])
+        notes = [f"the outcome of {_listed(indexes)} is not known: {errors[doubted[0]]}", *notes]
+    if not refused:
+        return warning(token, "outcome_unknown", "; ".join(notes))
+    error = errors[refused[0]]
+    cause = str(error)
+    if misfits := error.details.get("indexes"):
+        cause += f"; correct {_listed([shares[refused[0]][index] for index in misfits])}"
+    if len(refused) == len(shares):
+        raise type(error)(cause)
+    indexes = sorted(index for number in refused for index in shares[number])
+    sentence = "; ".join([f"stored all but {_listed(indexes)}: {cause}", *notes])
+    return [*warning(token, error.code, sentence), " ".join(map(str, indexes)).encode()]
+
+
+def _listed(indexes: Sequence[int]) -> str:
+    if len(indexes) == 1:
+        return f"the record at index {indexes[0]}"
+    more = f" and {len(indexes) - INDEXES_SHOWN} more" if len(indexes) > INDEXES_SHOWN else ""
+    return f"the records at indexes {', '.join(map(str, indexes[:INDEXES_SHOWN]))}{more}"
