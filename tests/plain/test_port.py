@@ -1,0 +1,318 @@
+"""The plain port of a node with keys."""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import random
+import subprocess
+import sys
+import time
+
+import pytest
+import zmq
+from msgspec.structs import replace
+
+from zbroker.client.admin.batch_client import BatchClient
+from zbroker.plain.tokens import COUNTER_MAX, Cursor, Ticket, format_token, parse_token
+from zbroker.protocol import frames as wire
+from zbroker.protocol import messages
+from zbroker.security.keys import cluster_key, read_key
+from zbroker.testing.nodes import free_ports, running_node
+
+pytestmark = pytest.mark.processes
+NAMES = (f"t{number}" for number in itertools.count())
+KEYS = (b"d", b"a")
+"""They go to partitions 0 and 1 of two."""
+
+
+def attempts():
+    deadline = time.monotonic() + 60
+    while time.monotonic() < deadline:
+        yield
+    pytest.fail("waited in vain")
+
+
+class Caller:
+    """A client. With `chance`, it throws replies away and repeats their requests."""
+
+    def __init__(self, socket):
+        self.socket = socket
+        self.chance = None
+
+    def ask(self, *frames):
+        for _ in attempts():
+            self.socket.send_multipart([frame.encode() if isinstance(frame, str) else frame for frame in frames])
+            reply = self.socket.recv_multipart()
+            assert reply[:2] != [b"again", b"internal"]
+            if reply[0] != b"again" and not (self.chance and self.chance.random() < 0.4):
+                break
+        return reply
+
+    def token(self, *frames):
+        reply = self.ask(*frames)
+        assert reply[0] == b"ok", reply
+        return reply[1]
+
+    def read(self, cursor, count):
+        values = []
+        for _ in attempts():
+            status, cursor, *records = self.ask("fetch", cursor)
+            assert status == b"ok", records
+            values += records[2::3]
+            if len(values) >= count:
+                break
+        return cursor, values
+
+
+@pytest.fixture(scope="module")
+def node(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("plain")
+    key = cluster_key(folder / "cluster.key")
+    key.write()
+    with running_node(folder, key=key.path, plain=True, topics={"fsync": "never"}) as running:
+        yield running
+
+
+@pytest.fixture(scope="module")
+def admin(node):
+    with BatchClient(node.servers, key=node.key) as client:
+        client.add_user("ann", node.config.with_name("ann.key"), read="t*", write="t*", group="t*")
+        client.add_user("writer", node.config.with_name("writer.key"), write="t*")
+        client.add_user("gone", node.config.with_name("gone.key"), read="t*")
+        yield client
+
+
+@pytest.fixture
+def connect(node, admin):
+    def connect(user, address=node.plain, kind=zmq.REQ):
+        socket = stack.enter_context(context.socket(kind))
+        socket.linger = 0
+        socket.rcvtimeo = 60_000
+        if user:
+            key = read_key(node.config.with_name(f"{user}.key"))
+            key.connect(socket, key.cluster[0])
+        socket.connect(f"tcp://{address}")
+        return Caller(socket)
+
+    with zmq.Context() as context, contextlib.ExitStack() as stack:
+        yield connect
+
+
+@pytest.fixture
+def ann(connect):
+    return connect("ann")
+
+
+@pytest.fixture
+def topic(admin):
+    return admin.create_topic(next(NAMES), partitions=2).name
+
+
+def forged(text, kind, **fields):
+    return format_token(replace(parse_token(text, kind), **fields))
+
+
+def test_a_ticket_stores_once_and_only_its_own_records(connect, topic):
+    writer = connect("writer")  # the port compares with its own key
+    ticket = writer.token("ticket", topic)
+    request = "produce", ticket, "a", "1", "d", "2", "a", "3"
+    reply = writer.ask(*request)
+    assert reply[2:] == [b"1 0", b"0 0", b"1 1"]
+    assert writer.ask(*request) == reply
+    assert writer.ask("produce", ticket, "d", "other")[:2] == [b"error", b"conflict"]
+    assert writer.ask("produce", ticket, "a", "1")[:2] == [b"error", b"conflict"]
+    assert writer.ask("produce", reply[1], "d", "4")[2:] == [b"0 1"]
+    assert writer.ask("produce", ticket, "d", "2")[:2] == [b"error", b"conflict"]
+
+
+def test_deleted_records_are_a_gap_and_cannot_be_compared(ann, admin, topic):
+    cursor = ann.token("consume", topic)
+    request = "produce", ann.token("ticket", topic), "d", "1"
+    ann.token(*request)
+    ann.token("produce", topic, "d", "2")
+    admin.delete_records(topic, 0, 1)
+    assert ann.ask(*request)[::2] == [b"warning", b"outcome_unknown"]
+    reply = ann.ask("fetch", cursor)
+    assert reply[::2] == [b"warning", b"deleted"]
+    assert ann.read(reply[1], 1)[1] == [b"2"]
+
+
+@pytest.mark.parametrize("field", ["cluster_id", "topic_id"])
+def test_a_foreign_ticket_gets_a_new_producer_id(ann, topic, field):
+    ticket = ann.token("ticket", topic)
+    ann.token("produce", ticket, "d", "same")
+    request = "produce", forged(ticket, Ticket, **{field: "other"}), "d", "same"
+    reply = ann.ask(*request)
+    assert reply[::2] == [b"warning", b"topic_changed"]
+    assert ann.ask(*request) == reply
+    assert ann.ask("produce", reply[1], "d", "next")[2:] == [b"0 2"]
+
+
+def test_the_last_counter_is_followed_by_a_new_producer_id(ann, topic):
+    ticket = forged(ann.token("ticket", topic), Ticket, counter=COUNTER_MAX)
+    assert ann.ask("produce", ann.token("produce", ticket, "d", "1"), "d", "2")[2:] == [b"0 1"]
+
+
+def test_error_means_that_nothing_was_stored(ann, admin, topic):
+    admin.set_schema(topic, {"type": "object"})
+    ticket = ann.token("ticket", topic)
+    assert ann.ask("produce", ticket, "a", "{}", "a", "x")[:2] == [b"error", b"invalid_record"]
+    reply = ann.ask("produce", ticket, "a", "{}", "d", "{}", "a", "x")
+    assert reply[::2] == [b"warning", b"invalid_record", b"0 2"]
+    assert reply[3].endswith(b"correct the record at index 2")
+    assert ann.ask("produce", reply[1], "a", "{}", "d", "{}")[2:] == [b"1 0", b"0 1"]
+
+
+@pytest.mark.parametrize("misfits", [set(), {7}])
+def test_combined_writes_have_their_own_outcomes(connect, ann, admin, topic, misfits):
+    admin.set_schema(topic, {"type": "object"})
+    dealer = connect("ann", kind=zmq.DEALER).socket
+    values = [b"x" if number in misfits else b'{"n":%d}' % number for number in range(20)]
+    for value in values:
+        dealer.send_multipart([value, b"", b"produce", topic.encode(), b"d", value])
+    replies = [dealer.recv_multipart() for _ in values]
+    _, stored = ann.read(ann.token("consume", topic, "from=earliest"), len(values) - len(misfits))
+    for value, _, status, _, place in replies:
+        assert status == b"error" if value == b"x" else place == b"0 %d" % stored.index(value)
+
+
+def test_added_partitions_double_nothing_and_are_read_whole(ann, admin, topic):
+    follower = ann.token("consume", topic)
+    member = "consume", topic, f"group={topic}", "name=n"
+    ann.token("fetch", ann.token(*member))
+    request = "produce", ann.token("ticket", topic), "a", "1"
+    ann.token(*request)
+    admin.alter_topic(topic, partitions=4)
+    ticket = ann.token("ticket", topic)
+    assert ann.ask(*request)[2:] == [b"1 0"]
+    assert ann.ask("produce", ticket, "a", "2")[2:] == [b"3 0"]
+    for cursor in (follower, ann.token(*member)):
+        assert sorted(ann.read(cursor, 2)[1]) == [b"1", b"2"]
+
+
+def test_the_long_form_has_timestamps_headers_and_tombstones(ann, topic):
+    cursor = ann.token("consume", topic, "form=long")
+    ticket = ann.token("ticket", topic, "form=long")
+    rest = "d", "v", "unit=%FF%26&flag&empty=", "5 deleted", "d", "", ""
+    for _ in range(2):
+        ann.token("produce", ticket, "7", *rest)
+    assert ann.ask("produce", ticket, "8", *rest)[:2] == [b"error", b"conflict"]
+    expected = [b"0 0 7", b"d", b"v", b"unit=%FF%26&flag&empty=", b"0 1 5 deleted", b"d", b"", b""]
+    assert ann.ask("fetch", cursor)[2:] == expected
+
+
+def test_a_cursor_notices_another_history(ann, topic):
+    ann.token("produce", topic, "d", "1")
+    cursor = ann.token("consume", topic)
+    ann.token("produce", topic, "d", "2")
+    offset, fingerprint, since, epoch = parse_token(cursor, Cursor).places[0]
+    assert epoch >= 0
+    other = forged(cursor, Cursor, places={0: (offset, fingerprint ^ 1, since, epoch)})
+    assert ann.ask("fetch", other)[::2] == [b"warning", b"diverged"]
+    reply = ann.ask("fetch", forged(cursor, Cursor, topic_id="other"))
+    assert reply[::2] == [b"warning", b"topic_changed"]
+    assert ann.read(reply[1], 2)[1] == [b"1", b"2"]
+
+
+def test_a_member_commits_its_start_and_each_reply_with_the_epoch(ann, admin, topic):
+    def committed():
+        return next((one.offset, one.leader_epoch) for one in admin.committed(topic) if one.partition == 0)
+
+    ann.token("produce", topic, "d", "old")
+    cursor = ann.token("consume", topic, f"group={topic}", "max=1")
+    ann.token("produce", topic, "d", "1", "d", "2")
+    cursor = ann.token("fetch", cursor)
+    assert committed() == (1, 0)
+    cursor, values = ann.read(cursor, 2)
+    assert (values, committed()) == ([b"1", b"2"], (2, 0))
+    assert ann.ask("leave", cursor) == ann.ask("leave", cursor) == [b"ok"]
+    assert committed() == (3, 0)
+    assert ann.ask("fetch", cursor)[::2] == [b"warning", b"member_fenced"]
+
+
+def test_the_later_program_keeps_a_name(ann, topic):
+    member = "consume", topic, f"group={topic}", "name=n"
+    joining = ann.token(*member)
+    earlier = ann.token("fetch", joining)
+    later = ann.token("fetch", ann.token(*member))
+    assert ann.ask("fetch", earlier)[:2] == [b"error", b"member_fenced"]
+    ann.token("fetch", joining)  # as from a node that was frozen
+    assert ann.ask("fetch", later)[::2] == [b"warning", b"member_fenced"]
+
+
+def test_an_assignment_is_repeated_while_the_cursor_lacks_it(ann, topic):
+    cursor = ann.token("fetch", ann.token("consume", topic, f"group={topic}"))
+    for _ in range(3):
+        assert parse_token(ann.token("fetch", forged(cursor, Cursor, places={})), Cursor).places.keys() == {0, 1}
+
+
+def test_no_right_follows_from_a_token_or_from_kept_records(connect, ann, admin, topic):
+    ann.token("produce", topic, "d", "1", "d", "2")
+    cursor = ann.token("consume", topic, "from=earliest", "max=1")
+    ann.read(cursor, 2)
+    gone = connect("gone")
+    following, _ = gone.read(cursor, 1)
+    admin.create_topic("secret")
+    secret_id = parse_token(connect("cluster").token("consume", "secret"), Cursor).topic_id
+    for caller, *request in [
+        (connect("writer"), "fetch", cursor),
+        (connect("writer"), "fetch", following),
+        (gone, "produce", ann.token("ticket", topic), "", "v"),
+        (gone, "fetch", ann.token("consume", topic, f"group={topic}")),
+        (ann, "consume", topic, "group=other"),
+        (ann, "fetch", forged(cursor, Cursor, topic="secret", topic_id=secret_id)),
+    ]:
+        assert caller.ask(*request)[:2] == [b"error", b"forbidden"]
+    admin.remove_user("gone")
+    assert any(gone.ask("fetch", following)[:2] == [b"error", b"key_refused"] for _ in attempts())
+    ann.token("produce", topic, "d", "3")
+
+
+def test_only_the_clusters_key_acts_for_a_user(connect, node):
+    key = read_key(node.config.with_name("writer.key")).pair.public
+    head = wire.encode(messages.AsUser(id=5, key=key, request=messages.Metadata(topics=[])))
+    assert wire.decode_reply(connect("ann", node.servers).ask(head)[0]).code == "forbidden"
+    reply = wire.decode_reply(connect("cluster", node.servers).ask(head)[0])
+    assert (reply.id, reply.user) == (5, "writer")
+
+
+@pytest.mark.parametrize("members", [0, 1, pytest.param(2, marks=pytest.mark.long)])
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 4))])
+def test_lost_replies_lose_and_double_nothing(ann, topic, seed, members):
+    chance = ann.chance = random.Random(seed)
+    options = [f"group={topic}"] if members else []
+    cursors = [ann.token("consume", topic, "max=3", *options) for _ in range(members or 1)]
+    ticket = ann.token("ticket", topic)
+    written = [(chance.choice([*KEYS, b""]), b"%d" % number) for number in range(60)]
+    for at in range(0, len(written), 4):
+        ticket = ann.token("produce", ticket, *itertools.chain(*written[at : at + 4]))
+    read = []
+    for _ in attempts():
+        at = chance.randrange(len(cursors))
+        status, cursors[at], *records = ann.ask("fetch", cursors[at])
+        assert status == b"ok", records
+        read += zip(records[1::3], records[2::3], strict=True)
+        if len(read) >= len(written):
+            break
+    assert sorted(read, key=lambda record: record[0]) == sorted(written, key=lambda record: record[0])
+    ends = parse_token(ann.token("consume", topic), Cursor).places.values()
+    assert sum(end[0] for end in ends) == len(written)
+    assert all(ann.ask("leave", cursor) == [b"ok"] for cursor in cursors)
+
+
+@pytest.mark.long
+def test_a_port_on_a_device_acts_as_its_user(connect, node, topic):
+    address = f"127.0.0.1:{free_ports(1)}"
+    options = ["--listen", address, "--servers", node.servers, "--key", node.config.with_name("writer.key")]
+    with subprocess.Popen([sys.executable, "-m", "zbroker", "plain", *options], stderr=subprocess.PIPE) as process:
+        try:
+            caller = connect("", address)
+            request = "produce", caller.token("ticket", topic), "d", "1"
+            assert caller.ask(*request)[2:] == [b"0 0"]
+            assert caller.ask(*request)[::2] == [b"warning", b"outcome_unknown"]
+            assert caller.ask("consume", topic)[:2] == [b"error", b"forbidden"]
+        finally:
+            process.terminate()
+        assert b"Traceback" not in process.communicate()[1]
+    assert process.returncode == 0
