@@ -42,7 +42,7 @@ cluster:                         # the same on every machine of a cluster;
   #   tombstone_grace: 1d        # how long a compacted topic keeps tombstones
   #   min_dirty: 50              # percent of a log that is new when it is compacted
 
-plain: 127.0.0.1:5580            # for ZeroMQ clients in any language (docs/plain.md); not served unless set
+plain: 127.0.0.1:5595            # for ZeroMQ clients in any language (docs/plain.md); not served unless set
 
 # http: 127.0.0.1:5554           # /metrics and /health; not served unless set
 # http_hosts: []                 # more host names for HTTP requests, such as lab1.example.org; IP addresses always work

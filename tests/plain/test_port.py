@@ -237,8 +237,10 @@ def test_the_later_program_keeps_a_name(ann, topic):
     earlier = ann.token("fetch", joining)
     later = ann.token("fetch", ann.token(*member))
     assert ann.ask("fetch", earlier)[:2] == [b"error", b"member_fenced"]
-    ann.token("fetch", joining)  # as from a node that was frozen
-    assert ann.ask("fetch", later)[::2] == [b"warning", b"member_fenced"]
+    ann.socket.send_multipart([b"fetch", joining])  # as from a node that was frozen
+    assert ann.socket.recv_multipart()[:2] == [b"again", b"not_ready"]
+    ann.token("produce", topic, "d", "1")
+    assert ann.read(later, 1)[1] == [b"1"]
 
 
 def test_an_assignment_is_repeated_while_the_cursor_lacks_it(ann, topic):
@@ -282,14 +284,14 @@ def test_only_the_clusters_key_acts_for_a_user(connect, node):
 def test_lost_replies_lose_and_double_nothing(ann, topic, seed, members):
     chance = ann.chance = random.Random(seed)
     options = [f"group={topic}"] if members else []
-    cursors = [ann.token("consume", topic, "max=3", *options) for _ in range(members or 1)]
+    cursors = [ann.token("consume", topic, "max=7", *options) for _ in range(members or 1)]
     ticket = ann.token("ticket", topic)
     written = [(chance.choice([*KEYS, b""]), b"%d" % number) for number in range(60)]
     for at in range(0, len(written), 4):
         ticket = ann.token("produce", ticket, *itertools.chain(*written[at : at + 4]))
     read = []
-    for _ in attempts():
-        at = chance.randrange(len(cursors))
+    for turn, _ in enumerate(attempts()):
+        at = turn % len(cursors)
         status, cursors[at], *records = ann.ask("fetch", cursors[at])
         assert status == b"ok", records
         read += zip(records[1::3], records[2::3], strict=True)
@@ -316,3 +318,33 @@ def test_a_port_on_a_device_acts_as_its_user(connect, node, topic):
             process.terminate()
         assert b"Traceback" not in process.communicate()[1]
     assert process.returncode == 0
+
+
+@pytest.mark.long
+def test_a_backlog_beyond_the_kept_records_is_read_whole(ann, admin):
+    topic = admin.create_topic(next(NAMES), partitions=16).name
+    written = [b"%01000d" % number for number in range(16_000)]
+    for key in range(16):
+        ann.token("produce", topic, *itertools.chain(*((str(key), value) for value in written[key::16])))
+    assert sorted(ann.read(ann.token("consume", topic, "from=earliest"), len(written))[1]) == written
+
+
+@pytest.mark.long
+def test_tokens_outlive_the_node_and_have_each_records_epoch(connect, tmp_path):
+    with running_node(tmp_path, key="", plain=True) as node:
+        with BatchClient(node.servers, key="") as admin:
+            admin.create_topic("t")
+        caller = connect("", node.plain)
+        cursor = caller.token("consume", "t", "max=1")
+        request = "produce", caller.token("ticket", "t"), "", "1"
+        caller.token(*request)
+        node.kill()
+        node.start()
+        caller = connect("", node.plain)
+        caller.token("produce", caller.token(*request), "", "2")
+        epochs = []
+        for expected in (b"1", b"2"):
+            cursor, values = caller.read(cursor, 1)
+            assert values == [expected]
+            epochs.append(parse_token(cursor, Cursor).places[0][3])
+        assert 0 == epochs[0] < epochs[1]

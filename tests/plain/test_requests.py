@@ -23,7 +23,7 @@ from zbroker.protocol.messages import Ancestor, Partition, Topic
 
 NOW = 1_800_000_000_000
 TICKET = Ticket("t", "a", "c", 2, 7, 3, False)
-CURSOR = Cursor("t", "a", 100, False, {0: (5, 9, 0, 1)}, Member("g", "n", 30, "m", [4], 2, {0}), 6)
+CURSOR = Cursor("t", "a", 100, False, {0: (5, 9, 0, 1)}, Member("g", "n", 30, "m", [(4, 0)], 2, {0}), 6)
 SHORT = format_token(TICKET)
 LONG = format_token(replace(TICKET, is_long=True))
 VALID = [
@@ -39,7 +39,7 @@ VALID = [
 
 def test_tokens_of_format_1_stay_readable():
     assert parse_token(b"ticket:1:xovnyZehdKFhoWMCBwPC", Ticket) == TICKET
-    assert parse_token(b"cursor:1:55sWXZehdKFhZMKBAJQFCQABl6FnoW4eoW2RBAKRAAY=", Cursor) == CURSOR
+    assert parse_token(b"cursor:1:twkOXJehdKFhZMKBAJQFCQABl6FnoW4eoW2RkgQAApEABg==", Cursor) == CURSOR
 
 
 @pytest.mark.parametrize(

@@ -20,7 +20,7 @@ NODE = "node: a\ndata: data\ncluster: {name: c, nodes: {a: '127.0.0.1:5550'}}\n"
 @pytest.mark.parametrize(
     ("text", "problem"),
     [
-        ("plain: 0.0.0.0:5580", "there is no key"),
+        ("plain: 0.0.0.0:5595", "there is no key"),
         ("plain: {listen: '127.0.0.1:5551'}", "needs for itself"),
         ("kafka: 127.0.0.1:9092\nplain: 127.0.0.1:9092", "that of 'kafka'"),
     ],
@@ -35,7 +35,7 @@ def test_an_existing_file_gets_no_port(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("nodes", "port", "kafka"), [(5, 5550, None), (2, 5550, 5580), (1, 5580, None), (1, 65532, None)]
+    ("nodes", "port", "kafka"), [(5, 5550, None), (2, 5550, 5595), (1, 5595, None), (1, 65532, None)]
 )
 def test_dev_keeps_clear_of_its_other_ports(tmp_path, nodes, port, kafka):
     files = write_configs(tmp_path, nodes, port, kafka=kafka, plain=_plain_ports(nodes, port, kafka, None))

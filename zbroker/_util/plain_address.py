@@ -10,7 +10,7 @@ from zbroker._util import listening
 from zbroker.errors import AddressInUse
 from zbroker.units import Address
 
-PLAIN_PORT = 5580
+PLAIN_PORT = 5595
 BACKLOG = 1024
 
 

@@ -290,8 +290,6 @@ def _optional_ports(nodes: Sequence[tuple[str, Address]]) -> Iterator[tuple[str,
         host = plain_host(address.host)
         ports = {"http": take(host, address.port + addresses.PORTS_PER_NODE), "kafka": take(host, KAFKA_PORT)}
         plain = min(address.port + PLAIN_PORT - DEFAULT_PORT, PORT_MAX)
-        if (host, plain) in taken:  # by a further node, whose next port is for HTTP
-            plain = min(plain + addresses.PORTS_PER_NODE + 1, PORT_MAX)
         yield name, {**ports, "plain": take(host, plain)}
 
 

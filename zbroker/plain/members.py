@@ -36,8 +36,13 @@ _FIRST_ADDED = re.compile(r"plain: whole from partition ([0-9]{1,5})")
 
 def new_member_id(former: str = "") -> str:
     """Returns a member id. It begins with the time of the program's `consume`, which a `former` id passes on."""
-    began = former.rpartition("-")[0] or f"{_ID_PREFIX}{now_ms():012x}"
+    began = _began(former) or f"{_ID_PREFIX}{now_ms():012x}"
     return f"{began}-{secrets.token_hex(8)}"
+
+
+def _began(member_id: str) -> str:
+    """Returns the part of an id that sorts programs by their `consume`; empty for other kinds of clients."""
+    return member_id.rpartition("-")[0] if member_id.startswith(_ID_PREFIX) else ""
 
 
 class Membership:
@@ -51,12 +56,19 @@ class Membership:
 
     async def renew(self) -> Frames | None:
         """Commits, and sends the heartbeat. Returns the reply if the member's partitions have changed."""
+        began = _began(self._member.id)
+        if self._member.epoch == 0 and _began(await self._holder_of_name()) > began:
+            # A node that was frozen passes on the first fetch of a program that has ended. Clocks can differ, so the
+            # refusal lasts only as long as the other member.
+            raise NotReady(self._name_taken())
         try:
             await self._commit()
             assigned = await self._heartbeat()
             return None if assigned == self._cursor.places.keys() else await self._take(assigned)
         except MemberFenced:
-            await self._check_name()
+            holder = await self._holder_of_name()
+            if holder and not "" < _began(holder) <= began:  # else two programs would take turns for ever
+                raise MemberFenced(self._name_taken()) from None
             return self._after_fence()
 
     async def leave(self) -> Frames:
@@ -117,7 +129,7 @@ class Membership:
         cursor = self._cursor
         member = self._member
         # A coordinator tells an assignment once, and that reply can be lost on its way to the client. It tells it again
-        # when a member newly claims a partition that it does not hold, so each heartbeat claims another impossible one.
+        # when a member newly claims a partition that it does not hold, so each heartbeat claims an impossible number.
         impossible = random.randrange(PARTITIONS_MAX, 2**31)
         request = messages.GroupHeartbeat(
             group=member.group, member_id=member.id, member_epoch=member.epoch,
@@ -163,28 +175,28 @@ class Membership:
         return sorted(expired & added)
 
     async def _begin(self, number: int) -> None:
-        reader = Reader(self._client, self._topic, number)
-        starts = self._member.starts
-        offset = starts[number] if number < len(starts) else await reader.offset_of("earliest")
-        self._cursor.places[number] = place_of(await reader.position_at(offset))
+        if number < len(self._member.starts):
+            offset, epoch = self._member.starts[number]
+            position = Position(offset, epoch=epoch)
+        else:
+            position = Position(await Reader(self._client, self._topic, number).offset_of("earliest"))
+        self._cursor.places[number] = place_of(position)
         self._member.uncommitted.add(number)
 
-    async def _check_name(self) -> None:
-        """Raises `MemberFenced` if a later program has the member's name. Else the two would take turns for ever."""
+    async def _holder_of_name(self) -> str:
+        """Returns the id of the group's member with this member's name; empty if there is none."""
         member = self._member
         if not member.name:
-            return
+            return ""
         try:
             reply = await self._ask(messages.DescribeGroup(group=member.group), messages.DescribeGroupReply)
         except UnknownGroup:
-            return
-        for other in reply.members:
-            # A node that was frozen may still pass on the first fetch of an earlier program.
-            is_earlier = _ID_PREFIX < other.member_id.rpartition("-")[0] <= member.id.rpartition("-")[0]
-            if other.instance_id == member.name and not is_earlier:
-                raise MemberFenced(
-                    f"another program has joined group {member.group!r} as {member.name!r}; give each its own name="
-                )
+            return ""
+        return next((other.member_id for other in reply.members if other.instance_id == member.name), "")
+
+    def _name_taken(self) -> str:
+        member = self._member
+        return f"another program has joined group {member.group!r} as {member.name!r}; give each its own name="
 
     def _after_fence(self) -> Frames:
         member = self._member

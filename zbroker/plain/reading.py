@@ -23,6 +23,8 @@ WAIT_S = 1.0
 REPLY_BYTES = 1 << 20
 FETCH_BYTES_A_RECORD = 1000
 FETCH_BYTES_MIN = 4 << 10
+FETCH_ALL_EVERY = 256
+"""Requests after which all partitions are fetched in any case, so that no partition starves."""
 _BEGINNING = place_of(Position(0))
 
 
@@ -30,13 +32,17 @@ async def consume(client: UserClient, request: Consume) -> Frames:
     """Answers `consume`. A member joins with its first fetch, so that a repeated `consume` leaves nobody behind."""
     topic = await client.look_up(request.topic, "read")
     cursor = Cursor(topic.name, topic.topic_id, request.records_max, request.is_long)
-    starts = [0] * len(topic.partitions)
+    starts = [(0, -1)] * len(topic.partitions)
 
     async def locate(number: int) -> None:
         reader = Reader(client, topic, number)
-        starts[number] = await reader.offset_of("earliest" if request.from_earliest else "latest")
-        if not request.group:
-            cursor.places[number] = place_of(await reader.position_at(starts[number]))
+        ends = await reader.ends()
+        if request.group:
+            starts[number] = ends.offset, ends.last_fetched_epoch
+        elif request.from_earliest:
+            cursor.places[number] = place_of(Position(ends.log_start_offset))
+        else:
+            cursor.places[number] = place_of(await reader.position_at(ends.offset))
 
     await for_each(range(len(starts)), locate)
     if request.group:
@@ -75,11 +81,16 @@ async def fetch(client: UserClient, cursor: Cursor, reads: Reads) -> Frames:
         return reply
     share = REPLY_BYTES // max(1, len(cursor.places))
     size = max(FETCH_BYTES_MIN, min(share, cursor.records_max * FETCH_BYTES_A_RECORD))
-    own = [reads.at(client, topic, number, place, size) for number, place in cursor.places.items()]
+    places = list(cursor.places.items())
+    first = cursor.turn % max(1, len(places))
+    places = places[first:] + places[:first]
+    # With little room, further fetches would push out records that were fetched, and not delivered yet.
+    may_fetch = reads.has_room or cursor.turn % FETCH_ALL_EVERY == 0
+    own = [] if may_fetch else reads.finished(client, topic, places)
+    own = own or [reads.at(client, topic, number, place, size) for number, place in places]
     if all(read.result is None for read in own):
         await _wait(own, until)
-    first = cursor.turn % max(1, len(own))
-    return _collect(cursor, own[first:] + own[:first], reads)
+    return _collect(cursor, own, reads)
 
 
 def _fits(cursor: Cursor, topic: Topic) -> bool:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import OrderedDict
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from copy import copy
 from time import monotonic
 from typing import TypeVar
@@ -68,6 +68,16 @@ class Reads:
         self._running: dict[_Key, tuple[Read, asyncio.Task[None]]] = {}
         self._kept: OrderedDict[_Key, Read] = OrderedDict()
         self._kept_bytes = 0
+
+    @property
+    def has_room(self) -> bool:
+        """Whether there is plenty of room for further records."""
+        return self._kept_bytes < KEPT_BYTES_MAX // 4
+
+    def finished(self, client: UserClient, topic: Topic, places: Iterable[tuple[int, Place]]) -> list[Read]:
+        """Returns the reads that have a result, given each partition's place."""
+        kept = (self._kept.get((client, topic.topic_id, number, place)) for number, place in places)
+        return [read for read in kept if read is not None and read.result is not None]
 
     def at(self, client: UserClient, topic: Topic, partition: int, place: Place, size: int) -> Read:
         """Returns the read at a place, and starts a fetch of about `size` bytes if that is needed."""

@@ -50,7 +50,8 @@ class Member(msgspec.Struct, array_like=True):
     """A reader's membership in a group.
 
     Attributes:
-        starts: by partition, where to begin without a committed offset. Further partitions are read whole.
+        starts: by partition, the offset and leader epoch at which to begin without a committed offset. Further
+            partitions are read whole.
         uncommitted: the partitions whose places the next request commits.
     """
 
@@ -58,7 +59,7 @@ class Member(msgspec.Struct, array_like=True):
     name: GroupName
     timeout: Annotated[int, Meta(ge=TIMEOUT_MIN_S, le=TIMEOUT_MAX_S)]
     id: Id
-    starts: Annotated[list[_Count], Meta(max_length=PARTITIONS_MAX)]
+    starts: Annotated[list[tuple[_Count, Epoch]], Meta(max_length=PARTITIONS_MAX)]
     epoch: Annotated[int, Meta(ge=0, le=2**31 - 1)] = 0
     uncommitted: set[_Partition] = set()
 

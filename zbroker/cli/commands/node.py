@@ -138,7 +138,7 @@ def _stop_when_stdin_closes() -> None:
     metavar="PORT",
     type=WholeNumber(0, 65000),
     help="The plain port, for ZeroMQ clients in any language; 0 turns it off. Further nodes use the following ports. "
-    "The default is 5580, or a free port if that is taken or --port is changed.",
+    "The default is 5595, or a free port if that is taken or --port is changed.",
 )
 @click.option(
     "--services",
