@@ -13,6 +13,7 @@ from zbroker._util.plain_address import free_port
 from zbroker.cli.commands.node import _plain_ports, write_configs
 from zbroker.errors import ConfigError
 from zbroker.node import gateway_process
+from zbroker.testing.nodes import NodeProcess, wait_for
 
 NODE = "node: a\ndata: data\ncluster: {name: c, nodes: {a: '127.0.0.1:5550'}}\n"
 
@@ -55,3 +56,20 @@ def test_a_taken_port_is_a_problem_and_stops_nothing(tmp_path, monkeypatch):
                 time.sleep(0.01)
     assert "change 'plain' in the node's file" in gateway.problem
     assert events == ["gateway_failed"]
+
+
+@pytest.mark.long
+@pytest.mark.processes
+def test_a_port_that_cannot_run_is_a_finding_until_it_runs(tmp_path):
+    node = NodeProcess(tmp_path, plain=True)
+
+    def mentions():
+        return node.log.read_text().count("does not serve all its clients: its plain port could not be started")
+
+    try:
+        with socket.create_server(("127.0.0.1", config.load(node.config).plain.port)):
+            node.start()
+            wait_for(lambda: mentions() == 1, 60, "the finding")
+        wait_for(lambda: mentions() == 2, 60, "the end of the finding")
+    finally:
+        node.kill()

@@ -154,6 +154,7 @@ def run_node(
         def on_tick() -> None:
             metrics_cache.on_tick()
             supervisor.on_tick()
+            broker.health.facts.failing_gateways = {one.title: one.problem for one in gateways if one.problem}
 
         listener.push_meter.throttle = broker.authorizer.throttle
         reactor = Reactor(

@@ -17,6 +17,7 @@ KNOWN_TO_ALL = frozenset({
 })  # fmt: skip
 KNOWN_TO_SUBJECT = frozenset({
     "waiting", "disk_full", "disk_filling", "disk_stalled", "limit_reached", "records_set_aside", "no_keys",
+    "gateway_failing",
     "other_disk", "not_voting", "not_in_sync", "node_busy", "services_not_reloaded", "service_failing",
     "service_waiting", "unreachable",
 })  # fmt: skip

@@ -36,6 +36,7 @@ from zbroker.metadata.health.node_checks import (
     disk_full,
     disk_stalled,
     foreign_nodes,
+    gateway_failing,
     limit_reached,
     never_there,
     no_keys,
@@ -121,6 +122,7 @@ NODE_CHECKS = (
     Check("disk_filling", False, "a node's disk will be full at the present rate", disk_filling),
     Check("not_upgraded", True, "a node still runs the first release", not_upgraded),
     Check("no_keys", False, "a node of the first release still lets everybody in", no_keys),
+    Check("gateway_failing", False, "a node's plain port or Kafka gateway cannot run", gateway_failing),
     Check("queue_full", True, "a queue has set so many jobs aside that newer records wait", queue_full),
     Check("queue_holds_retention", False, "a queue keeps a topic beyond its retention", queue_holds_retention),
     Check(

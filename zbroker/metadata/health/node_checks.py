@@ -110,6 +110,7 @@ class NodeFacts(msgspec.Struct, kw_only=True):
         set_aside: the folders with records that the node has set aside, each with the name of its topic.
         damaged: the partitions that it leads although records are damaged.
         lost: the partitions in which it has lately skipped records that the leader lacked too.
+        failing_gateways: how the Kafka gateway or the plain port keeps failing, by its title.
         is_exposed: other machines can reach the node, and its file has neither a key nor `open: true`.
         queues: those that the node coordinates.
         held_partitions: those that it leads, and that queues keep beyond their retention.
@@ -140,6 +141,7 @@ class NodeFacts(msgspec.Struct, kw_only=True):
     damaged: list[DamagedPartition] = []
     lost: list[DamagedPartition] = []
     is_exposed: bool = False
+    failing_gateways: dict[str, str] = {}
     queues: list[QueueReport] = []
     held_partitions: list[HeldPartition] = []
     transactions: list[UnfinishedTransaction] = []
@@ -182,6 +184,13 @@ def no_keys(facts: NodeFacts) -> Iterator[Problem]:
             "cluster's name to keep it so, or 'key: cluster.key' with a new key",
             "zbroker key new cluster.key",
         )
+
+
+def gateway_failing(facts: NodeFacts) -> Iterator[Problem]:
+    """Finds a Kafka gateway or plain port that cannot run."""
+    if facts.failing_gateways:
+        causes = "; ".join(f"its {title} {problem}" for title, problem in facts.failing_gateways.items())
+        yield Problem(facts.node, f"{facts.node} does not serve all its clients: {causes}. See that node's log")
 
 
 def not_upgraded(facts: NodeFacts) -> Iterator[Problem]:
