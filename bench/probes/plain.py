@@ -162,7 +162,7 @@ def measure_readers(trial: Trial, admin: Admin, readers: int) -> bool:
 
 def port_process(node_pid: int) -> int | None:
     for child in psutil.Process(node_pid).children(recursive=True):
-        if any("zbroker.plain" in word for word in child.cmdline()):
+        if "plain" in child.cmdline():
             return child.pid
     return None
 

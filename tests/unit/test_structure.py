@@ -108,3 +108,9 @@ def test_a_transition_that_the_table_lacks_is_refused() -> None:
     session = FollowerProgress("n2", 1, CatchUpThrottle(1), state="waiting")
     with pytest.raises(AssertionError, match="from waiting to streaming"):
         session.state = "streaming"
+
+
+def test_the_node_package_still_exports_run_node() -> None:
+    from zbroker.node import run, run_node
+
+    assert run_node is run.run_node

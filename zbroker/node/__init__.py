@@ -4,3 +4,15 @@
 clients, `peers` the other nodes, and `monitoring` whoever watches. Gateways use some of these parts, so importing
 the package does not load the broker.
 """
+
+from __future__ import annotations
+
+import importlib
+from typing import Any
+
+
+def __getattr__(name: str) -> Any:
+    """Loads `run_node` when it is first used."""
+    if name == "run_node":
+        return importlib.import_module("zbroker.node.run").run_node
+    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
