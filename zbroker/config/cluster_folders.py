@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import itertools
 import json
 import os
@@ -29,6 +30,24 @@ PORT_MAX = 65535
 HOME = "/var/lib/zbroker"
 """Where the systemd unit expects a node's folder."""
 PROGRAM_FOLDERS = ("/opt/zbroker/.venv/bin", "/usr/local/bin", "/usr/bin")
+SHARED = "shared"
+"""The folder with the files that `zbroker cluster deploy` gives to every node."""
+COPIED_FILES = ("cluster.yaml", "cluster.key")
+"""The shared files of which each node's folder has a copy."""
+COPIES_RECORD = ".deployed.json"
+"""The hashes of the copies as zbroker wrote them, which tell an outdated copy from an edited copy."""
+
+_GITIGNORE = f"""\
+# Secrets. Keep a copy of them in a safe place.
+*.key
+*.env
+keys/
+
+{COPIES_RECORD}
+.replaced-*
+__pycache__/
+/wheels/
+"""
 
 _NODE = """\
 # A node on this machine: `zbroker run node.yaml`. Paths start at this file's folder, so the folder can be anywhere.
@@ -59,7 +78,7 @@ nodes:
 {nodes}
 # session_timeout: 1s            # a node that is silent for this long is taken for dead
 {defaults}
-# Programs that the nodes start and watch. After a change, copy this file to each machine and reload its node.
+# Programs that the nodes start and watch. Edit shared/cluster.yaml, and run `zbroker cluster deploy`.
 # services:
 #   sensors:                     # one copy in the cluster, which moves when its machine fails
 #     zbroker: bridge mqtt://mqtt.lan/plant/# topic:readings
@@ -210,10 +229,8 @@ def write_folders(
     servers = ",".join(str(address) for _, address in nodes)
     key = msgspec.structs.replace(key or cluster_key(folder), servers=servers)
     lines = "".join(f"  {_scalar(node)}: {_scalar(str(address))}\n" for node, address in nodes)
-    path = re.sub(r'[\\"]', r"\\\g<0>", ":".join(program_folders())).replace("%", "%%")
     defaults = _defaults(nodes) if spread else _DEFAULTS
     cluster = _CLUSTER.format(name=_scalar(name), nodes=lines, defaults=defaults, first=_scalar(nodes[0][0]))
-    ports = dict(_optional_ports(nodes))
     made: list[Path] = []
     try:
         taken = [folder / node for node, _ in nodes if os.path.lexists(folder / node)]
@@ -223,26 +240,48 @@ def write_folders(
                 "a node's folder without its data, and name the new node in node.yaml and cluster.yaml"
             )
         folder.mkdir(parents=True, exist_ok=True)
-        for node, address in nodes:
+        for node, _ in nodes:
             (own := folder / node).mkdir(0o700)
             made.append(own)
-            any_host = "[::]" if ":" in address.host else "0.0.0.0"
-            texts = {
-                "node.yaml": _NODE.format(name=_scalar(node), plain_name=node, any_host=any_host, **ports[node]),
-                "cluster.yaml": cluster,
-                unit_name(node): _UNIT.format(
-                    name=node, path=path, home=HOME, low_ports=_LOW_PORTS if address.port < 1024 else ""
-                ),
-            }
+            texts = node_files(node, nodes) | {"cluster.yaml": cluster}
             for file, text in texts.items():
                 (own / file).write_text(text, encoding="utf-8", newline="\n")
             msgspec.structs.replace(key, path=own / "cluster.key").write()
+        if not os.path.lexists(folder / SHARED):
+            (folder / SHARED).mkdir(0o700)
+            made.append(folder / SHARED)
+            _write_shared(folder, [node for node, _ in nodes])
+        if not os.path.lexists(folder / ".gitignore"):
+            (folder / ".gitignore").write_text(_GITIGNORE, encoding="utf-8", newline="\n")
     except BaseException as error:
         for own in made:
             shutil.rmtree(own, ignore_errors=True)
         if isinstance(error, OSError):
             raise ConfigError(f"{error.filename or folder} cannot be written: {error.strerror}") from None
         raise
+
+
+def node_files(node: str, nodes: Sequence[tuple[str, Address]]) -> dict[str, str]:
+    """Returns the texts of a new node's own files, by file name."""
+    address = dict(nodes)[node]
+    any_host = "[::]" if ":" in address.host else "0.0.0.0"
+    ports = dict(_optional_ports(nodes))[node]
+    path = re.sub(r'[\\"]', r"\\\g<0>", ":".join(program_folders())).replace("%", "%%")
+    low_ports = _LOW_PORTS if address.port < 1024 else ""
+    return {
+        "node.yaml": _NODE.format(name=_scalar(node), plain_name=node, any_host=any_host, **ports),
+        unit_name(node): _UNIT.format(name=node, path=path, home=HOME, low_ports=low_ports),
+    }
+
+
+def _write_shared(folder: Path, nodes: Sequence[str]) -> None:
+    (folder / SHARED / "keys").mkdir(0o700)
+    copies = {}
+    for name in COPIED_FILES:
+        shutil.copy(folder / nodes[0] / name, folder / SHARED)
+        digest = hashlib.sha256((folder / SHARED / name).read_bytes()).hexdigest()
+        copies |= {f"{node}/{name}": digest for node in nodes}
+    (folder / COPIES_RECORD).write_text(json.dumps(copies, indent=2), encoding="utf-8")
 
 
 def _check(name: str, nodes: Sequence[tuple[str, Address]]) -> None:

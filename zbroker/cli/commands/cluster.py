@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 
 import click
 
+from zbroker.cli.commands.cluster_deploy import deploy
 from zbroker.cli.commands.cluster_init import init
 from zbroker.cli.errors import CommandGroup, error_sentence
 from zbroker.cli.formatting import (
@@ -52,6 +53,7 @@ def cluster() -> None:
 
 
 cluster.add_command(init)
+cluster.add_command(deploy)
 
 
 # Status -------------------------------------------------------------------------------------------

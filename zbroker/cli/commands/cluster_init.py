@@ -55,8 +55,8 @@ def init(
 ) -> None:
     """Write a folder for each node of a new cluster.
 
-    DIR/NAME gets node.yaml, cluster.yaml, cluster.key and a systemd unit. Nothing is overwritten. The command prints
-    what to copy where, and what to run.
+    DIR/NAME gets node.yaml, cluster.yaml, cluster.key and a systemd unit. DIR/shared is for the files of all nodes.
+    Nothing is overwritten. Continue with `zbroker cluster deploy DIR`, or with the printed steps.
 
     The unit runs as the user zbroker, and expects the folder at /var/lib/zbroker/NAME. It first looks for the zbroker
     command at the path that the command has now, and then in /opt/zbroker/.venv/bin, /usr/local/bin and /usr/bin.
@@ -76,6 +76,7 @@ def _instructions(folder: Path, nodes: Sequence[tuple[str, Address]]) -> Iterato
     from zbroker.config.cluster_folders import by_machine, program_folders
 
     machines = by_machine(nodes)
+    yield f"# With ssh and systemd, `zbroker cluster deploy {quote_word(str(folder))}` installs the nodes. Or by hand:"
     yield "# Here: copy each folder to its machine."
     for machine in machines:
         host = machine[0][1].host

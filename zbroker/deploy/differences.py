@@ -1,0 +1,32 @@
+"""Shows how two versions of a file differ, without the parts that may be secret."""
+
+from __future__ import annotations
+
+import difflib
+import re
+
+LINES_MAX = 40
+_SHOWN_SUFFIXES = (".py", ".sh", ".yaml", ".yml", ".service")
+_SECRET_FOLLOWS = re.compile(r"""(://|["']|(?:pass|pwd|secret|token|key|auth|env)\w*).+""", re.IGNORECASE)
+_ASSIGNMENT = re.compile(r"(\w=).+")
+_PLAIN_SETTING = re.compile(
+    r"\s*(#|(zbroker|node|nodes|one_of|name|data|voters|topics|limits|http|\w*timeout):|[\w.-]+:\s*([\d.]+:\d+)?$)"
+)
+
+
+def show_difference(path: str, old: bytes, new: bytes) -> str:
+    """Returns the lines that differ, indented. Only programs and settings are shown."""
+    if not path.endswith(_SHOWN_SUFFIXES) or re.search("keys/|secret|passw|credential", path):
+        return "    (the content is not shown, because it may be secret)"
+    before, after = (content.decode(errors="replace").splitlines() for content in (old, new))
+    lines = list(difflib.unified_diff(before, after, n=0, lineterm=""))[2:]
+    shown = [line if line[0] == "@" else line[0] + _masked(path, line[1:]) for line in lines[:LINES_MAX]]
+    if len(lines) > LINES_MAX:
+        shown.append(f"and {len(lines) - LINES_MAX} more lines")
+    return "\n".join(f"    {line}" for line in shown or ["(only the line endings differ)"])
+
+
+def _masked(path: str, line: str) -> str:
+    if path.endswith((".yaml", ".yml")) and not _PLAIN_SETTING.match(line):
+        return re.sub(r"^(\s*(?:[\w.-]+: )?).+", r"\1…", line)
+    return _SECRET_FOLLOWS.sub(r"\1…", _ASSIGNMENT.sub(r"\1…", line))

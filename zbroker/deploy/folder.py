@@ -1,0 +1,137 @@
+"""The owner's folder: each node's files, and the copies of shared files in the nodes' folders."""
+
+from __future__ import annotations
+
+import fnmatch
+import json
+import os
+from collections.abc import Iterator
+from pathlib import Path
+
+from zbroker.config import cluster_folders
+from zbroker.config.cluster_folders import COPIED_FILES, COPIES_RECORD, SHARED, unit_name
+from zbroker.deploy.differences import show_difference
+from zbroker.deploy.model import Contents, DeployError, File
+from zbroker.deploy.outline import read_nodes
+
+_IGNORED = (".git*", ".venv", "__pycache__", ".*_cache", ".DS_Store", "*~", ".*.sw?", ".replaced-*", ".draft-*")
+
+
+def is_ignored(name: str) -> bool:
+    """Returns whether a file or folder is a tool's by-product."""
+    return any(fnmatch.fnmatch(name, pattern) for pattern in _IGNORED)
+
+
+def walk(folder: Path) -> Iterator[Path]:
+    """Yields the files below a folder, without by-products and data folders. Follows links."""
+    for entry in sorted(folder.iterdir()):
+        if is_ignored(entry.name):
+            continue
+        if entry.is_file():
+            yield entry
+        elif not entry.is_dir():
+            raise DeployError(f"{entry} is a broken link or a special file, and cannot be deployed; remove it")
+        elif not (entry / "node.json").exists():
+            yield from walk(entry)
+
+
+class Folder:
+    """A folder as `zbroker cluster init` writes it. Only `update_copies` changes it.
+
+    Attributes:
+        nodes: each node's address.
+        files: the files that each node gets.
+        units: each node's systemd unit.
+        questions: the edited copies that `update_copies` would replace.
+    """
+
+    def __init__(self, path: Path, contents: Contents) -> None:
+        self.path = path
+        self.files: dict[str, dict[str, File]] = {}
+        self.units: dict[str, str] = {}
+        self.questions: list[str] = []
+        self._contents = contents
+        self._updates: dict[Path, File] = {}
+        self._copies: dict[str, str] = {}
+        self._shared = self._read_shared()
+        self.nodes = read_nodes(contents[self._shared["cluster.yaml"].digest], path / SHARED / "cluster.yaml")
+        if SHARED in self.nodes:
+            raise DeployError(f"a node named {SHARED} cannot be deployed, because {path / SHARED} is for all nodes")
+        for node in self.nodes:
+            self._read_node(node)
+
+    def update_copies(self) -> None:
+        """Makes the copies equal to the shared files, and writes the folders of new nodes."""
+        for path, file in self._updates.items():
+            path.parent.mkdir(0o700, exist_ok=True)
+            draft = path.with_name(f".draft-{path.name}")
+            draft.touch(0o600)
+            draft.write_bytes(self._contents[file.digest])
+            draft.replace(path)
+        if self._copies != self._known_copies():
+            (self.path / COPIES_RECORD).write_text(json.dumps(self._copies, indent=2))
+
+    def _known_copies(self) -> dict[str, str]:
+        try:
+            return dict(json.loads((self.path / COPIES_RECORD).read_bytes()))
+        except (FileNotFoundError, ValueError, TypeError):
+            return {}  # every difference becomes a question
+
+    def _read(self, name: str) -> dict[str, File]:
+        folder = self.path / name
+        if not folder.exists():
+            return {}
+        if (folder / "node.json").exists():
+            raise DeployError(f"{folder} is a data folder, which is never copied; keep only the node's files there")
+        return {
+            file.relative_to(folder).as_posix(): self._contents.add(
+                file.read_bytes(), is_executable=os.access(file, os.X_OK)
+            )
+            for file in walk(folder)
+        }
+
+    def _read_shared(self) -> dict[str, File]:
+        shared = self._read(SHARED)
+        if "node.yaml" in shared:
+            raise DeployError(f"{self.path / SHARED} contains node.yaml; move that file to its node's folder")
+        for name in sorted(set(COPIED_FILES) - set(shared)):
+            versions = {copy.read_bytes(): copy for copy in sorted(self.path.glob(f"*/{name}"))}
+            if len(versions) > 1:
+                first, second, *_ = versions
+                raise DeployError(
+                    f"{versions[first]} and {versions[second]} differ; copy the right file to "
+                    f"{self.path / SHARED / name}\n{show_difference(name, first, second)}"
+                )
+            for content in versions:
+                shared[name] = self._contents.add(content)
+                self._updates[self.path / SHARED / name] = shared[name]
+        if "cluster.yaml" not in shared:
+            raise DeployError(f"{self.path} has no {SHARED}/cluster.yaml; give a folder of `zbroker cluster init`")
+        return shared
+
+    def _read_node(self, node: str) -> None:
+        own = self._read(node)
+        for name, text in cluster_folders.node_files(node, list(self.nodes.items())).items():
+            if name not in own:
+                own[name] = self._contents.add(text.encode())
+                self._updates[self.path / node / name] = own[name]
+        self.units[node] = self._contents[own.pop(unit_name(node)).digest].decode()
+        self.files[node] = own | self._shared
+        for name in self._shared:
+            if name in own or name in COPIED_FILES:
+                self._compare_copy(node, name, own.get(name))
+
+    def _compare_copy(self, node: str, name: str, copy: File | None) -> None:
+        original = self._shared[name]
+        path = self.path / node / name
+        self._copies[f"{node}/{name}"] = original.digest
+        if copy and copy.digest == original.digest:
+            return
+        if copy and copy.digest != self._known_copies().get(f"{node}/{name}"):
+            difference = show_difference(name, self._contents[copy.digest], self._contents[original.digest])
+            self.questions.append(
+                f"{path} differs from {self.path / SHARED / name}, which will replace it. If the node's copy is right, "
+                f"copy it to {SHARED}/ first.\n{difference}"
+            )
+            self._updates[path.with_name(f".replaced-{path.name}")] = copy
+        self._updates[path] = original

@@ -1,0 +1,201 @@
+"""What a node's files mean for a deployment: its settings, its key, and the files and extras of its services."""
+
+from __future__ import annotations
+
+import os
+import re
+import tempfile
+from collections.abc import Collection, Iterable, Mapping
+from pathlib import Path, PurePosixPath
+
+import msgspec
+import yaml
+
+from zbroker import config
+from zbroker._util.encodings import detect_encoding
+from zbroker.config.cluster_folders import HOME
+from zbroker.config.services import ServiceConfig
+from zbroker.deploy.model import Contents, DeployError, Files, digest_of
+from zbroker.errors import ConfigError
+from zbroker.security.keys import KeyFile, parse_key
+from zbroker.units import Address
+
+REQUIREMENTS = "requirements.txt"
+_CONFIGS = ("node.yaml", "cluster.yaml")
+_TEXT_SIZE_MAX = 1 << 20
+_EXTRAS = {
+    "mqtt": r"\bmqtts?://",
+    "sql": r"\bsql:\w",
+    "parquet": r"\bparquet:\S",
+    "s3": r"\bs3://",
+    "web": r"\bzbroker[ .](web|console)\b",
+    "notify": r"\bzbroker notify\b",
+    "kafka": r"\bzbroker kafka\b",
+    "query": r"\bzbroker[ .]query\b",
+    "plot": r"\bzbroker query\b.* --plot\b",
+    "arrow": r"""\bzbroker consume\b.* --parquet\b|\bframes=["']arrow""",
+    "polars": r"""\bframes=["']polars|@\w+\.batches\((?![^)]*frames=)""",
+    "dramatiq": r"\bzbroker\.dramatiq\b",
+}
+"""What reveals the need for each extra, in a service's command or files."""
+
+
+class Service(msgspec.Struct, frozen=True):
+    """A service that a node may run. Paths in the node's folder are relative."""
+
+    process: str
+    """A hash of the settings whose change makes a reload restart the service."""
+    program: frozenset[str]
+    """The files that the command refers to, directly or through other files."""
+    inputs: frozenset[str]
+    """All files that the service may read, except its key."""
+    key: str
+    trusted: tuple[str, ...] | None
+    """The cluster's public keys in the service's key file; None if that file is not deployed."""
+    is_app: bool
+    is_scheduled: bool
+    stop_timeout_s: float
+
+
+class Outline(msgspec.Struct, frozen=True):
+    """The meaning of one node's files."""
+
+    node: str
+    data: str
+    settings: str
+    """A hash of everything that the node reads only when it starts, except its key."""
+    key: KeyFile | None
+    services: Mapping[str, Service]
+    extras: frozenset[str]
+
+
+def read_nodes(cluster: bytes, file: Path) -> dict[str, Address]:
+    """Returns the nodes in the content of a cluster's file."""
+    entries = config.yaml.parse(cluster, file).entries("a cluster")
+    if "nodes" not in entries:
+        raise DeployError(f"{file}: the key 'nodes' is missing")
+    return {node.name: node.address for node in config._nodes(entries["nodes"][1])}
+
+
+def read_outline(node: str, files: Files, contents: Contents) -> Outline:
+    """Returns the meaning of a node's files. Raises `DeployError` if the node could not start with them."""
+    with tempfile.TemporaryDirectory() as temporary:
+        folder = Path(temporary, HOME.lstrip("/"), node)
+        folder.mkdir(parents=True)
+        for name in files.keys() & _CONFIGS:
+            (folder / name).write_bytes(contents[files[name].digest])
+        try:
+            return _Reader(temporary, node, files, contents).outline(config.load(folder / "node.yaml"))
+        except ConfigError as error:
+            raise DeployError(f"{node}: {error.message.replace(f'{folder}{os.sep}', '')}") from None
+
+
+def without_services(files: Files, names: Collection[str], contents: Contents) -> Files:
+    """Returns a node's files without the entries of some services."""
+    result = dict(files)
+    for name in _CONFIGS:
+        content = contents[files[name].digest]
+        root = yaml.compose(content.decode(detect_encoding(content)), yaml.SafeLoader)
+        for key, section in root.value:
+            if key.value == "services" and any(entry.value in names for entry, _ in _pairs(section)):
+                section.value = [pair for pair in section.value if pair[0].value not in names]
+                heading = f"# `zbroker cluster deploy` has left out these services: {', '.join(sorted(names))}\n"
+                result[name] = contents.add((heading + yaml.serialize(root, allow_unicode=True)).encode())
+    return result
+
+
+def _pairs(section: yaml.Node) -> list[tuple[yaml.Node, yaml.Node]]:
+    return section.value if isinstance(section, yaml.MappingNode) else []
+
+
+def referenced(text: str, files: Files, contents: Contents) -> frozenset[str]:
+    """Returns the files that a text names or imports, directly or through other files."""
+    found: set[str] = set()
+    texts = [text]
+    while texts:
+        text = texts.pop()
+        imports = re.findall(r"(?:^[ \t]*(?:from|import) |\s-m |\bapp run )(\S+(?:, *\S+| import .*)*)", text, re.M)
+        modules = set(re.findall(r"\w+", " ".join(imports)))
+        for path in files.keys() - found - set(_CONFIGS):
+            file = PurePosixPath(path)
+            is_imported = file.suffix == ".py" and not modules.isdisjoint(file.with_suffix("").parts)
+            is_named = file.name in text and re.search(rf"(?<![\w.-]){re.escape(file.name)}(?![\w-])", text)
+            if file.suffix != ".key" and (is_imported or is_named or f"./{file.parts[0]}" in text.split()):
+                found.add(path)
+                texts.append(_code(contents[files[path].digest]))
+    return frozenset(found)
+
+
+def _code(content: bytes) -> str:
+    """Returns a file's text without docstrings and comment lines, which often mention unrelated files."""
+    text = content[:_TEXT_SIZE_MAX].decode(errors="replace")
+    return re.sub(r'^[ \t]*(#.*|"""[\s\S]*?""")', "", text, flags=re.M)
+
+
+class _Reader:
+    """Translates a configuration that was loaded below a temporary root folder."""
+
+    def __init__(self, root: str, node: str, files: Files, contents: Contents) -> None:
+        self._root = root
+        self._home = f"{HOME}/{node}/"
+        self._files = files
+        self._contents = contents
+
+    def outline(self, loaded: config.Config) -> Outline:
+        key = self._key(loaded.cluster.key)
+        if loaded.cluster.key and not (key and key.is_cluster_key):
+            raise ConfigError(f"{self._path(loaded.cluster.key)} must be the cluster's key; put that file into shared/")
+        tls = [self._path(loaded.kafka.tls_cert), self._path(loaded.kafka.tls_key)] if loaded.kafka else []
+        programs = {each.name: referenced(_command(each), self._files, self._contents) for each in loaded.services}
+        claimed = {*_CONFIGS, REQUIREMENTS, *tls}.union(*programs.values())
+        claimed |= {self._path(path) for each in loaded.services for path in (each.key, each.env_file)}
+        unclaimed = {path for path in self._files.keys() - claimed if not path.endswith((".key", ".md"))}
+        here = [each for each in loaded.services if loaded.node in each.nodes]
+        extras = {extra for each in here for extra in self._extras(each, programs[each.name])}
+        settings = msgspec.structs.replace(loaded, services=(), warning="")
+        return Outline(
+            node=loaded.node,
+            data=self._path(loaded.data),
+            settings=self._digest((settings, [self._files.get(path) for path in tls])),
+            key=key,
+            services={each.name: self._service(each, programs[each.name], unclaimed) for each in here},
+            extras=frozenset(extras | ({"kafka"} if loaded.kafka else set())),
+        )
+
+    def _service(self, service: ServiceConfig, program: frozenset[str], unclaimed: set[str]) -> Service:
+        inputs = program | {self._path(service.env_file)}
+        if not service.is_zbroker or service.words[0] in ("app", "work", "table"):
+            inputs |= unclaimed  # nobody knows which files the user's own code opens
+        key = self._key(service.key)
+        return Service(
+            process=self._digest(service.process),
+            program=program,
+            inputs=inputs,
+            key=self._path(service.key),
+            trusted=key.cluster if key else None,
+            is_app=service.is_zbroker and service.words[:2] == ("app", "run"),
+            is_scheduled=bool(service.schedule),
+            stop_timeout_s=service.stop_timeout / 1000,
+        )
+
+    def _extras(self, service: ServiceConfig, program: Iterable[str]) -> list[str]:
+        text = "\n".join([_command(service), *(_code(self._contents[self._files[path].digest]) for path in program)])
+        return [extra for extra, sign in _EXTRAS.items() if re.search(sign, text)]
+
+    def _key(self, path: Path | None) -> KeyFile | None:
+        file = self._files.get(self._path(path))
+        try:
+            return parse_key(self._contents[file.digest]) if file else None
+        except ConfigError as error:
+            raise ConfigError(f"{self._path(path)}: {error.message}") from None
+
+    def _path(self, path: Path | str | None) -> str:
+        return str(path or "").removeprefix(self._root).removeprefix(self._home)
+
+    def _digest(self, value: object) -> str:
+        return digest_of(repr(value).replace(self._root, ""))
+
+
+def _command(service: ServiceConfig) -> str:
+    words = ["zbroker"] if service.is_zbroker else []
+    return " ".join([*words, *service.words, *(value for _, value in service.env)])

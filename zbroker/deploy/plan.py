@@ -1,0 +1,296 @@
+"""Decides what a deployment does to each node, what it asks, and what it refuses. There is no I/O here."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Sequence
+
+import msgspec
+
+from zbroker.config.cluster_folders import unit_name
+from zbroker.deploy.differences import show_difference
+from zbroker.deploy.model import Contents, DeployError, Files, Record, Release, differing
+from zbroker.deploy.outline import Outline
+from zbroker.deploy.systemd_unit import own_lines
+from zbroker.security.keys import KeyFile
+
+
+class Node(msgspec.Struct, frozen=True, kw_only=True):
+    """What a node has, and what it is to get."""
+
+    name: str
+    machine: str
+    is_running: bool
+    record: Record
+    files: Files
+    """The files that are on the machine now. Like `unit`, they may differ from the record."""
+    unit: str
+    recorded: Outline | None
+    """The outline of the record's current release; None if there is no valid configuration."""
+    found: Outline | None
+    """The same for `files`."""
+    release: Release
+    wanted: Outline
+
+    @property
+    def outlines(self) -> list[Outline]:
+        """The configurations that the node may be running with."""
+        return [outline for outline in (self.recorded, self.found) if outline]
+
+    @property
+    def changed_files(self) -> set[str]:
+        """The files of which the node's processes may have read another version."""
+        recorded = self.record.current.files if self.record.current else {}
+        return differing(self.files, self.release.files) | differing(recorded, self.release.files)
+
+    @property
+    def changes_environment(self) -> bool:
+        """Whether the node gets another environment, or its first."""
+        return self.record.current is None or self.record.current.environment != self.release.environment
+
+
+class Step(msgspec.Struct, frozen=True):
+    """The change of one node."""
+
+    node: Node
+    restart: str
+    """The reason to start or restart the node; empty if a reload is enough."""
+    services: tuple[str, ...]
+    """The services that are new or have changed."""
+
+
+class Plan(msgspec.Struct, frozen=True):
+    """A deployment."""
+
+    rounds: Sequence[Sequence[Step]]
+    """The steps of a round are made together, and watched before the next round begins."""
+    stopped_apps: tuple[str, ...]
+    questions: Sequence[str]
+
+    @property
+    def steps(self) -> list[Step]:
+        """The steps of all rounds."""
+        return [step for steps in self.rounds for step in steps]
+
+
+def make_plan(nodes: Sequence[Node], contents: Contents, *, is_rollback: bool = False) -> Plan:
+    """Returns the plan that gives the nodes their releases. Raises `DeployError` if that would do harm."""
+    for node in nodes:
+        _check_identity(node)
+        _check_keys(node, nodes, is_rollback=is_rollback)
+        if not is_rollback:
+            _check_upgrade(node)
+    apps = {app for node in nodes for app in _outdated_apps(node)}
+    restarting = {node.machine for node in nodes if node.is_running and _restart_reason(node)}
+    rounds: dict[str, list[Step]] = {}
+    # Nodes that are down or in doubt come first, so that the cluster is at its strongest when others restart.
+    for node in sorted(nodes, key=lambda node: (node.is_running, node.record.unconfirmed is None)):
+        restart = _restart_reason(node)
+        if not restart and node.machine in restarting:
+            restart = "a machine's nodes restart together"
+        services = _changed_services(node, apps)
+        if restart or services or node.changed_files or node.record.unconfirmed is not None:
+            # Nodes that are down start together, because they may need each other for a majority.
+            rounds.setdefault(node.machine if node.is_running else "", []).append(Step(node, restart, services))
+    questions = [question for node in nodes for question in _questions(node, contents)]
+    return Plan(list(rounds.values()), tuple(sorted(apps)), questions)
+
+
+def choose_serial(records: Sequence[Record], source: str) -> int:
+    """Returns a deployment's number. A run that completes or repairs a deployment is rolled back together with it."""
+    serial = max(record.serial for record in records)
+    latest = [record for record in records if record.serial == serial]
+    continues = any(record.source == source or not record.is_finished for record in latest)
+    return serial if continues else serial + 1
+
+
+def needs_restart_request(node: Node, name: str) -> bool:
+    """Returns whether a changed service may keep its old process through a reload."""
+    new = node.wanted.services[name]
+    processes = [old.services[name].process for old in node.outlines if name in old.services]
+    return new.process in processes and not new.is_scheduled
+
+
+def changes_key(node: Node) -> bool:
+    """Returns whether a node gets another cluster key."""
+    return any(_public_keys(old.key) != _public_keys(node.wanted.key) for old in node.outlines)
+
+
+def describe(plan: Plan) -> Iterator[str]:
+    """Yields the plan's lines for the user."""
+    for app in plan.stopped_apps:
+        yield f"app {app}: stop all workers first"
+    for step in plan.steps:
+        node = step.node
+        yield f"{node.machine}:" if node.machine.startswith(f"{node.name} ") else f"{node.name} of {node.machine}:"
+        for path in sorted(differing(node.files, node.release.files)):
+            verb = "add" if path not in node.files else "replace" if path in node.release.files else "remove"
+            yield f"  {verb} {path}"
+        if node.changes_environment:
+            new = node.release.environment
+            yield f"  install zbroker {new.version} ({new.code[:8]}), extras: {', '.join(new.extras) or 'none'}"
+        if step.restart:
+            yield f"  {'restart' if node.is_running else 'start'} the node: {step.restart}"
+        else:
+            yield "  reload the node"
+        known = {name for old in node.outlines for name in old.services}
+        for name in sorted(known - set(node.wanted.services)):
+            yield f"  stop the service {name}"
+        for name in step.services:
+            verb = "schedule" if node.wanted.services[name].is_scheduled else "restart" if name in known else "start"
+            yield f"  {verb} the service {name}"
+
+
+def _restart_reason(node: Node) -> str:
+    current = node.record.current
+    if not node.is_running:
+        return "it is not running"
+    if current is None or node.changes_environment:
+        return "its packages change"
+    if changes_key(node):
+        return "its key changes"
+    if {old.settings for old in node.outlines} != {node.wanted.settings}:
+        return "its settings change"
+    if {node.unit, current.unit} != {node.release.unit}:
+        return "its unit changes"
+    return ""
+
+
+def _is_edited(node: Node, name: str, old: Outline) -> bool:
+    before, after = old.services.get(name), node.wanted.services.get(name)
+    if before is None or after is None or before.process != after.process:
+        return True
+    return not node.changed_files.isdisjoint(before.inputs | after.inputs)
+
+
+def _changed_services(node: Node, stopped_apps: set[str]) -> tuple[str, ...]:
+    due = {*stopped_apps, *node.record.stopped_apps, *(node.record.unconfirmed or ())}
+    return tuple(
+        name
+        for name, service in node.wanted.services.items()
+        if name in due
+        or service.key in node.changed_files
+        or not node.outlines
+        or any(_is_edited(node, name, old) for old in node.outlines)
+    )
+
+
+def _outdated_apps(node: Node) -> Iterator[str]:
+    for old in node.outlines:
+        for name, service in old.services.items():
+            if service.is_app and (node.changes_environment or _is_edited(node, name, old)):
+                yield name
+
+
+def _check_identity(node: Node) -> None:
+    data = node.wanted.data
+    for outline in (node.wanted, *node.outlines):
+        if outline.node != node.name:
+            raise DeployError(
+                f"{node.name}/node.yaml names the node {outline.node}, but a node has its folder's name and cannot be "
+                f"renamed; write `node: {node.name}`"
+            )
+    old = node.found or node.recorded
+    if old and old.data != data:
+        raise DeployError(
+            f"{node.name} has its data in {old.data}, and would start without it in {data}; restore `data:` in "
+            "node.yaml. To move the data, first stop the node, move the folder and edit node.yaml on the machine"
+        )
+    if old is None and "node.yaml" in node.files and not node.record.serial:
+        raise DeployError(
+            f"the files on {node.machine} are not valid, so the place of {node.name}'s data is unknown; run `zbroker "
+            "config check` there, and correct them"
+        )
+    for path in node.release.files:
+        if f"{path}/".startswith(f"{data}/"):
+            raise DeployError(f"{path} would be written into the data folder of {node.name}; move it elsewhere")
+
+
+def _check_upgrade(node: Node) -> None:
+    if node.record.current is None:
+        return
+    old, new = node.record.current.environment, node.release.environment
+    if old.code == new.code:
+        return
+    if _version(new.version) < _version(old.version):
+        raise downgrade_error(node.name, f"version {old.version}", f"version {new.version}")
+    for name, service in node.wanted.services.items():
+        edited = sorted(service.program & node.changed_files)
+        if service.is_app and edited and any(name in outline.services for outline in node.outlines):
+            raise DeployError(
+                f"{node.name} would get an edit of the app {name} ({', '.join(edited)}) together with an upgrade of "
+                "zbroker. Deploy the edit first, with the machines' present version as --package, or upgrade with the "
+                "program that the machines have"
+            )
+
+
+def downgrade_error(node: str, old: str, new: str) -> DeployError:
+    """Returns the error for a package that is older than a node's."""
+    return DeployError(
+        f"{node} has a zbroker with {old}, and the package has {new}. Only --rollback downgrades; upgrade zbroker on "
+        "this computer, or give a newer --package"
+    )
+
+
+def _version(text: str) -> list[int]:
+    return [int(number) for number in re.findall(r"\d+", text)[:3]]
+
+
+def _public_keys(key: KeyFile | None) -> tuple[str, ...]:
+    """Returns the previous, the served and the next key. A missing key is empty."""
+    pairs = (key.previous, key.pair, key.next) if key else (None, None, None)
+    return tuple(pair.public if pair else "" for pair in pairs)
+
+
+def _may_follow(old: KeyFile | None, new: KeyFile | None) -> bool:
+    """Returns whether a key is at most one step of a rotation from another key. A retirement cannot be undone."""
+    previous, served, upcoming = _public_keys(old)
+    wanted = _public_keys(new)
+    if upcoming:
+        return wanted in (("", served, ""), ("", served, upcoming), (served, upcoming, ""))
+    if previous:
+        return wanted in (("", previous, served), (previous, served, ""), ("", served, ""))
+    return wanted[:2] == ("", served)
+
+
+def _check_keys(node: Node, nodes: Sequence[Node], *, is_rollback: bool) -> None:
+    key = node.wanted.key
+    for other in nodes:
+        # After an unconfirmed switch, the process may still have the recorded key.
+        possible = other.outlines[-1:] if other.record.unconfirmed is None else other.outlines
+        if all(_may_follow(old.key, key) for old in possible):
+            continue
+        if is_rollback:
+            raise DeployError("a rollback would bring back a retired key; edit the folder and deploy it instead")
+        if other.is_running:
+            raise DeployError(
+                f"the folder's cluster key is retired, or more than one step of a rotation from the key of "
+                f"{other.name}. Copy that node's cluster.key to shared/, and deploy after each step. To replace the "
+                f"node's key at once, first run `sudo systemctl stop {unit_name(other.name)}` on its machine"
+            )
+    for name, service in node.wanted.services.items():
+        if key and service.trusted is not None and key.pair.public not in service.trusted:
+            raise DeployError(
+                f"{service.key} of the service {name} does not trust the key that the nodes will serve; run "
+                f"`zbroker key refresh {service.key} --key cluster.key` in shared/"
+            )
+
+
+def _questions(node: Node, contents: Contents) -> Iterator[str]:
+    for path, file in sorted(node.files.items()):
+        new = node.release.files.get(path)
+        if file.digest in node.record.written.get(path, ()) or (new and new.digest == file.digest):
+            continue
+        origin = "was edited on" if path in node.record.written else "was not deployed to, but exists on"
+        difference = show_difference(path, contents[file.digest], contents[new.digest] if new else b"")
+        yield f"{path} {origin} {node.name}, and will be {'replaced' if new else 'removed'}.\n{difference}"
+    expected = own_lines(node.release.unit)
+    if node.record.current and node.record.serial:
+        expected += own_lines(node.record.current.unit)
+    lost = [line for line in own_lines(node.unit) if line not in expected]
+    if lost and node.record.unconfirmed is None:
+        name = unit_name(node.name)
+        difference = show_difference(name, "\n".join(lost).encode(), b"")
+        yield f"{name} was edited on its machine. To keep these lines, add them to {node.name}/{name}.\n{difference}"
+    if node.found and not _may_follow(node.found.key, node.wanted.key):
+        yield f"{node.name} has an unrelated cluster key, which will be replaced."

@@ -1,0 +1,227 @@
+"""Carries out a plan: stages and checks on all machines, and then switches and watches one machine after the other."""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from collections.abc import Callable, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor, wait
+from typing import Protocol
+
+import msgspec
+
+from zbroker.client.admin.admin import Admin
+from zbroker.client.records import ServiceDescription
+from zbroker.deploy import staging, watch
+from zbroker.deploy.model import Contents, DeployError, Files
+from zbroker.deploy.outline import without_services
+from zbroker.deploy.package import Package
+from zbroker.deploy.plan import Node, Plan, Step, needs_restart_request
+from zbroker.deploy.ssh import Session
+from zbroker.errors import InvalidRequest, ZBrokerError
+
+POLL_S = 0.5
+SETTLE_S = 10.0
+"""How long the nodes may take to agree on the cluster's state after a change."""
+
+
+class Terminal(Protocol):
+    """The person who deploys."""
+
+    def say(self, text: str) -> None:
+        """Shows the plan or the progress."""
+
+    def warn(self, text: str) -> None:
+        """Shows a warning, once."""
+
+    def confirm(self, risks: Sequence[str]) -> None:
+        """Raises an exception unless the person accepts the risks."""
+
+    def ask_password(self, machine: str) -> str:
+        """Returns the password for sudo."""
+
+
+class Rollout(msgspec.Struct, kw_only=True):
+    """One run of a plan."""
+
+    plan: Plan
+    package: Package | None
+    """None in a rollback."""
+    sessions: Mapping[str, Session]
+    contents: Contents
+    admin: Admin
+    before: watch.Health
+    terminal: Terminal
+    wait_s: float
+    accepts_outage: bool
+    stopped: dict[str, set[str]]
+    """The apps that this run or an earlier run has stopped on each node."""
+    has_changed: bool = False
+
+    def prepare(self) -> None:
+        """Stages and checks everything. The nodes notice nothing."""
+        self.terminal.say("staging")
+        self._each(lambda session, step: staging.stage(session, step.node, self.package, self.contents))
+        self.terminal.say("checking")
+        self._each(self._check_environment)
+        self._each(self._check_files)
+
+    def apply(self, serial: int, source: str) -> None:
+        """Switches all nodes, as the deployment with a number and a hash."""
+        self.has_changed = True
+        if self.plan.stopped_apps:
+            self._stop_apps()
+        for step in self.plan.steps:
+            self._begin(step.node, serial, source)
+        for steps in self.plan.rounds:
+            self._confirm_restart(steps)
+            self.terminal.say(f"switching {', '.join(step.node.name for step in steps)}")
+            self._on_machines(steps, self._switch)
+            self._watch(steps, is_last=False)
+            # A service with one copy may start on any node, and only when the last node has its entry.
+            if steps is self.plan.rounds[-1]:
+                self._watch(self.plan.steps, is_last=True)
+            for step in steps:
+                self._remember(step.node, unconfirmed=None)
+
+    def settle(self, is_settled: Callable[[watch.Health], bool]) -> watch.Health:
+        """Returns the cluster's state as soon as it meets a condition, or after `SETTLE_S`."""
+        deadline = time.monotonic() + SETTLE_S
+        while not is_settled(now := watch.read_health(self.admin)) and time.monotonic() < deadline:
+            time.sleep(POLL_S)
+        return now
+
+    def _on_machines(self, steps: Sequence[Step], work: Callable[[Session, Sequence[Step]], None]) -> None:
+        machines: dict[Session, list[Step]] = {}
+        for step in steps:
+            machines.setdefault(self.sessions[step.node.name], []).append(step)
+        pool = ThreadPoolExecutor(len(machines))
+        futures = [pool.submit(work, session, own) for session, own in machines.items()]
+        pool.shutdown(wait=False)  # Ctrl-C must not wait for the machines
+        wait(futures)
+        for future in futures:
+            future.result()
+
+    def _each(self, work: Callable[[Session, Step], None]) -> None:
+        def work_on_machine(session: Session, steps: Sequence[Step]) -> None:
+            for step in steps:
+                work(session, step)
+
+        self._on_machines(self.plan.steps, work_on_machine)
+
+    def _remember(self, node: Node, **fields: object) -> None:
+        self.sessions[node.name].call("remember", node.name, fields)
+
+    def _check_environment(self, session: Session, step: Step) -> None:
+        level = self.before.cluster.feature_level if self.before.cluster else None
+        for warning in staging.check_environment(session, step.node, level, is_rollback=self.package is None):
+            self.terminal.warn(warning)
+
+    def _check_files(self, session: Session, step: Step) -> None:
+        apps = [name for name in step.services if step.node.wanted.services[name].is_app]
+        for warning in staging.check_files(session, step.node, apps if self.before.has_controller else []):
+            self.terminal.warn(warning)
+
+    def _begin(self, node: Node, serial: int, source: str) -> None:
+        record = node.record
+        keeps_previous = record.serial == serial or self.package is None
+        previous = record.previous if keeps_previous else record.current
+        if self.package is None and record.serial != serial:
+            previous = None
+        self._remember(node, current=record.current, previous=previous, serial=serial, source=source, is_finished=False)
+
+    def _stop_apps(self) -> None:
+        """Stops the apps by removing their entries. `service stop` would raise the cluster's feature level."""
+        apps = self.plan.stopped_apps
+        self.terminal.say(
+            f"stopping {', '.join(apps)}; if this run is interrupted, the app stays stopped until the next"
+        )
+        try:
+            self._each(lambda session, step: self._set_stopped(session, step.node, apps))
+            self._each(self._check_files)
+        except DeployError:
+            with contextlib.suppress(DeployError):  # `stopped` still names the apps that did not start again
+                self._each(lambda session, step: self._set_stopped(session, step.node, ()))
+                self.has_changed = False
+            raise
+
+    def _set_stopped(self, session: Session, node: Node, apps: Sequence[str]) -> None:
+        services = [
+            each for old in node.outlines for name, each in old.services.items() if name in self.plan.stopped_apps
+        ]
+        if not services:
+            return
+        names = {*apps, *node.record.stopped_apps}
+        files = without_services(_running_files(node), names, self.contents)
+        session.upload(files, self.contents)
+        self._remember(node, current=node.record.current)  # the files will no longer show what was installed by hand
+        self.stopped[node.name] |= names
+        seconds = max(service.stop_timeout_s for service in services) + self.wait_s
+        session.call("set_stopped_apps", node.name, files, sorted(names), seconds)
+        self.stopped[node.name] = names
+
+    def _confirm_restart(self, steps: Sequence[Step]) -> None:
+        if self.accepts_outage:
+            return
+        now = self.settle(lambda now: not watch.restart_risk(steps, now))
+        if risk := watch.restart_risk(steps, now):
+            remedies = [f"{each.sentence}: {each.command}" for each in now.findings if each.unhealthy and each.command]
+            self.terminal.confirm([risk, *remedies])
+
+    def _switch(self, session: Session, steps: Sequence[Step]) -> None:
+        releases = {step.node.name: step.node.release for step in steps}
+        restarted = [step.node.name for step in steps if step.restart]
+        session.call("switch", releases, restarted, {step.node.name: step.services for step in steps})
+        for step in steps:
+            started = self.stopped.pop(step.node.name)
+            for name in step.services:
+                if not step.restart and name not in started and needs_restart_request(step.node, name):
+                    self._restart_service(name, step.node.name)
+
+    def _restart_service(self, name: str, node: str) -> None:
+        try:
+            self.admin.restart_service(name, node)
+        except InvalidRequest:
+            states = {copy.state for copy in self.admin.describe_service(name) if copy.node == node}
+            if not states <= {"standby", "stopping", "stopped"}:
+                raise
+
+    def _watch(self, steps: Sequence[Step], *, is_last: bool) -> None:
+        deadline = time.monotonic() + self.wait_s
+        first = watch.read_health(self.admin)
+        was_well = False
+        while True:
+            time.sleep(POLL_S)
+            now = watch.read_health(self.admin)
+            problems = list(watch.node_problems(steps, self.before, now, is_last=is_last))
+            unsteady = watch.unsteady_services(steps, self.before, now)
+            failed = [copy for copy in unsteady if watch.keeps_exiting(copy, first)]
+            if not any(step.node.record.current for step in self.plan.steps) and not self.before.has_controller:
+                # The services of a rebuilt cluster fail until a restore has brought their users back.
+                unsteady = [copy for copy in unsteady if not copy.last_exit]
+                failed = []
+            is_well = not problems and not unsteady
+            if is_well and was_well:
+                return
+            was_well = is_well
+            if failed and now.has_controller:
+                raise DeployError("\n".join(map(self._last_output, failed)))
+            if not is_well and time.monotonic() > deadline:
+                heading = f"the nodes are not ready after {self.wait_s:g} s (see --wait):"
+                down = [step.node.name for step in steps if step.node.name not in now.live_nodes]
+                logs = [self.sessions[name].call("journal", name) for name in down]
+                raise DeployError("\n".join([heading, *problems, *map(self._last_output, unsteady), *logs]))
+
+    def _last_output(self, copy: ServiceDescription) -> str:
+        lines = [f"the service {copy.name} does not keep running on {copy.node}: {copy.last_exit or copy.state}"]
+        with contextlib.suppress(ZBrokerError):
+            for each in self.admin.describe_service(copy.name):
+                if each.node == copy.node:
+                    lines += each.output[-20:]
+        return "\n    ".join(lines)
+
+
+def _running_files(node: Node) -> Files:
+    """Returns a node's present files. A reload needs valid files, so the record replaces what is missing or broken."""
+    recorded = node.record.current.files if node.record.current else {}
+    return {**recorded, **node.files} if node.found else recorded

@@ -1,0 +1,229 @@
+"""One run of `zbroker cluster deploy`, from the connections to the last message."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+
+import msgspec
+
+from zbroker.client.admin.admin import Admin
+from zbroker.config.cluster_folders import by_machine, unit_name
+from zbroker.deploy import survey, watch
+from zbroker.deploy.folder import Folder
+from zbroker.deploy.model import Contents, DeployError, digest_of
+from zbroker.deploy.package import Package, read_package
+from zbroker.deploy.plan import Node, Plan, changes_key, choose_serial, describe, make_plan
+from zbroker.deploy.rollout import Rollout, Terminal
+from zbroker.deploy.ssh import Session
+from zbroker.topics import did_you_mean
+
+
+class Options(msgspec.Struct, frozen=True, kw_only=True):
+    """The command's arguments."""
+
+    folder: Path
+    nodes: Sequence[str]
+    package: Path | None
+    ssh_config: Path | None
+    dry_run: bool
+    rollback: bool
+    wait: float
+
+
+class Deployment:
+    """A run of the command. If `run` raises, `aftermath` describes the state of the machines."""
+
+    def __init__(self, options: Options, terminal: Terminal) -> None:
+        self._options = options
+        self._terminal = terminal
+        self._contents = Contents()
+        self._sessions: dict[str, Session] = {}
+        self._stopped: dict[str, set[str]] = {}
+        self._rollout: Rollout | None = None
+
+    def run(self) -> None:
+        """Makes the machines match the folder, or their previous deployment."""
+        folder = Folder(self._options.folder, self._contents)
+        package = None if self._options.rollback else self._read_package()
+        with contextlib.ExitStack() as stack:
+            self._connect(folder, stack)
+            nodes = self._survey(folder, package)
+            plan = make_plan(nodes, self._contents, is_rollback=package is None)
+            # The key of a running node works both before and after one step of a rotation.
+            keys = [node.found.key for node in nodes if node.is_running and node.found]
+            key = keys[0] if keys else nodes[0].wanted.key
+            admin = stack.enter_context(Admin([str(address) for address in folder.nodes.values()], key=key or ""))
+            may_answer = any(node.is_running for node in nodes) or len(nodes) < len(folder.nodes)
+            before = watch.read_health(admin) if may_answer else watch.Health()
+            check_cluster(plan, nodes, before)
+            outage = foreseen_outage(plan, before)
+            self._present(plan, before, [*(folder.questions if package else ()), *plan.questions, *outage])
+            if self._options.dry_run:
+                return
+            self._rollout = Rollout(
+                plan=plan,
+                package=package,
+                sessions=self._sessions,
+                contents=self._contents,
+                admin=admin,
+                before=before,
+                terminal=self._terminal,
+                wait_s=self._options.wait,
+                accepts_outage=bool(outage),
+                stopped=self._stopped,
+            )
+            self._carry_out(self._rollout, folder, nodes)
+
+    def aftermath(self) -> str:
+        """Returns what an unfinished run leaves behind, and what to do."""
+        if self._rollout is None or not self._rollout.has_changed:
+            advice = "Nothing has changed on the nodes."
+        elif self._options.rollback:
+            advice = "The rollback is not finished. Run the command again to finish it."
+        else:
+            advice = "The deployment is not finished. Run the command again to finish it, or add --rollback to go back."
+        return "\n".join([*self._stopped_apps(), advice])
+
+    def _stopped_apps(self) -> Iterator[str]:
+        for app in sorted({app for apps in self._stopped.values() for app in apps}):
+            nodes = ", ".join(node for node, apps in self._stopped.items() if app in apps)
+            yield f"The app {app} is stopped on {nodes} until a deployment or a rollback finishes."
+
+    def _read_package(self) -> Package:
+        wheels = self._options.folder / "wheels"
+        default = wheels if any(wheels.glob("*.whl")) else None
+        return read_package(self._options.package or default, self._contents)
+
+    def _connect(self, folder: Folder, stack: contextlib.ExitStack) -> None:
+        chosen = set(self._options.nodes or folder.nodes)
+        for name in sorted(chosen - set(folder.nodes)):
+            raise DeployError(f"node {name!r} is not among the cluster's nodes{did_you_mean(name, list(folder.nodes))}")
+        default = folder.path / "ssh_config"
+        ssh_config = self._options.ssh_config or (default if default.exists() else None)
+        passwords: list[str] = []
+        for machine in by_machine(list(folder.nodes.items())):
+            names = [name for name, _ in machine]
+            if chosen.isdisjoint(names):
+                continue
+            host = machine[0][1].host
+            session = Session(host, f"{', '.join(names)} ({host})", ssh_config)
+            stack.callback(session.close)
+            try:
+                session.log_in(passwords, self._terminal.ask_password)
+            except DeployError as error:
+                others = " ".join(f"--node {name}" for name in sorted(chosen - set(names)))
+                advice = f"\nTo deploy without this machine, use {others}." if others else ""
+                raise DeployError(f"{error}{advice}") from None
+            self._check_other_nodes(session, names, installed=session.call("lock"))
+            self._sessions |= dict.fromkeys(names, session)
+
+    def _check_other_nodes(self, session: Session, names: Sequence[str], installed: Sequence[str]) -> None:
+        for other in sorted(set(installed) - set(names)):
+            problem = (
+                f"{session.label} has the node {other}, which the folder does not place there. If that node has left "
+                f"the cluster, run `sudo systemctl disable --now {unit_name(other)}` on the machine"
+            )
+            if not set(names) <= set(installed):
+                raise DeployError(f"a node cannot be renamed: {problem}")
+            self._terminal.warn(problem)
+
+    def _survey(self, folder: Folder, package: Package | None) -> list[Node]:
+        found = {name: survey.look(session, name, folder, self._contents) for name, session in self._sessions.items()}
+        self._stopped = {name: set(each.record.stopped_apps) for name, each in found.items()}
+        for line in self._stopped_apps():
+            self._terminal.say(line)
+        if package is None:
+            releases = survey.previous_releases(found)
+        else:
+            releases = survey.folder_releases(folder, package, found, self._contents)
+        for name in sorted({name for release in releases.values() for name in release.left_out}):
+            self._terminal.warn(f"the service {name} is left out until its key exists; see `zbroker user add`")
+        return [survey.pair(name, found[name], release, self._contents) for name, release in releases.items()]
+
+    def _present(self, plan: Plan, before: watch.Health, risks: list[str]) -> None:
+        for line in describe(plan):
+            self._terminal.say(line)
+        if plan.stopped_apps and not before.has_controller:
+            risks.append(f"the cluster is down, so the state of {', '.join(plan.stopped_apps)} cannot be checked")
+        if self._options.dry_run:
+            for risk in risks:
+                self._terminal.say(risk)
+        elif risks:
+            self._terminal.confirm(risks)
+        if not plan.rounds:
+            self._terminal.say("Nothing to do: the machines have these files and packages.")
+
+    def _carry_out(self, rollout: Rollout, folder: Folder, nodes: Sequence[Node]) -> None:
+        package = rollout.package
+        records = [node.record for node in nodes]
+        if rollout.plan.rounds:
+            rollout.prepare()
+        if package:
+            folder.update_copies()
+            wheels = {name: file for name, file in package.wheels.items() if name != package.wheel}
+            source = digest_of(folder.files, folder.units, package.code, wheels)
+            rollout.apply(choose_serial(records, source), source)
+        else:
+            rollout.apply(max(record.serial for record in records), "")
+        _finish({node.name: self._sessions[node.name] for node in nodes}, is_rollback=package is None)
+        self._report(rollout, folder)
+
+    def _report(self, rollout: Rollout, folder: Folder) -> None:
+        now = rollout.before
+        if rollout.plan.rounds:
+            now = rollout.settle(lambda now: not any(each.code.endswith("s_differ") for each in now.findings))
+        for finding in now.findings:
+            self._terminal.say(f"finding: {finding.sentence}")
+            if finding.command:
+                self._terminal.say(f"  {finding.command}")
+        for copy in watch.unsteady_services(rollout.plan.steps, rollout.before, now):
+            if copy.last_exit:
+                self._terminal.warn(f"the service {copy.name} has exited; see `zbroker service describe {copy.name}`")
+        for name in sorted(now.live_nodes - set(folder.nodes)):
+            self._terminal.warn(f"{name} is not in the folder, and keeps running; see `zbroker cluster forget-node -h`")
+        if skipped := sorted(set(folder.nodes) - set(self._sessions)):
+            self._terminal.warn(f"not deployed: {', '.join(skipped)}; deploy again without --node when you can")
+        if now.cluster and (level := now.cluster.feature_level):
+            supported = min((node.feature_level or 0 for node in now.cluster.nodes), default=0)
+            if supported > level and rollout.before.has_controller:
+                self._terminal.say("When you are sure that you will not go back, run `zbroker cluster finish-upgrade`.")
+        if rollout.plan.rounds:
+            self._terminal.say("Deployed." if rollout.package else "Rolled back. The folder still has your changes.")
+
+
+def check_cluster(plan: Plan, nodes: Sequence[Node], now: watch.Health) -> None:
+    """Refuses a plan that does not fit the running cluster, including the nodes that are not deployed."""
+    if now.cluster is None and all(node.is_running for node in nodes):
+        raise DeployError(
+            f"the nodes run, but do not answer this computer: {now.error}\nOpen their ports to this computer. If all "
+            "addresses change, stop the nodes first."
+        )
+    for node in nodes:
+        if not node.is_running and node.name in now.answering_nodes:
+            raise DeployError(f"{node.name} is running, but not as a unit on {node.machine}; stop that node first")
+    others = now.live_nodes - {node.name for node in nodes}
+    if others and any(node.is_running and changes_key(node) for node in nodes):
+        raise DeployError(f"the key changes, and the key of {min(others)} is unknown; deploy to all running nodes")
+    for copy in now.services:
+        if copy.name in plan.stopped_apps and copy.node in others:
+            raise DeployError(
+                f"all workers of the app {copy.name} must stop, including the worker on {copy.node}; deploy to all "
+                "running nodes"
+            )
+
+
+def foreseen_outage(plan: Plan, now: watch.Health) -> list[str]:
+    """Returns the risks of the plan's restarts. If a node must recover first, the risks are judged after that."""
+    if any(not step.node.is_running or step.node.record.unconfirmed is not None for step in plan.steps):
+        return []
+    return sorted({watch.restart_risk(steps, now) for steps in plan.rounds} - {""})
+
+
+def _finish(sessions: Mapping[str, Session], *, is_rollback: bool) -> None:
+    forgotten = {"previous": None, "source": ""} if is_rollback else {}
+    for node, session in sessions.items():
+        session.call("remember", node, {"is_finished": True, **forgotten})
+    for session in set(sessions.values()):
+        session.call("prune")

@@ -1,0 +1,80 @@
+"""Copies and installs a node's release beside the running release, and checks it there."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+from zbroker.bridge.settings import without_passwords
+from zbroker.deploy.model import Contents, DeployError
+from zbroker.deploy.package import Package
+from zbroker.deploy.plan import Node, downgrade_error
+from zbroker.deploy.ssh import Session
+
+
+def stage(session: Session, node: Node, package: Package | None, contents: Contents) -> None:
+    """Stages a node's files and environment. A rollback has no package."""
+    release = node.release
+    environment = release.environment
+    is_installed = session.call("prepare", environment.path)
+    session.upload(node.files, contents)
+    session.upload(release.files, contents)
+    if is_installed:
+        return
+    if package is None:
+        raise DeployError(f"{session.label}: the previous environment {environment.path} is gone; deploy the folder")
+    session.upload(package.wheels, contents)
+    arguments = package.pip_arguments(environment, release.files)
+    try:
+        session.call("install", environment.path, {**release.files, **package.wheels}, arguments)
+    except DeployError as error:
+        raise DeployError(
+            f"{without_passwords(str(error))}\nThe packages could not be installed. A machine without internet needs "
+            "--package with a folder that has all wheels for its processor and its Python."
+        ) from None
+
+
+def check_environment(session: Session, node: Node, level: int | None, *, is_rollback: bool) -> Iterator[str]:
+    """Checks that a node may use its new environment in a cluster with a feature level. Yields warnings."""
+    if not node.changes_environment:
+        return
+    new = session.call("describe", node.release.environment.path)
+    if level is not None and new["level"] < level:
+        raise DeployError(
+            f"the cluster uses feature level {level}, and the package for {node.name} supports only level "
+            f"{new['level']}. The level never decreases; deploy the folder with a newer package"
+        )
+    if node.record.current is None or not session.call("prepare", node.record.current.environment.path):
+        return
+    current = node.record.current.environment
+    old = session.call("describe", current.path)
+    if new["level"] < old["level"] and not is_rollback:
+        raise downgrade_error(node.name, f"feature level {old['level']}", f"level {new['level']}")
+    if new["level"] < old["level"] and level is None:
+        yield f"the cluster's feature level is unknown; {node.name} will not start if it is above {new['level']}"
+    if not current.requirements and (lost := sorted(set(old["packages"]) - set(new["packages"]))):
+        yield (
+            f"{node.name}'s new environment lacks these packages of {current.path}: {', '.join(lost)}. If your "
+            "programs import any of them, list those in shared/requirements.txt"
+        )
+
+
+def check_files(session: Session, node: Node, apps: Sequence[str]) -> Iterator[str]:
+    """Runs `config check` on a node's staged files, and checks apps against their stored state. Yields warnings."""
+
+    def check(environment: str, options: Sequence[str]) -> str | None:
+        status, output = session.call("check", node.name, node.release.files, environment, options)
+        if status == 2 and "--app" in output and "no such option" in output.lower():
+            return None
+        if status:
+            raise DeployError(f"the check has failed on {node.name}:\n{output}")
+        return str(output)
+
+    options = [f"--app={app}" for app in apps]
+    output = check(node.release.environment.path, options)
+    if output is None:
+        output = check(node.release.environment.path, [])
+        current = node.record.current
+        if not (current and node.changes_environment) or check(current.environment.path, options) is None:
+            yield f"the package is too old to check {', '.join(apps)} against the stored state before the workers start"
+    for line in (output or "").splitlines():
+        yield f"{node.name}: {line.removeprefix('zbroker: warning: ')}"

@@ -1,0 +1,114 @@
+"""Looks at the machines, and pairs what each node has with the release that it is to get."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+import msgspec
+
+from zbroker.config.cluster_folders import HOME, unit_name
+from zbroker.deploy import systemd_unit
+from zbroker.deploy.folder import Folder
+from zbroker.deploy.model import Contents, DeployError, Environment, Files, Record, Release
+from zbroker.deploy.outline import Outline, read_outline, without_services
+from zbroker.deploy.package import Package, code_digest
+from zbroker.deploy.plan import Node
+from zbroker.deploy.ssh import Session
+
+
+class Installation(msgspec.Struct):
+    """What a machine has of one node."""
+
+    record: Record = Record()
+    files: Files = {}
+    unit: str = ""
+    environment: str = ""
+    is_running: bool = False
+    machine: str = ""
+
+
+def look(session: Session, node: str, folder: Folder, contents: Contents) -> Installation:
+    """Returns a node's installation. What was installed by hand counts as its current release."""
+    found = msgspec.convert(session.call("look", node, list(folder.files[node])), Installation)
+    found.machine = session.label
+    if found.unit:
+        _check_unit(found.unit, node, f"on {session.label}")
+    if found.record == Record() and found.unit and found.environment and "node.yaml" in found.files:
+        installed = session.call("describe", found.environment)
+        environment = Environment(found.environment, installed["version"], code_digest(installed["files"]))
+        found.record = Record(current=Release(found.files, found.unit, environment))
+    for holder in (found, found.record.current, found.record.previous):
+        if holder:
+            session.download(node, holder.files, contents)
+    return found
+
+
+def folder_releases(
+    folder: Folder, package: Package, found: Mapping[str, Installation], contents: Contents
+) -> dict[str, Release]:
+    """Returns the releases that a folder describes."""
+    outlines = {node: read_outline(node, files, contents) for node, files in folder.files.items()}
+    left_out = {
+        name
+        for outline in outlines.values()
+        for name, service in outline.services.items()
+        if service.key and service.trusted is None and not service.key.startswith("/")
+    }
+    if deployed := [each.record.current for each in found.values() if each.record.current]:
+        # Once the cluster exists, any other missing key is a mistake, which the check reports.
+        left_out &= {name for release in deployed for name in release.left_out}
+    releases = {}
+    for node, installation in found.items():
+        _check_unit(folder.units[node], node, f"in {folder.path / node}")
+        files = without_services(folder.files[node], left_out, contents)
+        current = installation.record.current
+        environment = package.environment(
+            outlines[node].extras, files, contents, current.environment if current else None
+        )
+        unit = systemd_unit.adapt(folder.units[node], environment.path, notifies=package.notifies_systemd)
+        releases[node] = Release(files, unit, environment, tuple(sorted(left_out)))
+    return releases
+
+
+def previous_releases(found: Mapping[str, Installation]) -> dict[str, Release]:
+    """Returns the releases from before the last deployment. A node that it did not change keeps its release."""
+    records = {node: each.record for node, each in found.items()}
+    serial = max(record.serial for record in records.values())
+    previous = {
+        node: record.previous for node, record in records.items() if record.previous and record.serial == serial
+    }
+    if not previous:
+        raise DeployError("the machines have no previous deployment; edit the folder and deploy it instead")
+    return {node: record.current for node, record in records.items() if record.current} | previous
+
+
+def pair(name: str, found: Installation, release: Release, contents: Contents) -> Node:
+    """Returns the facts about a node that the plan needs."""
+
+    def outline_if_valid(files: Files) -> Outline | None:
+        try:
+            return read_outline(name, files, contents)
+        except DeployError:
+            return None  # the deployment may be the repair
+
+    managed = {*release.files, *found.record.written}
+    return Node(
+        name=name,
+        machine=found.machine,
+        is_running=found.is_running,
+        record=found.record,
+        files={path: file for path, file in found.files.items() if path in managed},
+        unit=found.unit,
+        recorded=outline_if_valid(found.record.current.files) if found.record.current else None,
+        found=outline_if_valid(found.files),
+        release=release,
+        wanted=read_outline(name, release.files, contents),
+    )
+
+
+def _check_unit(unit: str, node: str, place: str) -> None:
+    if not systemd_unit.runs_node(unit, node):
+        raise DeployError(
+            f"{unit_name(node)} {place} must run {HOME}/{node}/node.yaml as the user zbroker; correct the unit, and "
+            "move the node's folder there if it is elsewhere"
+        )

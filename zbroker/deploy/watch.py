@@ -1,0 +1,124 @@
+"""Asks the cluster how it is, and judges whether switched nodes work."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+import msgspec
+
+from zbroker.client.admin.admin import Admin
+from zbroker.client.records import ClusterDescription, Finding, ServiceDescription
+from zbroker.deploy.plan import Step
+from zbroker.errors import ZBrokerError
+
+STEADY_S = 8.0
+"""How long a service must have run before it counts as working."""
+_FOR_THE_OWNER = ("other_disk", "not_voting")
+"""Findings whose remedy changes who votes."""
+_WHILE_ROLLING = ("service_not_running", "never_there")
+
+
+class Health(msgspec.Struct, frozen=True):
+    """The cluster at one moment. If no node has answered, `cluster` is None and `error` has the reason."""
+
+    cluster: ClusterDescription | None = None
+    services: Sequence[ServiceDescription] = ()
+    error: str = ""
+
+    @property
+    def findings(self) -> Sequence[Finding]:
+        """The cluster's findings."""
+        return self.cluster.findings if self.cluster else ()
+
+    @property
+    def has_controller(self) -> bool:
+        """Whether the cluster is known to have a controller."""
+        return bool(self.cluster and self.cluster.controller)
+
+    @property
+    def live_nodes(self) -> set[str]:
+        """The nodes that are up according to the controller."""
+        return {node.name for node in self.cluster.nodes if node.alive} if self.cluster else set()
+
+    @property
+    def answering_nodes(self) -> set[str]:
+        """The nodes that have answered this computer."""
+        return {node.name for node in self.cluster.nodes if node.uptime is not None} if self.cluster else set()
+
+
+def read_health(admin: Admin) -> Health:
+    """Returns the cluster's present state."""
+    try:
+        cluster = admin.cluster()
+    except ZBrokerError as error:
+        return Health(error=error.message)
+    try:
+        return Health(cluster, admin.services())
+    except ZBrokerError as error:
+        return Health(cluster, error=error.message)
+
+
+def restart_risk(steps: Sequence[Step], now: Health) -> str:
+    """Returns why the cluster cannot lose the machine that the steps restart; empty if it can."""
+    nodes = [step.node for step in steps if step.restart and step.node.is_running]
+    if not nodes:
+        return ""
+    if now.cluster is None:
+        return f"it is unknown whether the cluster can lose {nodes[0].machine}: {now.error}"
+    if now.cluster.can_lose or now.live_nodes.isdisjoint(node.name for node in nodes):
+        return ""
+    return f"the cluster cannot lose a machine, so clients may wait while one restarts: {now.cluster.limited_by}"
+
+
+def node_problems(steps: Sequence[Step], before: Health, now: Health, *, is_last: bool) -> Iterator[str]:
+    """Yields what shows that the nodes are not in sync, or that the cluster is worse than before."""
+    if now.cluster is None or now.error:
+        yield f"the cluster does not answer: {now.error}"
+        return
+    if not now.has_controller:
+        yield "the cluster has no controller"
+    replaced = _replaced_voters(now)
+    for name in sorted({step.node.name for step in steps if _must_be_in_sync(step)} - replaced):
+        if name not in now.live_nodes & now.answering_nodes:
+            yield f"{name} has not joined the cluster, or does not answer"
+        elif any(name in each.missing and each.leader and not each.moving for each in now.cluster.unhealthy):
+            yield f"{name} is not in sync"
+    known = {(finding.code, finding.subject) for finding in before.findings}
+    ignored = {*_FOR_THE_OWNER, *(() if is_last else _WHILE_ROLLING)}
+    for finding in now.findings:
+        is_new = before.has_controller and (finding.code, finding.subject) not in known
+        if is_new and finding.unhealthy and finding.code not in ignored and finding.subject not in replaced:
+            yield finding.sentence
+
+
+def unsteady_services(steps: Sequence[Step], before: Health, now: Health) -> list[ServiceDescription]:
+    """Returns the copies that the steps have started, and that have not run for long enough."""
+    broken = {copy.name for copy in before.services if copy.state in ("failing", "restarting")}
+    watched = set()
+    for step in steps:
+        restarted = set(step.node.wanted.services) - broken if step.restart else set()
+        edited = step.services if step.node.outlines else ()
+        if step.node.name not in _replaced_voters(now):
+            watched |= {(name, step.node.name) for name in (*restarted, *edited)}
+    return [copy for copy in now.services if (copy.name, copy.node) in watched and not _is_steady(copy)]
+
+
+def keeps_exiting(copy: ServiceDescription, first: Health) -> bool:
+    """Returns whether a copy has failed repeatedly since the first look after its switch."""
+    counts = [each.restarts or 0 for each in first.services if (each.name, each.node) == (copy.name, copy.node)]
+    return copy.state == "failing" and (copy.restarts or 0) >= sum(counts) + 3
+
+
+def _is_steady(copy: ServiceDescription) -> bool:
+    if copy.schedule or copy.state in ("standby", "stopped"):
+        return True
+    # A repaired service keeps the state `failing` for minutes, so only its process counts.
+    return copy.pid is not None and (copy.age or 0) >= STEADY_S
+
+
+def _must_be_in_sync(step: Step) -> bool:
+    return bool(step.restart) or step.node.record.unconfirmed is not None
+
+
+def _replaced_voters(now: Health) -> set[str]:
+    return {finding.subject for finding in now.findings if finding.code == "other_disk"}
