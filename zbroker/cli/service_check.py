@@ -6,6 +6,7 @@ import contextlib
 import io
 import os
 import re
+import subprocess
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -13,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from zbroker._util.path_probe import unanswered
+from zbroker._util.working_folder import working_folder
 from zbroker.bridge.settings import without_passwords
 from zbroker.cli.http_options import ServerCommand
 from zbroker.cli.programs import check_program
@@ -26,6 +28,7 @@ from zbroker.units import Address
 if TYPE_CHECKING:
     from zbroker.config import Config
 
+APP_TIMEOUT_S = 120
 _BEFORE_PATH = re.compile(r"^(--[\w-]+=|(\w+:)+)")
 """As in `--config=PATH` and `parquet:PATH`."""
 
@@ -52,6 +55,34 @@ def check_services(config: Config) -> list[str]:
     ]
 
 
+def check_app_state(config: Config, name: str) -> None:
+    """Runs a service's `app run` with `--check`, in the service's folder and environment. Raises `ConfigError`."""
+    apps = {
+        service.name: service
+        for service in config.services
+        if config.node in service.nodes and service.is_zbroker and service.words[:2] == ("app", "run")
+    }
+    if name not in apps:
+        raise ConfigError(
+            f"--app: {config.node} has no service {name!r} with `zbroker: app run`; it has: {', '.join(apps) or 'none'}"
+        )
+    service = apps[name]
+    command = [*launch.ZBROKER, "app", "run", "--check", *service.words[2:]]
+    with _errors_at(service, "zbroker"):
+        variables = launch.environment(service, launch.node_environment(config))
+        try:
+            subprocess.run(
+                command, cwd=service.folder, env=variables, stdin=subprocess.DEVNULL, timeout=APP_TIMEOUT_S, check=True
+            )
+        except subprocess.CalledProcessError:
+            raise ConfigError("the app has not passed its check; the reason is above") from None
+        except subprocess.TimeoutExpired:
+            raise ConfigError(
+                f"the app's check has not ended within {APP_TIMEOUT_S} s; see `zbroker cluster status`, and whether "
+                "the program waits for something when it is imported"
+            ) from None
+
+
 def _possible_paths(service: ServiceConfig) -> list[Path]:
     """Returns the paths that the check may touch. Any argument of a `zbroker` command may be a path."""
     words = dict(service.env).get("PATH", "").split(os.pathsep)
@@ -70,7 +101,7 @@ def _check_service(service: ServiceConfig, config: Config) -> None:
     with _errors_at(service, "env_file"):
         variables = launch.environment(service, launch.node_environment(config))
     key = "zbroker" if service.is_zbroker else "command"
-    with _errors_at(service, key), contextlib.chdir(service.folder), _environment(variables):
+    with _errors_at(service, key), working_folder(service.folder), _environment(variables):
         if service.is_zbroker:
             _parse(service, config)
         else:

@@ -83,12 +83,19 @@ def _open_admin(servers: str, timeout: float) -> AppAdmin:
 @click.argument("target", metavar="MODULE[:NAME]")
 @click.option("--workers", metavar="N", type=WholeNumber(1), default=1, help="Processes to run. Each uses one core.")
 @click.option("--until-end", is_flag=True, help="Process the existing records, close all windows, and exit.")
+@click.option("--check", is_flag=True, help="Only check that the program fits its topics and its stored state.")
 @wait_for_cluster_option
 @click.option("--servers", metavar="HOST:PORT[,…]", help="Nodes to connect to, in place of those in the program.")
 @key_option
 @click.option("--worker-number", type=int, hidden=True)
 def run(
-    target: str, workers: int, until_end: bool, wait_for_cluster: bool, servers: str | None, worker_number: int | None
+    target: str,
+    workers: int,
+    until_end: bool,
+    check: bool,
+    wait_for_cluster: bool,
+    servers: str | None,
+    worker_number: int | None,
 ) -> None:
     """Run a stream app until Ctrl-C.
 
@@ -97,8 +104,17 @@ def run(
     the others.
     """
     log_to_stderr()
-    program = load_app(target)
+    from zbroker.streams.worker.startup import workers_refused
+
+    with workers_refused() if check else contextlib.nullcontext():
+        program = load_app(target)
     pipelines = ", ".join(pipeline.name for pipeline in program.pipelines())
+    if check:
+        from zbroker.streams.worker.worker import check_start
+
+        check_start(program.pipelines(), servers or program.settings.servers, program.settings.key)
+        print_info(f"app {program.name} ({pipelines}) fits its topics and its stored state")
+        return
     if worker_number is not None:
         _become_child(program, worker_number)
     elif not until_end:

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, Literal
 import click
 
 from zbroker._util.service_reports import NAME_VARIABLE, REPORTS_VARIABLE, Wait, encode_report
+from zbroker._util.working_folder import working_folder
 from zbroker.cli.errors import error_sentence
 from zbroker.cli.parsing import SECONDS, START, GroupName, ParsedText, TopicName, WholeNumber, client_options, epilog
 from zbroker.cli.terminal import log_to_stderr, print_error, print_info
@@ -239,7 +240,7 @@ def bridge(ctx: click.Context, /, config: Path | None, **options: Any) -> None:
     """
     bridges = read_settings(ctx, config, options)
     if config is not None:
-        ctx.with_resource(contextlib.chdir(config.absolute().parent))
+        ctx.with_resource(working_folder(config.absolute().parent))
     log_to_stderr()
     ctx.call_on_close(partial(gc.set_threshold, *gc.get_threshold()))
     gc.set_threshold(GC_THRESHOLD)

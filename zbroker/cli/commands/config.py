@@ -31,8 +31,15 @@ def config() -> None:
 
 @config.command(epilog=epilog("zbroker config check configs/node1.yaml"))
 @click.argument("file", type=click.Path(path_type=Path))
+@click.option(
+    "--app",
+    "apps",
+    metavar="SERVICE",
+    multiple=True,
+    help="Also import this service's stream app, and check it against its state in the running cluster. Repeatable.",
+)
 @click.option("--only-services", is_flag=True, hidden=True)
-def check(file: Path, only_services: bool) -> None:
+def check(file: Path, apps: tuple[str, ...], only_services: bool) -> None:
     """Check a node's configuration and its data folder.
 
     Nothing is started. An error names the file, the line and the column. If the command reports a new data folder
@@ -51,10 +58,12 @@ def check(file: Path, only_services: bool) -> None:
 
     found = load(file)
     service_warnings = []
-    if found.services:
-        from zbroker.cli.service_check import check_services
+    if found.services or apps:
+        from zbroker.cli.service_check import check_app_state, check_services
 
         service_warnings = check_services(found)
+        for name in apps:
+            check_app_state(found, name)
     if only_services:
         return
     bind_address.key_for(found, bind_address.choose(found.this_node))

@@ -141,10 +141,28 @@ def read_registry(host: ClusterHost, app: str) -> dict[str, PipelineEntry]:
 
 
 def register(host: ClusterHost, pipelines: list[Pipeline], *, start: Any, tasks: int | None) -> dict[str, Offsets]:
-    """Checks that the program fits the cluster, and makes the topics of new pipelines. Workers may race here.
+    """Calls `check_program`, and makes the topics of new pipelines. Workers may race here.
 
     Returns:
         Where the inputs of each pipeline begin.
+    """
+    registry = internal_topic(pipelines[0].app, REGISTRY)
+    while (known := check_program(host, pipelines)) is None:
+        with contextlib.suppress(TopicExists):
+            host.client.create_topic(registry, 1, None, **COMPACTED)
+    for pipeline in pipelines:
+        stored = known.get(pipeline.name)
+        known[pipeline.name] = entry = started(stored or _create(host, pipeline, start, tasks), pipeline)
+        if entry != stored:
+            write_record(host, registry, 0, pipeline.name.encode(), msgspec.json.encode(entry))
+    return {name: registration.starts for name, registration in known.items()}
+
+
+def check_program(host: ClusterHost, pipelines: list[Pipeline]) -> dict[str, PipelineEntry] | None:
+    """Checks that the program fits the cluster. Changes nothing, so workers may be running.
+
+    Returns:
+        The registered pipelines, or None if the app has never run.
 
     Raises:
         UnknownTopic: an input or output is missing.
@@ -160,23 +178,18 @@ def register(host: ClusterHost, pipelines: list[Pipeline], *, start: Any, tasks:
             + (", and the same for the others" if len(missing) > 1 else ""),
             topic=missing[0],
         )
-    if internal_topic(app, REGISTRY) not in topics:
-        _create_registry(host, app)
+    if internal_topic(app, REGISTRY) not in topics and _is_first_start(host, app):
+        return None
     known, topics = read_registry(host, app), _topics(host)
     for pipeline in pipelines:
         if pipeline.name in known:
             _check(host, pipeline, known[pipeline.name], topics)
-    for pipeline in pipelines:
-        stored = known.get(pipeline.name)
-        known[pipeline.name] = entry = started(stored or _create(host, pipeline, start, tasks), pipeline)
-        if entry != stored:
-            write_record(host, internal_topic(app, REGISTRY), 0, pipeline.name.encode(), msgspec.json.encode(entry))
     for name in sorted(known.keys() - {pipeline.name for pipeline in pipelines}):
         host.warn(
             f"app {app} has the state of a pipeline {name}, which this program lacks; it is kept until you run "
             f"`{command_line('app reset', app, pipeline=name)}`"
         )
-    return {name: registration.starts for name, registration in known.items()}
+    return known
 
 
 def _check_rights(host: ClusterHost, pipelines: list[Pipeline]) -> None:
@@ -198,13 +211,14 @@ def _topics(host: ClusterHost) -> dict[str, messages.Topic]:
     return {topic.name: topic for topic in host.client.metadata().topics}
 
 
-def _create_registry(host: ClusterHost, app: str) -> None:
+def _is_first_start(host: ClusterHost, app: str) -> bool:
+    """Returns whether the registry is missing. Raises `InvalidApp` if the app's name is in use all the same."""
     group = None
     with contextlib.suppress(UnknownGroup):
         group = host.client.describe_group(app)
     name, topics = internal_topic(app, REGISTRY), _topics(host)  # after the group, which another worker makes last
     if name in topics:
-        return
+        return False
     reset = command_line("app reset", app)
     if any(topic.startswith(internal_topic(app, "")) for topic in topics):
         raise InvalidApp(f"the internal topic {name} was deleted; run `{reset}` to begin again")
@@ -213,8 +227,7 @@ def _create_registry(host: ClusterHost, app: str) -> None:
             f"there is a consumer group {app} already; give the app another name, or, if the group is left from this "
             f"app, run `{reset}` to begin again"
         )
-    with contextlib.suppress(TopicExists):
-        host.client.create_topic(name, 1, None, **COMPACTED)
+    return True
 
 
 def _is_only_restored(group: GroupDescription) -> bool:

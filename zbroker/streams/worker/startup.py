@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+import contextlib
 import queue
+import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 
 from zbroker.client.admin.batch_client import StreamsClient
 from zbroker.client.cluster_wait import ClusterWait, is_cluster_away
 from zbroker.client.network.network_client import ReplyOrError
-from zbroker.errors import ZBrokerError
+from zbroker.errors import InvalidApp, ZBrokerError
 from zbroker.protocol import messages
 from zbroker.streams.worker.host import WAIT_MAX
 from zbroker.streams.worker.worker import Worker, WorkerSettings
@@ -17,11 +19,25 @@ from zbroker.streams.worker.worker import Worker, WorkerSettings
 SILENT_WAIT = 2.0
 """Seconds without an answer after which the log says that the app waits."""
 
+_is_refusing = threading.Event()
+
+
+@contextlib.contextmanager
+def workers_refused() -> Iterator[None]:
+    """Lets no worker start during a block, so that a program can be imported for a check without running."""
+    _is_refusing.set()
+    try:
+        yield
+    finally:
+        _is_refusing.clear()
+
 
 class Startup:
     """One start of a worker. `stop` ends the wait, or is passed on to the worker once that exists."""
 
     def __init__(self, app: str, settings: WorkerSettings, make_worker: Callable[[], Worker]) -> None:
+        if _is_refusing.is_set():
+            raise InvalidApp(f'importing the program starts app {app}; start it under `if __name__ == "__main__":`')
         self._app = app
         self._settings = settings
         self._make_worker = make_worker

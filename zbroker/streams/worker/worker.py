@@ -19,7 +19,7 @@ from zbroker.streams.topology import Pipeline
 from zbroker.streams.worker.host import ClusterHost, log
 from zbroker.streams.worker.lag_reporter import LagReporter
 from zbroker.streams.worker.membership import Membership
-from zbroker.streams.worker.registry import register
+from zbroker.streams.worker.registry import check_program, register
 from zbroker.streams.worker.stuck import StuckWatch
 from zbroker.units import Address
 
@@ -41,6 +41,12 @@ def state_folder(chosen: Path | None, cluster_id: str, app: str) -> Path:
     """The folder of an app's local stores."""
     cache = os.environ.get("XDG_CACHE_HOME") or os.environ.get("LOCALAPPDATA") or os.path.expanduser("~/.cache")
     return Path(chosen or os.environ.get("ZBROKER_STATE_DIR") or Path(cache, "zbroker", "streams"), cluster_id, app)
+
+
+def check_start(pipelines: list[Pipeline], servers: str | None, key: str | None) -> None:
+    """Raises the error with which a worker would refuse to start, without changing the cluster or joining the group."""
+    with StreamsClient(servers, key=key) as client:
+        check_program(ClusterHost(client), pipelines)
 
 
 class Worker:
