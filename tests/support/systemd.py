@@ -53,9 +53,28 @@ def wheels(folder, source=ROOT, extras=""):
         subprocess.run([*pip, "wheel", "--no-deps", "--wheel-dir", folder, copy], check=True)
     (wheel,) = folder.glob("zbroker-*.whl")
     wanted = f"{wheel}[{extras}]" if extras else wheel
-    options = ["--python-version=3.11", "--only-binary=:all:", "--dest", folder]
-    subprocess.run([*pip, "download", *options, wanted, "backports.zstd"], check=True)
+    download = [*pip, "download", "--python-version=3.11", "--only-binary=:all:", wanted, "backports.zstd"]
+    cache = CACHE / "wheels"
+    from_cache = [*download, "--dest", folder, "--no-index", "--find-links", cache]
+    if subprocess.run(from_cache, capture_output=True).returncode:
+        subprocess.run([*download, "--dest", folder], check=True)
+        shutil.copytree(folder, cache, ignore=shutil.ignore_patterns("zbroker-*"), dirs_exist_ok=True)
     return folder
+
+
+def released(commit, extras):
+    """Returns a cached checkout of a commit, with its `wheels` in a folder of that name."""
+    checkout = CACHE / f"{commit}-{extras}"
+    if not checkout.exists():
+        archive = subprocess.run([need("git"), "archive", commit], cwd=ROOT, capture_output=True)
+        if archive.returncode:
+            missing(f"commit {commit} is not here; a shallow clone needs `git fetch --unshallow`")
+        unfinished = Path(tempfile.mkdtemp(dir=CACHE))
+        subprocess.run([need("tar"), "-x"], cwd=unfinished, input=archive.stdout, check=True)
+        wheels(unfinished / "wheels", unfinished, extras)
+        with contextlib.suppress(OSError):  # another test was quicker
+            unfinished.rename(checkout)
+    return checkout
 
 
 @contextlib.contextmanager

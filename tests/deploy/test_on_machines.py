@@ -1,0 +1,136 @@
+"""The life of a plant under `zbroker cluster deploy`, on machines with a real systemd and a real sshd."""
+
+import re
+
+import pytest
+from support.bridges import query, row_count
+from support.patience import PATIENCE
+from support.plant_machines import EXTRAS, MACHINES, OLD_RELEASE, fresh_plant
+from support.systemd import ROOT, debian_image, released, wheels
+
+from zbroker.testing.nodes import wait_for
+
+pytestmark = [pytest.mark.long, pytest.mark.keyless("`cluster init` makes the key"), pytest.mark.timeout(3600)]
+
+GUIDE = ROOT / "docs/plant.md"
+
+
+@pytest.fixture(scope="module")
+def new_wheels(tmp_path_factory):
+    debian_image()
+    return wheels(tmp_path_factory.mktemp("wheels"), extras=EXTRAS)
+
+
+def commands(script):
+    return re.split(r"\n|&&|;|\|", script.strip())
+
+
+def install(plant, packages, unknown_option=""):
+    describe, services, deploy, check, _ = plant.blocks(GUIDE)
+    typed = describe + deploy + check
+    assert len(commands(typed)) <= 15
+    assert not re.search(r"\b(ssh|scp|sudo)\b", typed)
+    plant.run(describe)
+    plant.append("cluster.yaml", services.replace(unknown_option, ""))
+    plant.use_wheels(packages)
+    for line in deploy.splitlines():
+        plant.run(line)
+    plant.wait_for_subscription()
+    wait_for(lambda: row_count(plant.postgres.url, "readings"), PATIENCE, "the table")
+    publish, select = check.splitlines()
+    plant.run(publish)
+    wait_for(lambda: query(plant.postgres.url, "select 1 from readings where celsius = 181.5"), PATIENCE, "the row")
+    assert "181.5" in plant.run(select)
+
+
+def edit_the_app(plant):
+    nodes = plant.node_pids()
+    plant.edit("ovens.py", "240.0", "200.0")
+    (command,) = commands(plant.blocks(GUIDE)[-1])
+    plant.run(command)
+    plant.assert_alarm_limit(200)
+    assert plant.node_pids() == nodes
+
+
+def is_refused(plant, file, old, new, reason):
+    before = plant.installed(file), plant.node_pids()
+    plant.edit(file, old, new)
+    assert reason in plant.deploy(fails=True)
+    assert (plant.installed(file), plant.node_pids()) == before
+    plant.edit(file, new, old)
+
+
+def break_an_entry(plant):
+    is_refused(plant, "cluster.yaml", "--table readings", "--tabel readings", "--tabel")
+
+
+def roll_back(plant):
+    plant.deploy("--rollback")
+    plant.assert_alarm_limit(240)
+    plant.edit("ovens.py", "200.0", "240.0")
+    assert plant.installed("ovens.py") == {(plant.shared / "ovens.py").read_text()}
+
+
+def upgrade(plant, packages):
+    plant.use_wheels(packages)
+    plant.deploy()
+    plant.run("zbroker cluster finish-upgrade")
+    plant.run("zbroker service stop web && zbroker service start web")  # any old node would prevent this
+
+
+def break_the_app(plant):
+    is_refused(plant, "ovens.py", 'tumbling("1m"', 'tumbling("2m"', "its state would be misread")
+    plant.assert_alarm_limit(240)
+
+
+def rotate_the_key(plant):
+    before = plant.installed("cluster.key")
+    (steps,) = [block for block in plant.blocks(ROOT / "docs/security.md") if "key promote" in block]
+    for line in steps.splitlines():
+        plant.run(line)
+    assert before != plant.installed("cluster.key") == {(plant.shared / "cluster.key").read_text()}
+    assert plant.installed("cluster.key") == {
+        (plant.home / "plant" / name / "cluster.key").read_text() for name in MACHINES
+    }
+
+
+def replace_a_machine(plant):
+    plant.put_new_machine("store")
+    assert "zbroker cluster replace-voter store" in plant.deploy()
+    plant.run("zbroker cluster replace-voter store")
+    plant.run("zbroker cluster status --wait")
+
+
+def kill_a_deployment(plant):
+    plant.edit("ovens.py", "240.0", "220.0")
+    with plant.started("PYTHONUNBUFFERED=1 zbroker cluster deploy plant") as shell:
+        switches = (line for line in shell.stdout if "switching " in line)
+        next(switches)
+        next(switches)
+    assert len(plant.installed("ovens.py")) == 2
+    plant.wait_for_readings()
+    plant.deploy()
+    plant.assert_alarm_limit(220)
+
+
+def test_the_guide_leads_to_the_first_row(tmp_path, new_wheels):
+    with fresh_plant(tmp_path) as plant:
+        install(plant, new_wheels)
+        assert "Nothing to do" in plant.deploy()
+
+
+def test_every_reading_reaches_the_database_through_the_life_of_a_plant(tmp_path, new_wheels):
+    old_wheels = released(OLD_RELEASE, EXTRAS) / "wheels"
+    with fresh_plant(tmp_path) as plant:
+        install(plant, old_wheels, unknown_option=" --remind 8h")
+        with plant.sensors_writing():
+            edit_the_app(plant)
+            break_an_entry(plant)
+            roll_back(plant)
+            upgrade(plant, new_wheels)
+            break_the_app(plant)
+            rotate_the_key(plant)
+            replace_a_machine(plant)
+            kill_a_deployment(plant)
+            assert "Nothing to do" in plant.deploy()
+            plant.run("zbroker cluster status --wait")
