@@ -92,6 +92,8 @@ ADDED: dict[str, int] = {
     "ServiceGrant": 7,
     "ServiceReport": 7,
     "ServiceReport.outcomes": 8,
+    "ServiceReport.contents": 8,
+    "ServiceReport.outdated": 8,
     "ServiceStopped": 8,
     "SnapshotState.stopped_services": 8,
     "StartService": 8,

@@ -702,12 +702,17 @@ class ServiceReport(PeerMessage, tag="service_report"):
         held: the services that the sender runs, is about to run, or still stops.
         is_leaving: the sender stops its services, and then itself.
         outcomes: how `one_of` services have fared on the sender, as far as that is known.
+        contents: the known fingerprints of each service that the sender may run, by part. A part's first word is for
+            people. Only the same parts are compared, and no client is shown a fingerprint.
+        outdated: the services whose files have changed since the sender started its copy.
     """
 
     services: list[DeclaredService] = []
     held: list[str] = []
     is_leaving: bool = False
     outcomes: dict[str, ServiceOutcome] = {}
+    contents: dict[str, dict[str, str]] = {}
+    outdated: list[str] = []
 
 
 class ServiceGrant(PeerMessage, tag="service_grant"):

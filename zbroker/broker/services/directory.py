@@ -155,8 +155,9 @@ class ServiceDirectory:
         self._note_failures(self.host, own.services, levels)
         with_outcomes = replace(own, outcomes=self._failures.outcomes)
         self.on_message(node, self._settings.incarnation, with_outcomes, now)
+        for_older = replace(own, contents={}, outdated=[])
         for peer in self._peers.alive():
-            self._send(peer, with_outcomes if levels[peer] >= SERVICE_OUTCOMES_LEVEL else own, now)
+            self._send(peer, with_outcomes if levels[peer] >= SERVICE_OUTCOMES_LEVEL else for_older, now)
         if self._is_up(node) and self._quorum.leader is not None:
             self.host.on_cluster_ready()
         if own.is_leaving:
@@ -344,12 +345,15 @@ class ServiceDirectory:
         self._nowhere_since = {name: self._nowhere_since.get(name, now) for name in stopped}
         failing = self.host.failing()
         failing_names = {failure.name for failure in failing}
+        reports = {node: self._reports[node] for node in sorted(live) if node in self._reports}
         return ServiceFacts(
             failing=failing,
             failed=[failure for name, failure in self._failures.unresolved.items() if name not in failing_names],
             waiting=self.host.waiting(),
             stopped=[stopped[name] for name, since in sorted(self._nowhere_since.items()) if now - since >= GRACE_MS],
-            files={node: self._reports[node].services for node in sorted(live) if node in self._reports},
+            files={node: report.services for node, report in reports.items()},
+            contents={node: report.contents for node, report in reports.items()},
+            outdated={node: report.outdated for node, report in reports.items()},
             wrong_file=self.host.wrong_file(),
             available=[node for node in sorted(live) if node not in state.drained],
         )

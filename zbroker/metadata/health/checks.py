@@ -145,7 +145,7 @@ NODE_CHECKS = (
     Check("service_failing", True, "a service keeps ending; a failed scheduled run is only a warning", service_failing),
     Check("service_not_running", True, "no node runs a service; a warning if it is scheduled", service_not_running),
     Check("service_waiting", False, "a service's bridge or notification URL has waited for 5 minutes", service_waiting),
-    Check("services_differ", False, "the nodes' files differ in a service of the cluster", services_differ),
+    Check("services_differ", False, "a service's files differ between nodes, or from what runs", services_differ),
     Check("services_not_reloaded", False, "a node has refused to reload a wrong file", services_not_reloaded),
 )
 

@@ -1,6 +1,7 @@
 """The checks of services. `checks` has their table.
 
-No sentence has a service's command or output, since `/health` shows findings to everybody.
+No sentence has a service's command or output, or a hash that would confirm a guessed password, since
+`/health` shows findings to everybody.
 """
 
 from __future__ import annotations
@@ -38,6 +39,7 @@ class ServiceFacts(msgspec.Struct, frozen=True):
         waiting: this node's services with a bridge that cannot work, and for how many seconds it has tried.
         stopped: the services that run on no node, although no operator has stopped them.
         files: the services in the files of each live node.
+        contents, outdated: these fields of each live node's `ServiceReport`.
         wrong_file: this node's file, if its last reload was refused.
         available: the live nodes that are not drained.
     """
@@ -49,6 +51,8 @@ class ServiceFacts(msgspec.Struct, frozen=True):
     files: Mapping[str, Sequence[DeclaredService]] = {}
     wrong_file: str = ""
     available: Sequence[str] = ()
+    contents: Mapping[str, Mapping[str, Mapping[str, str]]] = {}
+    outdated: Mapping[str, Sequence[str]] = {}
 
 
 class _Facts(Protocol):
@@ -110,28 +114,59 @@ def service_not_running(facts: _Facts) -> Iterator[Problem]:
 
 
 def services_differ(facts: _Facts) -> Iterator[Problem]:
-    """Yields the services whose entries differ between the nodes' copies of the cluster's file."""
-    files = {
-        node: {service.name: service for service in services if service.is_shared}
-        for node, services in facts.services.files.items()
-    }
-    for name in sorted({name for services in files.values() for name in services}):
-        versions: dict[str, list[str]] = {}
-        for node, services in files.items():
-            versions.setdefault(_describe_entry(services.get(name)), []).append(node)
+    """Yields the services that differ between the nodes or from their files, each with the first thing to correct."""
+    services = facts.services
+    for name in sorted({service.name for declared in services.files.values() for service in declared}):
+        if problem := _entries_differ(services, name) or _contents_differ(services, name) or _outdated(services, name):
+            yield problem
+
+
+def _entries_differ(facts: ServiceFacts, name: str) -> Problem | None:
+    versions: dict[str, list[str]] = {}
+    commands: dict[str, int] = {}
+    for node, services in facts.files.items():
+        version = "left out"
+        for service in services:
+            if service.name == name and service.is_shared:
+                placement = "one_of" if service.one_of else "nodes"
+                number = commands.setdefault(service.digest, len(commands) + 1)
+                version = f"{placement} [{', '.join(sorted(service.nodes))}] with command {number}"
+        versions.setdefault(version, []).append(node)
+    if len(versions) == 1:
+        return None
+    found = "; ".join(f"{version} on {' and '.join(nodes)}" for version, nodes in versions.items())
+    return Problem(
+        name, f"the nodes' files differ in the service {name}: {found}. Make them the same, and reload those nodes"
+    )
+
+
+def _contents_differ(facts: ServiceFacts, name: str) -> Problem | None:
+    parts: dict[str, dict[str, list[str]]] = {}
+    for node, contents in facts.contents.items():
+        for part, fingerprint in contents.get(name, {}).items():
+            parts.setdefault(part, {}).setdefault(fingerprint, []).append(node)
+    for part, versions in sorted(parts.items()):
         if len(versions) > 1:
-            found = "; ".join(f"{version} on {' and '.join(nodes)}" for version, nodes in versions.items())
-            yield Problem(
+            found = "; another on ".join(" and ".join(nodes) for nodes in versions.values())
+            return Problem(
                 name,
-                f"the nodes' files differ in the service {name}: {found}. Make them the same, and reload those nodes",
+                f"the {part.partition(' ')[0]} of the service {name} differs between the nodes, or is missing on some: "
+                f"one version on {found}. Deploy the plant, or copy the files, reload and restart the service. If the "
+                "difference is intended, move the entry into each node's own file",
             )
+    return None
 
 
-def _describe_entry(service: DeclaredService | None) -> str:
-    if service is None:
-        return "left out"
-    placement = "one_of" if service.one_of else "nodes"
-    return f"{placement} [{', '.join(sorted(service.nodes))}] with command {service.digest}"
+def _outdated(facts: ServiceFacts, name: str) -> Problem | None:
+    nodes = [node for node, names in facts.outdated.items() if name in names]
+    if not nodes:
+        return None
+    return Problem(
+        name,
+        f"the program or the env_file of the service {name} has changed since the service started on "
+        f"{' and '.join(nodes)}. Restart the service; if it is a stream app, stop it and start it",
+        command_line("service restart", name),
+    )
 
 
 def services_not_reloaded(facts: _Facts) -> Iterator[Problem]:

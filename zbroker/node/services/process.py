@@ -19,6 +19,7 @@ from zbroker._util.path_probe import Probe
 from zbroker.config.services import ServiceConfig
 from zbroker.errors import ConfigError
 from zbroker.node.services import launch
+from zbroker.node.services.contents import Contents
 from zbroker.node.services.output import Output
 
 READ_BYTES = 1 << 16
@@ -26,6 +27,8 @@ FLOOD_PAUSE_S = 0.05
 """The pause between two reads of a flood. A process that writes more than 1 MiB a second has to wait."""
 DRAIN_MAX_S = 1.0
 POLL_S = 0.1
+SCAN_WAIT_S = 3.0
+"""How long a start waits for the fingerprints of its files. Then it goes on without them."""
 
 
 class Process:
@@ -70,10 +73,16 @@ class Start:
 
     Attributes:
         waits_for: what the attempt is touching, for people.
+        fingerprints: those of the files with which the process has started, as far as they are known.
     """
 
     def __init__(
-        self, config: ServiceConfig, shared: Mapping[str, str], keeper: Keeper, permit: Callable[[], float | None]
+        self,
+        config: ServiceConfig,
+        shared: Mapping[str, str],
+        keeper: Keeper,
+        contents: Contents,
+        permit: Callable[[], float | None],
     ) -> None:
         """
         Args:
@@ -84,6 +93,8 @@ class Start:
         self.waits_for = f"the folder {config.folder}"
         self._shared = shared
         self._keeper = keeper
+        self._contents = contents
+        self.fingerprints: Mapping[str, str] = {}
         self._permit = permit
         self._lock = threading.Lock()
         self._abandoned = threading.Event()
@@ -126,6 +137,9 @@ class Start:
             return None
         if not os.path.isdir(config.folder):
             raise ConfigError(f"there is no folder {config.folder}")
+        scanned = self._contents.scan(config)
+        if scanned is not None and scanned.wait(SCAN_WAIT_S):
+            self.fingerprints = self._contents.of(config.name)
         self.waits_for = f"the env_file {config.env_file}"
         variables = launch.environment(config, self._shared)
         self.waits_for = f"the program {launch.command(config)[0]!r}"

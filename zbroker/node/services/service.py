@@ -20,6 +20,7 @@ from zbroker.broker.interfaces import ReportEvent
 from zbroker.config.services import ServiceConfig
 from zbroker.metadata.health.service_checks import FailingService
 from zbroker.node.services import launch
+from zbroker.node.services.contents import Contents, is_outdated
 from zbroker.node.services.last_runs import LastRuns
 from zbroker.node.services.lifecycle import Lifecycle, Orders, State
 from zbroker.node.services.output import Output
@@ -49,6 +50,7 @@ class Surroundings(NamedTuple):
     node: str
     variables: Mapping[str, str]
     keeper: Keeper
+    contents: Contents
     last_runs: LastRuns
     report: ReportEvent
 
@@ -66,6 +68,7 @@ class Service:
         self._followed = orders
         """The orders of the last tick."""
         self._last_started: ServiceConfig | None = None
+        self._started_with: Mapping[str, str] = {}
         self._abandoned: list[Start] = []
         self._changed = threading.Event()
         self._thread = threading.Thread(target=self._work, name=f"service {name}", daemon=True)
@@ -95,6 +98,14 @@ class Service:
     def is_held(self) -> bool:
         """Whether this node runs the service, is about to, or still stops it."""
         return self._is_wanted or self._lifecycle.is_busy
+
+    @property
+    def is_outdated(self) -> bool:
+        """Whether the process keeps running, although its files have changed since its start."""
+        config = self._last_started
+        if config is None or self._lifecycle.state != "running":
+            return False
+        return is_outdated(config, self._started_with, self._around.contents.of(self.name))
 
     def failure(self) -> FailingService | None:
         """Returns how the service fails, if it does."""
@@ -214,7 +225,10 @@ class Service:
         self._abandoned = [start for start in self._abandoned if not start.has_ended]
         if len(self._abandoned) >= HUNG_STARTS_MAX:
             return _describe_hang(self._abandoned[-1])
-        return self._await(Start(config, self._around.variables, self._around.keeper, self._permit))
+        start = Start(config, self._around.variables, self._around.keeper, self._around.contents, self._permit)
+        result = self._await(start)
+        self._started_with = start.fingerprints
+        return result
 
     def _await(self, start: Start) -> Process | str | None:
         is_reported = False

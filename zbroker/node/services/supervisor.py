@@ -20,6 +20,7 @@ from zbroker.config.services import ServiceConfig
 from zbroker.errors import ConfigError
 from zbroker.metadata.health.service_checks import FailingService
 from zbroker.node.services import launch
+from zbroker.node.services.contents import Contents
 from zbroker.node.services.last_runs import LastRuns
 from zbroker.node.services.lifecycle import Orders
 from zbroker.node.services.service import Service, Surroundings
@@ -45,12 +46,15 @@ class Supervisor:
         self._file = file and file.absolute()
         self._report = report
         self._keeper = Keeper(starts_max=sys.maxsize)  # starts that hang must not hold up the others
+        self._contents = Contents()
+        self._paths: dict[str, dict[str, str]] = {}
         self._stopped: frozenset[str] | None = None
         self._schedules_from = time.monotonic() + CLUSTER_WAIT_S
         self._surroundings = Surroundings(
             node=config.node,
             variables=launch.node_environment(config),
             keeper=self._keeper,
+            contents=self._contents,
             last_runs=LastRuns(config.data, report),
             report=report,
         )
@@ -69,7 +73,13 @@ class Supervisor:
     def report(self) -> ServiceReport:
         """See `ServiceHost`."""
         held = [name for name, service in self._services.items() if service.is_held]
-        return ServiceReport(services=self._declared, held=held, is_leaving=self._stop_deadline is not None)
+        return ServiceReport(
+            services=self._declared,
+            held=held,
+            is_leaving=self._stop_deadline is not None,
+            contents={name: paths | self._contents.of(name) for name, paths in self._paths.items()},
+            outdated=[name for name, service in self._services.items() if service.is_outdated],
+        )
 
     def grant(self, names: Collection[str], until: int, start_until: int) -> None:
         """See `ServiceHost`."""
@@ -119,9 +129,10 @@ class Supervisor:
         self._is_reload_wanted = True
 
     def on_tick(self) -> None:
-        """Begins a reload that was requested, and applies one that has been read."""
+        """Begins a scan that is due or a reload that was requested, and applies a reload that has been read."""
         if self._stop_deadline is not None:
             return
+        self._contents.on_tick()
         if not self._read.empty():
             self._is_reading = False
             self._finish_reload(self._read.get())
@@ -154,6 +165,9 @@ class Supervisor:
 
     def _apply(self, configs: Sequence[ServiceConfig]) -> None:
         node = self._config.node
+        here = [config for config in configs if node in config.nodes]
+        self._contents.watch(here)
+        self._paths = {config.name: _comparable_paths(config) for config in here if config.is_shared}
         # A `one_of` service of other nodes may be granted to this one if the files differ.
         wanted = {config.name: config for config in configs if config.one_of or node in config.nodes}
         for name, service in self._services.items():
@@ -194,6 +208,7 @@ class Supervisor:
     def close(self) -> None:
         """Kills whatever still runs, and waits for that."""
         self.stop()
+        self._contents.close()
         self._keeper.close()
 
 
@@ -206,6 +221,14 @@ def _declare(config: ServiceConfig) -> DeclaredService:
         is_scheduled=bool(config.schedule),
         digest=config.digest,
     )
+
+
+def _comparable_paths(config: ServiceConfig) -> dict[str, str]:
+    """Returns what the entry's paths say on any machine. An absolute folder may differ between machines."""
+    parts = {} if config.env_file else {"env_file": "none"}
+    if config.folder.is_relative_to(config.file.parent):
+        parts["folder"] = ascii(str(config.folder.relative_to(config.file.parent)))
+    return parts
 
 
 def _check_commands(file: Path) -> None:
