@@ -44,6 +44,7 @@ from zbroker.cli.terminal import (
     print_info,
     print_json,
     print_json_line,
+    print_line,
     print_list,
     print_stderr,
     print_table,
@@ -113,7 +114,7 @@ def run(
         from zbroker.streams.worker.worker import check_start
 
         check_start(program.pipelines(), servers or program.settings.servers, program.settings.key)
-        print_info(f"app {program.name} ({pipelines}) fits its topics and its stored state")
+        print_line(f"app {program.name} ({pipelines}) fits its topics and its stored state")
         return
     if worker_number is not None:
         _become_child(program, worker_number)
