@@ -41,6 +41,18 @@ def stored(plant):
     return {(each.partition, each.offset, bytes(each.value)) for each in plant.records("readings")}
 
 
+def bring_back_on_new_machines(plant):
+    records = stored(plant)
+    plant.run("zbroker backup saved")
+    for name in MACHINES:
+        plant.put_new_machine(name)
+    plant.deploy()
+    plant.run("zbroker restore saved")
+    assert records <= stored(plant)
+    with plant.sensors_writing():
+        plant.assert_alarm_limit(240)
+
+
 def test_a_plant_that_was_installed_by_hand_keeps_its_records_and_its_state(tmp_path):
     debian_image()
     checkout = released(OLD_RELEASE, EXTRAS)
@@ -54,6 +66,10 @@ def test_a_plant_that_was_installed_by_hand_keeps_its_records_and_its_state(tmp_
             plant.use_wheels(new_wheels)
 
             plant.deploy("--yes")
+            plant.deploy("--rollback")
+            for name, pid in plant.node_pids().items():
+                assert "/opt/zbroker/.venv/" in plant.machines[name].run(f"cat /proc/{pid}/cmdline").stdout
+            plant.deploy()
 
             assert records <= stored(plant)
             plant.publish("kiln", 303)
@@ -64,3 +80,4 @@ def test_a_plant_that_was_installed_by_hand_keeps_its_records_and_its_state(tmp_
             plant.run("zbroker service stop web && zbroker service start web")  # any old node would prevent this
             with plant.admin() as admin:
                 wait_for(lambda: not any("differ" in each.code for each in admin.cluster().findings), PATIENCE)
+        bring_back_on_new_machines(plant)
