@@ -276,7 +276,7 @@ def node_files(node: str, nodes: Sequence[tuple[str, Address]]) -> dict[str, str
 
 def _write_shared(folder: Path, nodes: Sequence[str]) -> None:
     (folder / SHARED / "keys").mkdir(0o700)
-    copies = {}
+    copies: dict[str, str] = {}
     for name in COPIED_FILES:
         shutil.copy(folder / nodes[0] / name, folder / SHARED)
         digest = hashlib.sha256((folder / SHARED / name).read_bytes()).hexdigest()

@@ -6,16 +6,16 @@ import difflib
 import re
 
 LINES_MAX = 40
-_SHOWN_SUFFIXES = (".py", ".sh", ".yaml", ".yml", ".service")
+_SHOWN_SUFFIXES = (".py", ".yaml", ".yml", ".service")
 _SECRET_FOLLOWS = re.compile(r"""(://|["']|(?:pass|pwd|secret|token|key|auth|env)\w*).+""", re.IGNORECASE)
 _ASSIGNMENT = re.compile(r"(\w=).+")
 _PLAIN_SETTING = re.compile(
-    r"\s*(#|(zbroker|node|nodes|one_of|name|data|voters|topics|limits|http|\w*timeout):|[\w.-]+:\s*([\d.]+:\d+)?$)"
+    r"\s*(# *)?((zbroker|node|nodes|one_of|name|data|voters|topics|limits|http|\w*timeout):|[\w.-]+:\s*([\d.]+:\d+)?$)"
 )
 
 
 def show_difference(path: str, old: bytes, new: bytes) -> str:
-    """Returns the lines that differ, indented. Only programs and settings are shown."""
+    """Returns the lines that differ, indented. Only Python programs and settings are shown."""
     if not path.endswith(_SHOWN_SUFFIXES) or re.search("keys/|secret|passw|credential", path):
         return "    (the content is not shown, because it may be secret)"
     before, after = (content.decode(errors="replace").splitlines() for content in (old, new))

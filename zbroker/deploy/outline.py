@@ -96,6 +96,7 @@ def without_services(files: Files, names: Collection[str], contents: Contents) -
     for name in _CONFIGS:
         content = contents[files[name].digest]
         root = yaml.compose(content.decode(detect_encoding(content)), yaml.SafeLoader)
+        assert root is not None
         for key, section in root.value:
             if key.value == "services" and any(entry.value in names for entry, _ in _pairs(section)):
                 section.value = [pair for pair in section.value if pair[0].value not in names]

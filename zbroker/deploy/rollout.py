@@ -69,10 +69,10 @@ class Rollout(msgspec.Struct, kw_only=True):
     def apply(self, serial: int, source: str) -> None:
         """Switches all nodes, as the deployment with a number and a hash."""
         self.has_changed = True
-        if self.plan.stopped_apps:
-            self._stop_apps()
         for step in self.plan.steps:
             self._begin(step.node, serial, source)
+        if self.plan.stopped_apps:
+            self._stop_apps()
         for steps in self.plan.rounds:
             self._confirm_restart(steps)
             self.terminal.say(f"switching {', '.join(step.node.name for step in steps)}")
@@ -124,24 +124,25 @@ class Rollout(msgspec.Struct, kw_only=True):
 
     def _begin(self, node: Node, serial: int, source: str) -> None:
         record = node.record
-        keeps_previous = record.serial == serial or self.package is None
-        previous = record.previous if keeps_previous else record.current
-        if self.package is None and record.serial != serial:
-            previous = None
+        previous = record.previous if record.serial == serial else record.current
         self._remember(node, current=record.current, previous=previous, serial=serial, source=source, is_finished=False)
+
+    def _cancel(self, node: Node) -> None:
+        old = node.record
+        self._remember(node, previous=old.previous, serial=old.serial, source=old.source, is_finished=old.is_finished)
 
     def _stop_apps(self) -> None:
         """Stops the apps by removing their entries. `service stop` would raise the cluster's feature level."""
         apps = self.plan.stopped_apps
-        self.terminal.say(
-            f"stopping {', '.join(apps)}; if this run is interrupted, the app stays stopped until the next"
-        )
+        self.terminal.say(f"stopping {', '.join(apps)}; if you interrupt this run, deploy again to start the workers")
         try:
             self._each(lambda session, step: self._set_stopped(session, step.node, apps))
             self._each(self._check_files)
         except DeployError:
             with contextlib.suppress(DeployError):  # `stopped` still names the apps that did not start again
                 self._each(lambda session, step: self._set_stopped(session, step.node, ()))
+                for step in self.plan.steps:
+                    self._cancel(step.node)
                 self.has_changed = False
             raise
 
@@ -154,7 +155,6 @@ class Rollout(msgspec.Struct, kw_only=True):
         names = {*apps, *node.record.stopped_apps}
         files = without_services(_running_files(node), names, self.contents)
         session.upload(files, self.contents)
-        self._remember(node, current=node.record.current)  # the files will no longer show what was installed by hand
         self.stopped[node.name] |= names
         seconds = max(service.stop_timeout_s for service in services) + self.wait_s
         session.call("set_stopped_apps", node.name, files, sorted(names), seconds)

@@ -14,7 +14,7 @@ from zbroker.deploy import survey, watch
 from zbroker.deploy.folder import Folder
 from zbroker.deploy.model import Contents, DeployError, digest_of
 from zbroker.deploy.package import Package, read_package
-from zbroker.deploy.plan import Node, Plan, changes_key, choose_serial, describe, make_plan
+from zbroker.deploy.plan import Node, Plan, choose_serial, describe, make_plan
 from zbroker.deploy.rollout import Rollout, Terminal
 from zbroker.deploy.ssh import Session
 from zbroker.topics import did_you_mean
@@ -57,8 +57,8 @@ class Deployment:
             admin = stack.enter_context(Admin([str(address) for address in folder.nodes.values()], key=key or ""))
             may_answer = any(node.is_running for node in nodes) or len(nodes) < len(folder.nodes)
             before = watch.read_health(admin) if may_answer else watch.Health()
-            check_cluster(plan, nodes, before)
-            outage = foreseen_outage(plan, before)
+            watch.check_cluster(plan, nodes, before)
+            outage = watch.foreseen_outage(plan, before)
             self._present(plan, before, [*(folder.questions if package else ()), *plan.questions, *outage])
             if self._options.dry_run:
                 return
@@ -191,34 +191,6 @@ class Deployment:
                 self._terminal.say("When you are sure that you will not go back, run `zbroker cluster finish-upgrade`.")
         if rollout.plan.rounds:
             self._terminal.say("Deployed." if rollout.package else "Rolled back. The folder still has your changes.")
-
-
-def check_cluster(plan: Plan, nodes: Sequence[Node], now: watch.Health) -> None:
-    """Refuses a plan that does not fit the running cluster, including the nodes that are not deployed."""
-    if now.cluster is None and all(node.is_running for node in nodes):
-        raise DeployError(
-            f"the nodes run, but do not answer this computer: {now.error}\nOpen their ports to this computer. If all "
-            "addresses change, stop the nodes first."
-        )
-    for node in nodes:
-        if not node.is_running and node.name in now.answering_nodes:
-            raise DeployError(f"{node.name} is running, but not as a unit on {node.machine}; stop that node first")
-    others = now.live_nodes - {node.name for node in nodes}
-    if others and any(node.is_running and changes_key(node) for node in nodes):
-        raise DeployError(f"the key changes, and the key of {min(others)} is unknown; deploy to all running nodes")
-    for copy in now.services:
-        if copy.name in plan.stopped_apps and copy.node in others:
-            raise DeployError(
-                f"all workers of the app {copy.name} must stop, including the worker on {copy.node}; deploy to all "
-                "running nodes"
-            )
-
-
-def foreseen_outage(plan: Plan, now: watch.Health) -> list[str]:
-    """Returns the risks of the plan's restarts. If a node must recover first, the risks are judged after that."""
-    if any(not step.node.is_running or step.node.record.unconfirmed is not None for step in plan.steps):
-        return []
-    return sorted({watch.restart_risk(steps, now) for steps in plan.rounds} - {""})
 
 
 def _finish(sessions: Mapping[str, Session], *, is_rollback: bool) -> None:

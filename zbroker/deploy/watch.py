@@ -1,4 +1,4 @@
-"""Asks the cluster how it is, and judges whether switched nodes work."""
+"""Judges by the cluster's state whether nodes may be switched, and whether they work afterwards."""
 
 from __future__ import annotations
 
@@ -8,7 +8,8 @@ import msgspec
 
 from zbroker.client.admin.admin import Admin
 from zbroker.client.records import ClusterDescription, Finding, ServiceDescription
-from zbroker.deploy.plan import Step
+from zbroker.deploy.model import DeployError
+from zbroker.deploy.plan import Node, Plan, Step, changes_key
 from zbroker.errors import ZBrokerError
 
 STEADY_S = 8.0
@@ -56,6 +57,34 @@ def read_health(admin: Admin) -> Health:
         return Health(cluster, admin.services())
     except ZBrokerError as error:
         return Health(cluster, error=error.message)
+
+
+def check_cluster(plan: Plan, nodes: Sequence[Node], now: Health) -> None:
+    """Refuses a plan that does not fit the running cluster, including the nodes that are not deployed."""
+    if now.cluster is None and all(node.is_running for node in nodes):
+        raise DeployError(
+            f"the nodes run, but do not answer this computer: {now.error}\nOpen their ports to this computer. If all "
+            "addresses change, stop the nodes first."
+        )
+    for node in nodes:
+        if not node.is_running and node.name in now.answering_nodes:
+            raise DeployError(f"{node.name} is running, but not as a unit on {node.machine}; stop that node first")
+    others = now.live_nodes - {node.name for node in nodes}
+    if others and any(node.is_running and changes_key(node) for node in nodes):
+        raise DeployError(f"the key changes, and the key of {min(others)} is unknown; deploy to all running nodes")
+    for copy in now.services:
+        if copy.name in plan.stopped_apps and copy.node in others:
+            raise DeployError(
+                f"all workers of the app {copy.name} must stop, including the worker on {copy.node}; deploy to all "
+                "running nodes"
+            )
+
+
+def foreseen_outage(plan: Plan, now: Health) -> list[str]:
+    """Returns the risks of the plan's restarts. If a node must recover first, the risks are judged after that."""
+    if any(not step.node.is_running or step.node.record.unconfirmed is not None for step in plan.steps):
+        return []
+    return sorted({restart_risk(steps, now) for steps in plan.rounds} - {""})
 
 
 def restart_risk(steps: Sequence[Step], now: Health) -> str:
