@@ -119,7 +119,7 @@ def test_each_process_gets_a_whole_folder_and_ports_of_its_own(tmp_path):
     assert f"scp -rp {tmp_path}/hall-1 {tmp_path}/hall-2 {tmp_path}/hall-3 10.0.0.1:" in said
     assert "its 3 nodes may take 768MiB" in said
     ports, keys = [], set()
-    for folder in tmp_path.iterdir():
+    for folder in [file.parent for file in tmp_path.glob("*/node.yaml")]:
         for file in (folder / "node.yaml", folder / "cluster.yaml"):
             file.write_text(re.sub(r"(?m)^( *)# (\w+: )", r"\1\2", file.read_text()))
         found = config.load(folder / "node.yaml")

@@ -60,6 +60,15 @@ def test_mishaps_are_reported_and_can_be_repaired(tmp_path, monkeypatch):
         assert installed.with_name("photo").exists()
         plant.run("zbroker cluster status --wait --key plant/store/cluster.key")
 
+        plant.append("one.py", "import signal\nsignal.pause()\n")
+        plant.append("cluster.yaml", "  one: {command: python3 one.py, key: cluster.key, one_of: [store, hall-1]}\n")
+        plant.deploy()
+        plant.edit("one.py", "pause", "paws")
+        assert "no attribute 'paws'" in plant.deploy(fails=True)
+        assert "pause" in installed.with_name("one.py").read_text()
+        plant.edit("one.py", "paws", "pause")
+        plant.deploy()
+
         store.lose_power()
         plant.append(PROGRAM, "# edited\n")
         assert "--node hall-1" in plant.deploy(fails=True)

@@ -271,3 +271,11 @@ def test_a_service_that_failed_before_is_watched_only_if_it_changes(site):
     steps = site.plan().steps
     assert watch.unsteady_services(steps, health(copy), health(copy)) == [copy]
     assert watch.unsteady_services(steps, health(copy), health(replace(copy, pid=7, age=9.0))) == []
+
+
+def test_a_service_that_escapes_to_a_node_with_the_old_files_has_failed(site):
+    site.append("shared/keys/db.env")
+    steps = site.plan().steps
+    copy = ServiceDescription("archive", "a", "standby", last_exit_ago=5.0)
+    assert watch.moved_after_failing(steps, health(), health(copy), 6.0) == [copy]
+    assert watch.moved_after_failing(steps, health(), health(copy), 4.0) == []

@@ -76,11 +76,12 @@ class Rollout(msgspec.Struct, kw_only=True):
         for steps in self.plan.rounds:
             self._confirm_restart(steps)
             self.terminal.say(f"switching {', '.join(step.node.name for step in steps)}")
+            began = time.monotonic()
             self._on_machines(steps, self._switch)
-            self._watch(steps, is_last=False)
+            self._watch(steps, began, is_last=False)
             # A service with one copy may start on any node, and only when the last node has its entry.
             if steps is self.plan.rounds[-1]:
-                self._watch(self.plan.steps, is_last=True)
+                self._watch(self.plan.steps, began, is_last=True)
             for step in steps:
                 self._remember(step.node, unconfirmed=None)
 
@@ -165,8 +166,7 @@ class Rollout(msgspec.Struct, kw_only=True):
             return
         now = self.settle(lambda now: not watch.restart_risk(steps, now))
         if risk := watch.restart_risk(steps, now):
-            remedies = [f"{each.sentence}: {each.command}" for each in now.findings if each.unhealthy and each.command]
-            self.terminal.confirm([risk, *remedies])
+            self.terminal.confirm([risk, *now.remedies])
 
     def _switch(self, session: Session, steps: Sequence[Step]) -> None:
         releases = {step.node.name: step.node.release for step in steps}
@@ -186,7 +186,7 @@ class Rollout(msgspec.Struct, kw_only=True):
             if not states <= {"standby", "stopping", "stopped"}:
                 raise
 
-    def _watch(self, steps: Sequence[Step], *, is_last: bool) -> None:
+    def _watch(self, steps: Sequence[Step], began: float, *, is_last: bool) -> None:
         deadline = time.monotonic() + self.wait_s
         first = watch.read_health(self.admin)
         was_well = False
@@ -196,11 +196,12 @@ class Rollout(msgspec.Struct, kw_only=True):
             problems = list(watch.node_problems(steps, self.before, now, is_last=is_last))
             unsteady = watch.unsteady_services(steps, self.before, now)
             failed = [copy for copy in unsteady if watch.keeps_exiting(copy, first)]
+            failed += watch.moved_after_failing(steps, self.before, now, time.monotonic() - began)
             if not any(step.node.record.current for step in self.plan.steps) and not self.before.has_controller:
                 # The services of a rebuilt cluster fail until a restore has brought their users back.
                 unsteady = [copy for copy in unsteady if not copy.last_exit]
                 failed = []
-            is_well = not problems and not unsteady
+            is_well = not (problems or unsteady or failed)
             if is_well and was_well:
                 return
             was_well = is_well
@@ -210,7 +211,8 @@ class Rollout(msgspec.Struct, kw_only=True):
                 heading = f"the nodes are not ready after {self.wait_s:g} s (see --wait):"
                 down = [step.node.name for step in steps if step.node.name not in now.live_nodes]
                 logs = [self.sessions[name].call("journal", name) for name in down]
-                raise DeployError("\n".join([heading, *problems, *map(self._last_output, unsteady), *logs]))
+                outputs = map(self._last_output, unsteady)
+                raise DeployError("\n".join([heading, *problems, *outputs, *logs, *now.remedies]))
 
     def _last_output(self, copy: ServiceDescription) -> str:
         lines = [f"the service {copy.name} does not keep running on {copy.node}: {copy.last_exit or copy.state}"]

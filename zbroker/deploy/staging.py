@@ -66,7 +66,7 @@ def check_files(session: Session, node: Node, apps: Sequence[str]) -> Iterator[s
         if status == 2 and "--app" in output and "no such option" in output.lower():
             return None
         if status:
-            raise DeployError(f"the check has failed on {node.name}:\n{output}")
+            raise DeployError(f"the check has failed on {node.name}:\n{output.replace('zbroker: error: ', '')}")
         return str(output)
 
     options = [f"--app={app}" for app in apps]

@@ -32,6 +32,11 @@ class Health(msgspec.Struct, frozen=True):
         return self.cluster.findings if self.cluster else ()
 
     @property
+    def remedies(self) -> list[str]:
+        """The findings that make the cluster unhealthy and that a command solves, with their commands."""
+        return [f"{each.sentence}\n  {each.command}" for each in self.findings if each.unhealthy and each.command]
+
+    @property
     def has_controller(self) -> bool:
         """Whether the cluster is known to have a controller."""
         return bool(self.cluster and self.cluster.controller)
@@ -122,14 +127,32 @@ def node_problems(steps: Sequence[Step], before: Health, now: Health, *, is_last
 
 def unsteady_services(steps: Sequence[Step], before: Health, now: Health) -> list[ServiceDescription]:
     """Returns the copies that the steps have started, and that have not run for long enough."""
-    broken = {copy.name for copy in before.services if copy.state in ("failing", "restarting")}
+    return [copy for copy in _watched(steps, before, now) if not _is_steady(copy)]
+
+
+def moved_after_failing(steps: Sequence[Step], before: Health, now: Health, seconds: float) -> list[ServiceDescription]:
+    """Returns the copies that have exited in the last `seconds`, and whose service has moved to another node.
+
+    Such a service seems to work, because the other node still has the old files.
+    """
+    idle = [copy for copy in _watched(steps, before, now) if copy.state == "standby"]
+    exited = [copy for copy in idle if copy.last_exit_ago is not None and copy.last_exit_ago < seconds]
+    return [copy for copy in exited if copy.name not in _broken(before)]
+
+
+def _broken(health: Health) -> set[str]:
+    return {copy.name for copy in health.services if copy.state in ("failing", "restarting")}
+
+
+def _watched(steps: Sequence[Step], before: Health, now: Health) -> list[ServiceDescription]:
+    broken = _broken(before)
     watched = set()
     for step in steps:
         restarted = set(step.node.wanted.services) - broken if step.restart else set()
         edited = step.services if step.node.outlines else ()
         if step.node.name not in _replaced_voters(now):
             watched |= {(name, step.node.name) for name in (*restarted, *edited)}
-    return [copy for copy in now.services if (copy.name, copy.node) in watched and not _is_steady(copy)]
+    return [copy for copy in now.services if (copy.name, copy.node) in watched]
 
 
 def keeps_exiting(copy: ServiceDescription, first: Health) -> bool:
