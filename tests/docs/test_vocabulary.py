@@ -53,6 +53,7 @@ NOT_OURS = {
         asyncio.timeout datetime monkey.patch_all multiprocessing os._exit Pool ProcessPoolExecutor thread timedelta
     """,
     "console.md": "auto celsius created_at HttpOnly oven SameSite",
+    "deploy.md": "gitignore replaced sudo",
     "docker.md": "logging network_mode ports stop_grace_period volumes",
     "groups.md": "SuccessExitStatus",
     "history.md": "AWS_ENDPOINT_URL avg Big big big_2 timedelta TMPDIR where",

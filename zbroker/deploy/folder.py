@@ -42,14 +42,13 @@ class Folder:
         nodes: each node's address.
         files: the files that each node gets.
         units: each node's systemd unit.
-        questions: the edited copies that `update_copies` would replace.
     """
 
     def __init__(self, path: Path, contents: Contents) -> None:
         self.path = path
         self.files: dict[str, dict[str, File]] = {}
         self.units: dict[str, str] = {}
-        self.questions: list[str] = []
+        self._edited: dict[tuple[str, str], list[str]] = {}
         self._contents = contents
         self._updates: dict[Path, File] = {}
         self._copies: dict[str, str] = {}
@@ -59,6 +58,16 @@ class Folder:
             raise DeployError(f"a node named {SHARED} cannot be deployed, because {path / SHARED} is for all nodes")
         for node in self.nodes:
             self._read_node(node)
+
+    @property
+    def questions(self) -> list[str]:
+        """Descriptions of the edited copies that `update_copies` would replace."""
+        return [
+            f"{self.path / SHARED / name} will replace {', '.join(paths)}, with these changes. If a node's copy is "
+            f"the right version, copy it to {SHARED}/ first.\n"
+            + show_difference(name, self._contents[digest], self._contents[self._shared[name].digest])
+            for (name, digest), paths in self._edited.items()
+        ]
 
     def update_copies(self) -> None:
         """Makes the copies equal to the shared files, and writes the folders of new nodes."""
@@ -128,10 +137,6 @@ class Folder:
         if copy and copy.digest == original.digest:
             return
         if copy and copy.digest != self._known_copies().get(f"{node}/{name}"):
-            difference = show_difference(name, self._contents[copy.digest], self._contents[original.digest])
-            self.questions.append(
-                f"{path} differs from {self.path / SHARED / name}, which will replace it. If the node's copy is right, "
-                f"copy it to {SHARED}/ first.\n{difference}"
-            )
+            self._edited.setdefault((name, copy.digest), []).append(str(path))
             self._updates[path.with_name(f".replaced-{path.name}")] = copy
         self._updates[path] = original

@@ -122,7 +122,7 @@ def describe(plan: Plan) -> Iterator[str]:
         yield f"app {app}: stop all workers first"
     for step in plan.steps:
         node = step.node
-        yield f"{node.machine}:" if node.machine.startswith(f"{node.name} ") else f"{node.name} of {node.machine}:"
+        yield f"{node.name}:"
         for path in sorted(differing(node.files, node.release.files)):
             verb = "add" if path not in node.files else "replace" if path in node.release.files else "remove"
             yield f"  {verb} {path}"

@@ -49,6 +49,7 @@ print(json.dumps({
     "level": FEATURE_LEVEL,
     "files": {str(file.relative_to(root.parent)): hashlib.sha256(file.read_bytes()).hexdigest() for file in files},
     "packages": [each.name for each in importlib.metadata.distributions()],
+    "requested": [each.name for each in importlib.metadata.distributions() if each.read_text("REQUESTED") is not None],
 }))
 """
 

@@ -51,7 +51,7 @@ def check_environment(session: Session, node: Node, level: int | None, *, is_rol
         raise downgrade_error(node.name, f"feature level {old['level']}", f"level {new['level']}")
     if new["level"] < old["level"] and level is None:
         yield f"the cluster's feature level is unknown; {node.name} will not start if it is above {new['level']}"
-    if not current.requirements and (lost := sorted(set(old["packages"]) - set(new["packages"]))):
+    if not current.requirements and (lost := sorted(set(old["requested"]) - set(new["packages"]))):
         yield (
             f"{node.name}'s new environment lacks these packages of {current.path}: {', '.join(lost)}. If your "
             "programs import any of them, list those in shared/requirements.txt"
