@@ -271,6 +271,8 @@ def test_a_service_that_failed_before_is_watched_only_if_it_changes(site):
     steps = site.plan().steps
     assert watch.unsteady_services(steps, health(copy), health(copy)) == [copy]
     assert watch.unsteady_services(steps, health(copy), health(replace(copy, pid=7, age=9.0))) == []
+    assert watch.recovering_services(health(copy)) == set()
+    assert watch.recovering_services(health(replace(copy, pid=7, age=9.0))) == {"archive"}
 
 
 def test_a_service_that_escapes_to_a_node_with_the_old_files_has_failed(site):

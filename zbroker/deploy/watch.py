@@ -140,8 +140,13 @@ def moved_after_failing(steps: Sequence[Step], before: Health, now: Health, seco
     return [copy for copy in exited if copy.name not in _broken(before)]
 
 
+def recovering_services(now: Health) -> set[str]:
+    """Returns the services that run again, but still have the state `failing`."""
+    return {copy.name for copy in now.services if copy.state == "failing" and not copy.schedule} - _broken(now)
+
+
 def _broken(health: Health) -> set[str]:
-    return {copy.name for copy in health.services if copy.state in ("failing", "restarting")}
+    return {copy.name for copy in health.services if copy.state in ("failing", "restarting") and not _is_steady(copy)}
 
 
 def _watched(steps: Sequence[Step], before: Health, now: Health) -> list[ServiceDescription]:
