@@ -76,12 +76,12 @@ def test_mishaps_are_reported_and_can_be_repaired(tmp_path, monkeypatch):
 
         monkeypatch.setenv("PATH", plant.variables["PATH"])
         hall.run("echo ada:right | chpasswd; sed -i s/NOPASSWD:/PASSWD:/ /etc/sudoers.d/ada")
-        assert "sudo needs a password" in plant.deploy(fails=True)
+        assert "sudo needs a password" in plant.deploy("--node hall-1", fails=True)
         session = Session(hall.address, "hall", None)
         try:
             session.log_in(["wrong"], lambda _: "right")
             session.call("lock")
             hall.run("sed -i s/PASSWD:/NOPASSWD:/ /etc/sudoers.d/ada")
-            assert "another deployment" in plant.deploy(fails=True)
+            assert "another deployment" in plant.deploy("--node hall-1", fails=True)
         finally:
             session.close()
