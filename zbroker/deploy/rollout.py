@@ -69,18 +69,19 @@ class Rollout(msgspec.Struct, kw_only=True):
     def apply(self, serial: int, source: str) -> None:
         """Switches all nodes, as the deployment with a number and a hash."""
         self.has_changed = True
-        if self.plan.stopped_apps:
-            self._stop_apps()
         for step in self.plan.steps:
             self._begin(step.node, serial, source)
+        if self.plan.stopped_apps:
+            self._stop_apps()
         for steps in self.plan.rounds:
             self._confirm_restart(steps)
             self.terminal.say(f"switching {', '.join(step.node.name for step in steps)}")
+            began = time.monotonic()
             self._on_machines(steps, self._switch)
-            self._watch(steps, is_last=False)
+            self._watch(steps, began, is_last=False)
             # A service with one copy may start on any node, and only when the last node has its entry.
             if steps is self.plan.rounds[-1]:
-                self._watch(self.plan.steps, is_last=True)
+                self._watch(self.plan.steps, began, is_last=True)
             for step in steps:
                 self._remember(step.node, unconfirmed=None)
 
@@ -124,24 +125,25 @@ class Rollout(msgspec.Struct, kw_only=True):
 
     def _begin(self, node: Node, serial: int, source: str) -> None:
         record = node.record
-        keeps_previous = record.serial == serial or self.package is None
-        previous = record.previous if keeps_previous else record.current
-        if self.package is None and record.serial != serial:
-            previous = None
+        previous = record.previous if record.serial == serial else record.current
         self._remember(node, current=record.current, previous=previous, serial=serial, source=source, is_finished=False)
+
+    def _cancel(self, node: Node) -> None:
+        old = node.record
+        self._remember(node, previous=old.previous, serial=old.serial, source=old.source, is_finished=old.is_finished)
 
     def _stop_apps(self) -> None:
         """Stops the apps by removing their entries. `service stop` would raise the cluster's feature level."""
         apps = self.plan.stopped_apps
-        self.terminal.say(
-            f"stopping {', '.join(apps)}; if this run is interrupted, the app stays stopped until the next"
-        )
+        self.terminal.say(f"stopping {', '.join(apps)}; if you interrupt this run, deploy again to start the workers")
         try:
             self._each(lambda session, step: self._set_stopped(session, step.node, apps))
             self._each(self._check_files)
         except DeployError:
             with contextlib.suppress(DeployError):  # `stopped` still names the apps that did not start again
                 self._each(lambda session, step: self._set_stopped(session, step.node, ()))
+                for step in self.plan.steps:
+                    self._cancel(step.node)
                 self.has_changed = False
             raise
 
@@ -154,7 +156,6 @@ class Rollout(msgspec.Struct, kw_only=True):
         names = {*apps, *node.record.stopped_apps}
         files = without_services(_running_files(node), names, self.contents)
         session.upload(files, self.contents)
-        self._remember(node, current=node.record.current)  # the files will no longer show what was installed by hand
         self.stopped[node.name] |= names
         seconds = max(service.stop_timeout_s for service in services) + self.wait_s
         session.call("set_stopped_apps", node.name, files, sorted(names), seconds)
@@ -165,8 +166,7 @@ class Rollout(msgspec.Struct, kw_only=True):
             return
         now = self.settle(lambda now: not watch.restart_risk(steps, now))
         if risk := watch.restart_risk(steps, now):
-            remedies = [f"{each.sentence}: {each.command}" for each in now.findings if each.unhealthy and each.command]
-            self.terminal.confirm([risk, *remedies])
+            self.terminal.confirm([risk, *now.remedies])
 
     def _switch(self, session: Session, steps: Sequence[Step]) -> None:
         releases = {step.node.name: step.node.release for step in steps}
@@ -186,7 +186,7 @@ class Rollout(msgspec.Struct, kw_only=True):
             if not states <= {"standby", "stopping", "stopped"}:
                 raise
 
-    def _watch(self, steps: Sequence[Step], *, is_last: bool) -> None:
+    def _watch(self, steps: Sequence[Step], began: float, *, is_last: bool) -> None:
         deadline = time.monotonic() + self.wait_s
         first = watch.read_health(self.admin)
         was_well = False
@@ -196,11 +196,12 @@ class Rollout(msgspec.Struct, kw_only=True):
             problems = list(watch.node_problems(steps, self.before, now, is_last=is_last))
             unsteady = watch.unsteady_services(steps, self.before, now)
             failed = [copy for copy in unsteady if watch.keeps_exiting(copy, first)]
+            failed += watch.moved_after_failing(steps, self.before, now, time.monotonic() - began)
             if not any(step.node.record.current for step in self.plan.steps) and not self.before.has_controller:
                 # The services of a rebuilt cluster fail until a restore has brought their users back.
                 unsteady = [copy for copy in unsteady if not copy.last_exit]
                 failed = []
-            is_well = not problems and not unsteady
+            is_well = not (problems or unsteady or failed)
             if is_well and was_well:
                 return
             was_well = is_well
@@ -210,7 +211,8 @@ class Rollout(msgspec.Struct, kw_only=True):
                 heading = f"the nodes are not ready after {self.wait_s:g} s (see --wait):"
                 down = [step.node.name for step in steps if step.node.name not in now.live_nodes]
                 logs = [self.sessions[name].call("journal", name) for name in down]
-                raise DeployError("\n".join([heading, *problems, *map(self._last_output, unsteady), *logs]))
+                outputs = map(self._last_output, unsteady)
+                raise DeployError("\n".join([heading, *problems, *outputs, *logs, *now.remedies]))
 
     def _last_output(self, copy: ServiceDescription) -> str:
         lines = [f"the service {copy.name} does not keep running on {copy.node}: {copy.last_exit or copy.state}"]

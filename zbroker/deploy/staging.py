@@ -51,7 +51,7 @@ def check_environment(session: Session, node: Node, level: int | None, *, is_rol
         raise downgrade_error(node.name, f"feature level {old['level']}", f"level {new['level']}")
     if new["level"] < old["level"] and level is None:
         yield f"the cluster's feature level is unknown; {node.name} will not start if it is above {new['level']}"
-    if not current.requirements and (lost := sorted(set(old["packages"]) - set(new["packages"]))):
+    if not current.requirements and (lost := sorted(set(old["requested"]) - set(new["packages"]))):
         yield (
             f"{node.name}'s new environment lacks these packages of {current.path}: {', '.join(lost)}. If your "
             "programs import any of them, list those in shared/requirements.txt"
@@ -66,7 +66,7 @@ def check_files(session: Session, node: Node, apps: Sequence[str]) -> Iterator[s
         if status == 2 and "--app" in output and "no such option" in output.lower():
             return None
         if status:
-            raise DeployError(f"the check has failed on {node.name}:\n{output}")
+            raise DeployError(f"the check has failed on {node.name}:\n{output.replace('zbroker: error: ', '')}")
         return str(output)
 
     options = [f"--app={app}" for app in apps]

@@ -1,4 +1,4 @@
-"""Asks the cluster how it is, and judges whether switched nodes work."""
+"""Judges by the cluster's state whether nodes may be switched, and whether they work afterwards."""
 
 from __future__ import annotations
 
@@ -8,7 +8,8 @@ import msgspec
 
 from zbroker.client.admin.admin import Admin
 from zbroker.client.records import ClusterDescription, Finding, ServiceDescription
-from zbroker.deploy.plan import Step
+from zbroker.deploy.model import DeployError
+from zbroker.deploy.plan import Node, Plan, Step, changes_key
 from zbroker.errors import ZBrokerError
 
 STEADY_S = 8.0
@@ -29,6 +30,11 @@ class Health(msgspec.Struct, frozen=True):
     def findings(self) -> Sequence[Finding]:
         """The cluster's findings."""
         return self.cluster.findings if self.cluster else ()
+
+    @property
+    def remedies(self) -> list[str]:
+        """The findings that make the cluster unhealthy and that a command solves, with their commands."""
+        return [f"{each.sentence}\n  {each.command}" for each in self.findings if each.unhealthy and each.command]
 
     @property
     def has_controller(self) -> bool:
@@ -56,6 +62,34 @@ def read_health(admin: Admin) -> Health:
         return Health(cluster, admin.services())
     except ZBrokerError as error:
         return Health(cluster, error=error.message)
+
+
+def check_cluster(plan: Plan, nodes: Sequence[Node], now: Health) -> None:
+    """Refuses a plan that does not fit the running cluster, including the nodes that are not deployed."""
+    if now.cluster is None and all(node.is_running for node in nodes):
+        raise DeployError(
+            f"the nodes run, but do not answer this computer: {now.error}\nOpen their ports to this computer. If all "
+            "addresses change, stop the nodes first."
+        )
+    for node in nodes:
+        if not node.is_running and node.name in now.answering_nodes:
+            raise DeployError(f"{node.name} is running, but not as a unit on {node.machine}; stop that node first")
+    others = now.live_nodes - {node.name for node in nodes}
+    if others and any(node.is_running and changes_key(node) for node in nodes):
+        raise DeployError(f"the key changes, and the key of {min(others)} is unknown; deploy to all running nodes")
+    for copy in now.services:
+        if copy.name in plan.stopped_apps and copy.node in others:
+            raise DeployError(
+                f"all workers of the app {copy.name} must stop, including the worker on {copy.node}; deploy to all "
+                "running nodes"
+            )
+
+
+def foreseen_outage(plan: Plan, now: Health) -> list[str]:
+    """Returns the risks of the plan's restarts. If a node must recover first, the risks are judged after that."""
+    if any(not step.node.is_running or step.node.record.unconfirmed is not None for step in plan.steps):
+        return []
+    return sorted({restart_risk(steps, now) for steps in plan.rounds} - {""})
 
 
 def restart_risk(steps: Sequence[Step], now: Health) -> str:
@@ -93,14 +127,37 @@ def node_problems(steps: Sequence[Step], before: Health, now: Health, *, is_last
 
 def unsteady_services(steps: Sequence[Step], before: Health, now: Health) -> list[ServiceDescription]:
     """Returns the copies that the steps have started, and that have not run for long enough."""
-    broken = {copy.name for copy in before.services if copy.state in ("failing", "restarting")}
+    return [copy for copy in _watched(steps, before, now) if not _is_steady(copy)]
+
+
+def moved_after_failing(steps: Sequence[Step], before: Health, now: Health, seconds: float) -> list[ServiceDescription]:
+    """Returns the copies that have exited in the last `seconds`, and whose service has moved to another node.
+
+    Such a service seems to work, because the other node still has the old files.
+    """
+    idle = [copy for copy in _watched(steps, before, now) if copy.state == "standby"]
+    exited = [copy for copy in idle if copy.last_exit_ago is not None and copy.last_exit_ago < seconds]
+    return [copy for copy in exited if copy.name not in _broken(before)]
+
+
+def recovering_services(now: Health) -> set[str]:
+    """Returns the services that run again, but still have the state `failing`."""
+    return {copy.name for copy in now.services if copy.state == "failing" and not copy.schedule} - _broken(now)
+
+
+def _broken(health: Health) -> set[str]:
+    return {copy.name for copy in health.services if copy.state in ("failing", "restarting") and not _is_steady(copy)}
+
+
+def _watched(steps: Sequence[Step], before: Health, now: Health) -> list[ServiceDescription]:
+    broken = _broken(before)
     watched = set()
     for step in steps:
         restarted = set(step.node.wanted.services) - broken if step.restart else set()
         edited = step.services if step.node.outlines else ()
         if step.node.name not in _replaced_voters(now):
             watched |= {(name, step.node.name) for name in (*restarted, *edited)}
-    return [copy for copy in now.services if (copy.name, copy.node) in watched and not _is_steady(copy)]
+    return [copy for copy in now.services if (copy.name, copy.node) in watched]
 
 
 def keeps_exiting(copy: ServiceDescription, first: Health) -> bool:
