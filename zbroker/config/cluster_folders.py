@@ -246,21 +246,7 @@ def write_folders(
         for node, _ in nodes:
             (own := folder / node).mkdir(0o700)
             made.append(own)
-<<<<<<< HEAD
-            any_host = "[::]" if ":" in address.host else "0.0.0.0"
-            listen = "127.0.0.1" if plain_host(address.host) == LOCALHOST else any_host
-            texts = {
-                "node.yaml": _NODE.format(
-                    name=_scalar(node), plain_name=node, any_host=any_host, plain_host=listen, **ports[node]
-                ),
-                "cluster.yaml": cluster,
-                unit_name(node): _UNIT.format(
-                    name=node, path=path, home=HOME, low_ports=_LOW_PORTS if address.port < 1024 else ""
-                ),
-            }
-=======
             texts = node_files(node, nodes) | {"cluster.yaml": cluster}
->>>>>>> machines
             for file, text in texts.items():
                 (own / file).write_text(text, encoding="utf-8", newline="\n")
             msgspec.structs.replace(key, path=own / "cluster.key").write()
@@ -282,11 +268,12 @@ def node_files(node: str, nodes: Sequence[tuple[str, Address]]) -> dict[str, str
     """Returns the texts of a new node's own files, by file name."""
     address = dict(nodes)[node]
     any_host = "[::]" if ":" in address.host else "0.0.0.0"
+    listen = "127.0.0.1" if plain_host(address.host) == LOCALHOST else any_host
     ports = dict(_optional_ports(nodes))[node]
     path = re.sub(r'[\\"]', r"\\\g<0>", ":".join(program_folders())).replace("%", "%%")
     low_ports = _LOW_PORTS if address.port < 1024 else ""
     return {
-        "node.yaml": _NODE.format(name=_scalar(node), plain_name=node, any_host=any_host, **ports),
+        "node.yaml": _NODE.format(name=_scalar(node), plain_name=node, any_host=any_host, plain_host=listen, **ports),
         unit_name(node): _UNIT.format(name=node, path=path, home=HOME, low_ports=low_ports),
     }
 
