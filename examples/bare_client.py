@@ -1,9 +1,7 @@
 """A client that does not use the zbroker package: a REQ socket, MessagePack, and a batch built by hand.
 
-    python bare_client.py HOST:PORT TOPIC
-
-Writes one record, and then reads the whole partition. A REQ socket puts an empty frame in front of each
-message, and the node does the same in its reply. Needs pyzmq, msgpack and crc32c. See docs/protocol.md.
+`python bare_client.py HOST:PORT TOPIC` writes one record to partition 0, and then reads only that partition.
+Needs pyzmq, msgpack and crc32c. See docs/protocol.md.
 """
 
 import struct
@@ -31,19 +29,20 @@ def ask(op, *body, **fields):
 
 
 now = int(time.time() * 1000)
-# Each record is a list: timestamp delta, key, value, headers.
-payload = msgpack.packb([[0, b"store-7", b"17.50", [["unit", b"EUR"]]]])
+payload = msgpack.packb([[0, b"store-7", b"17.50", [["unit", b"EUR"]]]])  # timestamp delta, key, value, headers
 zone = struct.pack("<4sBxHIIIqqqqi", b"ZBAT", 1, 0, 1, len(payload), len(payload), now, now, -1, -1, -1)
 crc = crc32c.crc32c(zone + payload)
 reply, _ = ask("produce", zone + struct.pack("<I40x", crc) + payload, partition=0)
-print("written at offset", reply["base_offset"])
+written_at = reply["base_offset"]
+print("written at offset", written_at)
 
-reply, [chunk] = ask("fetch", partition=0, offset=0)
-while chunk:
-    attributes, _span, length = struct.unpack_from("<HII", chunk, 6)
-    (offset,) = struct.unpack_from("<q", chunk, 60)
-    if not attributes & 0xFF:  # neither compressed nor a control batch
-        for number, record in enumerate(msgpack.unpackb(chunk[100 : 100 + length])):
-            if record is not None:  # compaction and transactions leave offsets without a record
-                print(offset + number, *record[1:])
-    chunk = chunk[100 + length :]
+while reply.get("next_offset", 0) <= written_at:
+    reply, [chunk] = ask("fetch", partition=0, offset=reply.get("next_offset", 0), max_wait=1000)
+    while chunk:
+        attributes, length, offset = struct.unpack_from("<H4xI44xq", chunk, 6)
+        if attributes & 0xEF:
+            sys.exit(f"offset {offset} is compressed; read it through the plain port")
+        for at, record in enumerate(msgpack.unpackb(chunk[100 : 100 + length]), offset):
+            if record is not None and not attributes & 0x10:  # neither removed, nor part of a control batch
+                print(at, *record[1:])
+        chunk = chunk[100 + length :]

@@ -100,10 +100,13 @@ for place in positions.get("offsets", []):
                 int.from_bytes(chunk[12:16], "little"),
             )
             offset = int.from_bytes(chunk[60:68], "little")
-            if not attributes & 0xFF:  # neither compressed nor a control batch
+            if not attributes & 0x10:  # a control batch has no records
+                if attributes & 0xFF:
+                    patiently(coordinator, "group_heartbeat", group=group, member_id=me, member_epoch=-1)
+                    sys.exit(f"{topic}/{number}: offset {offset} is compressed; read it through the plain port")
                 for at, record in enumerate(msgpack.unpackb(chunk[100 : 100 + length]), offset):
                     if record is not None and at >= position:
-                        print(record[2].decode())
+                        print((record[2] or b"").decode(errors="backslashreplace"), flush=True)
             chunk = chunk[100 + length :]
         position = reply.get("next_offset", 0)
         if position >= reply.get("high_watermark", 0):

@@ -11,8 +11,8 @@ import re
 import sys
 from pathlib import Path
 
-import msgpack
 import zmq
+from msgpack import unpackb
 
 _, address, topic = sys.argv
 host, _, port = address.rpartition(":")
@@ -26,5 +26,5 @@ socket.connect(f"tcp://{host}:{int(port) + 1}")
 socket.subscribe(f"{topic}/")  # every partition; without the slash, `sales` would also match `sales2`
 while True:
     subject, head, *batch = socket.recv_multipart()
-    records = msgpack.unpackb(batch[0][100:]) if batch and batch[0][6] & 0x17 == 0 else []
-    print(subject.decode(), msgpack.unpackb(head).get("high_watermark", 0), records, flush=True)
+    records = [] if not batch or batch[0][6] & 0x10 else "(compressed)" if batch[0][6] else unpackb(batch[0][100:])
+    print(subject.decode(), unpackb(head).get("high_watermark", 0), records, flush=True)

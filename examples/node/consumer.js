@@ -17,6 +17,7 @@ import { Cluster, decodeBatches, keyOptions, placeOf } from './wire.js'
 class Reader {
   constructor (cluster, partition, position, end) {
     Object.assign(this, { cluster, partition, position, end, epoch: -1, leaderEpoch: -1, known: 0, fetching: null })
+    this.topicId = cluster.id // the position means nothing in a new topic of the same name
     this.done = new Promise(resolve => { this.finish = resolve })
   }
 
@@ -46,7 +47,7 @@ class Reader {
       const { position: offset, epoch } = this
       const wait = high === undefined ? 0 : 500 // ms. An open transaction may lie before the end
       const [reply, chunk] = await this.cluster.ask('fetch', this.partition, {
-        offset, last_fetched_epoch: epoch, max_wait: wait
+        topic_id: this.topicId, offset, last_fetched_epoch: epoch, max_wait: wait
       })
       this.take(chunk)
       this.position = Math.max(this.position, reply.next_offset ?? 0) // also skips gaps that compaction left
@@ -58,7 +59,7 @@ class Reader {
 
   /** A pushed batch, or a beacon without one. */
   async onPush (head, batch) {
-    if (head.topic_id !== this.cluster.id) return // the topic was deleted and created again
+    if (head.topic_id !== this.topicId) return this.fetch() // fails if the topic was deleted and created again
     if (head.leader_epoch < this.leaderEpoch) return // from a former leader that was deposed and does not know it yet
     this.leaderEpoch = head.leader_epoch
     this.known = Math.max(this.known, head.high_watermark ?? 0)
@@ -75,13 +76,16 @@ async function subscribe (cluster, readers) {
     const places = cluster.nodes.map(node => placeOf(node, 1)) // any of them may become the leader
     const socket = new Subscriber({ linger: 0, ipv6: places.some(place => place.startsWith('[')), ...keyOptions() })
     for (const place of places) socket.connect(`tcp://${place}`)
-    for (const { partition } of readers) socket.subscribe(`${cluster.topic}/${partition}/`)
+    socket.subscribe(`${cluster.topic}/`)
     let heard = Date.now()
     const watch = setInterval(() => { if (Date.now() - heard > SILENCE) socket.close() }, 500)
     for await (const [, head, batch] of socket) {
       heard = Date.now()
       const pushed = decode(head)
-      if ((pushed.v ?? 1) === 1) readers[pushed.partition ?? 0].onPush(pushed, batch).catch(stop)
+      if ((pushed.v ?? 1) !== 1) continue
+      const partition = pushed.partition ?? 0
+      readers[partition] ??= new Reader(cluster, partition, 0, Infinity) // a new partition is read from its beginning
+      readers[partition].onPush(pushed, batch).catch(stop)
     }
     clearInterval(watch)
     await cluster.refresh().catch(() => {}) // connect again, perhaps to other addresses

@@ -316,6 +316,55 @@ def test_the_listener(shared: NodeProcess, client: RawClient) -> None:
         assert line == "heard/0/ 1 [[0, b'k', b'v', [['n', b'0'], ['n', None]]]]"
 
 
+def test_the_listener_shows_a_compressed_batch(shared: NodeProcess, client: RawClient) -> None:
+    client.create_topic("packed")
+    with Lines([sys.executable, EXAMPLES / "listen.py", shared.servers, "packed"], EXAMPLES) as listener:
+        assert listener.next() == "packed/0/ 0 []", "a beacon"
+        write(client, "packed", [(b"k", bytes(1000))], 2)
+        while (line := listener.next()) == "packed/0/ 0 []":
+            pass
+        assert line == "packed/0/ 1 (compressed)"
+
+
+def test_the_bare_member_commits_nothing_behind_a_compressed_batch(shared: NodeProcess, client: RawClient) -> None:
+    client.create_topic("mixed")
+    for codec in (0, 2, 0):
+        write(client, "mixed", [(b"k", b"v" * 1000), (b"k", None)], codec)
+    done = run([sys.executable, "bare_member.py", shared.servers, "mixed", "mixed"], EXAMPLES)
+    assert (done.returncode, done.stdout) == (1, "v" * 1000 + "\n\n")
+    assert "mixed/0: offset 2 is compressed" in done.stderr
+    with Admin(shared.servers) as admin:
+        group = admin.describe_group("mixed")
+    assert not group.members
+    assert not any(partition.offset for partition in group.offsets)
+
+
+@pytest.mark.keyless("the shortest example takes no key")
+def test_the_bare_client_fetches_until_a_compressed_batch(shared: NodeProcess, client: RawClient) -> None:
+    client.create_topic("large")
+    for codec in (0, 0, 0, 2):
+        write(client, "large", [(b"k", b"v" * 700_000)], codec)
+    done = run([sys.executable, "bare_client.py", shared.servers, "large"], EXAMPLES)
+    assert [line[0] for line in done.stdout.splitlines()[1:]] == ["0", "1", "2"]
+    assert done.returncode == 1
+    assert "offset 3 is compressed" in done.stderr
+
+
+def test_javascript_reads_a_new_partition_and_stops_at_a_new_topic(shared: NodeProcess, javascript: Path) -> None:
+    command = ["node", "consumer.js", "--servers", shared.servers, "--from", "earliest", "grows"]
+    with Admin(shared.servers) as admin:
+        admin.create_topic("grows")
+        with Lines(command, javascript) as reader:
+            for partition in (0, 1):
+                with Producer(shared.servers) as producer:
+                    producer.send("grows", b"v", partition=partition)
+                assert json.loads(reader.next())["partition"] == partition
+                admin.alter_topic("grows", partitions=partition + 2)
+            admin.delete_topic("grows")
+            admin.create_topic("grows")
+            assert reader._process.wait(60) == 1
+
+
 def test_producer_ids_are_given_once(client: RawClient) -> None:
     ids = [client.ask(InitProducerId()).producer_id for _ in range(50)]
     assert len({*ids}) == 50

@@ -8,7 +8,9 @@ import sys
 from pathlib import Path
 
 import pytest
+from support.patience import PATIENCE
 
+from zbroker import Producer
 from zbroker.testing.nodes import ClusterProcesses
 
 PAGE = (Path(__file__).parents[2] / "docs/protocol.md").read_text(encoding="utf-8")
@@ -30,15 +32,19 @@ FROZEN = {
 
 
 @pytest.mark.skipif(bool(os.environ.get("ZBROKER_TEST_KEY")), reason="it sets no CURVE options")
-def test_it_follows_a_node_that_does_not_lead_to_the_leader(tmp_path):
+def test_it_follows_a_node_that_does_not_lead_to_the_leader_and_stops_at_a_second_partition(tmp_path):
     code = re.search(r"## The smallest client\n.*?```python\n(.*?)```", PAGE, re.DOTALL)[1]
     with ClusterProcesses(tmp_path, session_timeout="5s") as cluster:
         leader = cluster.admin.create_topic("sales").partitions[0].leader
         other = next(node for node in cluster.admin.cluster().nodes if node.name != leader)
         command = [sys.executable, "-c", code, "sales", f"{other.host}:{other.port}"]
-        with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as client:
+        with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as client:
             try:
                 assert client.stdout.readline() == "0 b'store-7' b'17.50'\n"
+                cluster.admin.alter_topic("sales", partitions=2)
+                with Producer(cluster.servers) as producer:
+                    producer.send("sales", b"ends the client's waiting fetch", partition=0)
+                assert "sales has several partitions" in client.communicate(timeout=PATIENCE)[1]
             finally:
                 client.kill()
 

@@ -55,6 +55,12 @@ class Reader:
         assert self.socket.recv_multipart()[-1] == CHUNK
 
 
+def test_dead_clients_are_found_without_pings_which_zmtp_3_0_lacks(sockets: ZmqListener) -> None:
+    assert sockets.router.get(zmq.HEARTBEAT_IVL) == 0
+    options = (zmq.TCP_KEEPALIVE, zmq.TCP_KEEPALIVE_IDLE, zmq.TCP_KEEPALIVE_INTVL, zmq.TCP_MAXRT)
+    assert [sockets.router.get(option) for option in options] == [1, 5, 5, 15_000]
+
+
 def test_a_chunk_counts_until_its_client_has_taken_it(sockets: ZmqListener) -> None:
     reader, other = Reader(sockets), Reader(sockets)
     reader.is_sent(40)

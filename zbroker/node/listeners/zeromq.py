@@ -531,19 +531,16 @@ class ZmqListener:
         zmq_socket.set(zmq.RCVHWM, 0)
         zmq_socket.set(zmq.HANDSHAKE_IVL, HANDSHAKE_MS)
         zmq_socket.set(zmq.TCP_MAXRT, 15_000)
+        # TCP finds dead clients. libzmq would send its pings also to libraries of ZMTP 3.0, which take a ping for the
+        # reply, and the assertion above would end a subscriber whose queue is full.
+        zmq_socket.set(zmq.TCP_KEEPALIVE, 1)
+        zmq_socket.set(zmq.TCP_KEEPALIVE_IDLE, 5)
+        zmq_socket.set(zmq.TCP_KEEPALIVE_INTVL, 5)
+        zmq_socket.set(zmq.TCP_KEEPALIVE_CNT, 3)
         domain = PUSHES if zmq_socket.type == zmq.XPUB else REQUESTS
         if domain == PUSHES:
             zmq_socket.set(zmq.MAXMSGSIZE, SUBSCRIPTION_MAX)
-            # No pings: the same assertion would end a subscriber whose queue is full. TCP finds those that are gone.
-            zmq_socket.set(zmq.TCP_KEEPALIVE, 1)
-            zmq_socket.set(zmq.TCP_KEEPALIVE_IDLE, 5)
-            zmq_socket.set(zmq.TCP_KEEPALIVE_INTVL, 5)
-            zmq_socket.set(zmq.TCP_KEEPALIVE_CNT, 3)
         else:
             # What is only a little too large is answered by the broker; what is more ends the connection unread.
             zmq_socket.set(zmq.MAXMSGSIZE, 2 * self._frame_max)
-            zmq_socket.set(zmq.HEARTBEAT_IVL, 5000)
-            # On a slow link, the answer to a ping waits behind a large batch. TCP finds that a ping does not arrive.
-            zmq_socket.set(zmq.HEARTBEAT_TIMEOUT, 0)
-            zmq_socket.set(zmq.HEARTBEAT_TTL, 15_000)
         acceptor.attach(zmq_socket, server_socket, domain, self._key)
