@@ -45,7 +45,8 @@ ON_THE_SOURCE = {
 
 NOT_OURS = {
     "CHANGELOG.md": "EventSource",
-    "README.md": "EventSource",
+    "README.md": "ask EventSource",
+    "plain.md": "TIMESTAMP",
     "CONTRIBUTING.md": "mypy smoke timed tox",
     "alternatives.md": "sync_interval",
     "bridges.md": "autosave_on_changes ERROR OK persistence persistence_location plant SSL_CERT_FILE",

@@ -15,7 +15,7 @@ from collections import Counter, defaultdict
 
 import pytest
 import zmq
-from plant import bridges, clients, notify, web  # noqa: F401  (they define the parts)
+from plant import bridges, clients, notify, plain_port, web  # noqa: F401  (they define the parts)
 from plant.outcomes import GOES_ON, Event, Round
 from plant.part import KEYS, PARTS, PROGRAMS, ZBROKER, Message, Reader, Writer
 from support.bridges import Mosquitto
@@ -48,7 +48,7 @@ class Plant(contextlib.ExitStack):
         self.key = folder / "cluster.key"
         cluster_key(self.key).write()
         cluster_key(folder / "centre.key").write()
-        self.cluster = ClusterProcesses(folder, nodes, session_timeout="5s", key=self.key, kafka={})
+        self.cluster = ClusterProcesses(folder, nodes, session_timeout="5s", key=self.key, kafka={}, plain=True)
         self.nodes = list(self.cluster.nodes.values())
         self.servers = self.cluster.servers
         self.gateways = ",".join(node.kafka for node in self.nodes)
@@ -92,10 +92,17 @@ class Plant(contextlib.ExitStack):
         """Has processes that start from now on use the zbroker in a folder. None is today's."""
         paths = [PROGRAMS / "machine"] if folder is None else [PROGRAMS / "machine", folder]
         self.variables |= {"PYTHONPATH": os.pathsep.join(map(str, paths)), "PYTHONSAFEPATH": "1"}
+        self.runs_old_release = folder is not None
+        for node in self.nodes:
+            config = json.loads(node.config.read_text()) | {"plain": node.plain}
+            if self.runs_old_release:
+                del config["plain"]
+            node.config.write_text(json.dumps(config))
 
     def slow_down_links(self, bits_a_second):
         """Gives each part a slow link of its own to the clusters. Returns the links by part. Call it before `open`."""
         ports = [node.port + offset for node in (*self.nodes, self.centre) for offset in (0, 1)]
+        ports += [int(node.plain.split(":")[1]) for node in self.nodes]
         links = {part: self.enter_context(SlowLink(None, bits_a_second / 8)) for part in self.parts}
         for part, link in links.items():
             routes = {f"tcp://127.0.0.1:{port}": f"tcp://127.0.0.1:{link.to(port)}" for port in ports}

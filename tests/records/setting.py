@@ -10,11 +10,13 @@ from dataclasses import dataclass
 from pathlib import Path
 from urllib.parse import urlencode
 
+import zmq
 from console.visitors import Answer, Visitor
 from records.commands import Command
 from records.readings import Plant
 from support.bridges import Mosquitto
 from support.patience import PATIENCE
+from support.rawclient import use_key
 
 from zbroker import Admin
 from zbroker.client.logger import log
@@ -84,6 +86,22 @@ class Setting:
             connection.request("GET" if body is None else "POST", f"{path}?{urlencode(parameters)}", body)
             response = connection.getresponse()
             return Answer(response.status, response.headers, response.read())
+
+    def ask_plain_port(self, *frames):
+        """Returns the frames of the first reply that is not `again`."""
+        with zmq.Context() as context, context.socket(zmq.REQ) as socket:
+            socket.linger = 0
+            socket.rcvtimeo = PATIENCE * 1000
+            use_key(socket)
+            socket.connect(f"tcp://{self.node.plain}")
+
+            def exchange():
+                socket.send_multipart([frame.encode() if isinstance(frame, str) else frame for frame in frames])
+                reply = socket.recv_multipart()
+                assert reply[0] != b"error", reply
+                return reply[0] != b"again" and reply
+
+            return wait_for(exchange, PATIENCE, "the plain port")
 
     def request(self, path, body=None, **parameters):
         answer = self.ask(path, body, **parameters)

@@ -43,7 +43,7 @@ def servers(tmp_path_factory):
     folder = tmp_path_factory.mktemp("servers")
     with (
         Mosquitto(folder) as mosquitto,
-        running_node(folder / "node", topics={"fsync": "never"}, kafka={}) as node,
+        running_node(folder / "node", topics={"fsync": "never"}, kafka={}, plain=True) as node,
         Admin(node.servers, PATIENCE) as admin,
         WebProcess(folder, node.servers, "--timeout", PATIENCE) as web,
         ConsoleProcess(folder, node.servers, "--timeout", str(PATIENCE)) as console,

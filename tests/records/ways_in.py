@@ -106,6 +106,22 @@ def console_form(setting, readings):
         assert answer.status == 200, answer.body
 
 
+def plain_without_ticket(setting, readings):
+    for each in readings:
+        reply = setting.ask_plain_port("produce", setting.topic, each.key, each.value)
+        assert reply[0] == b"ok", reply
+
+
+def plain_long_form(setting, readings):
+    _, ticket = setting.ask_plain_port("ticket", setting.topic, "form=long")
+    frames = []
+    for each in readings:
+        about = f"{each.timestamp} deleted" if each.value is None else str(each.timestamp)
+        frames += [about, each.key, each.value or b"", b""]
+    reply = setting.ask_plain_port("produce", ticket, *frames)
+    assert reply[0] == b"ok", reply
+
+
 def zeromq_source(setting, readings):
     address = tcp()
     with setting.bridge_from(f"rep:{address}", "--bind"), zmq.Context() as context, context.socket(zmq.REQ) as socket:
@@ -133,7 +149,8 @@ def _as_object(reading):
 
 WAYS_IN = (
     send, send_many_from_pandas, send_with_asyncio, transaction_after_an_abort, client_without_bin, kafka_producer,
-    produce_command, http_batch, http_body, console_form, zeromq_source, mqtt_source,
+    produce_command, http_batch, http_body, console_form, zeromq_source, mqtt_source, plain_without_ticket,
+    plain_long_form,
 )  # fmt: skip
-WITHOUT_TOMBSTONES = (http_body, zeromq_source, mqtt_source)
-WITH_ARRIVAL_TIME = (console_form, zeromq_source, mqtt_source)
+WITHOUT_TOMBSTONES = (http_body, zeromq_source, mqtt_source, plain_without_ticket)
+WITH_ARRIVAL_TIME = (console_form, zeromq_source, mqtt_source, plain_without_ticket)

@@ -11,6 +11,7 @@ import json
 import re
 import shlex
 import sqlite3
+import time
 
 import confluent_kafka
 import pyarrow.parquet as pq
@@ -79,6 +80,29 @@ def kafka_consumer(setting):
                 said = found[0]
                 reader.seek(confluent_kafka.TopicPartition(setting.topic, int(found[1]), int(found[2])))
     return rows, said
+
+
+def plain_reader(setting, options=(), frames_a_record=3):
+    rows = []
+    said = ""
+    _, cursor = setting.ask_plain_port("consume", setting.topic, "from=earliest", "max=23", *options)
+    deadline = time.monotonic() + PATIENCE
+    while len(rows) < len(setting.plant.readings) or (setting.plant.has_bad_batch and not said):
+        assert time.monotonic() < deadline, (len(rows), said)
+        status, cursor, *frames = setting.ask_plain_port("fetch", cursor)
+        if status == b"warning":
+            said += frames[1].decode()
+            continue
+        for start in range(0, len(frames), frames_a_record):
+            about, key, value = frames[start : start + 3]
+            _, _, timestamp, *deleted = about.split()
+            rows.append({"key": key.decode(), "timestamp": int(timestamp), "value": None if deleted else value})
+    setting.ask_plain_port("leave", cursor)
+    return rows, said
+
+
+def plain_member_in_long_form(setting):
+    return plain_reader(setting, (f"group={setting.new_name()}", "form=long"), frames_a_record=4)
 
 
 def stream_app(setting):
@@ -238,6 +262,8 @@ WHOLE_TOPIC = (
     consumer,
     queue,
     kafka_consumer,
+    plain_reader,
+    plain_member_in_long_form,
     stream_app,
     topic_sink,
     sql_sink,
@@ -260,7 +286,7 @@ def _period_parameters(setting):
 
 
 def _period_options(setting):
-    return [f"--{name}={time}" for name, time in _period_parameters(setting).items()]
+    return [f"--{name}={limit}" for name, limit in _period_parameters(setting).items()]
 
 
 def _advised_command(message):

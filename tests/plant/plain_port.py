@@ -1,0 +1,113 @@
+"""The parts that are clients of the nodes' plain ports."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+from typing import ClassVar
+
+import psutil
+from plant.clients import Group, Producer
+from plant.outcomes import Event, Outcome, Promise, Round
+from plant.part import LOSES_UNSAVED, PROGRAMS, ZBROKER, Part, Reader
+
+from zbroker.testing.nodes import free_ports
+
+
+class PlainClient(Part):
+    """If it starts while the nodes run a release without the port, it uses a `zbroker plain` of today."""
+
+    program: ClassVar[str]
+
+    def start(self):
+        self._servers = [node.plain for node in self.plant.nodes]
+        if self.plant.runs_old_release:
+            self._start_local_port()
+        super().start()
+
+    def _start_local_port(self):
+        address = f"127.0.0.1:{free_ports(1)}"
+        options = ["--listen", address, "--servers", self.plant.servers, "--key", self.key]
+        port = self.plant.enter_context(subprocess.Popen([sys.executable, *ZBROKER, "plain", *options]))
+        self.plant.callback(port.kill)
+        self.variables["PLANT_LOCAL_PORT"] = address
+        self._servers = [address]
+
+    def recreate_topic(self):
+        """Freezes the ports meanwhile, or chance would decide whether a waiting fetch sees the topic missing."""
+        children = [child for node in self.plant.nodes for child in psutil.Process(node.pid).children()]
+        ports = [child for child in children if "plain" in child.cmdline()]
+        for port in ports:
+            port.suspend()
+        try:
+            super().recreate_topic()
+        finally:
+            for port in ports:
+                port.resume()
+
+    def command(self):
+        return [PROGRAMS / "plain_client.py", self.program, self.name, *self._servers]
+
+
+class PlainWriter(PlainClient, Producer):
+    name = "plain-in"
+    title = "plain port: writer with a ticket"
+    program = "produce"
+    outcomes: ClassVar = {
+        Event.RESTORE: Outcome(
+            "The writer gets a `warning`, and continues. Records that are newer than the backup are lost.",
+            lost=(Round.UNSAVED,),
+            says="plain warning topic_changed",
+        ),
+        Event.ALL_IMAGES: LOSES_UNSAVED,
+        Event.NEW_TOPIC: Outcome(
+            "The writer gets a `warning`, and writes to the new topic.",
+            lost=(Round.BEFORE,),
+            says="plain warning topic_changed",
+        ),
+    }
+
+
+CONTINUES_WITH_NEW_RECORDS = Outcome(
+    "The reader gets a `warning`, and continues with the first new record.",
+    says="plain warning (topic_changed|diverged)",
+)
+
+
+class PlainMember(PlainClient, Group):
+    name = "plain-group"
+    title = "plain port: reader in a group"
+    program = "consume_in_group"
+    outcomes: ClassVar = {
+        Event.RESTORE: CONTINUES_WITH_NEW_RECORDS,
+        Event.NEW_TOPIC: CONTINUES_WITH_NEW_RECORDS,
+    }
+
+
+class PlainFollower(PlainClient, Reader):
+    name = "plain-out"
+    title = "plain port: reader that stores its cursor"
+    program = "follow"
+    promise = Promise.EXACTLY_ONCE
+    group_expires = False
+    outcomes: ClassVar = {
+        Event.RESTORE: CONTINUES_WITH_NEW_RECORDS,
+        Event.SITE_IMAGE: CONTINUES_WITH_NEW_RECORDS,
+        Event.ALL_IMAGES: CONTINUES_WITH_NEW_RECORDS,
+        Event.NEW_TOPIC: CONTINUES_WITH_NEW_RECORDS,
+        Event.AWAY_60_DAYS: Outcome(
+            "The reader gets a `warning` for the records that retention has deleted.",
+            lost=(Round.EARLY,),
+            says="plain warning deleted",
+        ),
+    }
+
+    def rights(self):
+        return {"read": self.name}
+
+    def results(self):
+        return [number for line in self.printed() for number in json.loads(line)[1:]]
+
+    def is_settled(self):
+        return True
