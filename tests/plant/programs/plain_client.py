@@ -6,6 +6,7 @@ import os
 import re
 import signal
 import sys
+import threading
 import time
 from pathlib import Path
 
@@ -50,6 +51,13 @@ class Client:
             self._connect_to_next()
 
 
+def stop_between_requests():
+    """Returns an event that SIGTERM sets."""
+    stopped = threading.Event()
+    signal.signal(signal.SIGTERM, lambda *_: stopped.set())
+    return stopped
+
+
 def produce(client, topic):
     """Sends each line of its input, and prints the numbers that are acknowledged."""
     [ticket] = client.ask("ticket", topic)
@@ -61,17 +69,20 @@ def produce(client, topic):
 
 def consume_in_group(client, topic):
     [cursor] = client.ask("consume", topic, f"group={topic}", "name=desk", "timeout=10", MAX)
-    while True:
+    stopped = stop_between_requests()
+    while not stopped.is_set():
         cursor, *records = client.ask("fetch", cursor)
         for value in records[2::3]:
             print(json.loads(value)["n"])
+    client.ask("leave", cursor)
 
 
 def follow(client, topic):
     """Prints each cursor on one line with its records' numbers, and resumes from the last line of that output."""
     lines = Path("output").read_text().splitlines()
     cursor, *_ = json.loads(lines[-1]) if lines else client.ask("consume", topic, "from=earliest", MAX)
-    while True:
+    stopped = stop_between_requests()
+    while not stopped.is_set():
         cursor, *records = client.ask("fetch", cursor)
         numbers = [json.loads(value)["n"] for value in records[2::3]]
         sys.stdout.write(json.dumps([cursor, *numbers]) + "\n")
