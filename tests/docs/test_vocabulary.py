@@ -44,11 +44,12 @@ ON_THE_SOURCE = {
 }
 
 NOT_OURS = {
-    "CHANGELOG.md": "EventSource",
+    "CHANGELOG.md": "EventSource OOMPolicy redirect Type",
     "README.md": "ask EventSource",
     "plain.md": "TIMESTAMP",
     "CONTRIBUTING.md": "mypy smoke timed tox",
     "alternatives.md": "sync_interval",
+    "notify.md": "followed redirect",
     "bridges.md": "autosave_on_changes ERROR OK persistence persistence_location plant SSL_CERT_FILE",
     "clients.md": """
         asyncio.timeout datetime monkey.patch_all multiprocessing os._exit Pool ProcessPoolExecutor thread timedelta
@@ -77,7 +78,7 @@ NOT_OURS = {
     "queues.md": "concurrent.futures.Future ConnectionFailed max_retries",
     "records.md": "NA NaT Timestamp to_dict",
     "replication.md": "nil",
-    "running.md": "copytruncate nohup setsid",
+    "running.md": "OOMPolicy Type copytruncate nohup setsid",
     "security.md": "export lab2.x Lab2.X ZMQ_CURVE_PUBLICKEY ZMQ_CURVE_SECRETKEY ZMQ_CURVE_SERVERKEY",
     "services.md": "exec PATH python3 PYTHONUNBUFFERED TimeoutStopSec",
     "sql.md": "ada avg celsius deviceId deviceid INTEGER NUMERIC oven PGPASSWORD plant REAL SCHEMA TABLE timestamptz",
