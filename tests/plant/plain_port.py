@@ -34,10 +34,13 @@ class PlainClient(Part):
         self.variables["PLANT_LOCAL_PORT"] = address
         self._servers = [address]
 
+    def _port_processes(self):
+        children = [child for node in self.plant.nodes for child in psutil.Process(node.pid).children()]
+        return [child for child in children if "plain" in child.cmdline()]
+
     def recreate_topic(self):
         """Freezes the ports meanwhile, or chance would decide whether a waiting fetch sees the topic missing."""
-        children = [child for node in self.plant.nodes for child in psutil.Process(node.pid).children()]
-        ports = [child for child in children if "plain" in child.cmdline()]
+        ports = self._port_processes()
         for port in ports:
             port.suspend()
         try:
@@ -105,6 +108,12 @@ class PlainFollower(PlainClient, Reader):
 
     def rights(self):
         return {"read": self.name}
+
+    def let_days_pass(self, days):
+        """Has the nodes restart their ports, which keep fetched records for some real seconds."""
+        super().let_days_pass(days)
+        for port in self._port_processes():
+            port.kill()
 
     def results(self):
         return [number for line in self.printed() for number in json.loads(line)[1:]]
