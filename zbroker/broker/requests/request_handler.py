@@ -276,6 +276,8 @@ class RequestHandler:
                 key = sender
                 if isinstance(request, messages.AsUser):
                     self._authorizer.check_acting(sender, now)
+                    if not self.is_open:  # a node that is starting may not know the user yet
+                        raise self._why_closed()
                     key = request.key
                     request = request.request
                 to: RequestContext | None = RequestContext(client, envelope, number)
