@@ -45,7 +45,8 @@ ON_THE_SOURCE = {
 
 NOT_OURS = {
     "CHANGELOG.md": "EventSource OOMPolicy redirect Type",
-    "README.md": "EventSource",
+    "README.md": "ask EventSource",
+    "plain.md": "TIMESTAMP",
     "CONTRIBUTING.md": "mypy smoke timed tox",
     "alternatives.md": "sync_interval",
     "notify.md": "followed redirect",
