@@ -14,7 +14,7 @@ from zbroker.deploy.differences import show_difference
 from zbroker.deploy.folder import Folder
 from zbroker.deploy.model import Contents, DeployError, Record
 from zbroker.deploy.package import Package, read_package
-from zbroker.deploy.plan import choose_serial, make_plan, needs_restart_request
+from zbroker.deploy.plan import choose_serial, describe, make_plan, needs_restart_request
 from zbroker.security.keys import KeyFile, KeyPair, cluster_key
 
 OLD, NEW = KeyPair(), KeyPair()
@@ -169,6 +169,7 @@ def test_only_a_rollback_downgrades(site):
     with pytest.raises(DeployError, match="Only --rollback"):
         site.plan()
     assert {step.node.release.environment.version for step in site.plan(is_rollback=True).steps} == {"0.7.0"}
+    assert "return to zbroker 0.7.0" in "".join(describe(site.plan(is_rollback=True)))
 
 
 def test_a_rollback_undoes_only_the_last_deployment(site):

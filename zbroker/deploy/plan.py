@@ -126,8 +126,10 @@ def describe(plan: Plan) -> Iterator[str]:
         for path in sorted(differing(node.files, node.release.files)):
             verb = "add" if path not in node.files else "replace" if path in node.release.files else "remove"
             yield f"  {verb} {path}"
-        if node.changes_environment:
-            new = node.release.environment
+        new = node.release.environment
+        if node.changes_environment and node.record.previous and node.record.previous.environment == new:
+            yield f"  return to zbroker {new.version} ({new.code[:8]}) in {new.path}"
+        elif node.changes_environment:
             yield f"  install zbroker {new.version} ({new.code[:8]}), extras: {', '.join(new.extras) or 'none'}"
         if step.restart:
             yield f"  {'restart' if node.is_running else 'start'} the node: {step.restart}"
