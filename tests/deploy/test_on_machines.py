@@ -25,13 +25,16 @@ def commands(script):
     return re.split(r"\n|&&|;|\|", script.strip())
 
 
-def install(plant, packages, unknown_option=""):
+def install(plant, packages, *, is_old=False):
     describe, services, deploy, check, _ = plant.blocks(GUIDE)
     typed = describe + deploy + check
     assert len(commands(typed)) <= 15
     assert not re.search(r"\b(ssh|scp|sudo)\b", typed)
     plant.run(describe)
-    plant.append("cluster.yaml", services.replace(unknown_option, ""))
+    if is_old:  # that release knows neither reminders nor the plain port
+        services = services.replace(" --remind 8h", "")
+        plant.run("sed -i 's/^plain:/# plain:/' plant/*/node.yaml")
+    plant.append("cluster.yaml", services)
     plant.use_wheels(packages)
     for line in deploy.splitlines():
         plant.run(line)
@@ -73,6 +76,7 @@ def roll_back(plant):
 
 def upgrade(plant, packages):
     plant.use_wheels(packages)
+    plant.run("sed -i 's/^# plain:/plain:/' plant/*/node.yaml")
     plant.deploy()
     plant.run("zbroker cluster finish-upgrade")
     plant.run("zbroker service stop web && zbroker service start web")  # any old node would prevent this
@@ -122,7 +126,7 @@ def test_the_guide_leads_to_the_first_row(tmp_path, new_wheels):
 def test_every_reading_reaches_the_database_through_the_life_of_a_plant(tmp_path, new_wheels):
     old_wheels = released(OLD_RELEASE, EXTRAS) / "wheels"
     with fresh_plant(tmp_path) as plant:
-        install(plant, old_wheels, unknown_option=" --remind 8h")
+        install(plant, old_wheels, is_old=True)
         with plant.sensors_writing():
             edit_the_app(plant)
             break_an_entry(plant)

@@ -44,7 +44,7 @@ ON_THE_SOURCE = {
 }
 
 NOT_OURS = {
-    "CHANGELOG.md": "EventSource OOMPolicy redirect Type",
+    "CHANGELOG.md": "EventSource gitignore OOMPolicy redirect Type",
     "README.md": "ask EventSource",
     "plain.md": "TIMESTAMP",
     "CONTRIBUTING.md": "mypy smoke timed tox",

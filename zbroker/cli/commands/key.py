@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from zbroker import Admin
     from zbroker.security.keys import KeyFile
 
-_RESTART = "copy it to every node and restart them one by one"
+_RESTART = "run `zbroker cluster deploy`, or copy it to every node and restart them one by one"
 _file_argument = click.argument("file", type=LocalPath(), default="cluster.key")
 
 
