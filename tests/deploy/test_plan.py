@@ -282,3 +282,108 @@ def test_a_service_that_escapes_to_a_node_with_the_old_files_has_failed(site):
     copy = ServiceDescription("archive", "a", "standby", last_exit_ago=5.0)
     assert watch.moved_after_failing(steps, health(), health(copy), 6.0) == [copy]
     assert watch.moved_after_failing(steps, health(), health(copy), 4.0) == []
+
+
+def test_a_service_is_not_removed_without_a_question(site):
+    file = site.path / "shared/cluster.yaml"
+    file.write_text(SERVICES.replace("nodes: [b]", "nodes: [a]"))
+    assert site.plan().questions == []
+    file.write_text(SERVICES.replace("  camera:", "  # camera:"))
+    (question,) = site.plan().questions
+    assert "camera" in question
+
+
+@pytest.mark.parametrize("file", [".env", "keys/mqtt.pem", "client.key"])
+def test_a_secret_that_a_clone_lacks_is_not_removed_without_a_question(site, file):
+    site.append(f"shared/{file}")
+    site.deploy()
+    assert site.plan(is_rollback=True).questions == []
+    (site.path / "shared" / file).unlink()
+    (question,) = site.plan().questions
+    assert file in question
+
+
+def test_a_running_service_is_not_left_out_because_another_machine_never_had_its_key(site):
+    record = site.found["b"].record
+    site.found["b"].record = replace(record, current=replace(record.current, left_out=("ovens",)))
+    (site.path / "shared/keys/ovens.key").unlink()
+    assert [step.node.release.left_out for step in site.plan().steps] == [(), ()]
+
+
+def test_default_settings_do_not_replace_a_node_s_own_settings(site):
+    site.append("a/node.yaml", "limits: {clients: 5}")
+    site.deploy()
+    shutil.rmtree(site.path / "b")
+    assert actions(site.plan()) == []
+    shutil.rmtree(site.path / "a")
+    with pytest.raises(DeployError, match=r"a/node\.yaml is missing"):
+        site.plan()
+
+
+def test_a_key_that_a_program_names_restarts_its_service(site):
+    site.append("shared/camera.py", "connect(keyfile='keys/tls.key')")
+    site.append("shared/keys/tls.key")
+    site.deploy()
+    site.append("shared/keys/tls.key")
+    assert actions(site.plan()) == [{"a": ()}, {"b": ("camera",)}]
+
+
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "cp1252"])
+def test_a_unit_may_be_saved_by_windows(site, encoding):
+    unit = site.path / "a/zbroker-a.service"
+    unit.write_text(unit.read_text() + "# Öfen\n", encoding, newline="\r\n")
+    assert actions(site.plan()) == []
+
+
+def test_by_products_restart_nothing(site):
+    for file in ("Thumbs.db", "desktop.ini", "a.py:Zone.Identifier", "._a.py", "~$a.xlsx", ".idea/a", "env/pyvenv.cfg"):
+        site.append(f"shared/{file}")
+    (site.path / "shared/.#ovens.py").symlink_to("ada@laptop")
+    assert actions(site.plan()) == []
+
+
+def test_a_name_that_is_not_utf_8_is_refused(site):
+    try:
+        site.append("shared/\udcd6fen.csv")
+    except OSError:
+        pytest.skip("this file system has only Unicode names")
+    with pytest.raises(DeployError, match="rename"):
+        site.plan()
+
+
+def test_a_unit_keeps_the_folders_that_were_added_to_its_path(site):
+    unit = site.path / "a/zbroker-a.service"
+    unit.write_text(unit.read_text().replace('/usr/bin"', '/usr/bin:/opt/camera/bin"'))
+    (step,) = site.plan().steps
+    assert ':/opt/camera/bin"' in step.node.release.unit
+
+
+def test_the_environment_file_of_a_unit_restarts_the_node(site):
+    unit = site.path / "a/zbroker-a.service"
+    unit.write_text(unit.read_text().replace("User=", "EnvironmentFile=-/var/lib/zbroker/a/proxy.env\nUser="))
+    site.append("a/proxy.env")
+    site.deploy()
+    site.append("a/proxy.env")
+    assert actions(site.plan())[0] == {"a": "a file of its unit changes"}
+
+
+def test_a_changed_service_that_stays_stopped_is_named(site):
+    site.append("shared/keys/db.env")
+    now = health(ServiceDescription("archive", "a", "stopped"), ServiceDescription("camera", "b", "stopped"))
+    assert watch.changed_but_stopped(site.plan().steps, now) == {"archive"}
+
+
+@pytest.mark.parametrize("line", ["glob('recipes/*.csv')", "Path('recipes').iterdir()", "open(f'recipes/{name}')"])
+def test_a_service_that_reads_a_folder_restarts_although_another_service_names_the_file(site, line):
+    site.append("shared/camera.py", line)
+    site.append("shared/ovens.py", "open('recipes/rye.csv')")
+    site.append("shared/recipes/rye.csv")
+    site.deploy()
+    site.append("shared/recipes/rye.csv")
+    assert actions(site.plan()) == [{"a": ("ovens",)}, {"b": ("ovens", "camera")}]
+
+
+def test_a_line_of_a_unit_may_be_continued(site):
+    unit = site.path / "a/zbroker-a.service"
+    unit.write_text(unit.read_text().replace("zbroker run ", "zbroker run \\\n  "))
+    assert actions(site.plan()) == [{"a": "its unit changes"}]

@@ -29,6 +29,7 @@ if TYPE_CHECKING:
     from zbroker.config import Config
 
 APP_TIMEOUT_S = 120
+_SAVED_BY_WINDOWS = re.compile(rb"\xef\xbb\xbf|\xff\xfe|[^\0]*\r\n")
 _BEFORE_PATH = re.compile(r"^(--[\w-]+=|(\w+:)+)")
 """As in `--config=PATH` and `parquet:PATH`."""
 
@@ -49,6 +50,7 @@ def check_services(config: Config) -> list[str]:
             answering.remove(service)
         else:
             _check_service(service, config)
+            warnings += _windows_scripts(service)
     return warnings + [
         f"other users may write {file}, and so run commands as the node's user; take that right away with `chmod go-w`"
         for file in launch.writable_by_others(answering)
@@ -81,6 +83,20 @@ def check_app_state(config: Config, name: str) -> None:
                 f"the app's check has not ended within {APP_TIMEOUT_S} s; see `zbroker cluster status`, and whether "
                 "the program waits for something when it is imported"
             ) from None
+
+
+def _windows_scripts(service: ServiceConfig) -> Iterator[str]:
+    """Yields a warning for each script that the system or a shell misreads, because Windows has saved it."""
+    for file in dict.fromkeys(launch.needed_files(service)):
+        is_program = not service.is_zbroker and file == service.folder / service.words[0]
+        if not (is_program or file.suffix == ".sh") or not os.path.isfile(file):
+            continue
+        with contextlib.suppress(OSError), file.open("rb") as script:
+            if _SAVED_BY_WINDOWS.match(script.readline(1024)):
+                yield (
+                    f"service {service.name} will probably fail, because {file} has CRLF line endings or a byte order "
+                    "mark; save it as plain UTF-8 with LF"
+                )
 
 
 def _possible_paths(service: ServiceConfig) -> list[Path]:

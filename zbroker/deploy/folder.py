@@ -8,13 +8,18 @@ import os
 from collections.abc import Iterator
 from pathlib import Path
 
+from zbroker._util.encodings import detect_encoding
 from zbroker.config import cluster_folders
 from zbroker.config.cluster_folders import COPIED_FILES, COPIES_RECORD, SHARED, unit_name
 from zbroker.deploy.differences import show_difference
 from zbroker.deploy.model import Contents, DeployError, File
 from zbroker.deploy.outline import read_nodes
 
-_IGNORED = (".git*", ".venv", "__pycache__", ".*_cache", ".DS_Store", "*~", ".*.sw?", ".replaced-*", ".draft-*")
+_IGNORED = (
+    *(".git*", ".venv", "__pycache__", ".*_cache", ".replaced-*", ".draft-*"),
+    *("*~", ".*.sw?", ".#*", "#*#", "~$*", ".~lock.*", ".idea", ".vscode", ".ipynb_checkpoints"),
+    *(".DS_Store", "._*", "Thumbs.db", "desktop.ini", "*:Zone.Identifier"),
+)
 
 
 def is_ignored(name: str) -> bool:
@@ -23,15 +28,17 @@ def is_ignored(name: str) -> bool:
 
 
 def walk(folder: Path) -> Iterator[Path]:
-    """Yields the files below a folder, without by-products and data folders. Follows links."""
+    """Yields the files below a folder, without by-products, virtual environments and data folders. Follows links."""
     for entry in sorted(folder.iterdir()):
         if is_ignored(entry.name):
             continue
+        if entry.name != entry.name.encode(errors="replace").decode():
+            raise DeployError(f"the name {os.fsencode(entry.name)!r} in {folder} is not UTF-8; rename the file")
         if entry.is_file():
             yield entry
         elif not entry.is_dir():
             raise DeployError(f"{entry} is a broken link or a special file, and cannot be deployed; remove it")
-        elif not (entry / "node.json").exists():
+        elif not any((entry / mark).exists() for mark in ("node.json", "pyvenv.cfg")):
             yield from walk(entry)
 
 
@@ -124,7 +131,8 @@ class Folder:
             if name not in own:
                 own[name] = self._contents.add(text.encode())
                 self._updates[self.path / node / name] = own[name]
-        self.units[node] = self._contents[own.pop(unit_name(node)).digest].decode()
+        unit = self._contents[own.pop(unit_name(node)).digest]
+        self.units[node] = unit.decode(detect_encoding(unit), errors="replace").lstrip("\ufeff")
         self.files[node] = own | self._shared
         for name in self._shared:
             if name in own or name in COPIED_FILES:

@@ -23,6 +23,7 @@ from zbroker.units import Address
 REQUIREMENTS = "requirements.txt"
 _CONFIGS = ("node.yaml", "cluster.yaml")
 _TEXT_SIZE_MAX = 1 << 20
+_FOLDER = re.compile(r"""["'](?:\./)?([\w -]+)/?(?=["'])|(?<![\w-])([\w-]+)/[*{$]""")
 _EXTRAS = {
     "mqtt": r"\bmqtts?://",
     "sql": r"\bsql:\w",
@@ -121,9 +122,10 @@ def referenced(text: str, files: Files, contents: Contents) -> frozenset[str]:
             file = PurePosixPath(path)
             is_imported = file.suffix == ".py" and not modules.isdisjoint(file.with_suffix("").parts)
             is_named = file.name in text and re.search(rf"(?<![\w.-]){re.escape(file.name)}(?![\w-])", text)
-            if file.suffix != ".key" and (is_imported or is_named or f"./{file.parts[0]}" in text.split()):
+            if is_imported or is_named or f"./{file.parts[0]}" in text.split():
                 found.add(path)
-                texts.append(_code(contents[files[path].digest]))
+                if file.suffix != ".key":
+                    texts.append(_code(contents[files[path].digest]))
     return frozenset(found)
 
 
@@ -145,7 +147,10 @@ class _Reader:
     def outline(self, loaded: config.Config) -> Outline:
         key = self._key(loaded.cluster.key)
         if loaded.cluster.key and not (key and key.is_cluster_key):
-            raise ConfigError(f"{self._path(loaded.cluster.key)} must be the cluster's key; put that file into shared/")
+            raise ConfigError(
+                f"{self._path(loaded.cluster.key)} must be the cluster's key; put that file into shared/. A git clone "
+                "lacks all keys and env files, so copy those from the folder that was deployed last"
+            )
         tls = [self._path(loaded.kafka.tls_cert), self._path(loaded.kafka.tls_key)] if loaded.kafka else []
         programs = {each.name: referenced(_command(each), self._files, self._contents) for each in loaded.services}
         claimed = {*_CONFIGS, REQUIREMENTS, *tls}.union(*programs.values())
@@ -164,9 +169,11 @@ class _Reader:
         )
 
     def _service(self, service: ServiceConfig, program: frozenset[str], unclaimed: set[str]) -> Service:
+        program -= {self._path(service.key)}
         inputs = program | {self._path(service.env_file)}
         if not service.is_zbroker or service.words[0] in ("app", "work", "table"):
             inputs |= unclaimed  # nobody knows which files the user's own code opens
+        inputs |= self._in_named_folders(service, program)
         key = self._key(service.key)
         return Service(
             process=self._digest(service.process),
@@ -179,8 +186,16 @@ class _Reader:
             stop_timeout_s=service.stop_timeout / 1000,
         )
 
+    def _in_named_folders(self, service: ServiceConfig, program: Iterable[str]) -> set[str]:
+        """Returns the files in folders that a service names as a whole, as in `"recipes"` or `recipes/*.csv`."""
+        folders = {quoted or listed for quoted, listed in _FOLDER.findall(self._text(service, program))}
+        return {path for path in self._files if not folders.isdisjoint(path.split("/")[:-1])}
+
+    def _text(self, service: ServiceConfig, program: Iterable[str]) -> str:
+        return "\n".join([_command(service), *(_code(self._contents[self._files[path].digest]) for path in program)])
+
     def _extras(self, service: ServiceConfig, program: Iterable[str]) -> list[str]:
-        text = "\n".join([_command(service), *(_code(self._contents[self._files[path].digest]) for path in program)])
+        text = self._text(service, program)
         return [extra for extra, sign in _EXTRAS.items() if re.search(sign, text)]
 
     def _key(self, path: Path | None) -> KeyFile | None:

@@ -7,12 +7,15 @@ from collections.abc import Iterator, Sequence
 
 import msgspec
 
-from zbroker.config.cluster_folders import unit_name
+from zbroker.config.cluster_folders import HOME, unit_name
 from zbroker.deploy.differences import show_difference
 from zbroker.deploy.model import Contents, DeployError, Files, Record, Release, differing
 from zbroker.deploy.outline import Outline
-from zbroker.deploy.systemd_unit import own_lines
+from zbroker.deploy.systemd_unit import environment_files, own_lines
 from zbroker.security.keys import KeyFile
+
+_SECRET = re.compile(r"(^|/)keys/|\.(key|env)$")
+"""The files that the folder's `.gitignore` keeps out of git."""
 
 
 class Node(msgspec.Struct, frozen=True, kw_only=True):
@@ -93,6 +96,8 @@ def make_plan(nodes: Sequence[Node], contents: Contents, *, is_rollback: bool = 
             # Nodes that are down start together, because they may need each other for a majority.
             rounds.setdefault(node.machine if node.is_running else "", []).append(Step(node, restart, services))
     questions = [question for node in nodes for question in _questions(node, contents)]
+    if not is_rollback:
+        questions += _removals(nodes)
     return Plan(list(rounds.values()), tuple(sorted(apps)), questions)
 
 
@@ -155,6 +160,8 @@ def _restart_reason(node: Node) -> str:
         return "its settings change"
     if {node.unit, current.unit} != {node.release.unit}:
         return "its unit changes"
+    if any(f"{HOME}/{node.name}/{path}" in environment_files(node.release.unit) for path in node.changed_files):
+        return "a file of its unit changes"
     return ""
 
 
@@ -276,6 +283,20 @@ def _check_keys(node: Node, nodes: Sequence[Node], *, is_rollback: bool) -> None
                 f"{service.key} of the service {name} does not trust the key that the nodes will serve; run "
                 f"`zbroker key refresh {service.key} --key cluster.key` in shared/"
             )
+
+
+def _removals(nodes: Sequence[Node]) -> Iterator[str]:
+    """Yields the questions about what an outdated or incomplete copy of the folder would remove."""
+    present = {name for node in nodes for old in node.outlines for name in old.services}
+    wanted = {name for node in nodes for name in node.wanted.services}
+    if services := sorted(present - wanted):
+        yield f"These services will be stopped and removed: {', '.join(services)}."
+    removed = {path for node in nodes for path in node.files if path not in node.release.files}
+    if secrets := sorted(filter(_SECRET.search, removed)):
+        yield (
+            f"These secrets are not in the folder, and will be removed from the machines: {', '.join(secrets)}. A git "
+            "clone lacks them; to keep them, copy them from the folder that was deployed last."
+        )
 
 
 def _questions(node: Node, contents: Contents) -> Iterator[str]:

@@ -39,6 +39,10 @@ RELOAD_WAIT_S = 130
 CHECK_WAIT_S = 600
 PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 
+_OWNER_ADVICE = (
+    f". If that path is or passes through a link, remove the link. Otherwise run `sudo chown -hR {USER}: {HOME}/NODE`; "
+    "unlike a plain chown, that command follows no link"
+)
 _DESCRIBE = """
 import hashlib, importlib.metadata, json, pathlib, zbroker
 from zbroker.protocol.features import FEATURE_LEVEL
@@ -98,8 +102,7 @@ def _as_user(function: Callable[..., Any], *arguments: Any) -> Any:
         reply = json.loads(pipe.read() or '{"error": "the process has ended without a result"}')
     os.waitpid(child, 0)
     if "error" in reply:
-        advice = f"; the node's files must belong to the user {USER}" if "[Errno 13]" in reply["error"] else ""
-        raise Failure(reply["error"] + advice)
+        raise Failure(reply["error"] + (_OWNER_ADVICE if "[Errno 13]" in reply["error"] else ""))
     return reply["result"]
 
 
@@ -108,11 +111,15 @@ def _write(path: Path, content: bytes, mode: int = 0o600) -> None:
     path.parent.mkdir(parents=True, exist_ok=True)
     draft = path.with_name(".zbroker-draft")
     draft.unlink(missing_ok=True)
-    with open(os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode), "wb") as file:
-        file.write(content)
-        file.flush()
-        os.fsync(file.fileno())
-    draft.replace(path)
+    try:
+        with open(os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode), "wb") as file:
+            file.write(content)
+            file.flush()
+            os.fsync(file.fileno())
+        draft.replace(path)
+    except OSError as error:
+        draft.unlink(missing_ok=True)  # it may have filled the disk
+        raise OSError(error.errno, error.strerror, str(path)) from None
     folder = os.open(path.parent, os.O_RDONLY)
     os.fsync(folder)
     os.close(folder)
@@ -206,6 +213,7 @@ def is_running(node: str) -> bool:
 
 def look(node: str, paths: list[str]) -> dict[str, Any]:
     """Returns a node's record and unit, and the hashes of the given files and of all deployed files."""
+    _check_drop_ins(node)
     record = _record(node)
     paths = [*paths, *record.get("written", ()), *(record.get("previous") or {}).get("files", ())]
     unit = UNITS / _unit(node)
@@ -218,6 +226,16 @@ def look(node: str, paths: list[str]) -> dict[str, Any]:
         "environment": str(Path(command).resolve().parents[1]) if command else "",
         "is_running": is_running(node),
     }
+
+
+def _check_drop_ins(node: str) -> None:
+    for file in _property(node, "DropInPaths").split():
+        with contextlib.suppress(FileNotFoundError):  # systemd lists a removed file until `daemon-reload`
+            if re.search(rb"(?m)^\s*(ExecStart\s*=.*/zbroker |Environment\s*=.*\bPATH=)", Path(file).read_bytes()):
+                raise Failure(
+                    f"{file} sets PATH or the path of zbroker, so the node would not run the deployed packages; move "
+                    f"that setting to {node}/{_unit(node)} in your folder"
+                )
 
 
 def read(node: str, path: str, digest: str) -> Any:
@@ -271,6 +289,14 @@ def store(encoded: str) -> None:
 
 def install(environment: str, files: dict[str, Any], arguments: list[str]) -> None:
     """Creates an environment, by running pip in a folder with the given files."""
+    try:
+        _install(environment, files, arguments)
+    except (Failure, OSError):
+        shutil.rmtree(environment, ignore_errors=True)  # it may have filled the disk
+        raise
+
+
+def _install(environment: str, files: dict[str, Any], arguments: list[str]) -> None:
     _run(sys.executable, "-I", "-m", "venv", "--clear", environment)
     with tempfile.TemporaryDirectory(dir=STATE) as folder:
         _fill(Path(folder), _load(files), [])
@@ -339,17 +365,25 @@ def _put(node: str, files: dict[str, Any]) -> None:
 
 
 def _reload(node: str) -> None:
-    """Reloads a node and waits for the result, which nodes report only in their log."""
+    """Reloads a node and waits for the result. Older nodes report it only in their log, and not in their status."""
+    before = _property(node, "StatusText")
     since = f"--since=@{time.time():.6f}"
     _run("systemctl", "kill", "--kill-who=main", "--signal=HUP", _unit(node))
 
     def has_reloaded() -> bool:
-        log = _run("journalctl", "--unit", _unit(node), "--output=cat", since)
+        if before:
+            status = _property(node, "StatusText")
+            log = "" if status == before else status
+        else:
+            log = _run("journalctl", "--unit", _unit(node), "--output=cat", since)
         if refusal := re.search("nothing was reloaded.*", log):
             raise Failure(refusal[0])
         return "reloaded `services:`" in log
 
-    _wait(has_reloaded, RELOAD_WAIT_S, f"`journalctl -u {_unit(node)}` does not show whether {node} has reloaded")
+    advice = "" if before else ". With its version of zbroker, the unit must log to the journal at the level info"
+    _wait(
+        has_reloaded, RELOAD_WAIT_S, f"{node} has not confirmed its reload; see `journalctl -u {_unit(node)}`{advice}"
+    )
 
 
 def set_stopped_apps(node: str, files: dict[str, Any], apps: list[str], seconds: float) -> None:
@@ -393,14 +427,22 @@ def switch(releases: dict[str, Any], restarted: list[str], services: dict[str, l
         remember(node, {"current": release, "stopped_apps": []})
 
 
-def prune() -> None:
-    """Removes the environments and staged files that belong to no current or previous release."""
+def _releases() -> list[Any]:
     records = [_record(file.stem) for file in STATE.glob("*.json")]
-    releases = [record[name] for record in records for name in ("current", "previous") if record.get(name)]
-    needed = {CONTENTS / file["digest"] for release in releases for file in release["files"].values()}
+    return [record[name] for record in records for name in ("current", "previous") if record.get(name)]
+
+
+def prune_contents() -> None:
+    """Removes the staged files that belong to no current or previous release."""
+    needed = {CONTENTS / file["digest"] for release in _releases() for file in release["files"].values()}
     for file in set(CONTENTS.glob("*")) - needed:
         file.unlink()
-    for folder in set(ENVIRONMENTS.glob("*")) - {Path(release["environment"]["path"]) for release in releases}:
+
+
+def prune() -> None:
+    """Removes the environments and staged files that belong to no current or previous release."""
+    prune_contents()
+    for folder in set(ENVIRONMENTS.glob("*")) - {Path(release["environment"]["path"]) for release in _releases()}:
         (folder / "complete").unlink(missing_ok=True)
         shutil.rmtree(folder)
 

@@ -60,6 +60,16 @@ class Rollout(msgspec.Struct, kw_only=True):
 
     def prepare(self) -> None:
         """Stages and checks everything. The nodes notice nothing."""
+        try:
+            self._stage_and_check()
+        except DeployError:
+            # The staged files may have filled the disk that holds the records.
+            for session in set(self.sessions.values()):
+                with contextlib.suppress(DeployError):
+                    session.call("prune_contents")
+            raise
+
+    def _stage_and_check(self) -> None:
         self.terminal.say("staging")
         self._each(lambda session, step: staging.stage(session, step.node, self.package, self.contents))
         self.terminal.say("checking")

@@ -180,6 +180,8 @@ class Deployment:
                 self._terminal.say(f"  {finding.command}")
         for name in sorted(watch.recovering_services(now)):
             self._terminal.say(f"The service {name} runs now. Its finding ends when it has run for five minutes.")
+        for name in sorted(watch.changed_but_stopped(rollout.plan.steps, now)):
+            self._terminal.say(f"The service {name} stays stopped; `zbroker service start {name}` starts it.")
         for copy in watch.unsteady_services(rollout.plan.steps, rollout.before, now):
             if copy.last_exit:
                 self._terminal.warn(f"the service {copy.name} has exited; see `zbroker service describe {copy.name}`")

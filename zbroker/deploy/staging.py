@@ -27,6 +27,8 @@ def stage(session: Session, node: Node, package: Package | None, contents: Conte
     try:
         session.call("install", environment.path, {**release.files, **package.wheels}, arguments)
     except DeployError as error:
+        if "No space left" in str(error):
+            raise DeployError(f"{session.label}: the packages do not fit; free space in /opt and /tmp there") from None
         raise DeployError(
             f"{without_passwords(str(error))}\nThe packages could not be installed. A machine without internet needs "
             "--package with a folder that has all wheels for its processor and its Python."

@@ -56,10 +56,11 @@ def folder_releases(
     }
     if deployed := [each.record.current for each in found.values() if each.record.current]:
         # Once the cluster exists, any other missing key is a mistake, which the check reports.
-        left_out &= {name for release in deployed for name in release.left_out}
+        left_out &= set.intersection(*(set(release.left_out) for release in deployed))
     releases = {}
     for node, installation in found.items():
         _check_unit(folder.units[node], node, f"in {folder.path / node}")
+        _check_own_settings(folder, node, installation)
         files = without_services(folder.files[node], left_out, contents)
         current = installation.record.current
         environment = package.environment(
@@ -104,6 +105,13 @@ def pair(name: str, found: Installation, release: Release, contents: Contents) -
         release=release,
         wanted=read_outline(name, release.files, contents),
     )
+
+
+def _check_own_settings(folder: Folder, node: str, found: Installation) -> None:
+    """Refuses to replace a node's settings with the defaults that stand in for a missing file."""
+    file = folder.path / node / "node.yaml"
+    if not file.exists() and found.files.get(file.name) not in (None, folder.files[node][file.name]):
+        raise DeployError(f"{file} is missing; restore it, or copy it from {HOME}/{node} on {found.machine}")
 
 
 def _check_unit(unit: str, node: str, place: str) -> None:

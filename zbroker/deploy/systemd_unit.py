@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 
-from zbroker.config.cluster_folders import HOME
+from zbroker.config.cluster_folders import HOME, PROGRAM_FOLDERS
 
 _DEFAULTS = ("ExecReload=/usr/bin/env kill -HUP $MAINPID", "KillMode=mixed", "OOMPolicy=continue")
 """Units of older releases lack these lines."""
@@ -17,9 +17,23 @@ def own_lines(unit: str) -> list[str]:
     return [line for line in map(str.strip, unit.splitlines()) if not _REPLACED.match(line)]
 
 
+def environment_files(unit: str) -> list[str]:
+    """Returns the paths of the files from which systemd reads variables when it starts the unit."""
+    return re.findall(r"(?m)^EnvironmentFile *= *-?(.+)", unit)
+
+
+def _search_path(unit: str, environment: str) -> str:
+    """Returns the PATH for an environment, with the folders that the owner has added in the unit."""
+    folders = [f"{environment}/bin", "/usr/local/bin", "/usr/bin", "/bin"]
+    for value in re.findall(r'(?m)^Environment="?PATH=([^"=\r\n]*)"?\s*$', unit):
+        # `cluster init` puts a folder of the owner's computer before the environment that is installed by hand.
+        folders += re.sub(rf"([^:]*:)?{re.escape(PROGRAM_FOLDERS[0])}", "", value.strip()).split(":")
+    return ":".join(dict.fromkeys(filter(None, folders)))
+
+
 def runs_node(unit: str, node: str) -> bool:
     """Returns whether a unit runs a node with the user and in the folder that a deployment uses."""
-    lines = own_lines(unit)
+    lines = own_lines(re.sub(r"\\\r?\n", " ", unit))
     has_file = any(line.startswith("ExecStart=") and f"{HOME}/{node}/node.yaml" in line for line in lines)
     return has_file and {"[Service]", "User=zbroker"} <= set(lines)
 
@@ -30,7 +44,7 @@ def adapt(unit: str, environment: str, *, notifies: bool) -> str:
     names = {line.partition("=")[0] for line in lines}
     added = [
         "Type=notify" if notifies else "Type=simple",
-        f'Environment="PATH={environment}/bin:/usr/local/bin:/usr/bin:/bin"',
+        f'Environment="PATH={_search_path(unit, environment)}"',
         *(line for line in _DEFAULTS if line.partition("=")[0] not in names),
     ]
     text = "\n".join(["# Written by `zbroker cluster deploy`, from the unit in the deployed folder.", *lines, ""])

@@ -145,6 +145,12 @@ def recovering_services(now: Health) -> set[str]:
     return {copy.name for copy in now.services if copy.state == "failing" and not copy.schedule} - _broken(now)
 
 
+def changed_but_stopped(steps: Sequence[Step], now: Health) -> set[str]:
+    """Returns the changed services that have not started, because somebody has stopped them."""
+    changed = {name for step in steps for name in step.services}
+    return changed & {copy.name for copy in now.services if copy.state == "stopped"}
+
+
 def _broken(health: Health) -> set[str]:
     return {copy.name for copy in health.services if copy.state in ("failing", "restarting") and not _is_steady(copy)}
 

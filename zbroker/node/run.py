@@ -82,7 +82,7 @@ def run_node(
     is_exposed = bind_address.is_exposed(config, listen)
     address = str(Address(listen, own.address.port))
     report = event_log.reporter(node=config.node, cluster=config.cluster.name, address=address, data=str(config.data))
-    systemd.report_ready(report)
+    report = systemd.report_ready(report)
     report(
         "starting",
         version=__version__,

@@ -98,7 +98,10 @@ EVENTS: dict[str, tuple[int, str]] = {
     "stopped": (logging.INFO, "stopped: everything is on disk"),
     "systemd_not_told": (
         logging.WARNING,
-        "systemd was not told that the node has started ({error}), and will stop it; remove Type=notify from the unit",
+        (
+            "systemd was not told that the node has started or reloaded ({error}); if systemd stops the node, remove "
+            "Type=notify from the unit"
+        ),
     ),
     "stop_not_noted": (
         logging.WARNING,

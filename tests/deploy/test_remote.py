@@ -1,0 +1,69 @@
+"""The work on a machine, with a stand-in for systemd."""
+
+import errno
+import os
+import socket
+import sys
+import uuid
+from unittest.mock import Mock
+
+import pytest
+from support.patience import PATIENCE
+
+if sys.platform != "linux":
+    pytest.skip("the machines run Linux", allow_module_level=True)
+
+from zbroker import config
+from zbroker.cli.service_check import check_services
+from zbroker.deploy import remote
+from zbroker.node import systemd
+
+
+def test_a_reload_is_confirmed_without_the_log(monkeypatch):
+    name = uuid.uuid4().hex
+    monkeypatch.setenv("NOTIFY_SOCKET", f"@{name}")
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as manager:
+        manager.bind(f"\0{name}")
+        manager.settimeout(PATIENCE)
+        report = systemd.report_ready(Mock())
+        report("services_reloaded", services=1)
+        report("services_not_reloaded", error="a wrong\nfile")
+        started, done, refused = (manager.recv(4096).decode().partition("STATUS=")[2] for _ in range(3))
+    monkeypatch.setattr(remote, "_run", Mock(return_value=""))
+    monkeypatch.setattr(remote, "_property", Mock(side_effect=[started, done, done, done, refused]))
+    remote._reload("a")
+    with pytest.raises(remote.Failure, match="nothing was reloaded: a wrong file"):
+        remote._reload("a")
+
+
+def test_a_full_disk_keeps_no_unfinished_file_or_environment(tmp_path, monkeypatch):
+    full = Mock(side_effect=OSError(errno.ENOSPC, "full"))
+    monkeypatch.setattr(os, "fsync", full)
+    monkeypatch.setattr(remote, "_run", full)
+    (tmp_path / "environment").mkdir()
+    with pytest.raises(OSError, match=r"model\.bin"):
+        remote._write(tmp_path / "model.bin", b"x")
+    with pytest.raises(OSError, match="full"):
+        remote.install(str(tmp_path / "environment"), {}, [])
+    assert list(tmp_path.iterdir()) == []
+
+
+@pytest.mark.parametrize("line", ["ExecStart=/opt/old/bin/zbroker run node.yaml", 'Environment="PATH=/opt/old/bin"'])
+def test_a_drop_in_may_not_choose_the_package(tmp_path, monkeypatch, line):
+    file = tmp_path / "override.conf"
+    monkeypatch.setattr(remote, "_property", Mock(return_value=str(file)))
+    file.write_text("Environment=PYTHONPATH=/srv\nExecStart=/usr/bin/env zbroker run node.yaml\n")
+    remote._check_drop_ins("a")
+    file.write_text(line)
+    with pytest.raises(remote.Failure, match="would not run the deployed packages"):
+        remote.look("a", [])
+
+
+@pytest.mark.parametrize("command", ["./night.sh", "sh night.sh"])
+@pytest.mark.parametrize(("text", "count"), [("#!/bin/sh\n", 0), ("#!/bin/sh\r\n", 1), ("\ufeff#!/bin/sh\n", 1)])
+def test_the_check_warns_of_a_script_that_windows_has_saved(tmp_path, command, text, count):
+    (tmp_path / "night.sh").write_bytes(text.encode())
+    (tmp_path / "night.sh").chmod(0o700)
+    settings = "node: a\ndata: d\ncluster: {name: c, nodes: {a: '127.0.0.1:5550'}}\n"
+    node = config.loads(f"{settings}services: {{night: {{command: {command}}}}}", tmp_path / "node.yaml")
+    assert len(check_services(node)) == count
