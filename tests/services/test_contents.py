@@ -65,6 +65,7 @@ def sentences(digests=("", "", ""), **facts):
         (WITH_VARIABLES, {"db.env": "HOST=a\nPASSWORD=c\n"}, "env_file"),
         (WITH_VARIABLES, {"db.env": None}, "env_file"),
         (WITH_VARIABLES, {"db.env": "# new\r\nPASSWORD=b\r\n\r\nHOST=a"}, None),
+        (WITH_VARIABLES, {"db.env": "\ufeffHOST=a\r\nPASSWORD=b"}, None),
     ],
 )
 def test_what_counts_as_a_difference(tmp_path, entry, change, part):

@@ -7,6 +7,7 @@ line of input has the arguments of `fingerprints` as JSON. Each line of output h
 from __future__ import annotations
 
 import ast
+import codecs
 import contextlib
 import functools
 import hashlib
@@ -58,7 +59,10 @@ def fingerprints(name: str, folder: str, files: Sequence[str], modules: Sequence
 def _variables(name: str, file: Path) -> str:
     if not file.is_file():
         return MISSING
-    lines = [line.strip() for line in file.read_bytes().splitlines()]
+    data = file.read_bytes()
+    if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
+        data = data.decode("utf-16", errors="replace").encode()
+    lines = [line.strip() for line in data.removeprefix(codecs.BOM_UTF8).splitlines()]
     settings = [line for line in lines if line and not line.startswith(b"#")]
     settings.sort(key=lambda line: line.partition(b"=")[0])
     return _blind(name, b"\n".join(settings))
