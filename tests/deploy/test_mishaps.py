@@ -82,6 +82,7 @@ def test_mishaps_are_reported_and_can_be_repaired(tmp_path, monkeypatch):
             session.log_in(["wrong"], lambda _: "right")
             session.call("lock")
             hall.run("sed -i s/PASSWD:/NOPASSWD:/ /etc/sudoers.d/ada")
-            assert "another deployment" in plant.deploy("--node hall-1", fails=True)
+            store.boot()
+            assert "another deployment" in plant.deploy("--node store", fails=True)
         finally:
             session.close()

@@ -26,6 +26,7 @@ FILES = {
     "lib/rules.py": "from .limits import HOT\nimport ovens\n",
     "lib/limits.py": "HOT = 240\n",
     "camera": X86,
+    "start": '#!/bin/sh\n# not b.py\nexec python3 "$HERE/ovens.py" >> ./out.log\n',
     "tool": "#!/hall/bin/python3\n",
     "db.env": "HOST=a\nPASSWORD=b\n",
 }
@@ -59,6 +60,8 @@ def sentences(digests=("", "", ""), **facts):
         ({"command": ["python3", "-m", "lib.rules"]}, {"lib/limits.py": "("}, "program"),
         ({"command": ["sh", "-c", "python3 ovens.py; true"]}, {"ovens.py": ""}, "program"),
         ({"command": ["./camera"]}, {"camera": X86 + "2"}, "program"),
+        ({"command": ["./start"]}, {"lib/limits.py": "HOT = 200"}, "program"),
+        ({"command": ["./start"]}, {"out.log": "started", "b.py": ""}, None),
         ({"command": ["./camera"]}, {"camera": ARM}, None),
         ({"command": ["./tool"]}, {"tool": "#!/store/bin/python3\n"}, None),
         ({"command": ["lib/python3", "ovens.py", "out.yaml"]}, {"lib/python3": X86, "out.yaml": "", "b.py": ""}, None),

@@ -176,14 +176,8 @@ def _make_users_folder(folder: Path) -> None:
 # Looking ---
 
 
-def lock() -> list[str]:
-    """Checks the machine and locks it until the session ends. Returns the nodes that are enabled or running."""
-    if tuple(sys.version_info) < (3, 11):
-        raise Failure("python3 is older than 3.11; upgrade the system, and run `sudo apt install python3 python3-venv`")
-    if not Path("/run/systemd/system").is_dir():
-        raise Failure("systemd is not running; run `sudo apt install systemd-sysv` there, and reboot")
-    if importlib.util.find_spec("ensurepip") is None:
-        raise Failure("Python cannot create virtual environments; run `sudo apt install python3-venv` there")
+def lock() -> None:
+    """Locks the machine until the session ends."""
     descriptor = os.open(LOCK, os.O_CREAT | os.O_WRONLY, 0o600)
 
     def try_lock() -> bool:
@@ -193,6 +187,16 @@ def lock() -> list[str]:
         return False
 
     _wait(try_lock, LOCK_WAIT_S, "another deployment is running, or is completing its last step; try again later")
+
+
+def check_machine() -> list[str]:
+    """Checks that the machine can run a node. Returns the nodes that are enabled or running."""
+    if tuple(sys.version_info) < (3, 11):
+        raise Failure("python3 is older than 3.11; upgrade the system, and run `sudo apt install python3 python3-venv`")
+    if not Path("/run/systemd/system").is_dir():
+        raise Failure("systemd is not running; run `sudo apt install systemd-sysv` there, and reboot")
+    if importlib.util.find_spec("ensurepip") is None:
+        raise Failure("Python cannot create virtual environments; run `sudo apt install python3-venv` there")
     units = [unit for unit in UNITS.glob(_unit("*")) if unit.is_file() and b"zbroker run " in unit.read_bytes()]
     nodes = [unit.stem.removeprefix("zbroker-") for unit in units]
     return [node for node in nodes if is_running(node) or _property(node, "UnitFileState") == "enabled"]

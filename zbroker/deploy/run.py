@@ -105,19 +105,22 @@ class Deployment:
         passwords: list[str] = []
         for machine in by_machine(list(folder.nodes.items())):
             names = [name for name, _ in machine]
-            if chosen.isdisjoint(names):
-                continue
+            is_chosen = not chosen.isdisjoint(names)
             host = machine[0][1].host
             session = Session(host, f"{', '.join(names)} ({host})", ssh_config)
             stack.callback(session.close)
             try:
                 session.log_in(passwords, self._terminal.ask_password)
             except DeployError as error:
+                if not is_chosen:
+                    continue
                 others = " ".join(f"--node {name}" for name in sorted(chosen - set(names)))
                 advice = f"\nTo deploy without this machine, use {others}." if others else ""
                 raise DeployError(f"{error}{advice}") from None
-            self._check_other_nodes(session, names, installed=session.call("lock"))
-            self._sessions |= dict.fromkeys(names, session)
+            session.call("lock")  # also without changes there, or two runs with --node could restart two voters at once
+            if is_chosen:
+                self._check_other_nodes(session, names, installed=session.call("check_machine"))
+                self._sessions |= dict.fromkeys(names, session)
 
     def _check_other_nodes(self, session: Session, names: Sequence[str], installed: Sequence[str]) -> None:
         for other in sorted(set(installed) - set(names)):

@@ -17,11 +17,11 @@ from queue import SimpleQueue
 from typing import IO
 
 from zbroker.config.services import ServiceConfig
+from zbroker.node.services.fingerprints import SCRIPTS
 
 SCAN_INTERVAL_S = 5.0
 KNOWN_FOR_S = 60.0
 """How long fingerprints count if the files have stopped answering."""
-_SCRIPTS = (".py", ".pyz", ".sh", ".js", ".mjs", ".cjs", ".ts", ".rb", ".pl", ".php", ".lua", ".R", ".jl", ".jar")
 _INSTALLED = re.compile(r"(/usr)?/s?bin/.*|/usr/lib.*|.*/(python[\d.]*|node|java|ruby|perl)")
 """The system's programs and interpreters, which each machine updates in its own time."""
 
@@ -40,11 +40,11 @@ def program_of(service: ServiceConfig) -> tuple[list[str], list[str]]:
             files += [target for target in targets if target.endswith(".py")]
             modules += [target for target in targets if target not in files]
     files += [word for word in command[:1] if os.sep in word and not _INSTALLED.fullmatch(word)]
-    files += [word for word in command[1:] if word.endswith(_SCRIPTS)]
+    files += [word for word in command[1:] if word.endswith(SCRIPTS)]
     modules += [word for option, word in itertools.pairwise(command) if option == "-m"]
     for option, line in itertools.pairwise(command):
         if option == "-c":
-            files += [word for word in re.split(r"[\s;&|'\"]+", line) if word.endswith(_SCRIPTS)]
+            files += [word for word in re.split(r"[\s;&|'\"]+", line) if word.endswith(SCRIPTS)]
     return files, [module for module in modules if re.fullmatch(r"\w[\w.-]*", module)]
 
 

@@ -27,14 +27,16 @@ TEXT_BYTES_MAX = 1 << 20
 SECRET_BYTES = 2
 SECRET_ROUNDS = 100_000
 MISSING = "missing"
+SCRIPTS = (".py", ".pyz", ".sh", ".js", ".mjs", ".cjs", ".ts", ".rb", ".pl", ".php", ".lua", ".R", ".jl", ".jar")
 
 
 class _File(NamedTuple):
-    """What a file contains. Only a native binary has a `processor`."""
+    """What a file contains. Only a native binary has a `processor`, and only a shell script has `words`."""
 
     digest: str
     processor: str = ""
     imports: tuple[str, ...] = ()
+    words: tuple[str, ...] = ()
 
 
 def fingerprints(name: str, folder: str, files: Sequence[str], modules: Sequence[str], env_file: str) -> dict[str, str]:
@@ -75,7 +77,7 @@ def _blind(salt: str, secret: bytes) -> str:
 
 
 def _program(folder: Path, files: Sequence[str], modules: Sequence[str]) -> Iterator[_File]:
-    """Yields the given files and modules, and the modules beside them that they import."""
+    """Yields the given files and modules, and the modules and programs beside them that they import or start."""
     waiting = [(folder / file, (folder / file).parent) for file in files]
     for module in modules:
         waiting += [(path, folder) for path in _module_files(folder, f"{module}.__main__")]
@@ -87,11 +89,25 @@ def _program(folder: Path, files: Sequence[str], modules: Sequence[str]) -> Iter
         seen.add(path)
         file = _look_at(path)
         yield file
+        waiting += [(found, found.parent) for found in _started_programs(folder, path, file.words)]
         for module in file.imports:
             name = module.lstrip(".")
             bases = [root, *path.parents]
             level = min(len(module) - len(name), len(bases) - 1)
             waiting += [(found, root) for found in _module_files(bases[level], name)]
+
+
+def _started_programs(folder: Path, script: Path, words: Sequence[str]) -> Iterator[Path]:
+    """Yields the programs that a shell script names, in the service's folder or beside the script."""
+    for word in words:
+        for path in (folder / word.lstrip("/"), script.parent / os.path.basename(word)):
+            if os.path.isfile(path) and (word.endswith(SCRIPTS) or _is_own_executable(word, path)):
+                yield path
+
+
+def _is_own_executable(word: str, path: Path) -> bool:
+    """Leaves out the interpreters of virtual environments, and data files on shares that make all files executable."""
+    return word == f"./{path.stem}" and os.access(path, os.X_OK)
 
 
 def _module_files(root: Path, module: str) -> Iterator[Path]:
@@ -117,8 +133,12 @@ def _read(path: Path, _version: tuple[int, ...]) -> _File:
             return _File(hashlib.file_digest(file, "sha256").hexdigest(), _processor(data))
     # pip writes the machine's own path into a script's first line.
     text = re.sub(rb"\A#!\S*/", b"#!", data).replace(b"\r\n", b"\n")
+    digest = hashlib.sha256(text).hexdigest()
+    if path.suffix == ".sh" or re.match(rb"#!(env )?\w*sh\b", text):
+        code = re.sub(r"(?m)^\s*#.*", "", text.decode(errors="replace"))
+        return _File(digest, words=tuple(dict.fromkeys(re.findall(r"[\w./-]*\.[\w./-]+", code))))
     is_python = path.suffix == ".py" or b"python" in text.partition(b"\n")[0]
-    return _File(hashlib.sha256(text).hexdigest(), imports=tuple(_imports(text)) if is_python else ())
+    return _File(digest, imports=tuple(_imports(text)) if is_python else ())
 
 
 def _processor(head: bytes) -> str:
