@@ -13,6 +13,7 @@ import pytest
 import zmq
 from msgspec.structs import replace
 
+from zbroker import Producer
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.plain.tokens import COUNTER_MAX, Cursor, Ticket, format_token, parse_token
 from zbroker.protocol import frames as wire
@@ -147,6 +148,31 @@ def test_a_foreign_ticket_gets_a_new_producer_id(ann, topic, field):
     assert reply[::2] == [b"warning", b"topic_changed"]
     assert ann.ask(*request) == reply
     assert ann.ask("produce", reply[1], "d", "next")[2:] == [b"0 2"]
+
+
+@pytest.mark.parametrize("acknowledged", [(5, 0), (1, 3)], ids=["offset", "epoch"])
+def test_a_writer_hears_of_its_lost_records(ann, topic, acknowledged):
+    ticket = ann.token("produce", ann.token("ticket", topic), "d", "1")
+    assert parse_token(ticket, Ticket).written == {0: (1, 0)}
+    reply = ann.ask("produce", forged(ticket, Ticket, written={0: acknowledged}), "d", "2")
+    assert reply[::2] == [b"warning", b"diverged"]
+    assert ann.ask("produce", reply[1], "d", "3")[2:] == [b"0 2"]
+
+
+def test_an_open_transaction_holds_up_no_repeated_write(ann, node, topic):
+    with Producer(node.servers, key=node.key, transactional_id=topic) as producer, producer.transaction() as tx:
+        tx.send(topic, b"open", key=b"d")
+        producer.flush()
+        request = "produce", ann.token("ticket", topic), "d", "1"
+        assert ann.ask(*request)[2:] == ann.ask(*request)[2:] == [b"0 1"]
+
+
+@pytest.mark.long
+def test_a_rate_doubles_no_write_without_a_ticket(connect, node, admin, topic):
+    admin.add_user("slow", node.config.with_name("slow.key"), write="t*", rate="2KiB/s")
+    slow = connect("slow")
+    for offset in range(3):
+        assert slow.ask("produce", topic, "d", "x" * 9000)[2:] == [b"0 %d" % offset]
 
 
 def test_the_last_counter_is_followed_by_a_new_producer_id(ann, topic):

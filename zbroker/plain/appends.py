@@ -12,7 +12,7 @@ from functools import partial
 from zbroker.client.admin.requests import AdminRequest
 from zbroker.client.network.network_client import ReplyOrError
 from zbroker.client.records import TopicPartition
-from zbroker.errors import InvalidRecord, MessageTooLarge
+from zbroker.errors import InvalidRecord, MessageTooLarge, NotReady, TopicChanged, UnknownTopic
 from zbroker.formats.times import now_ms
 from zbroker.plain.client import UserClient
 from zbroker.plain.requests import Row
@@ -20,7 +20,8 @@ from zbroker.plain.tokens import Ticket
 from zbroker.protocol.batch import encode_batch
 from zbroker.protocol.messages import Produce, ProduceReply, Topic
 
-PRODUCE_TIMEOUT_MS = 4000
+PRODUCE_TIMEOUT_MS = 3000
+"""A write waits half of this for its user's rate, so it is stored or refused before its caller gets `again`."""
 COMBINED_BYTES_MAX = 48 << 10
 """Less than the smallest frame limit of a node."""
 
@@ -48,7 +49,8 @@ def append(
         refused.set_result(MessageTooLarge(f"{sentence}; send fewer or smaller records"))
         return refused
     message = Produce(topic=topic.name, topic_id=topic.topic_id, partition=partition, timeout=PRODUCE_TIMEOUT_MS)
-    return client.send(AdminRequest(message, TopicPartition(topic.name, partition), body=batch))
+    attempts = 1 if ticket is None else None  # the caller repeats it too, and each repetition would be stored
+    return client.send(AdminRequest(message, TopicPartition(topic.name, partition), attempts=attempts, body=batch))
 
 
 class _Combined:
@@ -68,6 +70,8 @@ class _Combined:
 
     def _on_done(self, writes: list[tuple[Sequence[Row], Appended]], sent: Appended) -> None:
         outcome = sent.result()
+        if isinstance(outcome, UnknownTopic | TopicChanged):  # the leader or this port has older metadata
+            outcome = NotReady("the topic has just been created or deleted; repeat the request")
         if len(writes) > 1 and isinstance(outcome, InvalidRecord | MessageTooLarge):
             for write in writes:  # one writer's mistake must not refuse the others
                 self._send([write])

@@ -31,11 +31,12 @@ class _KnownTopic(NamedTuple):
 class UserClient(ReadingClient):
     """Sends requests for the user with a public key, or with the port's own key if `key` is empty."""
 
-    def __init__(self, cluster: Cluster, key: str = "") -> None:
+    def __init__(self, cluster: Cluster, key: str = "", isolation: messages.Isolation = "committed") -> None:
         self.timeout = cluster.timeout
         self.cluster_id = ""
         self._cluster = cluster
         self._key = key
+        self._isolation = isolation
         self._topics: dict[str, _KnownTopic] = {}
         self._lookups: dict[tuple[str, Right], asyncio.Task[messages.Topic]] = {}
 
@@ -71,7 +72,7 @@ class UserClient(ReadingClient):
 
     async def _fetch_batches(self, message: messages.Fetch) -> tuple[messages.FetchReply, list[Batch]]:
         """Ends a fetch where the leader epoch changes, because a commit needs the exact epoch of any record."""
-        reply, batches = await super()._fetch_batches(message)
+        reply, batches = await super()._fetch_batches(replace(message, isolation=self._isolation))
         if batches and (epoch := batches[0].header.leader_epoch) != reply.last_fetched_epoch:
             batches = [batch for batch in batches if batch.header.leader_epoch == epoch]
             reply = replace(reply, next_offset=batches[-1].header.next_offset, last_fetched_epoch=epoch)

@@ -5,10 +5,12 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Sequence
 from functools import partial
+from time import monotonic
 
 from zbroker.client.lineage import Lineage
-from zbroker.errors import InvalidRequest
+from zbroker.errors import InvalidRequest, ServersUnreachable
 from zbroker.plain.client import UserClient
+from zbroker.plain.leaders import Leaders, check_elected
 from zbroker.plain.members import Membership, new_member_id
 from zbroker.plain.reads import Read, Reader, Reads, place_of, wake
 from zbroker.plain.replies import Frames, record_frames, warning
@@ -44,12 +46,20 @@ async def consume(client: UserClient, request: Consume) -> Frames:
         else:
             cursor.places[number] = place_of(await reader.position_at(ends.offset))
 
-    await for_each(range(len(starts)), locate)
+    wanted = set(range(len(starts)))
     if request.group:
         cursor.member = Member(
             request.group, request.name, request.timeout, new_member_id(), [] if request.from_earliest else starts
         )
-        await Membership(client, topic, cursor, cursor.member).committed([])  # checks the right on the group
+        # A partition without a leader must not keep a restarted member from the other partitions.
+        leaderless = [one.partition for one in topic.partitions if one.leader is None]
+        reply = await Membership(client, topic, cursor, cursor.member).committed(leaderless)  # checks the group's right
+        for one in reply.offsets:
+            if one.offset >= 0 and not one.error:
+                starts[one.partition] = one.offset, one.leader_epoch
+                wanted.discard(one.partition)
+    check_elected(topic, wanted)
+    await for_each(sorted(wanted), locate)
     return [b"ok", format_token(cursor)]
 
 
@@ -64,7 +74,7 @@ async def leave(client: UserClient, cursor: Cursor) -> Frames:
     return await Membership(client, topic, cursor, cursor.member).leave()
 
 
-async def fetch(client: UserClient, cursor: Cursor, reads: Reads) -> Frames:
+async def fetch(client: UserClient, cursor: Cursor, reads: Reads, leaders: Leaders) -> Frames:
     """Answers `fetch`."""
     # Rounded, so that many waiting readers wake the process only a few times a second.
     until = round(asyncio.get_running_loop().time() + WAIT_S, 1)
@@ -74,6 +84,7 @@ async def fetch(client: UserClient, cursor: Cursor, reads: Reads) -> Frames:
         return move_to_topic(cursor, topic)
     if not _fits(cursor, topic):
         raise InvalidRequest(f"the cursor has partitions that {topic.name!r} lacks; get a new cursor with `consume`")
+    epoch = _member_epoch(cursor)
     if cursor.member is None:
         for number in range(len(cursor.places), len(topic.partitions)):
             cursor.places[number] = _BEGINNING
@@ -89,8 +100,20 @@ async def fetch(client: UserClient, cursor: Cursor, reads: Reads) -> Frames:
     own = [] if may_fetch else reads.finished(client, topic, places)
     own = own or [reads.at(client, topic, number, place, size) for number, place in places]
     if all(read.result is None for read in own):
+        leaders.probe(topic, cursor.places)
         await _wait(own, until)
-    return _collect(cursor, own, reads)
+        # `again` has no cursor, and a member that keeps an old epoch is fenced in the end.
+        if epoch == _member_epoch(cursor) and not any(isinstance(read.result, Span) for read in own):
+            leaders.check(topic, cursor.places, monotonic())
+    try:
+        return _collect(cursor, own, reads)
+    except ServersUnreachable:
+        check_elected(topic, cursor.places)  # names the cause, where the error blames nodes that are up
+        raise
+
+
+def _member_epoch(cursor: Cursor) -> int | None:
+    return None if cursor.member is None else cursor.member.epoch
 
 
 def _fits(cursor: Cursor, topic: Topic) -> bool:

@@ -46,6 +46,10 @@ class Reader(PartitionReader):
     async def _decoded(self, decode: Callable[[], T]) -> T:
         return decode()
 
+    async def has_lost(self, end: int, epoch: int) -> bool:
+        """Returns whether the log has lost a batch, given the offset behind it and its leader epoch."""
+        return await self._end_of_lost_epoch(Position(end, epoch=epoch)) is not None
+
 
 class Read:
     """What follows one place of a partition. `result` is None until there is something."""

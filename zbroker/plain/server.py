@@ -17,6 +17,7 @@ from zbroker.plain import reading, requests
 from zbroker.plain.answers import Answers, Respond, logger
 from zbroker.plain.client import UserClient
 from zbroker.plain.cluster import Cluster
+from zbroker.plain.leaders import Leaders
 from zbroker.plain.listener import Listener
 from zbroker.plain.reads import Reads
 from zbroker.plain.replies import Frames
@@ -60,7 +61,8 @@ class _Port:
         self._cluster = cluster
         report = reporter()
         self._users = Users(cluster, report, has_keys=key is not None)
-        self._writing = Writing(self._users.own)
+        self._writing = Writing(UserClient(cluster, isolation="uncommitted"))
+        self._leaders = Leaders(self._users.own)
         self._reads = Reads()
         self._answers = Answers(self._perform)
         self._listener = Listener(server_socket, key, self._on_request, report)
@@ -87,7 +89,7 @@ class _Port:
             case requests.Produce():
                 return self._writing.produce(client, request)
             case requests.Fetch():
-                return reading.fetch(client, request.cursor, self._reads)
+                return reading.fetch(client, request.cursor, self._reads, self._leaders)
             case requests.NewTicket():
                 return self._writing.ticket(client, request)
             case requests.Consume():
@@ -107,6 +109,7 @@ class _Port:
             os.set_blocking(1, False)
         while True:
             self._reads.expire(monotonic())
+            self._leaders.expire(monotonic())
             self._users.expire(monotonic())
             if for_node:
                 with contextlib.suppress(OSError):

@@ -19,6 +19,7 @@ from zbroker.topics import PARTITIONS_MAX
 FORMAT = 1
 TOKEN_BYTES_MAX = 512 << 10
 COUNTER_MAX = 2**31 - 2
+WRITTEN_MAX = 64
 RECORDS_MAX = 10_000
 TIMEOUT_MIN_S = 2
 TIMEOUT_MAX_S = 3600
@@ -35,6 +36,7 @@ class Ticket(msgspec.Struct, array_like=True, frozen=True):
     Attributes:
         partitions: the count by which keys are placed, so that a repeated request goes where it went before.
         counter: the producer epoch of the request's batches.
+        written: for the partitions that were written last, the offset behind the last batch, and its leader epoch.
     """
 
     topic: TopicName
@@ -44,6 +46,7 @@ class Ticket(msgspec.Struct, array_like=True, frozen=True):
     producer_id: Uint
     counter: Annotated[int, Meta(ge=0, le=COUNTER_MAX)]
     is_long: bool
+    written: Annotated[dict[_Partition, tuple[_Count, Epoch]], Meta(max_length=WRITTEN_MAX)] = {}
 
 
 class Member(msgspec.Struct, array_like=True):

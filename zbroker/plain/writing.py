@@ -20,17 +20,21 @@ from zbroker.client.producer.partitioner import partition_of
 from zbroker.client.records import Record
 from zbroker.errors import (
     Conflict,
+    Diverged,
     InvalidRecord,
     MessageTooLarge,
     OutOfOrderSequence,
     ProducerFenced,
+    TopicChanged,
     ZBrokerError,
 )
 from zbroker.plain.appends import Combiner, append
 from zbroker.plain.client import UserClient
+from zbroker.plain.leaders import check_elected
+from zbroker.plain.reads import Reader
 from zbroker.plain.replies import Frames, is_final, warning
 from zbroker.plain.requests import NewTicket, Produce, Row
-from zbroker.plain.tokens import COUNTER_MAX, Ticket, format_token
+from zbroker.plain.tokens import COUNTER_MAX, WRITTEN_MAX, Ticket, format_token
 from zbroker.protocol.messages import InitProducerId, InitProducerIdReply, ProduceReply, Topic
 from zbroker.serving.reading import fetch_next
 
@@ -46,7 +50,7 @@ Outcome = int | ZBrokerError
 
 
 class Writing:
-    """Writes for all users. `own` has the port's key, with which duplicates are compared."""
+    """Writes for all users. `own` compares duplicates: it has the port's key, and reads behind open transactions."""
 
     def __init__(self, own: UserClient) -> None:
         self._own = own
@@ -64,6 +68,7 @@ class Writing:
         topic = await client.topic(request.topic, "write")
         rows = request.rows
         shares = _shares(rows, len(topic.partitions), self._combiner.turn)
+        check_elected(topic, shares)  # else each repetition would store the records of the other partitions
         size = request.size // len(shares)
         sent = {
             number: self._combiner.append(client, topic, number, [rows[index] for index in indexes], size)
@@ -82,9 +87,12 @@ class Writing:
         else:
             following = replace(ticket, counter=ticket.counter + 1, partitions=len(topic.partitions))
         shares = _shares(rows, ticket.partitions, ticket.producer_id)
+        check_elected(topic, shares)
         batches = {number: [rows[index] for index in indexes] for number, indexes in shares.items()}
         sent = {number: append(client, topic, number, batch, ticket) for number, batch in batches.items()}
         outcomes: dict[int, Outcome] = {}
+        written = dict(ticket.written)
+        lost: dict[int, int] = {}
         for number, future in sent.items():
             reply = await future
             if isinstance(reply, ProduceReply) and reply.duplicate:
@@ -93,7 +101,28 @@ class Writing:
                 outcomes[number] = with_known_outcome(reply)
             else:
                 outcomes[number] = _outcome(reply)
-        return produce_reply(format_token(following), shares, outcomes, has_changed=has_changed)
+            if isinstance(reply, ProduceReply):
+                last = written.pop(number, None)
+                if last is not None and await self._has_lost(topic, number, last, reply):
+                    lost[number] = last[0] - 1
+                written[number] = reply.base_offset + len(batches[number]), reply.leader_epoch
+        following = replace(following, written=dict(list(written.items())[-WRITTEN_MAX:]))
+        notice = TopicChanged(_CHANGED) if has_changed else _loss(topic, lost)
+        return produce_reply(format_token(following), shares, outcomes, notice)
+
+    async def _has_lost(self, topic: Topic, partition: int, last: tuple[int, int], reply: ProduceReply) -> bool:
+        """Returns whether a partition is known to lack the writer's previous batch."""
+        end, epoch = last
+        if reply.base_offset < end:
+            return True
+        if reply.leader_epoch == epoch:
+            return False
+        try:
+            return await Reader(self._own, topic, partition).has_lost(end, epoch)
+        except ZBrokerError as error:
+            if not is_final(error):
+                raise
+            return False  # a port on a device may lack the right to read, and a new leader alone is no loss
 
     async def _compare(self, topic: Topic, partition: int, first: int, rows: Sequence[Row]) -> Outcome:
         """Returns the outcome of a duplicate. Its leader has compared only the number of records."""
@@ -130,6 +159,17 @@ async def _new_ticket(client: UserClient, topic: Topic, is_long: bool) -> Ticket
     return Ticket(topic.name, topic.topic_id, client.cluster_id, len(topic.partitions), reply.producer_id, 0, is_long)
 
 
+def _loss(topic: Topic, lost: Mapping[int, int]) -> Diverged | None:
+    """Returns the notice of lost records, given a lost offset of each partition."""
+    if not lost:
+        return None
+    places = ", ".join(f"offset {offset} of {topic.name}/{number}" for number, offset in sorted(lost.items()))
+    return Diverged(
+        f"the cluster has lost earlier records of this writer, at least {places}, as after a start from an old disk "
+        "image; see `zbroker cluster status`"
+    )
+
+
 def _fits(ticket: Ticket, client: UserClient, topic: Topic) -> bool:
     has_same_ids = ticket.topic_id == topic.topic_id and ticket.cluster_id == client.cluster_id
     return has_same_ids and ticket.partitions <= len(topic.partitions)
@@ -151,14 +191,17 @@ def _outcome(reply: ReplyOrError) -> Outcome:
 
 
 def produce_reply(
-    token: bytes, shares: Mapping[int, Sequence[int]], outcomes: Mapping[int, Outcome], *, has_changed: bool = False
+    token: bytes,
+    shares: Mapping[int, Sequence[int]],
+    outcomes: Mapping[int, Outcome],
+    notice: ZBrokerError | None = None,
 ) -> Frames:
     """Returns the reply for the outcomes of a request's batches. Raises the error for `again` or `error`."""
     errors = {number: outcome for number, outcome in outcomes.items() if isinstance(outcome, ZBrokerError)}
     if errors:
-        return _incomplete_reply(token, shares, errors, [_CHANGED] if has_changed else [])
-    if has_changed:
-        return warning(token, "topic_changed", f"the records are stored, but {_CHANGED}")
+        return _incomplete_reply(token, shares, errors, [] if notice is None else [str(notice)])
+    if notice is not None:
+        return warning(token, notice.code, f"the records are stored, but {notice}")
     places = [b""] * sum(map(len, shares.values()))
     for number, first in outcomes.items():
         assert isinstance(first, int)
