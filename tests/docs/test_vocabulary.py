@@ -44,8 +44,9 @@ ON_THE_SOURCE = {
 }
 
 NOT_OURS = {
-    "CHANGELOG.md": "EventSource OOMPolicy redirect Type",
-    "README.md": "EventSource",
+    "CHANGELOG.md": "EventSource gitignore OOMPolicy redirect Type",
+    "README.md": "ask EventSource",
+    "plain.md": "TIMESTAMP",
     "CONTRIBUTING.md": "mypy smoke timed tox",
     "alternatives.md": "sync_interval",
     "notify.md": "followed redirect",
@@ -54,6 +55,7 @@ NOT_OURS = {
         asyncio.timeout datetime monkey.patch_all multiprocessing os._exit Pool ProcessPoolExecutor thread timedelta
     """,
     "console.md": "auto celsius created_at HttpOnly oven SameSite",
+    "deploy.md": "gitignore replaced sudo",
     "docker.md": "logging network_mode ports stop_grace_period volumes",
     "groups.md": "SuccessExitStatus",
     "history.md": "AWS_ENDPOINT_URL avg Big big big_2 timedelta TMPDIR where",
