@@ -6,7 +6,8 @@ from unittest.mock import Mock
 import pytest
 
 from zbroker import Record, TopicPartition
-from zbroker.notify.alarm_groups import moved_by_reset
+from zbroker.client.records import GroupSummary
+from zbroker.notify.alarm_groups import AlarmGroups, moved_by_reset
 from zbroker.notify.alarm_starts import AlarmStarts
 from zbroker.notify.messages import RecordDigest, list_records
 from zbroker.notify.problems import Problem, ProblemId
@@ -25,18 +26,35 @@ def test_only_a_reset_forward_skips_records(own, named, followed, moved):
     assert moved_by_reset(offsets(own), offsets(named), offsets(followed)) == offsets(moved)
 
 
-@pytest.mark.parametrize(("first_id", "seeks"), [("present", [("alarms", 0, 7)]), ("deleted", []), ("", [])])
-def test_records_are_skipped_only_in_a_topic_that_is_older_than_the_option(first_id, seeks, monkeypatch):
+@pytest.mark.parametrize(
+    ("first_id", "expired", "seeks"),
+    [("present", [], [("alarms", 0, 7)]), ("deleted", [], []), ("", [], []), ("present", [("alarms", 0)], [])],
+)
+def test_records_are_skipped_only_in_a_topic_that_is_older_than_the_option(first_id, expired, seeks, monkeypatch):
     monkeypatch.setattr(AlarmStarts, "_first_id", lambda *_: first_id)
     context = Mock()
     context.settings.topics = ["alarms"]
     context.admin.describe_group.return_value.offsets = []
     context.admin.describe_topic.return_value = Mock(id="present", partitions=[Mock(start_offset=0, high_watermark=7)])
+    context.admin.expired_offsets.return_value = set(expired)
     consumer = Mock(committed=dict)
     starts = AlarmStarts(context, "people")
-    starts.prepare()
-    starts.seek(consumer, [TopicPartition("alarms", 0)])
+    starts.prepare(["alarms"])
+    assert starts.seek(consumer, "people.1", [TopicPartition("alarms", 0)]) == expired
     assert [call.args for call in consumer.seek.call_args_list] == seeks
+
+
+@pytest.mark.parametrize(("log_start", "resets"), [(5, 0), (2, 1)])
+def test_retention_past_the_slowest_url_is_no_reset(log_start, resets, monkeypatch):
+    offsets = {"people": 2, "people.followed": 5, "people.0123456789ab": 9}
+    monkeypatch.setattr(AlarmGroups, "_offsets", lambda _, group: {("alarms", 0): offsets[group]})
+    context = Mock()
+    context.settings.topics = []
+    context.admin.groups.return_value = [GroupSummary(group, "empty", 0) for group in offsets]
+    context.admin.offsets.return_value = {0: log_start}
+    sender = Mock()
+    AlarmGroups(context, "people", [sender]).group_of(sender, [])
+    assert context.admin.reset_group.call_count == resets
 
 
 def test_only_a_late_record_is_sent_with_its_time():

@@ -7,7 +7,7 @@ from datetime import UTC, datetime
 
 import pytest
 
-from zbroker.client.records import ClusterDescription, Finding, NodeDescription, Record
+from zbroker.client.records import ClusterDescription, Finding, NodeDescription, Record, ServiceDescription
 from zbroker.metadata.health.checks import CLUSTER_CHECKS, NODE_CHECKS
 from zbroker.notify import messages, silence, tracker
 from zbroker.notify.context import NotifySettings
@@ -34,9 +34,9 @@ ONE_COPY = Finding("one_copy", "", "there is only one replica of sales", "", Fal
 NO_CONTROLLER = Finding("no_controller", "", "there is no controller", "zbroker cluster accept-loss", True)
 
 
-def cluster(*findings, controller="node1", can_lose=1, nodes=(), witnesses=None):
+def cluster(*findings, controller="node1", can_lose=1, nodes=(), witnesses=None, services=()):
     described = ClusterDescription("id", "hall", controller, 0, nodes, findings=findings, can_lose=can_lose)
-    return observe_cluster(described, witnesses or Witnesses(), "office", expects_findings=True)
+    return observe_cluster(described, witnesses or Witnesses(), "office", expects_findings=True, services=services)
 
 
 WELL = cluster()
@@ -279,6 +279,31 @@ def test_a_finding_stays_open_while_its_node_is_down(name, later):
     assert site.titles == [name]
     site.run(5 * MINUTE, cluster(nodes=later))
     assert site.titles == [name, f"resolved: {name}"]
+
+
+@pytest.mark.parametrize("node", ["node3", "node1"], ids=["restarted", "moved"])
+@pytest.mark.parametrize("recovery", [("running", 300), ("stopped", 0)])
+@pytest.mark.parametrize(("code", "state"), [("service_failing", "restarting"), ("service_waiting", "waiting")])
+def test_a_service_is_resolved_only_once_it_has_recovered(code, state, recovery, node):
+    def with_copy(state, age):
+        return cluster(nodes=UP, services=[ServiceDescription("camera", node, state, age=age, one_of=node != "node3")])
+
+    site = Site(1)
+    site.run(5 * MINUTE, cluster(Finding(code, "camera@node3", "wrong", "", False), nodes=UP))
+    for unsure in with_copy("running", 299), with_copy(state, 400), cluster(nodes=UP, services=None):
+        site.run(5 * MINUTE, unsure)
+    assert site.titles == [f"{code} camera@node3"]
+    site.run(5 * MINUTE, with_copy(*recovery))
+    assert site.titles[1:] == [f"resolved: {code} camera@node3"]
+
+
+@pytest.mark.parametrize("name", ["disk_filling node3", "schema_violations sales"])
+def test_a_restarted_node_gets_time_to_notice_a_finding_again(name):
+    site = Site(1)
+    site.run(5 * MINUTE, cluster(Finding(*name.split(), "wrong", "", False), nodes=UP))
+    for uptime, later in (10 * MINUTE, []), (2 * HOUR, [f"resolved: {name}"]):
+        site.run(5 * MINUTE, cluster(nodes=[NodeDescription("node3", "store", 5550, software="1", uptime=uptime)]))
+        assert site.titles == [name, *later]
 
 
 def test_a_dead_node_does_not_hold_open_what_began_after_its_death(site):

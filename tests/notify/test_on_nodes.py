@@ -105,6 +105,10 @@ def bodies(inbox):
     return "\n".join(message.body for message in inbox.messages)
 
 
+def wait_until_told(inbox, *texts):
+    wait_for(lambda: all(text in bodies(inbox) for text in texts), PATIENCE, f"messages with {texts}")
+
+
 def expect(inboxes, *expected):
     for inbox in inboxes:
         wait_for(lambda inbox=inbox: len(inbox.messages) >= len(expected), PATIENCE, f"the message {expected[-1]!r}")
@@ -298,6 +302,48 @@ def test_a_right_on_only_the_named_group_is_enough_for_several_urls(tmp_path, no
     start(node.servers, *words, key=tmp_path / "ada.key").wait_until_said("all URLs share one position")
     wait_for(lambda: admin.describe_group("people").offsets[0].offset == 1, PATIENCE, "the commit")
     assert [bodies(inbox) for inbox in inboxes] == 2 * ["alarms oven: too hot"]
+
+
+@pytest.mark.long
+def test_a_forbidden_topic_holds_up_no_other_topic(tmp_path, node, admin, send, stack, start):
+    admin.create_topics(["ovens", "doors"])
+    admin.reset_group("people", "latest", topics=["ovens"])
+    admin.add_user("ada", tmp_path / "ada.key", read="ovens", write="doors", group="people*")
+    send("doors", b"gate", b"history")
+    inbox = stack.enter_context(Webhook())
+    words = [inbox.url, "--topic", "ovens", "--topic", "doors", "--group", "people", "--after", "1s"]
+    start(node.servers, *words, key=tmp_path / "ada.key")
+    send("ovens", b"oven", b"too hot")
+    wait_until_told(inbox, "too hot", "cannot read topic doors")
+    send("doors", b"gate", b"left open")
+    admin.allow("ada", read="doors")
+    wait_until_told(inbox, "left open", "Resolved")
+    assert "history" not in bodies(inbox)
+    assert "cannot read topic ovens" not in bodies(inbox)
+    admin.deny("ada", read="ovens")
+    wait_until_told(inbox, "cannot read topic ovens")
+    send("doors", b"gate", b"jammed")
+    wait_until_told(inbox, "jammed")
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("deleted", [2, 3])
+def test_recipients_hear_once_of_records_deleted_before_they_were_sent(deleted, node, admin, send, stack, start):
+    admin.create_topic("alarms", 1)
+    admin.reset_group("people", "latest", topics=["alarms"])
+    inbox = stack.enter_context(Webhook())
+    expected = []
+    for first in (0, 3):  # first the URL inherits its offset, then it has its own offset
+        for _ in range(3):
+            send("alarms", b"oven", b"too hot")
+        admin.delete_records("alarms", 0, first + deleted)
+        copy = start(node.servers, inbox.url, "--topic", "alarms", "--group", "people")
+        wait_for(lambda end=first + 3: admin.describe_group("people").offsets[0].offset == end, PATIENCE, "the commit")
+        copy.stop()
+        offsets = f"offsets {first} to {first + deleted - 1} of alarms/0"
+        expected += [f"alarms: {offsets} were deleted before they were sent, and may be alarms"]
+        expected += (3 - deleted) * ["alarms oven: too hot"]
+        assert bodies(inbox).splitlines() == expected
 
 
 def test_a_missing_topic_a_silent_key_and_its_return_are_told(node, admin, send, stack, start):

@@ -6,6 +6,8 @@ from typing import NamedTuple
 
 NAME_VARIABLE = "ZBROKER_SERVICE"
 """Has the service's name."""
+FAILING_WINDOW_S = 300.0
+"""A run of this length ends a service's failure."""
 REPORTS_VARIABLE = "ZBROKER_SERVICE_REPORTS"
 """Is set if the node reads the process's standard output, and wants reports."""
 MARK = b"\x1ezbroker-bridge "

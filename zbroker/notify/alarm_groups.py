@@ -18,6 +18,7 @@ from time import monotonic
 from zbroker import Consumer
 from zbroker.errors import Forbidden, GroupNotEmpty, ZBrokerError
 from zbroker.notify.alarm_starts import AlarmStarts, Offsets, committed_offsets
+from zbroker.notify.alarm_topics import AlarmTopics
 from zbroker.notify.context import TICK_S, Context
 from zbroker.notify.readers import RETRY_S
 from zbroker.notify.sender import Sender
@@ -37,6 +38,7 @@ class AlarmGroups:
     def __init__(self, context: Context, group: str, senders: Sequence[Sender]) -> None:
         prefix = group[:PREFIX_MAX]
         self.starts = AlarmStarts(context, group)
+        self.topics = AlarmTopics(context, group)
         self._context = context
         self._group = group
         self._senders = senders
@@ -50,10 +52,10 @@ class AlarmGroups:
         self._follow_at = -inf
         self._renew_at = -inf
 
-    def group_of(self, sender: Sender) -> tuple[str, Sequence[Sender]]:
+    def group_of(self, sender: Sender, topics: Sequence[str]) -> tuple[str, Sequence[Sender]]:
         """Returns the group for a sender's reader, and the senders that the reader serves."""
         with self._mutex:
-            self.starts.prepare()
+            self.starts.prepare(topics)
             if self._uses_own_groups is None:
                 self._uses_own_groups = self._prepare_own_groups()
         if self._uses_own_groups:
@@ -83,12 +85,18 @@ class AlarmGroups:
         members = {group.name: group.members for group in admin.groups()}
         if members.get(self._group):
             return  # the first copy has done it
+        for place, offset in list(named.items()):
+            if offset < followed.get(place, 0) <= self._log_start(*place):
+                del named[place]  # no reset: the slowest URL lacks deleted records, and `reset_group` clamps offsets
         for group in filter(self._url_group.fullmatch, members):
             if moved := moved_by_reset(self._offsets(group), named, followed):
                 try:
                     admin.reset_group(group, moved, topics=list(moved))
                 except GroupNotEmpty as error:
                     self._context.warn(f"group {group} keeps its offsets, although {self._group} has moved: {error}")
+
+    def _log_start(self, topic: str, partition: int) -> int:
+        return self._context.admin.offsets(topic, "earliest", [partition])[partition]
 
     def on_committed(self) -> None:
         """Notes that a reader has committed offsets."""
@@ -97,12 +105,13 @@ class AlarmGroups:
     def run(self) -> None:
         """Keeps the named group at the slowest URL until the command stops."""
         while not self._context.stopping.wait(TICK_S):
-            if self._uses_own_groups:
+            topics = self.topics.allowed
+            if self._uses_own_groups and topics:
                 with contextlib.suppress(ZBrokerError):  # the readers report what the cluster refuses
-                    self._follow()
+                    self._follow(topics)
                 self._context.stopping.wait(RETRY_S)
 
-    def _follow(self) -> None:
+    def _follow(self, topics: tuple[str, ...]) -> None:
         settings = self._context.settings
 
         def on_assigned(_partitions: object) -> None:
@@ -112,7 +121,7 @@ class AlarmGroups:
 
         member = Consumer(
             settings.servers,
-            *settings.topics,
+            *topics,
             group=self._group,
             start="earliest",  # any other start is committed at once, and the URLs would inherit it
             auto_commit=False,
@@ -121,7 +130,7 @@ class AlarmGroups:
             on_assigned=on_assigned,
         )
         with member:
-            while not self._context.stopping.is_set():
+            while not self._context.stopping.is_set() and self.topics.allowed == topics:
                 member.poll(TICK_S)
                 if monotonic() >= self._follow_at or self._context.stopping.is_set():
                     self._follow_at = monotonic() + FOLLOW_EVERY_S

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import contextlib
 import time
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from math import inf
 
 from zbroker import Consumer, Record, TopicPartition
-from zbroker.errors import Diverged, MemberFenced, NotOwned, ZBrokerError
+from zbroker.errors import Diverged, Forbidden, InvalidRequest, MemberFenced, NotOwned, OffsetOutOfRange, ZBrokerError
 from zbroker.notify.alarm_groups import AlarmGroups
 from zbroker.notify.context import TICK_S, Context
 from zbroker.notify.messages import as_readable
@@ -36,12 +37,20 @@ class AlarmReader(TopicReader):
 
     def _read(self) -> None:
         stopping = self._context.stopping
-        group, self._senders = self._groups.group_of(self._sender)
+        topics = self._groups.topics.check()
+        group, self._senders = self._groups.group_of(self._sender, topics)
         if not self._senders:
             stopping.wait()
             return
-        self._consume(group)
-        if stopping.is_set():
+        if not topics:
+            stopping.wait(RETRY_S)
+            return
+        try:
+            self._consume(group, topics)
+        except Forbidden:
+            if self._groups.topics.check() == topics:
+                raise
+        if stopping.is_set() or self._groups.topics.allowed != topics:
             return
         self._context.warn(f"the records for {self._sender.destination.name} are left to another copy")
         for sender in self._senders:
@@ -49,36 +58,62 @@ class AlarmReader(TopicReader):
         self._count = 0
         stopping.wait(STAND_ASIDE_S)
 
-    def _consume(self, group: str) -> None:
-        """Reads until the command stops, or until another copy should take over."""
+    def _consume(self, group: str, topics: tuple[str, ...]) -> None:
+        """Reads until the command stops, the allowed topics change, or another copy should take over."""
         settings = self._context.settings
         self._forget_positions()
         consumer = Consumer(
             settings.servers,
-            *self.topics,
+            *topics,
             group=group,
             start="earliest",
+            on_out_of_range="raise",
             auto_commit=False,
             request_timeout=settings.timeout,
             client_id="zbroker-notify",
-            on_assigned=lambda partitions: self._groups.starts.seek(consumer, partitions),
+            on_assigned=lambda partitions: self._on_assigned(consumer, group, partitions),
             on_revoked=lambda _partitions: self._hand_over(consumer),
             on_lost=lambda _partitions: self._forget_positions(),
         )
         schema_of = consumer._handler.metadata.schema_of
         with consumer:
             while not self._context.stopping.is_set() and not self._should_leave(group):
-                records = self._poll(consumer, self._forget_positions)
-                records = [as_readable(record, schema_of(record.topic)) for record in records]
-                for sender in self._senders:
-                    sender.add_records(records)
-                self._count += len(records)
+                if self._groups.topics.check_if_due() != topics:
+                    return
+                try:
+                    records = self._poll(consumer, self._forget_positions)
+                except OffsetOutOfRange as error:
+                    self._continue_at_log_start(consumer, error)
+                else:
+                    self._add([as_readable(record, schema_of(record.topic)) for record in records])
                 self._commit_delivered(consumer)
+
+    def _add(self, records: Sequence[Record]) -> None:
+        for sender in self._senders:
+            sender.add_records(records)
+        self._count += len(records)
+
+    def _on_assigned(self, consumer: Consumer, group: str, partitions: Iterable[TopicPartition]) -> None:
+        for topic, partition in self._groups.starts.seek(consumer, group, partitions):
+            text = "the group's offsets have expired, so alarms may be missing"
+            self._add([_notice(topic, partition, 0, text)])
+
+    def _continue_at_log_start(self, consumer: Consumer, error: OffsetOutOfRange) -> None:
+        topic, partition, offset, start = (error.details[name] for name in ("topic", "partition", "offset", "start"))
+        place = f"{topic}/{partition}"
+        if offset < start:
+            text = f"offsets {offset} to {start - 1} of {place} were deleted before they were sent, and may be alarms"
+        else:
+            text = f"{place} now ends before offset {offset}, so its records are sent again"
+        self._context.warn(text)
+        self._add([_notice(topic, partition, offset, text)])
+        with contextlib.suppress(InvalidRequest):  # the group may take the partition at any time
+            consumer.seek(topic, partition, start)
 
     def _in_place_of(self, topic: str, partition: int, offsets: range) -> list[Record]:
         """Returns a record that names the offsets. They may be alarms, and recipients do not see the log."""
         text = f"{describe_unreadable(topic, partition, offsets)}, and may be alarms"
-        return [Record(topic, partition, offsets.start, int(time.time() * 1000), None, text.encode(), ())]
+        return [_notice(topic, partition, offsets.start, text)]
 
     def _should_leave(self, group: str) -> bool:
         if time.monotonic() < self._ask_group_at or not all(sender.should_hand_over for sender in self._senders):
@@ -124,3 +159,8 @@ class AlarmReader(TopicReader):
         """Drops positions that may now stand for other records."""
         self._checkpoint = None
         self._committed = {}
+
+
+def _notice(topic: str, partition: int, offset: int, text: str) -> Record:
+    """Returns a text as a record, so that later offsets are committed only once the text is delivered."""
+    return Record(topic, partition, offset, int(time.time() * 1000), None, text.encode(), ())

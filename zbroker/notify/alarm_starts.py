@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterable
+import time
+from collections.abc import Collection, Iterable
 
 from zbroker import Admin, Consumer, TopicPartition
 from zbroker.client.records import GroupOffset, TopicDescription
@@ -22,12 +23,18 @@ class AlarmStarts:
         self._group = group
         self._histories: dict[str, TopicDescription | None] = {}
         """Each topic at this copy's start; None if it has no history to skip."""
+        self._forbidden_since_ms: dict[str, int] = {}
+        """For topics whose end could not be seen at this copy's start."""
 
-    def prepare(self) -> None:
+    def prepare(self, allowed: Collection[str]) -> None:
         """Finds the end of each topic's history, unless that is known already."""
         for topic in self._context.settings.topics:
-            if topic not in self._histories:
+            if topic in self._histories:
+                continue
+            if topic in allowed:
                 self._histories[topic] = self._find_history(topic)
+            else:
+                self._forbidden_since_ms.setdefault(topic, int(time.time() * 1000))
 
     def _find_history(self, topic: str) -> TopicDescription | None:
         present = self._describe(topic)
@@ -52,13 +59,22 @@ class AlarmStarts:
         with contextlib.closing(FirstTopicId(self._context, table, f"topic/{self._group}/{topic}")) as row:
             return row.setdefault(present_id)
 
-    def seek(self, consumer: Consumer, partitions: Iterable[TopicPartition]) -> None:
-        """Moves partitions without a committed offset to the named group's offset, or else past the history."""
+    def seek(self, consumer: Consumer, group: str, partitions: Iterable[TopicPartition]) -> list[TopicPartition]:
+        """Moves partitions without a committed offset to the named group's offset, or else past the history.
+
+        Returns the partitions whose offset has expired. These have no history to skip.
+        """
         committed = consumer.committed()
         new = [place for place in partitions if place not in committed]
         if not new:
-            return
-        inherited = committed_offsets(self._context.admin, self._group)
+            return []
+        admin = self._context.admin
+        inherited = committed_offsets(admin, self._group)
+        expired = admin.expired_offsets(group) | admin.expired_offsets(self._group)
+        self._seek_new(consumer, [place for place in new if place in inherited or place not in expired], inherited)
+        return [place for place in new if place in expired]
+
+    def _seek_new(self, consumer: Consumer, new: list[TopicPartition], inherited: Offsets) -> None:
         topics = {topic: self._describe(topic) for topic in {place.topic for place in new}}
         for topic, number in new:
             history = self._histories[topic]
@@ -70,9 +86,11 @@ class AlarmStarts:
                 if history is None or history.id != present.id or number >= len(history.partitions):
                     continue  # all its records are new
                 start = history.partitions[number].high_watermark
+                if since_ms := self._forbidden_since_ms.get(topic):
+                    start = self._context.admin.offsets(topic, ("time", since_ms), [number])[number]
             if start is None:
                 consumer.seek(topic, number, "latest")
-            elif start > (present.partitions[number].start_offset or 0):
+            elif start != present.partitions[number].start_offset:  # the reader reports deleted records
                 consumer.seek(topic, number, start)
 
     def _describe(self, topic: str) -> TopicDescription | None:

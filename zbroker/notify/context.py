@@ -6,7 +6,7 @@ import threading
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 
-from zbroker import Admin
+from zbroker.client.admin.batch_client import BatchClient
 from zbroker.notify.problems import SILENT, UNREADABLE, ProblemId, watch_id
 
 TICK_S = 0.25
@@ -55,7 +55,7 @@ class Context:
     """
 
     settings: NotifySettings
-    admin: Admin
+    admin: BatchClient
     inform: Callable[[str], None]
     warn: Callable[[str], None]
     cluster_name: str

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
 from zbroker.client.reachability import unreachable_nodes
 from zbroker.notify.witnesses import Witnesses
 
 if TYPE_CHECKING:
-    from zbroker.client.records import ClusterDescription
+    from zbroker.client.records import ClusterDescription, ServiceDescription
 
 
 class ProblemId(NamedTuple):
@@ -85,7 +85,12 @@ def observe_outage(reason: str) -> Observation:
 
 
 def observe_cluster(
-    cluster: ClusterDescription, witnesses: Witnesses, host: str, *, expects_findings: bool
+    cluster: ClusterDescription,
+    witnesses: Witnesses,
+    host: str,
+    *,
+    expects_findings: bool,
+    services: Sequence[ServiceDescription] | None = (),
 ) -> Observation:
     """Returns the problems in a cluster's description, which the copy on `host` has got.
 
@@ -94,7 +99,7 @@ def observe_cluster(
     """
     if cluster.controller is None:
         return _unavailable(_no_majority(cluster))
-    have_answered = witnesses.observe(cluster)
+    have_answered = witnesses.observe(cluster, services)
     problems = {
         ProblemId(UNREACHABLE, node): Problem(sentence)
         for node, sentence in unreachable_nodes(cluster, f"`zbroker notify` on {host}").items()

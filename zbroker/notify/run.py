@@ -10,9 +10,9 @@ import threading
 from collections.abc import Callable, Iterator, Sequence
 from time import monotonic
 
-from zbroker import Admin
 from zbroker._util.service_reports import REPORTS_VARIABLE, Wait, encode_report
-from zbroker.client.records import ClusterDescription
+from zbroker.client.admin.batch_client import BatchClient
+from zbroker.client.records import ClusterDescription, ServiceDescription
 from zbroker.errors import Forbidden, UnknownTopic, ZBrokerError
 from zbroker.notify.alarm_groups import AlarmGroups
 from zbroker.notify.alarm_reader import AlarmReader
@@ -31,7 +31,7 @@ from zbroker.notify.problems import (
 )
 from zbroker.notify.readers import SilenceReader, TopicReader
 from zbroker.notify.sender import Sender
-from zbroker.notify.witnesses import Witnesses
+from zbroker.notify.witnesses import RECOVERED_STATES, Witnesses
 
 STOP_TIMEOUT_S = 10.0
 """How long deliveries and commits that are under way get at the end."""
@@ -150,13 +150,24 @@ class Notifier:
         else:
             self._check_rights(cluster)
             context.cluster_id = cluster.id
-        return observe_cluster(cluster, self._witnesses, self._host, expects_findings=bool(self._is_admin))
+        return observe_cluster(
+            cluster, self._witnesses, self._host, expects_findings=bool(self._is_admin), services=self._services()
+        )
+
+    def _services(self) -> Sequence[ServiceDescription] | None:
+        """Returns the services if a problem's end depends on them, or None if the nodes do not say."""
+        if not any(sender.tracks_any(RECOVERED_STATES) for sender in self._senders):
+            return ()
+        if self._is_admin and self._context.cluster_id is not None:
+            with contextlib.suppress(ZBrokerError):
+                return self._context.admin.services()
+        return None
 
     def _describe_cluster(self) -> ClusterDescription:
         context = self._context
         if self._has_admin_ended:
             context.admin.close()
-            context.admin = Admin(context.settings.servers, timeout=context.settings.timeout)
+            context.admin = BatchClient(context.settings.servers, timeout=context.settings.timeout)
             self._has_admin_ended = False
         try:
             return context.admin.cluster()
@@ -184,6 +195,8 @@ class Notifier:
         """Yields whether each topic can be read, and adds those whose leaders all answer to `with_leaders`."""
         for topic in sorted({topic for reader in self._readers for topic in reader.topics}):
             refusals = {reader.refusal for reader in self._readers if topic in reader.topics}
+            if self._groups:
+                refusals.add(self._groups.topics.refusals.get(topic, ""))
             refusal = "; ".join(sorted(refusals - {""}))
             try:
                 described = self._context.admin.describe_topic(topic)

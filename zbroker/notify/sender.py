@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from datetime import datetime
 from functools import partial
 from math import inf
@@ -74,6 +74,11 @@ class Sender:
         """How many of the first records that were added since `drop_records` the service has taken."""
         with self._mutex:
             return self._digest.settled
+
+    def tracks_any(self, codes: Collection[str]) -> bool:
+        """See `ProblemTracker.tracks_any`."""
+        with self._mutex:
+            return self._tracker.tracks_any(codes)
 
     def observe(self, observation: Observation, now: float) -> None:
         """Takes the problems of this moment."""

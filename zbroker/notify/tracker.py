@@ -149,6 +149,10 @@ class ProblemTracker:
         episode = self._episodes.get(UNAVAILABLE)
         return episode is not None and episode.has_lasted and bool(episode.is_present)
 
+    def tracks_any(self, codes: Collection[str]) -> bool:
+        """Returns whether a problem with one of the codes has been seen, and its end has not been told."""
+        return any(name.code in codes for name in self._episodes)
+
     def observe(self, observation: Observation, now: float, local_time: datetime) -> None:
         """Takes the problems of this moment. Call it before the first `merge`."""
         self._unix_time = int(local_time.timestamp())

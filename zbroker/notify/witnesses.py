@@ -1,15 +1,18 @@
 """Decides whether a finding that is no longer listed has ended. Pure.
 
 Most findings are known to a single node, their *witness*, and vanish from the list when that node stops answering.
+A witness that has restarted needs time to notice some findings again.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING
 
+from zbroker._util.service_reports import FAILING_WINDOW_S
+
 if TYPE_CHECKING:
-    from zbroker.client.records import ClusterDescription
+    from zbroker.client.records import ClusterDescription, ServiceDescription
 
 KNOWN_TO_ALL = frozenset({
     "no_controller", "no_leader", "node_down", "one_copy", "voters_share_machine", "replicas_share_machine",
@@ -22,6 +25,10 @@ KNOWN_TO_SUBJECT = frozenset({
     "service_waiting", "unreachable",
 })  # fmt: skip
 """Codes whose subject is `NODE` or `SERVICE@NODE`. For a code in neither set, any node may be the witness."""
+MEMORY_S = {"disk_filling": 7200, "schema_violations": 3600}
+"""Findings that rest on what a node has seen in this time. The node keeps that only in memory."""
+RECOVERED_STATES = {"service_failing": ("running", "waiting"), "service_waiting": ("running",)}
+"""Findings that a restart or a move hides, and the states in which a service does not have them."""
 
 
 class Witnesses:
@@ -30,8 +37,14 @@ class Witnesses:
     def __init__(self) -> None:
         self._ruled_out: dict[tuple[str, str], set[str]] = {}
 
-    def observe(self, cluster: ClusterDescription) -> Callable[[str, str], bool]:
-        """Returns a function that says for a code and a subject whether all possible witnesses have answered."""
+    def observe(
+        self, cluster: ClusterDescription, services: Sequence[ServiceDescription] | None
+    ) -> Callable[[str, str], bool]:
+        """Returns a function that says for a code and a subject whether all possible witnesses know and have answered.
+
+        Args:
+            services: None if the nodes did not say.
+        """
         down = {node.name for node in cluster.nodes if not node.alive}
         unheard = down | {node.name for node in cluster.nodes if node.software is None}
         unheard |= {finding.subject for finding in cluster.findings if finding.code == "waiting"}
@@ -43,8 +56,20 @@ class Witnesses:
         def have_answered(code: str, subject: str) -> bool:
             if code in KNOWN_TO_ALL:
                 return True
+            if code in RECOVERED_STATES and (services is None or not _has_recovered(code, subject, services)):
+                return False
+            unsure = unheard | {node.name for node in cluster.nodes if (node.uptime or 0) < MEMORY_S.get(code, 0)}
             if code in KNOWN_TO_SUBJECT:
-                return subject.rpartition("@")[2] not in unheard
-            return unheard <= ruled_out.get((code, subject), set())
+                return subject.rpartition("@")[2] not in unsure
+            return unsure <= ruled_out.get((code, subject), set())
 
         return have_answered
+
+
+def _has_recovered(code: str, subject: str, services: Sequence[ServiceDescription]) -> bool:
+    """Returns whether a service runs steadily, or is stopped or removed. Nodes store the outcomes of scheduled runs."""
+    name, _, node = subject.rpartition("@")
+    copies = [copy for copy in services if copy.name == name and (copy.one_of or copy.node == node)]
+    if not copies or any(copy.schedule or copy.state == "stopped" for copy in copies):
+        return True
+    return any(copy.state in RECOVERED_STATES[code] and (copy.age or 0) >= FAILING_WINDOW_S for copy in copies)

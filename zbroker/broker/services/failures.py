@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
 
-from zbroker.metadata.health.service_checks import FAILING_WINDOW_S, FailingService
+from zbroker._util.service_reports import FAILING_WINDOW_S
+from zbroker.metadata.health.service_checks import FailingService
 from zbroker.protocol.messages import ServiceCopy
 from zbroker.protocol.peer_messages import ServiceOutcome
 

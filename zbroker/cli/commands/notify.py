@@ -13,7 +13,7 @@ from urllib.parse import urlsplit
 import click
 
 from zbroker._util.extras import missing_extra
-from zbroker.cli.parsing import GroupName, ParsedText, TopicName, client_options, epilog, open_admin, parse_seconds
+from zbroker.cli.parsing import GroupName, ParsedText, TopicName, client_options, epilog, parse_seconds
 from zbroker.cli.terminal import log_to_stderr, print_error, print_info
 
 if TYPE_CHECKING:
@@ -144,6 +144,7 @@ def notify(
         _send_test(destinations)
         return
 
+    from zbroker.client.admin.batch_client import BatchClient
     from zbroker.notify.context import Context, NotifySettings
     from zbroker.notify.run import Notifier
 
@@ -155,7 +156,7 @@ def notify(
     for destination in destinations:
         if destination.flaw:
             warn(destination.flaw)
-    context = Context(settings, open_admin(servers, timeout), print_info, warn, cluster_name=servers)
+    context = Context(settings, BatchClient(servers, timeout=timeout), print_info, warn, cluster_name=servers)
     with contextlib.suppress(KeyboardInterrupt):
         Notifier(context, destinations).run()
 

@@ -208,10 +208,24 @@ class BatchClient(Admin):
 
     def check_commit_right(self, group: str, topics: Iterable[str]) -> None:
         """Raises `Forbidden` if the user may not commit a group's offsets in these topics. Changes nothing."""
+        if errors := self.forbidden_topics(group, topics):
+            raise errors[min(errors)]
+
+    def forbidden_topics(self, group: str, topics: Iterable[str]) -> dict[str, Forbidden]:
+        """Returns an error for each topic that the user of a group may not read, whether or not the topic exists."""
+        errors: dict[str, Forbidden] = {}
         for probe in read_probes(group, topics):
             reply = self._run(ask(probe, messages.FetchOffsetsReply, GroupCoordinator(group)))
             if refused := refused_topics(reply):
-                raise forbidden(self.metadata().user, "read", min(refused))
+                user = self.metadata().user
+                errors |= {topic: forbidden(user, "read", topic) for topic in refused}
+        return errors
+
+    def expired_offsets(self, group: str) -> set[tuple[str, int]]:
+        """Returns the partitions in which a group's offset has expired, and has not been set since."""
+        request = messages.FetchOffsets(group=group, partitions=[])
+        reply = self._run(ask(request, messages.FetchOffsetsReply, GroupCoordinator(group)))
+        return {(topic.topic, number) for topic in reply.expired for number in topic.partitions}
 
     def commit(self, group: str, offsets: Sequence[messages.GroupOffset]) -> None:
         """Commits a group's offsets in topics that are being restored. The offsets must fit into one request."""

@@ -11,12 +11,11 @@ from typing import NamedTuple, Protocol
 
 import msgspec
 
+from zbroker._util.service_reports import FAILING_WINDOW_S
 from zbroker._util.text import command_line
 from zbroker.metadata.health.problem import Problem
 from zbroker.protocol.peer_messages import DeclaredService
 
-FAILING_WINDOW_S = 300.0
-"""A run of this length ends a service's failure."""
 WAITING_MAX_S = 300
 """Longer than the restart of a database or a NAS takes."""
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import signal
 from typing import NamedTuple
 
-from zbroker.metadata.health.service_checks import FAILING_WINDOW_S
+from zbroker._util.service_reports import FAILING_WINDOW_S
 
 FAILING_ENDS = 3
 """So many ends are a failure, unless the service has run for `FAILING_WINDOW_S` in between."""
