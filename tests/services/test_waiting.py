@@ -3,8 +3,10 @@
 import contextlib
 from types import SimpleNamespace
 
+import pytest
 from click.testing import CliRunner
 from services.plant_files import python, set_services
+from support.inboxes import Webhook
 from support.patience import PATIENCE
 
 from zbroker import Admin
@@ -14,7 +16,8 @@ from zbroker.bridge.waits import Waits
 from zbroker.cli.commands import bridge
 from zbroker.cli.root import cli
 from zbroker.metadata.health.service_checks import ServiceFacts, service_waiting
-from zbroker.node.services.output import Output
+from zbroker.node.services.launch import environment
+from zbroker.node.services.output import WAITING_SHOWN_S, Output
 from zbroker.testing.nodes import NodeProcess, wait_for
 
 
@@ -67,6 +70,26 @@ def test_a_wait_ends_with_its_process():
     assert output.waits()
     output.finish(2)
     assert not output.waits()
+
+
+@pytest.mark.parametrize(("command", "is_asked"), [("bridge", True), ("notify", True), ("work", False)])
+def test_a_node_asks_bridges_and_notify_for_reports(command, is_asked):
+    service = SimpleNamespace(name="one", is_zbroker=True, words=[command], folder="", key=None, env_file=None, env={})
+    assert (REPORTS_VARIABLE in environment(service, {})) == is_asked
+
+
+@pytest.mark.long
+def test_a_failing_url_is_shown_as_waiting_and_not_as_an_idle_bridge(tmp_path):
+    with Webhook() as gone:
+        line = f"notify --after 1s --silent missing=1m {gone.url}"
+    node = NodeProcess(tmp_path, key="")
+    set_services(node, {"notify": {"zbroker": line}})
+    with contextlib.ExitStack() as stack:
+        stack.callback(node.kill)
+        node.start(PATIENCE)
+        admin = stack.enter_context(Admin(node.servers, PATIENCE, key=""))
+        (copy,) = wait_for(lambda: [copy for copy in admin.services() if copy.waiting], WAITING_SHOWN_S + PATIENCE)
+    assert (copy.state, len(copy.waiting), copy.bridges) == ("waiting", 1, {})
 
 
 def test_a_short_wait_is_no_finding():
