@@ -277,7 +277,8 @@ def test_a_finding_stays_open_while_its_node_is_down(name, later):
     site.copies = [Copy()]
     site.run(10 * MINUTE, cluster(nodes=DEAD))
     assert site.titles == [name]
-    site.run(5 * MINUTE, cluster(nodes=later))
+    listed = [] if later else [ServiceDescription("nightly", "node3", "unknown")]
+    site.run(5 * MINUTE, cluster(nodes=later, services=listed))
     assert site.titles == [name, f"resolved: {name}"]
 
 

@@ -69,7 +69,8 @@ class Witnesses:
 def _has_recovered(code: str, subject: str, services: Sequence[ServiceDescription]) -> bool:
     """Returns whether a service runs steadily, or is stopped or removed. Nodes store the outcomes of scheduled runs."""
     name, _, node = subject.rpartition("@")
-    copies = [copy for copy in services if copy.name == name and (copy.one_of or copy.node == node)]
+    known = [copy for copy in services if copy.state != "unknown"]  # the files may still list a forgotten node
+    copies = [copy for copy in known if copy.name == name and (copy.one_of or copy.node == node)]
     if not copies or any(copy.schedule or copy.state == "stopped" for copy in copies):
         return True
     return any(copy.state in RECOVERED_STATES[code] and (copy.age or 0) >= FAILING_WINDOW_S for copy in copies)
