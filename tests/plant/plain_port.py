@@ -10,7 +10,7 @@ from typing import ClassVar
 import psutil
 from plant.clients import Group, Producer
 from plant.outcomes import Event, Outcome, Promise, Round
-from plant.part import LOSES_UNSAVED, PROGRAMS, ZBROKER, Part, Reader
+from plant.part import PROGRAMS, ZBROKER, Part, Reader
 
 from zbroker.testing.nodes import free_ports
 
@@ -63,7 +63,11 @@ class PlainWriter(PlainClient, Producer):
             lost=(Round.UNSAVED,),
             says="plain warning topic_changed",
         ),
-        Event.ALL_IMAGES: LOSES_UNSAVED,
+        Event.ALL_IMAGES: Outcome(
+            "The writer gets a `warning`, and continues. Records that are newer than the disk images are lost.",
+            lost=(Round.UNSAVED,),
+            says="plain warning diverged",
+        ),
         Event.NEW_TOPIC: Outcome(
             "The writer gets a `warning`, and writes to the new topic.",
             lost=(Round.BEFORE,),
