@@ -175,6 +175,24 @@ def test_a_rate_doubles_no_write_without_a_ticket(connect, node, admin, topic):
         assert slow.ask("produce", topic, "d", "x" * 9000)[2:] == [b"0 %d" % offset]
 
 
+def test_a_request_far_above_the_rate_is_not_repeated_without_a_ticket(connect, node, admin, topic):
+    admin.add_user("hasty", node.config.with_name("hasty.key"), write="t*", rate="2KiB/s")
+    reply = connect("hasty").ask("produce", topic, "d", "x" * 9000, "a", "x" * 9000)
+    assert reply[0] == b"warning"
+    assert b"write with a ticket" in reply[3]
+    assert reply[4] in (b"0", b"1")
+
+
+@pytest.mark.long
+def test_a_request_far_above_the_rate_is_stored_with_a_ticket(connect, node, admin, topic):
+    admin.alter_topic(topic, partitions=12)
+    admin.add_user("patient", node.config.with_name("patient.key"), write="t*", rate="2KiB/s")
+    patient = connect("patient")
+    records = [frame for key in range(50) for frame in (str(key), "x" * 1000)]
+    patient.token("produce", patient.token("ticket", topic), *records)
+    assert sum(one.end_offset for one in admin.describe_topic(topic).partitions) == 50
+
+
 def test_the_last_counter_is_followed_by_a_new_producer_id(ann, topic):
     ticket = forged(ann.token("ticket", topic), Ticket, counter=COUNTER_MAX)
     assert ann.ask("produce", ann.token("produce", ticket, "d", "1"), "d", "2")[2:] == [b"0 1"]
@@ -284,6 +302,8 @@ def test_no_right_follows_from_a_token_or_from_kept_records(connect, ann, admin,
     admin.create_topic("secret")
     secret_id = parse_token(connect("cluster").token("consume", "secret"), Cursor).topic_id
     for caller, *request in [
+        (gone, "ticket", topic),
+        (connect("writer"), "consume", topic, "from=earliest"),
         (connect("writer"), "fetch", cursor),
         (connect("writer"), "fetch", following),
         (gone, "produce", ann.token("ticket", topic), "", "v"),

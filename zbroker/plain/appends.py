@@ -6,13 +6,22 @@ A write with a ticket needs a batch of its own, which has its producer id. The l
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from functools import partial
 
 from zbroker.client.admin.requests import AdminRequest
 from zbroker.client.network.network_client import ReplyOrError
+from zbroker.client.network.routed_request import with_unknown_outcome
 from zbroker.client.records import TopicPartition
-from zbroker.errors import InvalidRecord, MessageTooLarge, NotReady, TopicChanged, UnknownTopic
+from zbroker.errors import (
+    InvalidRecord,
+    MessageTooLarge,
+    NotReady,
+    Overloaded,
+    TopicChanged,
+    UnknownTopic,
+    ZBrokerError,
+)
 from zbroker.formats.times import now_ms
 from zbroker.plain.client import UserClient
 from zbroker.plain.requests import Row
@@ -22,6 +31,7 @@ from zbroker.protocol.messages import Produce, ProduceReply, Topic
 
 PRODUCE_TIMEOUT_MS = 3000
 """A write waits half of this for its user's rate, so it is stored or refused before its caller gets `again`."""
+RATE_PAUSE_S = 0.1
 COMBINED_BYTES_MAX = 48 << 10
 """Less than the smallest frame limit of a node."""
 
@@ -29,9 +39,15 @@ Appended = asyncio.Future[ReplyOrError]
 
 
 def append(
-    client: UserClient, topic: Topic, partition: int, rows: Sequence[Row], ticket: Ticket | None = None
+    client: UserClient,
+    topic: Topic,
+    partition: int,
+    rows: Sequence[Row],
+    ticket: Ticket | None = None,
+    *,
+    attempts: int | None = 1,
 ) -> Appended:
-    """Sends records as one batch."""
+    """Sends records as one batch. Without a ticket, each attempt may store the records."""
     now = now_ms()
     times = [now if row[0] is None else row[0] for row in rows]
     base = times[0]
@@ -49,8 +65,41 @@ def append(
         refused.set_result(MessageTooLarge(f"{sentence}; send fewer or smaller records"))
         return refused
     message = Produce(topic=topic.name, topic_id=topic.topic_id, partition=partition, timeout=PRODUCE_TIMEOUT_MS)
-    attempts = 1 if ticket is None else None  # the caller repeats it too, and each repetition would be stored
     return client.send(AdminRequest(message, TopicPartition(topic.name, partition), attempts=attempts, body=batch))
+
+
+def exceeded_rate(outcome: object) -> int:
+    """Returns the user's rate if a leader has refused a batch because of that rate, and 0 otherwise."""
+    return outcome.details.get("rate", 0) if isinstance(outcome, Overloaded) else 0
+
+
+async def append_with_ticket(
+    client: UserClient, topic: Topic, batches: Mapping[int, Sequence[Row]], ticket: Ticket
+) -> dict[int, ReplyOrError]:
+    """Sends each partition's batch, with retries.
+
+    Waiting for the user's rate has no timeout. A request that began anew would spend the rate on the batches that are
+    already stored, and so never end.
+    """
+    sent = {number: append(client, topic, number, batch, ticket) for number, batch in batches.items()}
+    replies = {number: await future for number, future in sent.items()}
+
+    async def retry(number: int) -> None:
+        send = partial(append, client, topic, number, batches[number], ticket)
+        reply = replies[number]
+        while exceeded_rate(reply):
+            await asyncio.sleep(RATE_PAUSE_S)
+            reply = await send()
+        if isinstance(reply, ZBrokerError) and (reply.retriable or isinstance(reply, TopicChanged)):
+            may_be_stored = reply.outcome_unknown
+            reply = await send(attempts=None)
+            if may_be_stored and isinstance(reply, ZBrokerError):
+                reply = with_unknown_outcome(reply)
+        replies[number] = reply
+
+    if failed := [number for number, reply in replies.items() if isinstance(reply, ZBrokerError)]:
+        await asyncio.gather(*map(retry, failed))
+    return replies
 
 
 class _Combined:

@@ -35,7 +35,7 @@ class UserClient(ReadingClient):
         self.timeout = cluster.timeout
         self.cluster_id = ""
         self._cluster = cluster
-        self._key = key
+        self.key = key
         self._isolation = isolation
         self._topics: dict[str, _KnownTopic] = {}
         self._lookups: dict[tuple[str, Right], asyncio.Task[messages.Topic]] = {}
@@ -52,8 +52,8 @@ class UserClient(ReadingClient):
 
     def send(self, request: AdminRequest) -> asyncio.Future[ReplyOrError]:
         """Sends one request. The future's result is the reply or the error."""
-        if self._key:  # a user's metadata lack the topics of other users
-            request = replace(request, as_user=self._key, updates_metadata=False)
+        if self.key:  # a user's metadata lack the topics of other users
+            request = replace(request, as_user=self.key, updates_metadata=False)
         return self._cluster.send(request)
 
     async def run(self, operation: Operation[Result]) -> Result:

@@ -8,7 +8,7 @@ import gc
 import os
 import signal
 import socket
-from collections.abc import Awaitable, Sequence
+from collections.abc import Sequence
 from time import monotonic
 
 from zbroker.errors import KeyRefused, ZBrokerError
@@ -84,18 +84,20 @@ class _Port:
     def _on_request(self, key: str, frames: Frames, respond: Respond) -> None:
         self._answers.on_request(self._users.client_of(key), frames, respond)
 
-    def _perform(self, client: UserClient, request: requests.Request) -> Awaitable[Frames]:
+    async def _perform(self, client: UserClient, request: requests.Request) -> Frames:
         match request:
             case requests.Produce():
-                return self._writing.produce(client, request)
+                return await self._writing.produce(client, request)
             case requests.Fetch():
-                return reading.fetch(client, request.cursor, self._reads, self._leaders)
+                return await reading.fetch(client, request.cursor, self._reads, self._leaders)
             case requests.NewTicket():
-                return self._writing.ticket(client, request)
+                await self._users.check_right(client, "write", request.topic)
+                return await self._writing.ticket(client, request)
             case requests.Consume():
-                return reading.consume(client, request)
+                await self._users.check_right(client, "read", request.topic)
+                return await reading.consume(client, request)
             case requests.Leave():
-                return reading.leave(client, request.cursor)
+                return await reading.leave(client, request.cursor)
 
     async def _tick(self) -> None:
         while True:

@@ -11,6 +11,7 @@ from zbroker.client.admin.operations import ask, metadata
 from zbroker.plain.client import UserClient
 from zbroker.plain.cluster import Cluster
 from zbroker.protocol.messages import DescribeUsers, DescribeUsersReply, User
+from zbroker.security.rights import Right, forbidden, may
 
 REPORT_MS = 1000
 
@@ -43,6 +44,16 @@ class Users:
         if key not in self._users:
             self._version = None  # the user may just have been added
         return key in self._users
+
+    async def check_right(self, client: UserClient, right: Right, topic: str) -> None:
+        """Raises `Forbidden` if a caller is known to lack a right, so that a program fails at its start."""
+        known = self._users.get(client.key)
+        if known is None or may(known, right, topic):
+            return
+        reply = await self.own.run(ask(DescribeUsers(), DescribeUsersReply))  # the right may just have been granted
+        for user in reply.users:
+            if client.key in user.keys and not may(user, right, topic):
+                raise forbidden(user.name, right, topic)
 
     def on_refused(self, address: str, key: str, now: int) -> None:
         """Logs a refused connection."""

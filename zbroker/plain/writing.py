@@ -12,6 +12,7 @@ from functools import partial
 
 from msgspec.structs import replace
 
+from zbroker.broker.throttle import REQUEST_BYTES
 from zbroker.client.admin.operations import ask
 from zbroker.client.network.network_client import ReplyOrError
 from zbroker.client.network.routed_request import with_known_outcome
@@ -28,7 +29,7 @@ from zbroker.errors import (
     TopicChanged,
     ZBrokerError,
 )
-from zbroker.plain.appends import Combiner, append
+from zbroker.plain.appends import PRODUCE_TIMEOUT_MS, Combiner, append_with_ticket, exceeded_rate
 from zbroker.plain.client import UserClient
 from zbroker.plain.leaders import check_elected
 from zbroker.plain.reads import Reader
@@ -75,6 +76,8 @@ class Writing:
             for number, indexes in shares.items()
         }
         outcomes = {number: _outcome(await future) for number, future in sent.items()}
+        if len(outcomes) > 1:
+            outcomes = refuse_beyond_rate(outcomes, request.size)
         return produce_reply(topic.name.encode(), shares, outcomes)
 
     async def _produce_once(self, client: UserClient, ticket: Ticket, rows: Sequence[Row]) -> Frames:
@@ -89,12 +92,11 @@ class Writing:
         shares = _shares(rows, ticket.partitions, ticket.producer_id)
         check_elected(topic, shares)
         batches = {number: [rows[index] for index in indexes] for number, indexes in shares.items()}
-        sent = {number: append(client, topic, number, batch, ticket) for number, batch in batches.items()}
+        replies = await append_with_ticket(client, topic, batches, ticket)
         outcomes: dict[int, Outcome] = {}
         written = dict(ticket.written)
         lost: dict[int, int] = {}
-        for number, future in sent.items():
-            reply = await future
+        for number, reply in replies.items():
             if isinstance(reply, ProduceReply) and reply.duplicate:
                 outcomes[number] = await self._compare(topic, number, reply.base_offset, batches[number])
             elif isinstance(reply, InvalidRecord | MessageTooLarge):  # a leader never refuses a batch that it has
@@ -188,6 +190,24 @@ def _outcome(reply: ReplyOrError) -> Outcome:
         return reply.base_offset
     assert isinstance(reply, ZBrokerError)
     return Conflict(_USED) if isinstance(reply, ProducerFenced | OutOfOrderSequence) else reply
+
+
+def refuse_beyond_rate(outcomes: dict[int, Outcome], size: int) -> dict[int, Outcome]:
+    """Returns the outcomes of a request without a ticket, with final refusals if its user's rate is too low for it.
+
+    After `again`, each repetition would store some of the batches once more, and never all batches.
+    """
+    rate = max(map(exceeded_rate, outcomes.values()))
+    cost = max(size, REQUEST_BYTES * len(outcomes))
+    wait_s = PRODUCE_TIMEOUT_MS / 2 / 1000
+    is_partly_stored = any(isinstance(outcome, int) for outcome in outcomes.values())
+    if not is_partly_stored or cost <= rate * wait_s:
+        return outcomes
+    advice = "write with a ticket, or send fewer records in a request"
+    return {
+        number: MessageTooLarge(f"{outcome}; {advice}") if exceeded_rate(outcome) else outcome
+        for number, outcome in outcomes.items()
+    }
 
 
 def produce_reply(
