@@ -3,18 +3,19 @@
 import shutil
 import zipfile
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from msgspec.structs import replace
 
 from zbroker.client.records import ClusterDescription, Finding, NodeDescription, ServiceDescription, UnhealthyPartition
 from zbroker.config.cluster_folders import parse_node, write_folders
-from zbroker.deploy import survey, watch
+from zbroker.deploy import staging, survey, watch
 from zbroker.deploy.differences import show_difference
 from zbroker.deploy.folder import Folder
 from zbroker.deploy.model import Contents, DeployError, Record
 from zbroker.deploy.package import Package, read_package
-from zbroker.deploy.plan import choose_serial, describe, make_plan, needs_restart_request
+from zbroker.deploy.plan import choose_serial, describe, make_plan, needs_restart_request, omission_risks
 from zbroker.security.keys import KeyFile, KeyPair, cluster_key
 
 OLD, NEW = KeyPair(), KeyPair()
@@ -114,7 +115,7 @@ def test_the_first_run_starts_all_nodes_together_and_leaves_out_services_without
         ("a/node.yaml", "limits: {clients: 5}", [{"a": "its settings change"}], ()),
         ("a/zbroker-a.service", "Alias=z.service", [{"a": "its unit changes"}], ()),
         ("a/requirements.txt", "numpy", [{"a": "its packages change"}, {"b": ("ovens",)}], ("ovens",)),
-        ("a/data/node.json", "{}", [], ()),
+        ("a/data/node.json", '{"format": 2, "node": "a", "disk_id": "1"}', [], ()),
     ],
 )
 def test_only_what_has_changed_restarts(site, file, text, expected, stopped):
@@ -216,6 +217,12 @@ def test_edits_on_a_machine_are_shown(site):
         ("cluster.yaml", "  # PIN: hunter2"),
         ("cluster.yaml", "  - hunter2"),
         ("a.py", "login('ada', 'hunter2')"),
+        ("a.py", 'PEM = """\nhunter2\n"""'),
+        ("a.py", "a = 'x\\\ny\\\nhunter2'"),
+        ("a.py", "DOOR_PIN = hunter2"),
+        ("Secrets.py", "# hunter2"),
+        ("a.service", "  hunter2"),
+        ("cluster.yaml", "  zbroker: work t -- mysql -phunter2"),
         ("a.sh", "mysql -phunter2"),
     ],
 )
@@ -387,3 +394,66 @@ def test_a_line_of_a_unit_may_be_continued(site):
     unit = site.path / "a/zbroker-a.service"
     unit.write_text(unit.read_text().replace("zbroker run ", "zbroker run \\\n  "))
     assert actions(site.plan()) == [{"a": "its unit changes"}]
+
+
+@pytest.mark.parametrize("file", ["shared/flows/node.json", "shared/node.json", "a/node.json"])
+def test_an_unrelated_node_json_is_deployed(site, file):
+    site.append(file, '{"node": "press"}')
+    assert file.partition("/")[2] in site.folder().files["a"]
+
+
+def test_a_data_folder_with_a_damaged_identity_is_not_deployed(site):
+    site.append("a/old/node.json", "")
+    site.append("a/old/metadata/00000000000000000000.log")
+    assert actions(site.plan()) == []
+
+
+@pytest.mark.parametrize(
+    ("line", "encoding", "file", "installs"),
+    [
+        ("./own", "utf-8", "own/x.py", True),
+        ("./own/", "utf-8", "own/x.py", True),
+        ("./own[fast]; os_name == 'posix'", "utf-8", "own/x.py", True),
+        ("own @ file:own", "utf-8", "own/x.py", True),
+        ("own/x-1.whl --hash=sha256:1", "utf-8", "own/x-1.whl", True),
+        ("--no-index --find-links=own", "utf-8", "own/x-1.whl", True),
+        ("-r base.txt", "utf-16", "base.txt", True),
+        ("-cbase.txt", "utf-8", "base.txt", True),
+        ("own  # for x.py", "utf-8", "own/x.py", False),
+        ("numpy", "utf-8", "own/requirements.txt", False),
+    ],
+)
+def test_packages_are_installed_again_if_a_file_that_pip_reads_changes(site, line, encoding, file, installs):
+    (site.path / "shared/requirements.txt").write_text(line, encoding)
+    site.append(f"shared/{file}")
+    site.deploy()
+    site.append(f"shared/{file}")
+    assert site.plan().steps[0].node.changes_environment == installs
+
+
+def test_an_editable_local_package_is_refused(site):
+    site.append("shared/requirements.txt", "-e lib")
+    with pytest.raises(DeployError, match=r"replace the line with \./lib"):
+        site.plan()
+
+
+@pytest.mark.parametrize(("file", "count"), [("camera.py", 0), ("ovens.py", 1)])
+def test_an_omitted_worker_is_a_risk_if_its_app_changes(site, file, count):
+    site.append(f"shared/{file}")
+    omitted = {"b": site.plan().steps[1].node.wanted}
+    del site.found["b"]
+    assert len(list(omission_risks(site.plan(), omitted))) == count
+
+
+def test_a_node_is_not_removed_without_a_question(site):
+    (site.path / "shared/cluster.yaml").write_text(SERVICES.replace(', b: "10.0.0.2:5550"', "").replace("[b]", "[a]"))
+    del site.found["b"]
+    (question,) = site.plan().questions
+    assert "removed from cluster.yaml: b." in question
+
+
+def test_an_error_of_pip_shows_no_token(tmp_path):
+    site = Site(tmp_path)
+    session = Mock(call=Mock(side_effect=[False, DeployError("404 for http://index/a.whl?token=hunter2 here")]))
+    with pytest.raises(DeployError, match=r"(?s)a\.whl\?\*\*\* here.*requirements\.txt"):
+        staging.stage(session, site.plan().steps[0].node, site.package, site.contents)

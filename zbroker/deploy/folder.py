@@ -14,6 +14,7 @@ from zbroker.config.cluster_folders import COPIED_FILES, COPIES_RECORD, SHARED, 
 from zbroker.deploy.differences import show_difference
 from zbroker.deploy.model import Contents, DeployError, File
 from zbroker.deploy.outline import read_nodes
+from zbroker.node.disk.data_folder_info import IDENTITY, LOG_FOLDERS
 
 _IGNORED = (
     *(".git*", ".venv", "__pycache__", ".*_cache", ".replaced-*", ".draft-*"),
@@ -27,6 +28,17 @@ def is_ignored(name: str) -> bool:
     return any(fnmatch.fnmatch(name, pattern) for pattern in _IGNORED)
 
 
+def _is_data_folder(folder: Path) -> bool:
+    """Returns whether a folder has a node's identity, or a damaged identity beside a node's logs."""
+    identity = folder / IDENTITY
+    if not identity.is_file():
+        return False
+    content = identity.read_bytes()
+    if all(field in content for field in (b'"format"', b'"node"', b'"disk_id"')):
+        return True
+    return any(any((folder / name).rglob("[0-9]*.log")) for name in LOG_FOLDERS)
+
+
 def walk(folder: Path) -> Iterator[Path]:
     """Yields the files below a folder, without by-products, virtual environments and data folders. Follows links."""
     for entry in sorted(folder.iterdir()):
@@ -38,7 +50,7 @@ def walk(folder: Path) -> Iterator[Path]:
             yield entry
         elif not entry.is_dir():
             raise DeployError(f"{entry} is a broken link or a special file, and cannot be deployed; remove it")
-        elif not any((entry / mark).exists() for mark in ("node.json", "pyvenv.cfg")):
+        elif not (_is_data_folder(entry) or (entry / "pyvenv.cfg").exists()):
             yield from walk(entry)
 
 
@@ -97,7 +109,7 @@ class Folder:
         folder = self.path / name
         if not folder.exists():
             return {}
-        if (folder / "node.json").exists():
+        if _is_data_folder(folder):
             raise DeployError(f"{folder} is a data folder, which is never copied; keep only the node's files there")
         return {
             file.relative_to(folder).as_posix(): self._contents.add(

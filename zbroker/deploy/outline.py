@@ -16,11 +16,11 @@ from zbroker._util.encodings import detect_encoding
 from zbroker.config.cluster_folders import HOME
 from zbroker.config.services import ServiceConfig
 from zbroker.deploy.model import Contents, DeployError, Files, digest_of
+from zbroker.deploy.requirements import REQUIREMENTS
 from zbroker.errors import ConfigError
 from zbroker.security.keys import KeyFile, parse_key
 from zbroker.units import Address
 
-REQUIREMENTS = "requirements.txt"
 _CONFIGS = ("node.yaml", "cluster.yaml")
 _TEXT_SIZE_MAX = 1 << 20
 _FOLDER = re.compile(r"""["'](?:\./)?([\w -]+)/?(?=["'])|(?<![\w-])([\w-]+)/[*{$]""")
@@ -68,6 +68,7 @@ class Outline(msgspec.Struct, frozen=True):
     key: KeyFile | None
     services: Mapping[str, Service]
     extras: frozenset[str]
+    cluster_nodes: frozenset[str]
 
 
 def read_nodes(cluster: bytes, file: Path) -> dict[str, Address]:
@@ -166,6 +167,7 @@ class _Reader:
             key=key,
             services={each.name: self._service(each, programs[each.name], unclaimed) for each in here},
             extras=frozenset(extras | ({"kafka"} if loaded.kafka else set())),
+            cluster_nodes=frozenset(each.name for each in loaded.cluster.nodes),
         )
 
     def _service(self, service: ServiceConfig, program: frozenset[str], unclaimed: set[str]) -> Service:

@@ -16,7 +16,7 @@ import msgspec
 
 from zbroker.deploy.folder import is_ignored, walk
 from zbroker.deploy.model import Contents, DeployError, Environment, Files, digest_of
-from zbroker.deploy.outline import REQUIREMENTS, referenced
+from zbroker.deploy.requirements import REQUIREMENTS, requirement_files
 
 ENVIRONMENTS = "/opt/zbroker/envs"
 _WHEELS = ".wheels"
@@ -36,7 +36,7 @@ class Package(msgspec.Struct, frozen=True):
         self, extras: Collection[str], files: Files, contents: Contents, current: Environment | None
     ) -> Environment:
         """Returns the environment for a node's files. That is the current environment, if it has all that is needed."""
-        requirements = digest_of({path: files[path].digest for path in referenced(REQUIREMENTS, files, contents)})
+        requirements = digest_of({path: files[path].digest for path in requirement_files(files, contents)})
         dependencies = {name: file for name, file in self.wheels.items() if name != self.wheel}
         wheels = digest_of(dependencies) if self.is_offline else ""
         if (

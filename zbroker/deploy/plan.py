@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 
 import msgspec
 
@@ -119,6 +119,16 @@ def needs_restart_request(node: Node, name: str) -> bool:
 def changes_key(node: Node) -> bool:
     """Returns whether a node gets another cluster key."""
     return any(_public_keys(old.key) != _public_keys(node.wanted.key) for old in node.outlines)
+
+
+def omission_risks(plan: Plan, omitted: Mapping[str, Outline]) -> Iterator[str]:
+    """Yields what goes wrong when a node that the deployment omits starts again."""
+    for name, outline in omitted.items():
+        for app in sorted(outline.services.keys() & plan.stopped_apps):
+            yield (
+                f"{name} keeps its version of the app {app}. When {name} starts, that version may process records "
+                f"beside the other workers, until you deploy to {name}."
+            )
 
 
 def describe(plan: Plan) -> Iterator[str]:
@@ -287,6 +297,12 @@ def _check_keys(node: Node, nodes: Sequence[Node], *, is_rollback: bool) -> None
 
 def _removals(nodes: Sequence[Node]) -> Iterator[str]:
     """Yields the questions about what an outdated or incomplete copy of the folder would remove."""
+    listed = {name for node in nodes for old in node.outlines for name in old.cluster_nodes}
+    if unlisted := sorted(listed.difference(*(node.wanted.cluster_nodes for node in nodes))):
+        yield (
+            f"These nodes will be removed from cluster.yaml: {', '.join(unlisted)}. A deployment does not stop them, "
+            "and they keep any partitions and votes; see `zbroker topic move` and `zbroker cluster remove-voter`."
+        )
     present = {name for node in nodes for old in node.outlines for name in old.services}
     wanted = {name for node in nodes for name in node.wanted.services}
     if services := sorted(present - wanted):

@@ -13,8 +13,9 @@ from zbroker.config.cluster_folders import by_machine, unit_name
 from zbroker.deploy import survey, watch
 from zbroker.deploy.folder import Folder
 from zbroker.deploy.model import Contents, DeployError, digest_of
+from zbroker.deploy.outline import Outline, read_outline
 from zbroker.deploy.package import Package, read_package
-from zbroker.deploy.plan import Node, Plan, choose_serial, describe, make_plan
+from zbroker.deploy.plan import Node, Plan, choose_serial, describe, make_plan, omission_risks
 from zbroker.deploy.rollout import Rollout, Terminal
 from zbroker.deploy.ssh import Session
 from zbroker.topics import did_you_mean
@@ -59,7 +60,8 @@ class Deployment:
             before = watch.read_health(admin) if may_answer else watch.Health()
             watch.check_cluster(plan, nodes, before)
             outage = watch.foreseen_outage(plan, before)
-            self._present(plan, before, [*(folder.questions if package else ()), *plan.questions, *outage])
+            questions = [*folder.questions, *omission_risks(plan, self._omitted(folder))] if package else []
+            self._present(plan, before, [*questions, *plan.questions, *outage])
             if self._options.dry_run:
                 return
             self._rollout = Rollout(
@@ -144,6 +146,10 @@ class Deployment:
         for name in sorted({name for release in releases.values() for name in release.left_out}):
             self._terminal.warn(f"the service {name} is left out until its key exists; see `zbroker user add`")
         return [survey.pair(name, found[name], release, self._contents) for name, release in releases.items()]
+
+    def _omitted(self, folder: Folder) -> dict[str, Outline]:
+        names = [name for name in folder.nodes if name not in self._sessions]
+        return {name: read_outline(name, folder.files[name], self._contents) for name in names}
 
     def _present(self, plan: Plan, before: watch.Health, risks: list[str]) -> None:
         for line in describe(plan):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator, Sequence
 
 from zbroker.bridge.settings import without_passwords
@@ -30,9 +31,15 @@ def stage(session: Session, node: Node, package: Package | None, contents: Conte
         if "No space left" in str(error):
             raise DeployError(f"{session.label}: the packages do not fit; free space in /opt and /tmp there") from None
         raise DeployError(
-            f"{without_passwords(str(error))}\nThe packages could not be installed. A machine without internet needs "
+            f"{_without_secrets(str(error))}\nThe packages could not be installed. Check the names and versions "
+            "in requirements.txt, if you have that file. A machine without internet needs "
             "--package with a folder that has all wheels for its processor and its Python."
         ) from None
+
+
+def _without_secrets(output: str) -> str:
+    """Returns pip's output without the passwords and queries of URLs. A query may hold a token or a signature."""
+    return re.sub(r"(/[^\s?]*\?)\S+", r"\1***", without_passwords(output))
 
 
 def check_environment(session: Session, node: Node, level: int | None, *, is_rollback: bool) -> Iterator[str]:

@@ -8,6 +8,7 @@ import msgspec
 
 from zbroker.client.admin.admin import Admin
 from zbroker.client.records import ClusterDescription, Finding, ServiceDescription
+from zbroker.config.cluster_folders import unit_name
 from zbroker.deploy.model import DeployError
 from zbroker.deploy.plan import Node, Plan, Step, changes_key
 from zbroker.errors import ZBrokerError
@@ -76,13 +77,20 @@ def check_cluster(plan: Plan, nodes: Sequence[Node], now: Health) -> None:
             raise DeployError(f"{node.name} is running, but not as a unit on {node.machine}; stop that node first")
     others = now.live_nodes - {node.name for node in nodes}
     if others and any(node.is_running and changes_key(node) for node in nodes):
-        raise DeployError(f"the key changes, and the key of {min(others)} is unknown; deploy to all running nodes")
+        raise DeployError(f"the key changes, and the key of {min(others)} is unknown; {_include(min(others))}")
     for copy in now.services:
         if copy.name in plan.stopped_apps and copy.node in others:
             raise DeployError(
-                f"all workers of the app {copy.name} must stop, including the worker on {copy.node}; deploy to all "
-                "running nodes"
+                f"all workers of the app {copy.name} must stop, including the worker on {copy.node}; "
+                + _include(copy.node)
             )
+
+
+def _include(node: str) -> str:
+    return (
+        f"deploy to all running nodes. If you have removed {node} from the folder, run "
+        f"`sudo systemctl disable --now {unit_name(node)}` on its machine"
+    )
 
 
 def foreseen_outage(plan: Plan, now: Health) -> list[str]:
