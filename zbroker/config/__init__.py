@@ -367,7 +367,7 @@ def _load_included(item: YamlValue) -> YamlValue:
 def _cluster(item: YamlValue, limits: Limits) -> ClusterConfig:
     fields = item.fields(_CLUSTER_KEYS, required=("name", "nodes"), expected="a cluster")
     name = _name(fields["name"])
-    nodes = _nodes(fields["nodes"])
+    nodes = read_nodes(fields["nodes"])
     names = tuple(node.name for node in nodes)
     # The default ignores machines, as in every release. A file's voters found a cluster once all their disks are empty,
     # so another default could found a second cluster beside the existing one.
@@ -391,7 +391,8 @@ def _duration(item: YamlValue, low: int, high: int) -> int:
     return duration
 
 
-def _nodes(item: YamlValue) -> tuple[NodeConfig, ...]:
+def read_nodes(item: YamlValue) -> tuple[NodeConfig, ...]:
+    """Returns the nodes of a cluster's `nodes:` section."""
     entries = item.entries("a mapping of node names to addresses")
     if not 1 <= len(entries) <= NODES_MAX:
         item.fail(f"found {len(entries)} nodes, expected 1 to {NODES_MAX}")

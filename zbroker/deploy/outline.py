@@ -76,7 +76,7 @@ def read_nodes(cluster: bytes, file: Path) -> dict[str, Address]:
     entries = config.yaml.parse(cluster, file).entries("a cluster")
     if "nodes" not in entries:
         raise DeployError(f"{file}: the key 'nodes' is missing")
-    return {node.name: node.address for node in config._nodes(entries["nodes"][1])}
+    return {node.name: node.address for node in config.read_nodes(entries["nodes"][1])}
 
 
 def read_outline(node: str, files: Files, contents: Contents) -> Outline:
