@@ -53,6 +53,9 @@ class Cluster:
         self.committed_offset = -1
         self.reads: list[tuple[int, int, int]] = []
 
+    def stopped_services(self) -> list[str]:
+        return []
+
     def metadata(self) -> MetadataReply:
         return MetadataReply(cluster_id="c", cluster_name="lab", topics=self.topics)
 
