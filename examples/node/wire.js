@@ -218,7 +218,7 @@ export class Cluster {
     for (let wait = 50; ; wait = Math.min(wait * 2, 1000)) {
       try {
         if (!this.leaders) await this.refresh()
-        if (fields.topic_id && fields.topic_id !== this.id) throw new Error(`${this.topic} was deleted and created again`)
+        if (fields.topic_id && fields.topic_id !== this.id) throw new Error(`${this.topic} was recreated`)
         const node = this.leaders[partition]
         if (!node) throw new BrokerError({ code: 'not_leader', message: 'there is no leader', hint: 'refresh' })
         const where = { topic: this.topic, topic_id: this.id, partition }

@@ -11,7 +11,7 @@ from zbroker._util import checksum
 
 @pytest.mark.slow
 def test_a_node_loads_nothing_that_only_others_need():
-    code = "import sys, zbroker.cli.root, zbroker.cli.commands.node, zbroker.node\nprint(*sys.modules)"
+    code = "import sys, zbroker.cli.root, zbroker.cli.commands.node, zbroker.node.run\nprint(*sys.modules)"
     loaded = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True).stdout.split()
     assert "zbroker.broker.broker" in loaded
     assert not {"asyncio", "email", "ssl", "importlib.metadata", "zbroker.client", "zbroker.streams"} & set(loaded)

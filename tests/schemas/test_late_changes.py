@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import threading
 import time
 
 import pytest
@@ -151,6 +152,27 @@ def time_out_first_attempts(monkeypatch):
     return batches
 
 
+def queue_before_sending(monkeypatch):
+    """Holds a copy's producer while records are queued. Otherwise its first batch may fail before a second exists."""
+    send = TopicSink._send
+
+    def send_together(copy, *arguments):
+        held, queued = threading.Event(), threading.Event()
+
+        def hold(_now):
+            held.set()
+            queued.wait(PATIENCE)
+
+        copy._producer._connection.post(hold)
+        assert held.wait(PATIENCE)
+        try:
+            send(copy, *arguments)
+        finally:
+            queued.set()
+
+    monkeypatch.setattr(TopicSink, "_send", send_together)
+
+
 def write_until_moved(copy, records):
     deadline = time.monotonic() + PATIENCE
     with contextlib.suppress(PositionsMoved):
@@ -176,6 +198,7 @@ def test_a_copy_repeats_nothing_when_timed_out_attempts_arrive_under_a_loosened_
         admin.set_schema(sink, SCHEMA)
         with monkeypatch.context() as patch:
             late = time_out_first_attempts(patch)
+            queue_before_sending(patch)
             assert write_until_moved(copy, records[1:])
         assert len(late) > 1
         admin.remove_schema(sink)

@@ -17,11 +17,12 @@ from queue import SimpleQueue
 from typing import IO
 
 from zbroker.config.services import ServiceConfig
-from zbroker.node.services.fingerprints import SCRIPTS
 
 SCAN_INTERVAL_S = 5.0
 KNOWN_FOR_S = 60.0
 """How long fingerprints count if the files have stopped answering."""
+SCRIPTS = (".py", ".pyz", ".sh", ".js", ".mjs", ".cjs", ".ts", ".rb", ".pl", ".php", ".lua", ".R", ".jl", ".jar")
+"""As in `fingerprints`, whose import would load OpenSSL into every node."""
 _INSTALLED = re.compile(r"(/usr)?/s?bin/.*|/usr/lib.*|.*/(python[\d.]*|node|java|ruby|perl)")
 """The system's programs and interpreters, which each machine updates in its own time."""
 
