@@ -8,7 +8,7 @@ from functools import partial
 from time import monotonic
 
 from zbroker.client.lineage import Lineage
-from zbroker.errors import InvalidRequest, ServersUnreachable
+from zbroker.errors import InvalidRequest, ServersUnreachable, UnknownTopic
 from zbroker.plain.client import UserClient
 from zbroker.plain.leaders import Leaders, check_elected
 from zbroker.plain.members import Membership, new_member_id
@@ -107,6 +107,11 @@ async def fetch(client: UserClient, cursor: Cursor, reads: Reads, leaders: Leade
             leaders.check(topic, cursor.places, monotonic())
     try:
         return _collect(cursor, own, reads)
+    except UnknownTopic:
+        present = await client.look_up(cursor.topic, "read")  # it may have been created again since the fetch failed
+        if present.topic_id == cursor.topic_id:
+            raise
+        return move_to_topic(cursor, present)
     except ServersUnreachable:
         check_elected(topic, cursor.places)  # names the cause, where the error blames nodes that are up
         raise
