@@ -8,7 +8,12 @@ the package does not load the broker.
 from __future__ import annotations
 
 import importlib
-from typing import Any
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    from zbroker.node.run import run_node
+
+__all__ = ["run_node"]
 
 
 def __getattr__(name: str) -> Any:
