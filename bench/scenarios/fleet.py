@@ -39,9 +39,14 @@ VARIANTS: dict[str, dict[str, int]] = {
     CROWD: {"devices": 2000},
 }
 FLUSHED_TOPICS = "a topic each, fsync always"
-TOPIC_EACH = {FLUSHED_TOPICS: "fsync always", "a topic each, three nodes": "three nodes"}
+REPLICATED_TOPICS = "a topic each, three nodes, fsync always"
+TOPIC_EACH = {
+    FLUSHED_TOPICS: "fsync always",
+    "a topic each, three nodes": "three nodes",
+    REPLICATED_TOPICS: "three nodes, fsync always",
+}
 """Further clusters for a fleet in which each device has its own topic."""
-NAMES = (*CLUSTERS, *VARIANTS, FLUSHED_TOPICS)
+NAMES = (*CLUSTERS, *VARIANTS, FLUSHED_TOPICS, REPLICATED_TOPICS)
 """The cases that are published."""
 
 
@@ -115,7 +120,7 @@ def case(name: str, deployment: Deployment, devices: int = 200, topics: int = 1,
 
 
 def cases(plan: Plan) -> list[Case]:
-    """Returns four kinds of cluster, five other fleets, and a topic for each device in two more clusters."""
+    """Returns four kinds of cluster, five other fleets, and a topic for each device in three more clusters."""
     found = [case(name, deployment) for name, deployment in CLUSTERS.items()]
     found += [case(name, USUAL, **told) for name, told in VARIANTS.items()]
     return found + [case(name, CLUSTERS[cluster], topics=200) for name, cluster in TOPIC_EACH.items()]

@@ -36,6 +36,7 @@ from simulation.transaction_workload import TRANSACTION_TOPICS, TransactionWorkl
 
 from zbroker.broker.partitions.partition import partition_folder
 from zbroker.errors import DataDamaged, ZBrokerError
+from zbroker.log.journal.journal import JournalSettings
 from zbroker.protocol import messages
 from zbroker.testing.simulator.clients import (
     LatestConsumer,
@@ -67,6 +68,14 @@ LINK_DELAYS = (2 * MS, 30 * MS)
 
 BESIDE_TRANSACTIONS = (20 * MS, 200 * MS)
 """Least and most microseconds between two sends of the plain producer, where transactions write too."""
+
+JOURNALS = (
+    JournalSettings(64 << 10, own_flushes=0),
+    JournalSettings(512 << 10, own_flushes=0),
+    JournalSettings(32 << 10, own_flushes=1),
+    JournalSettings(256 << 10),
+)
+"""Small journals take many laps. With fewer own flushes, the few partitions of a run use them."""
 
 GROUP_SHARE = 0.5
 """The share of seeds with a consumer group."""
@@ -152,6 +161,7 @@ class Simulation:
             seed, nodes or chosen, observer=self.invariants, keep=keep, keys=keys,
             session_timeout=rng.choice((400, 1000, 1000)), stall_timeout=STALL_TIMEOUT,
             checkpoint_round=random.Random(f"{seed} checkpoints").choice((300, 1500, 60_000)),
+            journal=random.Random(f"{seed} journal").choice(JOURNALS),
         )  # fmt: skip
         self.faults = Faults(self.cluster, self.profile)
         self.history = History()

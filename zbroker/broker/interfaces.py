@@ -12,6 +12,7 @@ import msgspec
 
 from zbroker.errors import ZBrokerError
 from zbroker.log.checkpoint_scheduler import ROUND_MS
+from zbroker.log.journal.journal import JournalSettings
 from zbroker.protocol.batch import Buffer
 from zbroker.protocol.features import FEATURE_LEVEL
 from zbroker.protocol.messages import ClusterChange, Push, Reply, User
@@ -190,6 +191,7 @@ class BrokerSettings(msgspec.Struct, frozen=True, kw_only=True):
     beacon_interval: int = 500
     checkpoint_round: int = ROUND_MS
     """How often it is recorded how far the logs are on disk; see `zbroker.log.checkpoint_scheduler`."""
+    journal: JournalSettings = JournalSettings()
     offsets_retention: int = 7 * 86_400_000
     """The least that an unused group keeps its offsets. It keeps them longer if its topics keep their records."""
     max_offsets_retention: int = 365 * 86_400_000

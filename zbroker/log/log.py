@@ -424,6 +424,7 @@ class Log:
                 flush=self.checkpointer.segments_to_flush(base) if flushes else [],
                 flush_folder=write.create or self.checkpointer.has_unflushed_names,
                 fill_to=fill_to, trim=self._segment_to_trim() if write.create else None,
+                follows_flushed=self.flushed_offset == self.written_offset,
             )
         )  # fmt: skip
 

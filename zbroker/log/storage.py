@@ -56,12 +56,20 @@ class Files(Protocol):
         """Writes the buffers back to back from a position on. Creates the file if there is none."""
         ...
 
+    def write_back(self, path: str, position: int, data: Buffer) -> None:
+        """Writes acknowledged records into their segment again. Unlike new records, they may use reserved space."""
+        ...
+
     def flush(self, path: str) -> None:
         """Returns once the file's bytes and its size are on the disk itself."""
         ...
 
     def flush_folder(self, folder: str) -> None:
         """Returns once the names in the folder are on the disk itself."""
+        ...
+
+    def flush_together(self, paths: Sequence[str]) -> bool:
+        """Tries to flush files and folders with one flush. Returns False if the caller has to flush each."""
         ...
 
     def truncate(self, path: str, length: int) -> None:
@@ -111,7 +119,7 @@ class _WatchedFiles:
 
 
 class _WatchedLookups:
-    def __init__(self, files: Files, optional: str) -> None:
+    def __init__(self, files: Files, optional: str | None) -> None:
         self._files = files
         self._optional = optional
 
@@ -133,7 +141,7 @@ class _WatchedLookups:
         return getattr(self._files, name)
 
 
-def watch_lookups(files: Files, *, optional: str) -> Files:
+def watch_lookups(files: Files, *, optional: str | None) -> Files:
     """Returns the same files, which raise `ReadFailed` if the disk fails to read a folder or an inode.
 
     Only a request that can be repeated from any point may use them.
@@ -193,6 +201,16 @@ class StorageRequest(msgspec.Struct, eq=False, kw_only=True):
     def may_run_inline(self) -> bool:
         """Whether the reactor may run this itself (`run_inline`): a small write that rarely waits for the disk."""
         return False
+
+    @property
+    def shares_flushes(self) -> bool:
+        """Whether the request consists of short steps with a flush after each, which many logs can take together."""
+        return False
+
+    @property
+    def may_cut_segments(self) -> bool:
+        """Whether the request may cut, replace or remove batches. It then waits until the journal has none of them."""
+        return True
 
     @property
     def disk_evidence(self) -> DiskEvidence:

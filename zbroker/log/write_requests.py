@@ -76,6 +76,7 @@ class Write(StorageRequest):
         flush_folder: the folder has new names, which are not on disk yet.
         fill_to: the size to which the file is filled with zeros behind the batches (see `unused_space`), or 0.
         trim: (base offset, size) of the segment before a new one, if its file has unused space.
+        follows_flushed: everything before the batches is on disk.
     """
 
     base: int
@@ -88,6 +89,14 @@ class Write(StorageRequest):
     flush_folder: bool
     fill_to: int = 0
     trim: tuple[int, int] | None = None
+    follows_flushed: bool = False
+
+    may_cut_segments: ClassVar[bool] = False
+
+    @property
+    def shares_flushes(self) -> bool:
+        """Whether the write saves the epoch table."""
+        return self.epochs is not None
 
     @property
     def may_run_inline(self) -> bool:
@@ -127,11 +136,12 @@ class Write(StorageRequest):
                 durable_file.flush_folder(files, self.owner)
 
     def _write(self, files: Files, path: str) -> None:
-        files.write(path, self.position, self._marked())
+        files.write(path, self.position, self.marked_buffers())
         if self.fill_to:
             unused_space.fill(files, path, self.position + sum(map(len, self.buffers)), self.fill_to)
 
-    def _marked(self) -> list[Buffer]:
+    def marked_buffers(self) -> list[Buffer]:
+        """Returns the bytes that are written: the batches with their flush mark."""
         if self.flushed < 0:
             return self.buffers
         return with_flush_mark(self.buffers, self.owner, self.flushed)
@@ -209,6 +219,16 @@ class Maintenance(StorageRequest):
     first_snapshot: SnapshotSource | None = None
     lost: LostOffsets | None = None
     is_loss_saved: bool = False
+
+    @property
+    def may_cut_segments(self) -> bool:
+        """Whether segments are deleted, or replaced by a compacted segment."""
+        return bool(self.deleted_segments) or self.cleaner_state is not None
+
+    @property
+    def shares_flushes(self) -> bool:
+        """Whether the request saves a checkpoint, and has no long work beside that."""
+        return self.checkpoint is not None and not self.may_cut_segments
 
     def run(self, files: Files) -> bool:
         """Returns whether the checkpoint is saved. If a full disk keeps it from being saved, no segment is deleted.

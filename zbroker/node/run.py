@@ -24,6 +24,7 @@ from zbroker.node import systemd
 from zbroker.node.disk import data_folder_info
 from zbroker.node.disk.data_folder import DataFolder
 from zbroker.node.disk.disk_monitor import DiskMonitor
+from zbroker.node.disk.file_system_flush import FileSystemFlush
 from zbroker.node.disk.files import RealFiles
 from zbroker.node.disk.storage import ThreadedStorage
 from zbroker.node.gateway_process import kafka_gateway, plain_port
@@ -110,7 +111,9 @@ def run_node(
             listener.context, listen, own.address.port, peers, frame_max=limits.frame, key=key
         )
         stack.callback(lambda: peer_transport.close(LINGER_MS))
-        files = RealFiles(str(config.data), allowance.files, folder.reserve)
+        file_system = FileSystemFlush(config.data)
+        stack.callback(file_system.close)
+        files = RealFiles(str(config.data), allowance.files, folder.reserve, file_system)
         storage = ThreadedStorage(files)
         stack.callback(storage.close)
         broker = Broker(
@@ -122,6 +125,7 @@ def run_node(
             random=random.random,
             clock=lambda: time.monotonic_ns() // 1000,
             report=report,
+            raise_format=folder.raise_format,
         )
         listener.is_known = broker.knows_subject
         broker.health.facts.is_exposed = is_exposed

@@ -30,6 +30,8 @@ SERVICES_LEVEL = 7
 """Nodes of this level report their services. Reports are not stored, so the cluster's level need not be raised."""
 SERVICE_OUTCOMES_LEVEL = 8
 """Nodes of this level also report where services have failed."""
+JOURNAL_LEVEL = 9
+"""From this level on, a data folder may have a journal."""
 
 ADDED: dict[str, int] = {
     "User.rate": 3,
@@ -101,7 +103,7 @@ ADDED: dict[str, int] = {
 }
 """The level of everything that was added since: of a struct by its name, and of a field as `Struct.field`."""
 
-FEATURE_LEVEL = max(ADDED.values(), default=BASE_LEVEL)
+FEATURE_LEVEL = max(*ADDED.values(), JOURNAL_LEVEL)
 """The newest feature level that this version understands."""
 
 

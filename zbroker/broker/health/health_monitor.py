@@ -22,6 +22,7 @@ from zbroker.broker.interfaces import BrokerSettings, PeerTransport, ReportEvent
 from zbroker.broker.partitions.replica_manager import ReplicaManager
 from zbroker.errors import DiskFull, LimitReached
 from zbroker.log.damage import merge_ranges, subtract_ranges
+from zbroker.log.journal import frames
 from zbroker.log.lost_offsets import recent_losses
 from zbroker.metadata.health.checks import CLUSTER_CHECKS, NODE_CHECKS, run_checks
 from zbroker.metadata.health.cluster_checks import ClusterFacts
@@ -145,9 +146,11 @@ class HealthMonitor:
     def on_set_aside(self, folders: Iterable[str]) -> None:
         """Takes the names of the folders with records that this node has set aside."""
         topics = self._quorum.cluster_state.topics
+        others = {frames.FOLDER: "any topic in the damaged journal"}
         owners = {folder: folder.partition("-")[0] for folder in folders}
         self.facts.set_aside = {
-            folder: topics[owner].name if owner in topics else owner for folder, owner in owners.items()
+            folder: topics[owner].name if owner in topics else others.get(owner, owner)
+            for folder, owner in owners.items()
         }
 
     def _update_peer_facts(self, handshakes: Mapping[str, Handshake]) -> None:

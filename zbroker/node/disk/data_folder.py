@@ -23,7 +23,7 @@ from zbroker.log import inventory
 from zbroker.log.storage import ReadFailed, without_bad_blocks
 from zbroker.metadata.rollback_protection import next_token
 from zbroker.node.disk import data_folder_info
-from zbroker.node.disk.data_folder_info import FORMAT, IDENTITY, LOCK, PARTIAL, Identity
+from zbroker.node.disk.data_folder_info import FORMAT, IDENTITY, JOURNAL_FORMAT, LOCK, PARTIAL, Identity
 from zbroker.node.disk.disk_reserve import DiskReserve
 from zbroker.node.disk.files import RealFiles
 from zbroker.node.disk.migration import folder as migration
@@ -195,22 +195,33 @@ class DataFolder:
                     "name another with `data:`"
                 ) from None
 
+    def raise_format(self) -> None:
+        """Gives the folder the format that may have a journal.
+
+        Raises:
+            OSError: `node.json` cannot be written.
+        """
+        if self._identity.format < JOURNAL_FORMAT:
+            identity = msgspec.structs.replace(self._identity, format=JOURNAL_FORMAT)
+            self._replace_identity(identity)
+            self._identity = identity
+
     def record_clean_shutdown(self, token: int) -> None:
         """Notes that everything written is on disk. The next start relies on it if the disk still has this token."""
         self._write_identity(msgspec.structs.replace(self._identity, clean=token))
 
     def _write_identity(self, identity: Identity) -> None:
         """Replaces `node.json` atomically."""
-        text = msgspec.json.format(msgspec.json.encode(identity)).decode() + "\n"
         file = self.path / IDENTITY
         try:
-            self._replace_identity(text.encode())
+            self._replace_identity(identity)
         except OSError as error:
             raise DataFolderError(
                 f"{file} cannot be written: {error.strerror}; a node notes there that it starts"
             ) from None
 
-    def _replace_identity(self, data: bytes) -> None:
+    def _replace_identity(self, identity: Identity) -> None:
+        data = msgspec.json.format(msgspec.json.encode(identity)) + b"\n"
         with contextlib.closing(RealFiles(self.path, reserve=self.reserve)) as files:
             files.write(PARTIAL, 0, [data])
             files.truncate(PARTIAL, len(data))

@@ -29,6 +29,8 @@ FORMAT = 2
 The two releases before 0.2.0 both said 1. The second one's folders have the layout of format 2, and keep their number,
 so that this release can be undone. The first one's are told by `is_of_first_release`, and migrated.
 """
+JOURNAL_FORMAT = 3
+"""The format of a folder that has had a journal. Older releases would not replay it, and check only this number."""
 LOCK, IDENTITY = "lock", "node.json"
 PARTIAL = "node.partial"
 FIRST_CLUSTER_ID = "cluster"
@@ -103,9 +105,9 @@ def read_identity(folder: Path, node: str) -> Identity | None:
 
 
 def _check_format(folder: Path, found: _Format) -> None:
-    if not 1 <= found.format <= FORMAT:
+    if not 1 <= found.format <= JOURNAL_FORMAT:
         raise DataFolderError(
-            f"the data folder {folder} has format {found.format}, and this version knows {FORMAT}; "
+            f"the data folder {folder} has format {found.format}, and this version knows {JOURNAL_FORMAT}; "
             f"start {written_by(found.software)}, or a newer one"
         )
 

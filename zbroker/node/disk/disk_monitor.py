@@ -5,10 +5,10 @@ from __future__ import annotations
 import contextlib
 import os
 import threading
-from pathlib import Path
 
 from zbroker.errors import DataFolderError
 from zbroker.log import file_names, set_aside
+from zbroker.log.journal import frames
 from zbroker.node.disk.data_folder import DataFolder
 
 INTERVAL_S = 2.0
@@ -52,7 +52,8 @@ class DiskMonitor:
         if self._folder.exists():
             disk = os.statvfs(self._folder.path)
             self.free = disk.f_bavail * disk.f_frsize
-            copies = Path(self._folder.path, set_aside.FOLDER).glob(f"*/*{file_names.LOG}")
+            aside = self._folder.path / set_aside.FOLDER
+            copies = [*aside.glob(f"*/*{file_names.LOG}"), *aside.glob(f"*/{frames.NAME}")]
             self.set_aside = sorted({copy.parent.name for copy in copies})
             self._folder.fill_spares(self.producers)
         else:

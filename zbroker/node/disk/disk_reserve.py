@@ -4,7 +4,7 @@ New records never use the reserve. These writes may:
 
 - the metadata log and votes;
 - the small files of every log: without them, neither retention nor a deletion of records could free space;
-- the output of compaction, which may take half of the reserve.
+- the output of compaction, and the replay of the journal, which may take half of the reserve.
 
 The reserve is the file `reserve` at the top of the data folder. The file shrinks in steps when space is needed, and
 grows again once the disk has plenty. If the freed space is not the node's to use, `spare_files` take over.

@@ -15,8 +15,10 @@ from pathlib import Path
 
 from zbroker._util.flush import flush
 from zbroker.log import cut_off, file_names, set_aside
+from zbroker.log.journal import frames
 from zbroker.metadata.bootstrap import FOLDER as METADATA_FOLDER
 from zbroker.node.disk.disk_reserve import FULL, DiskReserve
+from zbroker.node.disk.file_system_flush import FileSystemFlush
 from zbroker.node.limits import descriptors
 from zbroker.protocol.batch import Buffer
 
@@ -26,6 +28,7 @@ _COMPACTED = file_names.LOG + file_names.TEMPORARY
 """Files that compaction writes. They may take half of the disk reserve, since compaction frees space in the end. The
 other half is left for small files."""
 _WITHOUT_SPARES = (_COMPACTED, file_names.INDEX + file_names.TEMPORARY)
+_WITHOUT_RESERVE = (f"{cut_off.FOLDER}/", frames.PATH)
 _READ, _WRITE = os.O_RDONLY | os.O_CLOEXEC, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC
 
 
@@ -48,6 +51,7 @@ class RealFiles:
         root: the data folder, which must exist.
         descriptors: the most files that stay open between calls.
         reserve: disk space for everything but new records (see `disk_reserve`).
+        file_system: flushes many files at once.
     """
 
     def __init__(
@@ -55,9 +59,11 @@ class RealFiles:
         root: str | os.PathLike[str],
         descriptors: int = 256,
         reserve: DiskReserve | None = None,
+        file_system: FileSystemFlush | None = None,
     ) -> None:
         self._root = os.fspath(root)
         self._reserve = reserve
+        self._file_system = file_system
         self._limit = descriptors
         self._lock = threading.Lock()
         self._open_files: OrderedDict[str, _OpenFile] = OrderedDict()
@@ -99,6 +105,13 @@ class RealFiles:
             self._write_with_reserve(self._reserve, path, position, buffers)
         else:
             self._write(path, position, buffers)
+
+    def write_back(self, path: str, position: int, data: Buffer) -> None:
+        """Writes acknowledged records again, with up to half of the disk reserve."""
+        if self._reserve is None:
+            self._write(path, position, [data])
+        else:
+            self._reserve.run(lambda: self._write(path, position, [data]), self._reserve.size // 2)
 
     def _write_with_reserve(self, reserve: DiskReserve, path: str, position: int, buffers: Sequence[Buffer]) -> None:
         is_segment = path.endswith(file_names.LOG)
@@ -143,6 +156,10 @@ class RealFiles:
             flush(fd)
         finally:
             os.close(fd)
+
+    def flush_together(self, paths: Sequence[str]) -> bool:
+        """Tries to flush files and folders with one flush. Returns False if the caller has to flush each."""
+        return self._file_system is not None and self._file_system.flush([self._path(path) for path in paths])
 
     def truncate(self, path: str, length: int) -> None:
         """Cuts the file to `length` bytes, or extends it with zeros."""
@@ -266,7 +283,7 @@ def _groups(buffers: Sequence[Buffer]) -> list[Sequence[Buffer]]:
 
 def _may_use_reserve(path: str) -> bool:
     """Whether a write to this file may use the disk reserve: not new records, cut tails or the probe for space."""
-    if path.endswith(file_names.PROBE) or path.startswith(f"{cut_off.FOLDER}/") or f"{file_names.KEPT_TAIL}/" in path:
+    if path.endswith(file_names.PROBE) or path.startswith(_WITHOUT_RESERVE) or f"{file_names.KEPT_TAIL}/" in path:
         return False
     return not path.endswith(file_names.LOG) or path.startswith(f"{METADATA_FOLDER}/")
 

@@ -13,6 +13,8 @@ a full disk needs a flush.
 A log's first small write of a turn needs no request at all (`write_now`). Its later ones wait for the turn's end, so
 that batches which arrive together are written together. If the small writes of a turn have to go to a thread, they go
 together: one thread writes to all those logs, and wakes the reactor once.
+
+If many logs save small files at the same time, as for their first records, their requests run in `lockstep`.
 """
 
 from __future__ import annotations
@@ -27,6 +29,7 @@ from queue import SimpleQueue
 
 from zbroker.log import file_names
 from zbroker.log.storage import Completion, Files, Lane, StorageRequest, execute
+from zbroker.node.disk import lockstep
 from zbroker.protocol.batch import Buffer
 
 THREADS: dict[Lane, int] = {"write": 2, "flush": 2, "read": 2, "compaction": 1, "metadata": 1}
@@ -36,6 +39,8 @@ THREADS_MAX: dict[Lane, int] = {"write": 16, "flush": 16}
 """The most threads of a lane while requests wait."""
 QUEUED_A_THREAD = 4
 """A lane gets another thread when more than so many requests wait per thread."""
+LOCKSTEP_FROM = 8
+"""Requests that can share their flushes run in lockstep while more than so many of them are under way."""
 COMPLETIONS_A_TURN = 128
 """Thousands of logs may be opened or closed together, and clients are served in between."""
 INLINE_MAX_S = 0.01
@@ -70,6 +75,9 @@ class ThreadedStorage:
         os.set_blocking(self._pipe_writer, False)
         self._lanes: dict[Lane, SimpleQueue[list[StorageRequest] | None]] = {lane: SimpleQueue() for lane in THREADS}
         self._threads: dict[Lane, list[threading.Thread]] = {lane: [] for lane in THREADS}
+        self._sharing: set[StorageRequest] = set()
+        """The requests under way that can share their flushes."""
+        self._lockstep = {lane: lockstep.Runner(files, self._complete) for lane in THREADS_MAX}
         for lane, count in THREADS.items():
             for _ in range(count):
                 self._start_thread(lane)
@@ -78,8 +86,14 @@ class ThreadedStorage:
         """Queues a request. Never blocks."""
         if request.may_run_inline:
             self._inline.append(request)
-        else:
-            self._hand_to_thread([request])
+            return
+        if request.shares_flushes and request.lane in self._lockstep:
+            self._sharing.add(request)
+            if len(self._sharing) > LOCKSTEP_FROM:
+                self._on_threads += 1
+                self._lockstep[request.lane].submit(request)
+                return
+        self._hand_to_thread([request])
 
     def write_now(self, folder: str, base: int, position: int, batch: Buffer) -> bool:
         """See `Storage`."""
@@ -147,6 +161,7 @@ class ThreadedStorage:
             completion = self._completions.popleft()
             if completion.request.lane != "read":
                 self._on_threads -= 1
+                self._sharing.discard(completion.request)
             done.append(completion)
         if self._completions:
             self._signal()
@@ -155,6 +170,8 @@ class ThreadedStorage:
     def close(self) -> None:
         """Finishes all queued requests, then ends the threads."""
         self.run_inline()
+        for runner in self._lockstep.values():
+            runner.close()
         for lane, threads in self._threads.items():
             for _ in threads:
                 self._lanes[lane].put(None)
@@ -196,8 +213,11 @@ class ThreadedStorage:
     def _run_thread(self, lane: Lane) -> None:
         queue = self._lanes[lane]
         while (requests := queue.get()) is not None:
-            self._completions.extend([execute(self._files, request) for request in requests])
-            self._signal()
+            self._complete([execute(self._files, request) for request in requests])
+
+    def _complete(self, completions: list[Completion]) -> None:
+        self._completions.extend(completions)
+        self._signal()
 
     def _signal(self) -> None:
         if not self._is_signalled:

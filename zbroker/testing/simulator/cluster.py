@@ -31,6 +31,7 @@ from zbroker.broker.broker import Broker
 from zbroker.broker.interfaces import BrokerSettings, RequestContext
 from zbroker.errors import ZBrokerError
 from zbroker.log.flushed_ends import SaveFlushedEnds
+from zbroker.log.journal.requests import JournalRequest, RemoveJournal, WriteFrame
 from zbroker.log.storage import Completion, StorageRequest
 from zbroker.log.write_requests import Truncate, TruncateFully, Write
 from zbroker.node.peers.peer_address import PeerAddress
@@ -558,7 +559,9 @@ class Process:
 
     def observed(self, completion: Completion) -> None:
         """A disk request has run; the broker does not know yet."""
-        if isinstance(completion.request, SaveFlushedEnds):
+        if isinstance(completion.request, WriteFrame | RemoveJournal) and completion.error is None:
+            self.machine.disk_logs.on_journaled(completion.request.writes)
+        if isinstance(completion.request, SaveFlushedEnds | JournalRequest):
             return  # it belongs to no log
         copy, added, cut = self.machine.disk_logs.on_completion(completion)
         self.cluster.observer.on_write(self, copy, added, cut)

@@ -316,6 +316,14 @@ class SimulatedDisk:
         if room < len(data):
             raise OSError(errno.ENOSPC, "no space left on device", path)
 
+    def write_back(self, path: str, position: int, data: Buffer) -> None:
+        """Writes as `write` does, since this disk has no reserve."""
+        self.write(path, position, [data])
+
+    def flush_together(self, paths: Sequence[str]) -> bool:  # noqa: ARG002
+        """Declines, so that each flush can fail or be interrupted by itself."""
+        return False
+
     def flush(self, path: str) -> None:
         """Flushes a file."""
         if self._count("flush", path):

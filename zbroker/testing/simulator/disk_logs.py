@@ -183,6 +183,13 @@ class DiskLogs:
             self.by_folder.pop(request.owner, None)
         return copy, added, cut
 
+    def on_journaled(self, writes: list[Write]) -> None:
+        """Notes that the journal has completed writes. Every later recovery has to find them."""
+        for write in writes:
+            copy = self.of(write.owner)
+            copy.flushed = copy.written
+            copy.changes += 1
+
     def _write(self, copy: DiskLog, request: Write) -> list[StoredBatch]:
         if request.epochs is not None:
             copy.epoch = _last_epoch(request.epochs)

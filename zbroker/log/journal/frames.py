@@ -1,0 +1,167 @@
+"""The journal's file: a ring of numbered frames, which has a fixed size and is filled with zeros in advance.
+
+Each frame begins on a new page, so that a torn write cannot harm the frame before it. Its further pages begin with a
+zero byte, so that no record's content can pass for the beginning of a frame. The intact frame with the highest number
+says which frames are live. Frames with lower numbers are of earlier laps.
+
+A frame's layout, little-endian: 4 B magic, u64 number, u64 number of the first live frame, u32 length of the body,
+u32 CRC-32C of the 24 bytes before it and the body; then the body, which is a MessagePack array of entries.
+"""
+
+from __future__ import annotations
+
+import struct
+from typing import NamedTuple
+
+import msgspec
+
+from zbroker.log import file_names
+from zbroker.log.segment import read_leniently
+from zbroker.log.storage import Files, watch_reads
+from zbroker.log.unused_space import PAGE, round_up_to_page
+from zbroker.protocol.batch import crc32c
+
+FOLDER = "journal"
+NAME = "frames"
+PATH = f"{FOLDER}/{NAME}"
+
+_MAGIC = b"ZBJF"
+_HEAD = struct.Struct("<4sQQI")
+_CRC = struct.Struct("<I")
+_BODY_AT = _HEAD.size + _CRC.size
+_ENTRY_OVERHEAD = 32
+"""The most bytes that an entry needs beside its folder and its data."""
+
+
+class Entry(msgspec.Struct, array_like=True, gc=False):
+    """Whole batches, and their position in the segment of a log's folder that has this base offset."""
+
+    folder: str
+    base: int
+    position: int
+    data: bytes
+
+    @property
+    def path(self) -> str:
+        """The segment's path."""
+        return file_names.path(self.folder, self.base, file_names.LOG)
+
+
+_decode_entries = msgspec.msgpack.Decoder(list[Entry]).decode
+
+
+class Place(NamedTuple):
+    """A frame's number, and how many bytes of the ring were used before it, in all laps together."""
+
+    number: int
+    distance: int
+
+
+class Ring:
+    """Decides where the next frame lies.
+
+    Attributes:
+        head: the place of the next frame.
+        tail: the place of the first live frame, as the disk knows it.
+    """
+
+    def __init__(self, size: int) -> None:
+        self._size = size
+        self.head = Place(0, 0)
+        self.tail = self.head
+
+    @property
+    def is_half_full(self) -> bool:
+        """Whether live frames take half of the ring."""
+        return self.head.distance - self.tail.distance >= self._size // 2
+
+    def has_room(self, entries: list[Entry]) -> bool:
+        """Returns whether there is room for a frame, and for the empty frame that will retire it."""
+        body = sum([_ENTRY_OVERHEAD + len(entry.folder) + len(entry.data) for entry in entries])
+        length = _frame_length(body)
+        return self._start_of(length) + length + PAGE - self.tail.distance <= self._size
+
+    def add(self, entries: list[Entry], first_live: Place) -> tuple[int, bytes]:
+        """Returns the next frame's position in the file, and its bytes."""
+        frame = _encode(self.head.number, first_live.number, entries)
+        start = self._start_of(len(frame))
+        self.head = Place(self.head.number + 1, start + len(frame))
+        assert self.head.distance - self.tail.distance <= self._size, "a live frame would be overwritten"
+        return start % self._size, frame
+
+    def _start_of(self, length: int) -> int:
+        left_in_lap = self._size - self.head.distance % self._size
+        return self.head.distance if length <= left_in_lap else self.head.distance + left_in_lap
+
+
+def _frame_length(body_length: int) -> int:
+    further_pages = len(range(PAGE, _BODY_AT + body_length, PAGE - 1))
+    return (1 + further_pages) * PAGE
+
+
+def _encode(number: int, first_live: int, entries: list[Entry]) -> bytes:
+    body = msgspec.msgpack.encode(entries)
+    head = _HEAD.pack(_MAGIC, number, first_live, len(body))
+    content = head + _CRC.pack(crc32c(body, crc32c(head))) + body
+    further = [content[at : at + PAGE - 1] for at in range(PAGE, len(content), PAGE - 1)]
+    frame = b"\0".join([content[:PAGE], *further])
+    # The system would have to read a page that is written only in part.
+    return frame.ljust(round_up_to_page(len(frame)), b"\0")
+
+
+class Contents(NamedTuple):
+    """What a journal's file has.
+
+    Attributes:
+        runs: the live entries. Entries that continue each other in a segment are joined.
+        is_damaged: a live frame is missing, or a part of the file is unreadable.
+        torn: the positions of an incomplete last frame; empty if there is none.
+    """
+
+    runs: list[Entry]
+    is_damaged: bool
+    torn: range
+
+
+def read(files: Files, path: str = PATH) -> Contents:
+    """Reads a journal's file."""
+    errors: list[OSError] = []
+    files = watch_reads(files, lambda _, error: errors.append(error))
+    size = files.size(path)
+    bodies: dict[int, bytes] = {}
+    broken: dict[int, range] = {}
+    live = range(0)
+    for position in range(0, size - PAGE + 1, PAGE):
+        magic, number, first_live, length = _HEAD.unpack(read_leniently(files, path, position, _HEAD.size))
+        if magic != _MAGIC:
+            continue
+        place = range(position, min(size, position + _frame_length(length)))
+        body = _intact_body(read_leniently(files, path, position, len(place)), length)
+        if body is None:
+            broken[number] = place
+            continue
+        bodies[number] = body
+        if number >= live.stop:
+            live = range(first_live, number + 1)
+    intact = [bodies[number] for number in live if number in bodies]
+    # A frame is begun only after the frame before it is flushed.
+    is_damaged = bool(errors) or len(intact) < len(live) or live.stop + 1 in broken
+    return Contents(_join_entries(intact), is_damaged, broken.get(live.stop, range(0)))
+
+
+def _intact_body(frame: bytes, length: int) -> bytes | None:
+    content = bytearray(frame)
+    del content[PAGE::PAGE]
+    body = bytes(content[_BODY_AT : _BODY_AT + length])
+    (crc,) = _CRC.unpack_from(frame, _HEAD.size)
+    return body if crc32c(body, crc32c(frame[: _HEAD.size])) == crc else None
+
+
+def _join_entries(bodies: list[bytes]) -> list[Entry]:
+    by_end: dict[tuple[str, int, int], bytearray] = {}
+    for body in bodies:
+        for entry in _decode_entries(body):
+            run = by_end.pop((entry.folder, entry.base, entry.position), bytearray())
+            run += entry.data
+            by_end[entry.folder, entry.base, entry.position + len(entry.data)] = run
+    return [Entry(folder, base, end - len(run), bytes(run)) for (folder, base, end), run in by_end.items()]

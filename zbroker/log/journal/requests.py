@@ -1,0 +1,115 @@
+"""The file work of a running journal."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable
+
+from zbroker.log import durable_file, file_names, os_errors
+from zbroker.log.journal.frames import FOLDER, PATH
+from zbroker.log.storage import Files, Lane, StorageRequest
+from zbroker.log.write_requests import Write
+
+_FILL_STEP = 64 << 10
+
+
+class JournalRequest(StorageRequest, kw_only=True):
+    """A request that belongs to no log."""
+
+    owner: str = FOLDER
+    lane: Lane = "flush"
+
+
+class CreateJournal(JournalRequest):
+    """Creates an empty journal.
+
+    Attributes:
+        raise_format: makes older releases refuse the data folder, because they would not replay the journal.
+    """
+
+    size: int
+    raise_format: Callable[[], None]
+
+    def run(self, files: Files) -> None:
+        """Raises `DiskFull` or `LimitReached` if there is no room for it."""
+        temporary = PATH + file_names.TEMPORARY
+        with os_errors.raising_limits(PATH):
+            try:
+                files.make_folder(FOLDER)
+                for position in range(0, self.size, _FILL_STEP):
+                    files.write(temporary, position, [bytes(min(_FILL_STEP, self.size - position))])
+                files.flush(temporary)
+                self.raise_format()
+                files.rename(temporary, PATH)
+                files.flush_folder(FOLDER)
+                files.flush_folder("")
+            except OSError:
+                with contextlib.suppress(OSError):
+                    files.remove_folder(FOLDER)
+                raise
+
+
+class WriteFrame(JournalRequest):
+    """Writes a frame, and flushes it.
+
+    Attributes:
+        writes: the writes that are complete then.
+        retires: the frame retires the entries whose segments were flushed last.
+    """
+
+    position: int
+    frame: bytes
+    writes: list[Write]
+    retires: bool
+
+    def run(self, files: Files) -> None:
+        """Raises `DiskFull` or `LimitReached` for a limit: a copy-on-write file system needs room to overwrite."""
+        with os_errors.raising_limits(PATH):
+            files.write(PATH, self.position, [self.frame])
+            files.flush(PATH)
+
+
+class FlushSegments(JournalRequest):
+    """Flushes segments, so that their entries can be retired."""
+
+    paths: list[str]
+
+    def run(self, files: Files) -> None:
+        """Raises the errors of `flush_segments`."""
+        flush_segments(files, self.paths)
+
+
+class RemoveJournal(JournalRequest):
+    """Removes the journal, which retires all entries.
+
+    Attributes:
+        writes: the writes whose frame has failed. Their segments are flushed, and they are complete then.
+    """
+
+    writes: list[Write]
+
+    def run(self, files: Files) -> None:
+        """Raises `DiskFull` or `LimitReached` if another try may succeed."""
+        with os_errors.raising_limits(PATH):
+            remove_journal(files)
+
+
+def flush_segments(files: Files, paths: list[str]) -> None:
+    """Flushes segments of several logs.
+
+    Raises:
+        DiskFull, LimitReached: another try may succeed.
+        StorageFailed: a flush failed.
+    """
+    if not files.flush_together(paths):
+        for path in paths:
+            durable_file.flush_or_refuse(files, file_names.parent(path), path)
+
+
+def remove_journal(files: Files) -> None:
+    """Removes the journal's folder for good."""
+    durable_file.remove(files, PATH)
+    with contextlib.suppress(FileNotFoundError):
+        files.flush_folder(FOLDER)  # else a crash could bring back the frames without a replay's markers
+    files.remove_folder(FOLDER)
+    files.flush_folder("")

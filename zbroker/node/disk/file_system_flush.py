@@ -1,0 +1,83 @@
+"""Flushes many files at once by Linux's `syncfs`, where that is as safe as an `fsync` of each, and quicker."""
+
+from __future__ import annotations
+
+import ctypes
+import os
+import re
+import sys
+import threading
+from collections.abc import Sequence
+from pathlib import Path
+
+FILES_MIN = 4
+"""The fewest files that are worth it."""
+DIRTY_MAX = 32 << 20
+"""The most unwritten bytes that the machine may have, because `syncfs` writes other programs' files, too."""
+KERNEL_MIN = (5, 17)
+"""Older kernels hide some errors from `syncfs`."""
+FILE_SYSTEMS = ("ext4", "xfs", "btrfs", "f2fs")
+"""On others, such as FUSE and network file systems, `syncfs` may do less than `fsync`."""
+
+
+class FileSystemFlush:
+    """Flushes the file system of one folder. Thread-safe.
+
+    Create it before the first write: `syncfs` reports the errors since its descriptor was opened.
+    """
+
+    def __init__(self, folder: Path) -> None:
+        self._lock = threading.Lock()
+        self._fd = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+        self._device = os.fstat(self._fd).st_dev
+        self.is_trusted = _is_supported(self._fd)
+
+    def close(self) -> None:
+        """Closes the descriptor."""
+        os.close(self._fd)
+
+    def flush(self, paths: Sequence[str]) -> bool:
+        """Returns True if these files and folders are on disk now, and False if the caller has to flush each."""
+        if len(paths) < FILES_MIN or not self.is_trusted:
+            return False
+        try:
+            if dirty_bytes() > DIRTY_MAX or any(os.stat(path).st_dev != self._device for path in paths):
+                return False
+        except OSError:
+            return False
+        with self._lock:
+            try:
+                syncfs(self._fd)
+                # `syncfs` succeeds on a file system that an error has made read-only, and its last writes may come
+                # after its flush of the disk's cache.
+                os.fsync(self._fd)
+            except OSError:
+                # The error is reported once, and may be of any file. From now on only a file's own flush can tell.
+                self.is_trusted = False
+            return self.is_trusted
+
+
+def syncfs(fd: int) -> None:
+    """Flushes the file system of an open file."""
+    if ctypes.CDLL(None, use_errno=True).syncfs(fd):
+        code = ctypes.get_errno()
+        raise OSError(code, os.strerror(code))
+
+
+def dirty_bytes() -> int:
+    """Returns how much the machine still has to write to its disks."""
+    sizes = re.findall(rb"(?m)^(?:Dirty|Writeback): +(\d+) kB", Path("/proc/meminfo").read_bytes())
+    return sum(map(int, sizes)) * 1024
+
+
+def _is_supported(fd: int) -> bool:
+    version = tuple(map(int, re.findall(r"\d+", os.uname().release)[:2]))
+    if sys.platform != "linux" or version < KERNEL_MIN:
+        return False
+    try:
+        mount = re.search(rb"mnt_id:\s+(\d+)", Path(f"/proc/self/fdinfo/{fd}").read_bytes())
+        mounts = Path("/proc/self/mountinfo").read_bytes()
+    except OSError:
+        return False
+    types = dict(re.findall(rb"(?m)^(\d+) .*? - (\S+)", mounts))
+    return mount is not None and os.fsdecode(types.get(mount[1], b"")) in FILE_SYSTEMS

@@ -1,0 +1,123 @@
+"""Runs requests of many logs side by side, so that they share each of their flushes.
+
+A log's first record needs a folder and several small files, and each step has to be on disk before the next begins.
+Here each request runs unchanged on a thread of its own. A flush waits until all other requests wait for a flush too, or
+have ended. Then one flush serves them all.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Sequence
+from concurrent.futures import Future
+from queue import SimpleQueue
+from typing import Any, cast
+
+from zbroker.log.storage import Completion, Files, StorageRequest, execute
+
+REQUESTS_MAX = 64
+WORKING_MAX = 16
+"""How many requests use the disk at a time. If they cannot share their flushes, other requests wait behind so many."""
+
+
+class Runner:
+    """A thread that runs the waiting requests in groups, and passes each group's completions to `complete`."""
+
+    def __init__(self, files: Files, complete: Callable[[list[Completion]], None]) -> None:
+        self._files = files
+        self._complete = complete
+        self._queue: SimpleQueue[StorageRequest | None] = SimpleQueue()
+        self._thread = threading.Thread(target=self._run, name="storage-groups", daemon=True)
+        self._thread.start()
+
+    def submit(self, request: StorageRequest) -> None:
+        """Queues a request."""
+        self._queue.put(request)
+
+    def close(self) -> None:
+        """Finishes all queued requests, then ends the thread."""
+        self._queue.put(None)
+        self._thread.join()
+
+    def _run(self) -> None:
+        while True:
+            group = [self._queue.get()]
+            while len(group) < REQUESTS_MAX and not self._queue.empty():
+                group.append(self._queue.get())
+            self._complete(run_in_lockstep(self._files, [request for request in group if request is not None]))
+            if group[-1] is None:
+                return
+
+
+def run_in_lockstep(files: Files, requests: Sequence[StorageRequest]) -> list[Completion]:
+    """Runs requests, and returns their completions."""
+    group = _Group(files, len(requests))
+    threads = []
+    without_thread = []
+    for request in requests:
+        thread = threading.Thread(target=group.run, args=(request,), name="storage-lockstep", daemon=True)
+        try:
+            thread.start()
+        except RuntimeError:  # the system allows no more threads
+            without_thread.append(request)
+            group.leave()
+        else:
+            threads.append(thread)
+    for thread in threads:
+        thread.join()
+    return group.completions + [execute(files, request) for request in without_thread]
+
+
+class _Group:
+    """The `Files` of requests that run in lockstep."""
+
+    def __init__(self, files: Files, members: int) -> None:
+        self.completions: list[Completion] = []
+        self._files = files
+        self._members = members
+        self._lock = threading.Lock()
+        self._working = threading.Semaphore(WORKING_MAX)
+        self._paths: list[str] = []
+        self._step: Future[bool] = Future()
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._files, name)
+
+    def run(self, request: StorageRequest) -> None:
+        with self._working:
+            self.completions.append(execute(cast("Files", self), request))
+        self.leave()
+
+    def leave(self) -> None:
+        with self._lock:
+            self._members -= 1
+            self._flush_if_all_wait()
+
+    def flush(self, path: str) -> None:
+        self._share(path, self._files.flush)
+
+    def flush_folder(self, folder: str) -> None:
+        self._share(folder, self._files.flush_folder)
+
+    def _share(self, path: str, own_flush: Callable[[str], None]) -> None:
+        self._working.release()
+        with self._lock:
+            step = self._step
+            self._paths.append(path)
+            self._flush_if_all_wait()
+        try:
+            is_flushed = step.result()
+        finally:
+            self._working.acquire()
+        if not is_flushed:
+            own_flush(path)
+
+    def _flush_if_all_wait(self) -> None:
+        if not self._paths or len(self._paths) < self._members:
+            return
+        try:
+            self._step.set_result(self._files.flush_together(self._paths))
+        except Exception as error:  # the requests fail with it, and do not wait for ever
+            self._step.set_exception(error)
+        self._paths = []
+        self._step = Future()
