@@ -25,6 +25,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from bench import peers, scenarios
+from bench.card import command as card
 from bench.harness import interpreter, keys, results
 from bench.harness.session import Plan, Session
 from bench.peers.base import System
@@ -58,6 +59,8 @@ def main(argv: Sequence[str] | None = None) -> int:
         from bench.probes import history  # it needs the extra `query`
 
         return history.main(argv[1:])
+    if argv[:1] == ["card"]:
+        return card.main(argv[1:])
     if argv[:1] == ["wear"]:
         return wear.main(argv[1:])
     args = arguments(argv)

@@ -9,6 +9,7 @@ import subprocess
 import sys
 
 import pytest
+from support.loop_disk import LoopDisk
 
 from zbroker import Admin, Consumer, Producer
 from zbroker.log import durable_file, file_names, set_aside
@@ -86,24 +87,13 @@ def test_a_spare_that_a_crash_has_left_in_use_is_not_overwritten(files, tmp_path
 @pytest.fixture
 def ext4(tmp_path, monkeypatch):
     """A disk with 5% for the user 65534, who plays root, and not for the nodes."""
-    image = tmp_path / "image"
-    image.touch()
-    os.truncate(image, 192 << 20)
-    disk = tmp_path / "disk"
-    disk.mkdir()
-    try:
-        subprocess.run(["mkfs.ext4", "-q", "-b4096", image], check=True, capture_output=True)
-        subprocess.run(["mount", "-o", "loop,resuid=65534,resgid=65534", image, disk], check=True, capture_output=True)
-    except (OSError, subprocess.CalledProcessError):
-        pytest.skip("only root may mount")
-    disk.chmod(0o777)
     python = tmp_path / "python"
     python.write_text(f'#!/bin/sh\nexec setpriv --bounding-set=-sys_resource {sys.executable} "$@"\n')
     python.chmod(0o755)
     monkeypatch.setattr(sys, "executable", str(python))
-    yield disk
-    subprocess.run(["umount", "-l", disk], check=True)
-    image.unlink()
+    with LoopDisk(tmp_path, 192 << 20, "resuid=65534,resgid=65534") as disk:
+        disk.folder.chmod(0o777)
+        yield disk.folder
 
 
 @pytest.mark.slow

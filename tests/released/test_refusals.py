@@ -6,10 +6,12 @@ import shutil
 import pytest
 from released.programs import count_parts
 from released.programs.shop import records
-from released.releases import SECOND, THIRD
+from released.releases import FOURTH, SECOND, THIRD
 
 from zbroker import Admin, Producer
 from zbroker.backup import backup
+from zbroker.log.journal import frames
+from zbroker.node.disk.files import RealFiles
 from zbroker.protocol.features import FEATURE_LEVEL
 from zbroker.streams.admin import AppAdmin
 from zbroker.testing.nodes import running_node, wait_for
@@ -122,3 +124,27 @@ def test_an_older_node_refuses_the_folder_of_a_new_cluster(install, commit, reas
             node.start(40)
     with Admin(node.start(40).servers) as admin:
         assert "kept" in [topic.name for topic in admin.topics()]
+
+
+def test_an_older_node_refuses_a_folder_with_a_journal_and_changes_nothing(install, node, monkeypatch):
+    def contents():
+        return {path: path.is_file() and path.read_bytes() for path in node.data.rglob("*")}
+
+    with Admin(node.servers) as admin:
+        admin.create_topic("kept", partitions=20)
+    sent = 0
+    with Producer(node.servers) as producer:
+        while not frames.read(RealFiles(node.data, descriptors=0)).runs:
+            for partition in range(20):
+                producer.send("kept", b"x", partition=partition)
+            producer.flush()
+            sent += 20
+    node.kill()
+    before = contents()
+    with monkeypatch.context() as patch:
+        for name, value in install(FOURTH).variables.items():
+            patch.setenv(name, value)
+        with pytest.raises(RuntimeError, match="has format 3, and this version knows 2"):
+            node.start(40)
+    assert contents() == before
+    assert len(records(node.start(40).servers, "kept")) == sent

@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING
 import click
 
 from zbroker._util.text import command_line
-from zbroker.cli.commands.log import read_topic_names
 from zbroker.cli.errors import CommandGroup, check_system
 from zbroker.cli.formatting import format_count
+from zbroker.cli.log_folders import read_topic_names
 from zbroker.cli.parsing import LocalPath, epilog
 from zbroker.cli.terminal import print_error, print_info, print_line
 from zbroker.errors import ConfigError, DataFolderError

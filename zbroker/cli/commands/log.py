@@ -1,11 +1,7 @@
-"""`zbroker log`: shows and verifies the segments in data folders, and compares the replicas of several nodes.
-
-A data folder is known by its `node.json`. Its metadata log has the topics' names, which their folders have not.
-"""
+"""`zbroker log`: shows and verifies the segments in data folders, and compares the replicas of several nodes."""
 
 from __future__ import annotations
 
-import contextlib
 import os
 from collections.abc import Iterator, Sequence
 from itertools import combinations
@@ -15,11 +11,12 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import click
 
 from zbroker._util.text import escape_text
-from zbroker.cli.errors import CommandGroup, check_system
+from zbroker.cli.errors import CommandGroup
 from zbroker.cli.formatting import format_count, format_seconds, format_size, format_timestamp
+from zbroker.cli.log_folders import METADATA, LogFolder, check_journal, find_journaled_logs, find_logs, read_snapshot
 from zbroker.cli.parsing import epilog, json_option
 from zbroker.cli.terminal import on_terminal, print_json, print_line
-from zbroker.errors import DataDamaged, DataFolderError, ZBrokerError
+from zbroker.errors import DataDamaged, ZBrokerError
 from zbroker.formats.escapes import escape_json
 
 if TYPE_CHECKING:
@@ -28,16 +25,9 @@ if TYPE_CHECKING:
     from zbroker.log.segment import DamagedRange
     from zbroker.log.storage import Files
     from zbroker.log.verifier import ScannedBatch, VerificationReport
-    from zbroker.metadata.state import ClusterState
-
-METADATA = "metadata"
-"""Folder of the metadata log."""
 
 METADATA_FILES = frozenset({"vote-state", "cluster-id", "disk-tokens", "snapshot", "incoming-snapshot"})
 """Files beside the metadata log's own."""
-
-LEVELS_UP = 4
-"""How many levels above a segment its data folder may be."""
 
 NAMED_MAX = 5
 """Logs that an error names. The others are only counted."""
@@ -58,12 +48,15 @@ def log() -> None:
 def show(path: Path, records: bool, as_json: bool) -> None:
     """Show every batch, one per line.
 
-    PATH is a .log file, or the folder of a partition, of a topic or of a node. While the node runs, the last batch may
-    be incomplete. A transaction's batches are shown with its outcome, and their records only if it is committed.
+    PATH is a .log file, or the folder of a partition, of a topic, of a node or of its journal. While the node runs, the
+    last batch may be incomplete. A transaction's batches are shown with its outcome, and their records only if it is
+    committed.
     """
     from zbroker.log.verifier import ScannedBatch, StoredMarkers, scan_segment
 
-    for folder in find_logs(path):
+    journaled = find_journaled_logs(path)
+    folders = find_logs(path, may_be_none=bool(journaled))
+    for folder in folders + journaled:
         files = folder.files
         markers = StoredMarkers(files, folder.folder)
         for segment in folder.segments():
@@ -83,6 +76,7 @@ def show(path: Path, records: bool, as_json: bool) -> None:
                 else:
                     for row in rows or ():
                         click.echo(_record_line(row))
+    check_journal(folders)
 
 
 def _batch_line(found: ScannedBatch | DamagedRange) -> str:
@@ -220,7 +214,9 @@ def verify(paths: tuple[Path, ...], as_json: bool) -> None:
     The exit status is 1 if a log is damaged, or if replicas differ. Stop the nodes first: a batch that is being written
     looks damaged. If a node did not stop gracefully, replicas may differ in records that were not committed.
     """
-    found = [VerifiedLog(path, folder, _verify(folder)) for path in paths for folder in find_logs(path)]
+    folders = [(path, folder) for path in paths for folder in find_logs(path)]
+    check_journal([folder for _, folder in folders])
+    found = [VerifiedLog(path, folder, _verify(folder)) for path, folder in folders]
     pairs = compare_replicas(found) if len(paths) > 1 else []
     if as_json:
         reports = [one.report for one in found]
@@ -251,7 +247,7 @@ def _verify(folder: LogFolder) -> VerificationReport:
     if folder.folder == METADATA and (folder.root / "node.json").is_file():
         report.others = [name for name in report.others if name not in METADATA_FILES]
         try:
-            _read_snapshot(folder)
+            read_snapshot(folder)
         except ZBrokerError as error:
             report.problems.append(str(error))
     segment = folder.segment
@@ -382,158 +378,3 @@ def _pair_json(pair: ReplicaPair) -> dict[str, Any]:
     left, right = map(str, pair.paths)
     facts = {**msgspec.structs.asdict(pair.result), "difference": difference}
     return {"log": pair.title, "left": left, "right": right, **facts}
-
-
-# Finding logs -------------------------------------------------------------------------------------
-
-
-class LogFolder(NamedTuple):
-    """A partition's folder, or one segment in it."""
-
-    root: Path
-    folder: str
-    """The path below `root`."""
-    topic: str = ""
-    """The topic's name, or its id if the name is not known."""
-    partition: int = 0
-    segment: str | None = None
-
-    @property
-    def title(self) -> str:
-        """How the output names the log."""
-        return f"{self.topic}/{self.partition}" if self.topic else self.folder
-
-    @property
-    def files(self) -> Files:
-        """The files below `root`."""
-        check_system()
-        from zbroker.node.disk.files import RealFiles
-
-        return RealFiles(str(self.root), descriptors=8)
-
-    def segments(self) -> list[str]:
-        """The segments' paths below `root`, in the order of their offsets."""
-        from zbroker.log.cleaner.state import segment_paths
-
-        if self.segment is not None:
-            return [self.segment]
-        return [path for _, path in segment_paths(self.files, self.folder)]
-
-
-def find_logs(path: Path) -> list[LogFolder]:
-    """The logs at or below a path.
-
-    Raises:
-        DataFolderError: there is none.
-    """
-    if not path.exists():
-        hint = " (a partition gets its folder with its first record)" if "topics" in path.parts else ""
-        raise DataFolderError(f"there is no {path}{hint}; give a .log file, or a folder with logs")
-    whole = path.absolute()
-    names: dict[Path, dict[str, str]] = {}
-    if whole.is_file():
-        if not _is_segment(whole.name):
-            raise DataFolderError(f"{path} is not a segment; expected a name of 20 digits and .log, or a folder")
-        found = _log_folder(whole.parent, names)
-        return [found._replace(segment=f"{found.folder}/{whole.name}")]
-    found_folders = dict.fromkeys([*_partition_folders(whole), *_listed_folders(whole)])
-    folders = [_log_folder(folder, names) for folder in found_folders]
-    if not folders:
-        raise DataFolderError(f"there is no log in {path}; give a .log file or a data folder")
-    return folders
-
-
-def _partition_folders(path: Path) -> Iterator[Path]:
-    from zbroker.log import cut_off, file_names
-
-    for folder, inner, names in os.walk(path):
-        if cut_off.FOLDER in inner:
-            inner.remove(cut_off.FOLDER)  # its torn writes say nothing about the logs
-        inner[:] = [name for name in inner if not name.endswith(file_names.KEPT_TAIL)]
-        inner.sort(key=lambda name: (not name.isdigit(), int(name) if name.isdigit() else 0, name))
-        if "checkpoint" in names or "epochs" in names or any(map(_is_segment, names)):
-            yield Path(folder)
-
-
-def _listed_folders(path: Path) -> list[Path]:
-    """Returns the folders at or below a path that have to exist, by the inventory of their data folder."""
-    from zbroker.log import inventory
-
-    data = _data_folder(path)
-    if data is None:
-        return []
-    listed = (data / folder for folder in inventory.listed_folders(LogFolder(data, "").files))
-    return [folder for folder in listed if folder.is_relative_to(path)]
-
-
-def _data_folder(folder: Path) -> Path | None:
-    """Returns the data folder that a folder is, or is in."""
-    above = [folder, *folder.parents][: LEVELS_UP + 1]
-    return next((each for each in above if (each / "node.json").is_file()), None)
-
-
-def _is_segment(name: str) -> bool:
-    from zbroker.log import file_names
-
-    return file_names.offset_of(name, file_names.LOG) is not None
-
-
-def _log_folder(folder: Path, names: dict[Path, dict[str, str]]) -> LogFolder:
-    """A partition's folder with its topic's name.
-
-    Args:
-        names: topics' names by id, for each data folder that was already read.
-    """
-    data = _data_folder(folder)
-    if data is None or data == folder:
-        return LogFolder(folder.parent, folder.name)
-    if data not in names:
-        names[data] = read_topic_names(data)
-    relative = folder.relative_to(data).as_posix()
-    if folder.name.isdecimal() and folder.parent != data:
-        topic_id = folder.parent.name
-        return LogFolder(data, relative, names[data].get(topic_id, topic_id), int(folder.name))
-    return LogFolder(data, relative)
-
-
-def read_topic_names(data: Path, *, with_deleted: bool = True) -> dict[str, str]:
-    """Topics' names by id, from the snapshot and the log of a data folder's metadata. Skips what is damaged."""
-    from zbroker.log.segment import DamagedRange
-    from zbroker.log.verifier import scan_segment
-    from zbroker.metadata.records import TopicCreated, TopicDeleted, decode
-    from zbroker.protocol.batch import decode_records
-
-    folder = LogFolder(data, METADATA)
-    files = folder.files
-    topics: dict[str, str] = {}
-    with contextlib.suppress(ZBrokerError):
-        topics.update((topic.topic_id, topic.name) for topic in _read_snapshot(folder).topics.values())
-    for segment in folder.segments():
-        for found in scan_segment(files, segment):
-            if isinstance(found, DamagedRange) or not found.payload_intact or found.header.is_control:
-                continue
-            with contextlib.suppress(ZBrokerError):
-                batch = files.read(segment, found.position, found.header.size)
-                for row in decode_records(batch, 0, found.header):
-                    record = decode(row[2]) if row is not None else None
-                    if isinstance(record, TopicCreated):
-                        topics[record.topic_id] = record.name
-                    elif isinstance(record, TopicDeleted) and not with_deleted:
-                        topics.pop(record.topic_id, None)
-    return topics
-
-
-def _read_snapshot(metadata: LogFolder) -> ClusterState:
-    """The state in a metadata log's snapshot, or an empty one if there is no snapshot.
-
-    Raises:
-        DataDamaged, UnsupportedVersion: it cannot be read.
-    """
-    from zbroker.metadata.raft import snapshot_file
-    from zbroker.metadata.state import ClusterState
-
-    path = f"{metadata.folder}/{snapshot_file.NAME}"
-    size = metadata.files.size(path)
-    if size < 0:
-        return ClusterState()
-    return snapshot_file.decode(metadata.files.read(path, 0, size), path).state

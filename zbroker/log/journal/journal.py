@@ -154,11 +154,14 @@ class Journal:
         is_alone = len(self._waiting) == 1 and len(self._own_flushes) < self._settings.own_flushes
         if self.state == "ready" and not is_alone and self._stage_frame():
             return
-        for write in self._waiting:
+        many = max(2 * self._settings.own_flushes, 1)
+        # The journal will be there before the disk has flushed hundreds of segments.
+        count = max(many - len(self._own_flushes), 0) if self.state == "creating" else len(self._waiting)
+        for write in self._waiting[:count]:
             self._own_flushes.add(write)
             self._run(write)
-        self._waiting.clear()
-        is_needed = len(self._own_flushes) >= 2 * self._settings.own_flushes
+        del self._waiting[:count]
+        is_needed = len(self._own_flushes) >= many
         if is_needed and self.state == "absent" and self._now >= self._retry_at and self._is_allowed():
             self.state = "creating"
             self._storage.submit(CreateJournal(size=self._settings.size, raise_format=self._raise_format))

@@ -12,8 +12,9 @@ from pathlib import Path
 
 FILES_MIN = 4
 """The fewest files that are worth it."""
-DIRTY_MAX = 32 << 20
-"""The most unwritten bytes that the machine may have, because `syncfs` writes other programs' files, too."""
+WAIT_A_FILE_S = 0.02
+WAIT_MAX_S = 2.0
+"""How long `syncfs` is waited for. It writes other programs' files, too, and these may be large."""
 KERNEL_MIN = (5, 17)
 """Older kernels hide some errors from `syncfs`."""
 FILE_SYSTEMS = ("ext4", "xfs", "btrfs", "f2fs")
@@ -30,31 +31,44 @@ class FileSystemFlush:
         self._lock = threading.Lock()
         self._fd = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         self._device = os.fstat(self._fd).st_dev
+        self._overdue: threading.Thread | None = None
         self.is_trusted = _is_supported(self._fd)
 
     def close(self) -> None:
         """Closes the descriptor."""
-        os.close(self._fd)
+        fd = self._fd
+        self._fd = -1  # an overdue flush must not use another file with this number
+        os.close(fd)
 
     def flush(self, paths: Sequence[str]) -> bool:
         """Returns True if these files and folders are on disk now, and False if the caller has to flush each."""
         if len(paths) < FILES_MIN or not self.is_trusted:
             return False
-        try:
-            if dirty_bytes() > DIRTY_MAX or any(os.stat(path).st_dev != self._device for path in paths):
-                return False
-        except OSError:
+        if self._overdue is not None and self._overdue.is_alive():
             return False
+        thread = threading.Thread(target=self._flush_all, name="storage-syncfs", daemon=True)
+        try:
+            if any(os.stat(path).st_dev != self._device for path in paths):
+                return False
+            thread.start()
+        except (OSError, RuntimeError):  # a file is missing, or the system allows no more threads
+            return False
+        thread.join(min(WAIT_A_FILE_S * len(paths), WAIT_MAX_S))
+        if thread.is_alive():
+            self._overdue = thread
+            return False
+        return self.is_trusted
+
+    def _flush_all(self) -> None:
         with self._lock:
             try:
                 syncfs(self._fd)
                 # `syncfs` succeeds on a file system that an error has made read-only, and its last writes may come
                 # after its flush of the disk's cache.
                 os.fsync(self._fd)
-            except OSError:
+            except Exception:
                 # The error is reported once, and may be of any file. From now on only a file's own flush can tell.
                 self.is_trusted = False
-            return self.is_trusted
 
 
 def syncfs(fd: int) -> None:
@@ -62,12 +76,6 @@ def syncfs(fd: int) -> None:
     if ctypes.CDLL(None, use_errno=True).syncfs(fd):
         code = ctypes.get_errno()
         raise OSError(code, os.strerror(code))
-
-
-def dirty_bytes() -> int:
-    """Returns how much the machine still has to write to its disks."""
-    sizes = re.findall(rb"(?m)^(?:Dirty|Writeback): +(\d+) kB", Path("/proc/meminfo").read_bytes())
-    return sum(map(int, sizes)) * 1024
 
 
 def _is_supported(fd: int) -> bool:

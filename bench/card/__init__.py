@@ -1,0 +1,1 @@
+"""A node with many topics on a slow SD card."""

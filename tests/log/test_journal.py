@@ -1,0 +1,290 @@
+"""The journal below several logs, on a simulated disk."""
+
+import errno
+
+import pytest
+from log.journal_world import Node, run_history
+from support.seeds import seeds
+
+from zbroker.errors import DiskFull, LimitReached
+from zbroker.log import cut_off, execute, set_aside
+from zbroker.log.journal import frames, journal, retirement
+from zbroker.log.journal.journal import JournalSettings
+from zbroker.log.journal.requests import FlushSegments, WriteFrame
+from zbroker.log.unused_space import PAGE
+from zbroker.log.write_requests import Truncate, delete_folder
+from zbroker.testing.simulator.disk import PowerLost
+
+SET_ASIDE = ["journal-damaged-1"]
+
+
+def journaled():
+    """Returns a node whose logs each have two flushed batches, and three more that are only in the journal."""
+    node = Node()
+    node.write_to_all(5)
+    assert [member.log.flushed_offset for member in node.members] == [5] * 4
+    assert len(frames.read(node.disk).runs) == 4
+    return node
+
+
+def refuse(disk, operation, prefix, code=errno.ENOSPC):
+    def hook(kind, path):
+        if kind == operation and path.startswith(prefix):
+            raise OSError(code, "refused")
+
+    disk.hook = hook
+
+
+def last_frame(node):
+    return node.disk.read(frames.PATH, 0, 1 << 20).rindex(b"ZBJF")
+
+
+@pytest.mark.parametrize("seed", seeds(120))
+def test_random_histories_keep_what_is_flushed_and_bring_back_nothing(seed):
+    assert run_history(seed).requests["Replay"] > 1
+
+
+def skip_the_journals_flush(patch):
+    patch.setattr(WriteFrame, "run", lambda self, files: files.write(frames.PATH, self.position, [self.frame]))
+
+
+def replay_after_a_truncation(patch):
+    patch.setattr(Truncate, "may_cut_segments", False)
+
+
+def journal_behind_unflushed_bytes(patch):
+    patch.setattr(journal, "_may_get_entry", lambda write: not write.flush_folder and write.epochs is None)
+
+
+def retire_without_a_flush(patch):
+    patch.setattr(FlushSegments, "run", lambda *_: None)
+
+
+@pytest.mark.parametrize(
+    ("mistake", "symptom"),
+    [
+        (skip_the_journals_flush, "lost"),
+        (replay_after_a_truncation, "came back|lost|changed"),
+        (journal_behind_unflushed_bytes, "lost"),
+        (retire_without_a_flush, "lost"),
+    ],
+)
+def test_a_mistake_is_noticed(monkeypatch, mistake, symptom):
+    mistake(monkeypatch)
+    with pytest.raises(AssertionError, match=f"^({symptom}):"):
+        list(map(run_history, range(10)))
+
+
+def test_many_logs_share_a_flush_and_few_logs_need_no_journal():
+    node = Node(logs=50, settings=JournalSettings(256 << 10))
+    node.write_to_all()
+    for member in node.members[:3]:
+        member.append()
+    node.run()
+    assert not node.is_format_raised
+    node.write_to_all()
+    assert node.is_format_raised
+    flushes = node.disk.flushes
+    node.write_to_all()
+    assert node.disk.flushes == flushes + 3
+    written = node.requests["WriteFrame"]
+    node.members[0].fill(3)
+    for member in node.members:
+        member.append(size=journal.WRITE_MAX)
+    node.run()
+    assert node.requests["WriteFrame"] == written
+
+
+@pytest.mark.parametrize("reason", ["not allowed", "no room"])
+def test_logs_work_without_a_journal(reason):
+    node = Node()
+    node.is_allowed = reason == "no room"
+    node.disk.free_bytes = 100_000
+    node.write_to_all(5)
+    assert frames.FOLDER not in node.disk.list("")
+    assert not node.is_format_raised
+    assert [member.log.flushed_offset for member in node.members] == [5] * 4
+
+
+def test_a_clean_stop_leaves_whole_segments_and_no_journal():
+    node = journaled()
+    node.stop()
+    assert node.journal.is_closed
+    node.drop_unflushed()
+    assert frames.FOLDER not in node.disk.list("")
+    node.start()
+    node.check()
+
+
+def test_a_quiet_node_retires_its_entries():
+    node = journaled()
+    node.tick(retirement.AGE_MAX_MS)
+    node.run()
+    assert frames.read(node.disk).runs == []
+
+
+def test_a_replay_can_be_interrupted_at_each_step():
+    for step in range(1, 14):
+        node = journaled()
+        node.drop_unflushed()
+        node.disk.crash_at = node.disk.operations + step
+        node.start()
+        with pytest.raises(PowerLost):
+            node.run()
+        node.drop_unflushed()
+        node.start()
+        node.check()
+
+
+@pytest.mark.parametrize("operation", ["write", "flush"])
+def test_a_journal_that_cannot_be_overwritten_is_given_up(operation):
+    node = journaled()
+    refuse(node.disk, operation, frames.PATH)
+    node.members[0].truncate(4)
+    node.members[1].append()
+    node.run()
+    assert [member.log.flushed_offset for member in node.members] == [4, 6, 5, 5]
+    node.drop_unflushed()
+    assert frames.FOLDER not in node.disk.list("")
+    node.start()
+    node.check()
+
+
+def test_nothing_is_retired_while_another_flush_may_have_taken_the_error():
+    node = journaled()
+    node.members[0].append(size=journal.WRITE_MAX)
+    node.disk.fail_flushes = 1
+    late = execute(node.disk, node.storage._waiting.pop())
+    node.members[1].truncate(4)
+    node.run()
+    node.storage.deliver(late)
+    node.run()
+    assert node.requests["FlushSegments"] == 1
+    assert node.journal.error is late.error
+    node.disk.lose_power()
+    node.start()
+    node.check()
+
+
+def test_a_log_that_cannot_be_replayed_stays_closed_and_keeps_its_entries():
+    node = journaled()
+    blocked, other = node.members[:2]
+    node.drop_unflushed()
+    refuse(node.disk, "write", blocked.folder)
+    node.start()
+    node.wait(3)
+    assert blocked.log.state == "opening"
+    assert isinstance(blocked.log.limit_error, DiskFull)
+    other.truncate(3)
+    node.run()
+    node.disk.lose_power()
+    node.start()
+    node.wait(3)
+    node.disk.hook = None
+    node.wait(3)
+    node.check()
+    assert [member.log.end_offset for member in node.members] == [5, 3, 5, 5]
+    assert node.disk.list("") == ["inventory", "topics"]
+
+
+def test_a_log_that_cannot_be_replayed_can_be_deleted():
+    node = journaled()
+    blocked = node.members.pop()
+    refuse(node.disk, "write", blocked.folder)
+    node.start()
+    node.run()
+    delete_folder(node.journal, blocked.folder)
+    node.wait(5)
+    assert node.disk.list("topics/t") == ["0", "1", "2"]
+    assert node.disk.list("") == ["inventory", "topics"]
+
+
+def test_the_deletion_of_a_topic_retires_its_entries():
+    node = journaled()
+    delete_folder(node.journal, "topics/t")
+    node.run()
+    assert node.disk.list("topics") == []
+    assert frames.read(node.disk).runs == []
+
+
+def test_logs_wait_while_the_journal_is_unreadable_for_a_moment():
+    node = journaled()
+    node.drop_unflushed()
+    node.disk.fails_read = frames.PATH.__eq__
+    node.start()
+    node.wait(20)
+    assert all(isinstance(member.log.limit_error, LimitReached) for member in node.members)
+    node.disk.fails_read = None
+    node.wait(3)
+    node.check()
+    assert not node.disk.list(set_aside.FOLDER)
+
+
+@pytest.mark.parametrize("damage", ["flipped body", "flipped header", "bad block"])
+def test_a_damaged_journal_is_set_aside_and_its_intact_frames_are_replayed(damage):
+    node = Node()
+    node.write_to_all(3)
+    for member in node.members:
+        node.disk.flush(member.segment(0))
+    node.write_to_all(2)
+    node.drop_unflushed()
+    if damage == "bad block":
+        node.disk.make_unreadable(frames.PATH, 100, 1)
+    else:
+        node.disk.flip_bits(frames.PATH, 100 if damage == "flipped body" else 1)
+    node.start()
+    node.wait(70)
+    node.check()
+    assert node.disk.list(set_aside.FOLDER) == SET_ASIDE
+
+
+def test_a_torn_last_frame_is_kept_and_is_no_finding():
+    node = journaled()
+    node.disk.flip_bits(frames.PATH, last_frame(node) + 100)
+    node.start()
+    node.check()
+    assert node.disk.list(cut_off.FOLDER) == ["00000001-journal"]
+    assert not node.disk.list(set_aside.FOLDER)
+
+
+def test_entries_whose_retirement_the_disk_has_lost_overwrite_no_batch():
+    node = journaled()
+    old = node.disk.durable(frames.PATH)
+    node.members[0].truncate(3)
+    node.run()
+    node.members[0].fill(3, size=33)
+    node.disk.write(frames.PATH, 0, [old])
+    node.start()
+    node.check()
+    assert node.disk.list(set_aside.FOLDER) == SET_ASIDE
+
+
+def test_a_replay_replaces_garbage():
+    node = journaled()
+    run = frames.read(node.disk).runs[0]
+    node.disk.write(run.path, run.position + 10, [b"\xff" * 100])
+    node.start()
+    node.check()
+    assert not node.disk.list(set_aside.FOLDER)
+
+
+def test_a_replay_creates_no_segment_and_keeps_the_entries_of_a_lost_one():
+    node = journaled()
+    lost = node.members.pop()
+    node.disk.lose_file(lost.segment(0))
+    node.start()
+    node.check()
+    assert lost.names(".log") == []
+    assert node.disk.list(set_aside.FOLDER) == SET_ASIDE
+
+
+def test_no_content_passes_for_a_frame():
+    forger = frames.Ring(1 << 20)
+    forger.head = frames.Place(99, 0)
+    forged = forger.add([], forger.head)[1][:40]
+    disk = Node(logs=0).disk
+    for padding in range(PAGE - 80, PAGE):
+        ring = frames.Ring(1 << 20)
+        entries = [frames.Entry("topics/t/0", 0, 0, b"x" * padding + forged)]
+        disk.write("file", 0, [ring.add(entries, ring.tail)[1]])
+        assert frames.read(disk, "file") == (entries, False, range(0))

@@ -1,0 +1,98 @@
+"""Requests that share their flushes, and when `syncfs` is believed."""
+
+import errno
+import os
+import threading
+
+import pytest
+
+from zbroker.log import StorageRequest
+from zbroker.node.disk import file_system_flush
+from zbroker.node.disk.file_system_flush import FileSystemFlush
+from zbroker.node.disk.lockstep import run_in_lockstep
+
+
+class Steps(StorageRequest):
+    count: int
+
+    def run(self, files):
+        for step in range(self.count):
+            path = f"{self.owner}/{step}"
+            files.flush(path)
+            assert any(path in flushed for flushed in files.flushes)
+        return self.count
+
+
+class CountingFiles:
+    def __init__(self, shares):
+        self.shares = shares
+        self.flushes = []
+
+    def flush_together(self, paths):
+        if self.shares:
+            self.flushes.append(list(paths))
+        return self.shares
+
+    def flush(self, path):
+        if path == "3/1":
+            raise OSError(errno.EIO, "lost")
+        self.flushes.append([path])
+
+
+def run(files, count):
+    requests = [Steps(owner=str(number), lane="flush", count=number % 4) for number in range(count)]
+    return {int(done.request.owner): done.result for done in run_in_lockstep(files, requests)}
+
+
+def test_requests_of_different_lengths_take_one_flush_for_each_step():
+    files = CountingFiles(shares=True)
+    assert run(files, 40) == {number: number % 4 for number in range(40)}
+    assert list(map(len, files.flushes)) == [30, 20, 10]
+
+
+def test_without_a_shared_flush_each_request_gets_the_result_of_its_own():
+    assert run(CountingFiles(shares=False), 6) == {0: 0, 1: 1, 2: 2, 3: None, 4: 0, 5: 1}
+
+
+def test_requests_run_although_the_system_allows_no_more_threads(monkeypatch):
+    starts = [threading.Thread.start] * 4
+
+    def start(thread):
+        if not starts:
+            raise RuntimeError("can't start new thread")
+        starts.pop()(thread)
+
+    monkeypatch.setattr(threading.Thread, "start", start)
+    assert run(CountingFiles(shares=True), 8) == {number: number % 4 for number in range(8)}
+
+
+@pytest.fixture
+def flush(tmp_path, monkeypatch):
+    monkeypatch.setattr(file_system_flush, "syncfs", lambda _: None)
+    monkeypatch.setattr(file_system_flush, "WAIT_A_FILE_S", 60)
+    monkeypatch.setattr(file_system_flush, "WAIT_MAX_S", 60)
+    file_system = FileSystemFlush(tmp_path)
+    file_system.is_trusted = True
+    yield lambda *more: file_system.flush([str(tmp_path)] * 4 + list(more))
+    file_system.close()
+
+
+def test_syncfs_does_not_count_for_a_missing_file_or_another_file_system(flush, tmp_path):
+    assert not flush(str(tmp_path / "missing"))
+    assert not flush(os.devnull)
+    assert flush()
+
+
+def test_syncfs_is_never_believed_again_after_an_error(flush, monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setattr(file_system_flush, "syncfs", lambda _: os.close(-1))
+        assert not flush()
+    assert not flush()
+
+
+def test_a_syncfs_that_takes_long_is_not_waited_for(flush, monkeypatch):
+    ended = threading.Event()
+    monkeypatch.setattr(file_system_flush, "syncfs", lambda _: ended.wait())
+    monkeypatch.setattr(file_system_flush, "WAIT_A_FILE_S", 0)
+    assert not flush()
+    ended.set()

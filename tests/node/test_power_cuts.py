@@ -1,0 +1,113 @@
+"""A real node on a real file system that drops everything that is not flushed."""
+
+import contextlib
+import json
+import random
+import shutil
+from collections import defaultdict
+
+import pytest
+from click.testing import CliRunner
+from support.loop_disk import LoopDisk
+
+from zbroker import Admin, Consumer, Producer, ZBrokerError
+from zbroker.cli.commands.log import show, verify
+from zbroker.log.journal import frames
+from zbroker.testing.nodes import running_node, wait_for
+
+pytestmark = pytest.mark.slow
+PARTITIONS = 24
+
+
+@pytest.fixture
+def disk(tmp_path):
+    with LoopDisk(tmp_path, 1 << 30, "commit=300") as disk:
+        (disk.folder / "data").mkdir()
+        (tmp_path / "data").symlink_to(disk.folder / "data")
+        yield disk
+
+
+def stored(node, topic):
+    """Returns the values of each partition."""
+    values = defaultdict(list)
+    with Consumer(node.servers, topic, start="earliest", until_end=True) as consumer:
+        for record in consumer:
+            values[record.partition].append(record.value)
+    return values
+
+
+def losses(node):
+    with Admin(node.servers) as admin:
+        return [finding.sentence for finding in admin.cluster().findings if finding.code.startswith("records_")]
+
+
+def write_until_the_power_goes(node, disk, topic, rng):
+    """Cuts the power right after a random acknowledgement. Returns the values that were sent, with their deliveries."""
+    sent = []
+    producer = Producer(node.servers, linger_ms=0)
+    size = rng.choice((30, 3000, 17_000))
+    for number in range(PARTITIONS + rng.randint(1, rng.choice((PARTITIONS, 300, 3000)))):
+        if number >= PARTITIONS:
+            sent[-PARTITIONS][1].result(60)
+        value = rng.randbytes(rng.randint(8, size))
+        sent.append((value, producer.send(topic, value, partition=number % PARTITIONS)))
+    disk.cut_power()
+    node.kill()
+    with contextlib.suppress(ZBrokerError):
+        producer.close(timeout=0)
+    return sent
+
+
+@pytest.mark.parametrize("cuts", [2, pytest.param(40, marks=[pytest.mark.long, pytest.mark.timeout(900)])])
+def test_each_acknowledged_record_is_there_after_a_power_cut(tmp_path, disk, cuts):
+    rng = random.Random(cuts)
+    with running_node(tmp_path) as node:
+        for cut in range(cuts):
+            topic = f"cut-{cut}"
+            with Admin(node.servers) as admin:
+                admin.create_topic(topic, partitions=PARTITIONS, segment_size=rng.choice(("64KiB", "16MiB")))
+            sent = write_until_the_power_goes(node, disk, topic, rng)
+            disk.switch_on()
+            values = stored(node.start(), topic)
+            for partition in range(PARTITIONS):
+                own = sent[partition::PARTITIONS]
+                acknowledged = sum(delivery.exception() is None for _, delivery in own)
+                count = max(acknowledged, len(values[partition]))
+                assert values[partition] == [value for value, _ in own[:count]], (cut, partition)
+            assert losses(node) == []
+            with Admin(node.servers) as admin:
+                admin.delete_topic(topic)
+
+
+def shown_values(path):
+    lines = CliRunner().invoke(show, [str(path), "--records", "--json"]).stdout.splitlines()
+    return {record["value"] for line in lines for record in json.loads(line).get("records") or ()}
+
+
+def test_records_that_are_only_in_the_journal_are_shown_and_its_damage_is_a_finding(tmp_path, disk):
+    with running_node(tmp_path) as node:
+        with Admin(node.servers) as admin:
+            admin.create_topic("t", partitions=PARTITIONS)
+        journal = node.data / frames.PATH
+        sent = set()
+        with Producer(node.servers) as producer:
+            while not journal.exists() or journal.read_bytes().count(b"ZBJF") < 5:
+                for partition in range(PARTITIONS):
+                    sent.add(value := f"record {len(sent)}")
+                    producer.send("t", value.encode(), partition=partition)
+                producer.flush()
+        disk.cut_power()
+        node.kill()
+        disk.switch_on()
+        assert "are only in the journal; start the node" in str(CliRunner().invoke(verify, [str(node.data)]).exception)
+        in_segments = shown_values(node.data / "topics")
+        assert in_segments < sent
+        assert in_segments | shown_values(journal.parent) == sent
+        with journal.open("r+b") as file:
+            file.write(b"?")
+        intact = shown_values(journal.parent)
+        node.start()
+        wait_for(lambda: "the damaged journal" in str(losses(node)), 30, "the finding")
+        assert shown_values(node.data / "set-aside") == intact
+        shutil.rmtree(node.data / "set-aside")
+        wait_for(lambda: "the damaged journal" not in str(losses(node)), 30, "the end of the finding")

@@ -1,0 +1,226 @@
+"""Finds the logs at or below a path, without a node.
+
+A data folder is known by its `node.json`. Its metadata log has the topics' names, which their folders have not.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, NamedTuple
+
+from zbroker.cli.errors import check_system
+from zbroker.cli.formatting import format_count
+from zbroker.cli.terminal import print_error
+from zbroker.errors import DataFolderError, ZBrokerError
+
+if TYPE_CHECKING:
+    from zbroker.log.storage import Files
+    from zbroker.metadata.state import ClusterState
+
+METADATA = "metadata"
+"""Folder of the metadata log."""
+
+LEVELS_UP = 4
+"""How many levels above a segment its data folder may be."""
+
+
+class LogFolder(NamedTuple):
+    """A partition's folder, or one segment in it."""
+
+    root: Path
+    folder: str
+    """The path below `root`."""
+    topic: str = ""
+    """The topic's name, or its id if the name is not known."""
+    partition: int = 0
+    segment: str | None = None
+    entries: Files | None = None
+    """A journal's entries as segments, if `root` is a journal."""
+
+    @property
+    def title(self) -> str:
+        """How the output names the log."""
+        return f"{self.topic}/{self.partition}" if self.topic else self.folder
+
+    @property
+    def files(self) -> Files:
+        """The files below `root`."""
+        if self.entries is not None:
+            return self.entries
+        check_system()
+        from zbroker.node.disk.files import RealFiles
+
+        return RealFiles(str(self.root), descriptors=8)
+
+    def segments(self) -> list[str]:
+        """The segments' paths below `root`, in the order of their offsets."""
+        from zbroker.log.cleaner.state import segment_paths
+
+        if self.segment is not None:
+            return [self.segment]
+        return [path for _, path in segment_paths(self.files, self.folder)]
+
+
+def find_logs(path: Path, *, may_be_none: bool = False) -> list[LogFolder]:
+    """The logs at or below a path.
+
+    Raises:
+        DataFolderError: there is none.
+    """
+    if not path.exists():
+        hint = " (a partition gets its folder with its first record)" if "topics" in path.parts else ""
+        raise DataFolderError(f"there is no {path}{hint}; give a .log file, or a folder with logs")
+    whole = path.absolute()
+    names: dict[Path, dict[str, str]] = {}
+    if whole.is_file():
+        if not _is_segment(whole.name):
+            raise DataFolderError(f"{path} is not a segment; expected a name of 20 digits and .log, or a folder")
+        found = _log_folder(whole.parent, names)
+        return [found._replace(segment=f"{found.folder}/{whole.name}")]
+    found_folders = dict.fromkeys([*_partition_folders(whole), *_listed_folders(whole)])
+    folders = [_log_folder(folder, names) for folder in found_folders]
+    if not folders and not may_be_none:
+        raise DataFolderError(f"there is no log in {path}; give a .log file or a data folder")
+    return folders
+
+
+def find_journaled_logs(path: Path) -> list[LogFolder]:
+    """Returns the parts of logs that are in the journal at a path, and in set-aside journals below the path."""
+    from zbroker.log import set_aside
+    from zbroker.log.journal import frames, inspection
+
+    whole = path.absolute()
+    data = _data_folder(whole)
+    aside = f"{frames.FOLDER}-*/{frames.NAME}"
+    journals = [*whole.glob(frames.NAME), *whole.glob(aside), *whole.glob(f"{set_aside.FOLDER}/{aside}")]
+    names = read_topic_names(data) if data is not None and journals else {}
+    found = []
+    for journal in sorted(journals):
+        contents = frames.read(LogFolder(journal.parent, "").files, journal.name)
+        if contents.is_damaged:
+            print_error(f"{journal} is damaged, and only the records of its intact frames are shown", "warning")
+        entries = inspection.as_segments(contents.runs)
+        for folder in sorted({run.folder for run in contents.runs}):
+            _, topic_id, partition = folder.split("/")
+            found.append(LogFolder(journal, folder, names.get(topic_id, topic_id), int(partition), entries=entries))
+    return found
+
+
+def check_journal(folders: Sequence[LogFolder]) -> None:
+    """Raises `DataFolderError` if records of these logs are only in a journal, as after a power failure."""
+    from zbroker.broker.partitions.partition import TOPICS_FOLDER
+    from zbroker.log.journal import frames, inspection
+
+    for root in dict.fromkeys(folder.root for folder in folders if folder.folder.startswith(TOPICS_FOLDER)):
+        files = LogFolder(root, "").files
+        contents = frames.read(files)
+        behind = inspection.logs_behind(files, contents.runs)
+        if any(folder.root == root and folder.folder in behind for folder in folders):
+            raise DataFolderError(
+                f"the newest records of {format_count(len(behind), 'log')} are only in the journal; start the node "
+                f"and stop it, which completes the logs, or read them with `zbroker log show {root / frames.FOLDER}`"
+            )
+        if contents.is_damaged:
+            raise DataFolderError(
+                f"the journal in {root} is damaged, or a node is writing it, so the logs may lack their newest "
+                "records; start the node if it is down, stop it, and repeat the command"
+            )
+
+
+def _partition_folders(path: Path) -> Iterator[Path]:
+    from zbroker.log import cut_off, file_names
+
+    for folder, inner, names in os.walk(path):
+        if cut_off.FOLDER in inner:
+            inner.remove(cut_off.FOLDER)  # its torn writes say nothing about the logs
+        inner[:] = [name for name in inner if not name.endswith(file_names.KEPT_TAIL)]
+        inner.sort(key=lambda name: (not name.isdigit(), int(name) if name.isdigit() else 0, name))
+        if "checkpoint" in names or "epochs" in names or any(map(_is_segment, names)):
+            yield Path(folder)
+
+
+def _listed_folders(path: Path) -> list[Path]:
+    """Returns the folders at or below a path that have to exist, by the inventory of their data folder."""
+    from zbroker.log import inventory
+
+    data = _data_folder(path)
+    if data is None:
+        return []
+    listed = (data / folder for folder in inventory.listed_folders(LogFolder(data, "").files))
+    return [folder for folder in listed if folder.is_relative_to(path)]
+
+
+def _data_folder(folder: Path) -> Path | None:
+    """Returns the data folder that a folder is, or is in."""
+    above = [folder, *folder.parents][: LEVELS_UP + 1]
+    return next((each for each in above if (each / "node.json").is_file()), None)
+
+
+def _is_segment(name: str) -> bool:
+    from zbroker.log import file_names
+
+    return file_names.offset_of(name, file_names.LOG) is not None
+
+
+def _log_folder(folder: Path, names: dict[Path, dict[str, str]]) -> LogFolder:
+    """A partition's folder with its topic's name.
+
+    Args:
+        names: topics' names by id, for each data folder that was already read.
+    """
+    data = _data_folder(folder)
+    if data is None or data == folder:
+        return LogFolder(folder.parent, folder.name)
+    if data not in names:
+        names[data] = read_topic_names(data)
+    relative = folder.relative_to(data).as_posix()
+    if folder.name.isdecimal() and folder.parent != data:
+        topic_id = folder.parent.name
+        return LogFolder(data, relative, names[data].get(topic_id, topic_id), int(folder.name))
+    return LogFolder(data, relative)
+
+
+def read_topic_names(data: Path, *, with_deleted: bool = True) -> dict[str, str]:
+    """Topics' names by id, from the snapshot and the log of a data folder's metadata. Skips what is damaged."""
+    from zbroker.log.segment import DamagedRange
+    from zbroker.log.verifier import scan_segment
+    from zbroker.metadata.records import TopicCreated, TopicDeleted, decode
+    from zbroker.protocol.batch import decode_records
+
+    folder = LogFolder(data, METADATA)
+    files = folder.files
+    topics: dict[str, str] = {}
+    with contextlib.suppress(ZBrokerError):
+        topics.update((topic.topic_id, topic.name) for topic in read_snapshot(folder).topics.values())
+    for segment in folder.segments():
+        for found in scan_segment(files, segment):
+            if isinstance(found, DamagedRange) or not found.payload_intact or found.header.is_control:
+                continue
+            with contextlib.suppress(ZBrokerError):
+                batch = files.read(segment, found.position, found.header.size)
+                for row in decode_records(batch, 0, found.header):
+                    record = decode(row[2]) if row is not None else None
+                    if isinstance(record, TopicCreated):
+                        topics[record.topic_id] = record.name
+                    elif isinstance(record, TopicDeleted) and not with_deleted:
+                        topics.pop(record.topic_id, None)
+    return topics
+
+
+def read_snapshot(metadata: LogFolder) -> ClusterState:
+    """The state in a metadata log's snapshot, or an empty one if there is no snapshot.
+
+    Raises:
+        DataDamaged, UnsupportedVersion: it cannot be read.
+    """
+    from zbroker.metadata.raft import snapshot_file
+    from zbroker.metadata.state import ClusterState
+
+    path = f"{metadata.folder}/{snapshot_file.NAME}"
+    size = metadata.files.size(path)
+    if size < 0:
+        return ClusterState()
+    return snapshot_file.decode(metadata.files.read(path, 0, size), path).state
