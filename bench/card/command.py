@@ -127,7 +127,7 @@ def _send_paced(producer: Producer) -> list[float]:
 
 
 def _check_stored(cluster: ClusterProcesses, sent: int) -> None:
-    with Consumer(cluster.servers, TOPICS, start="earliest", until_end=True) as consumer:
+    with Consumer(cluster.servers, *TOPICS, start="earliest", until_end=True) as consumer:
         stored = sum(1 for _ in consumer)
     if stored != sent:
         raise BenchError(f"{sent} records were sent, and {stored} are stored")

@@ -107,7 +107,7 @@ class Recording:
         if self._fast or self._written is None or self._request is not None:
             real(storage, request)
             return
-        assert (request.owner, request.base, request.position, *request._marked()) == self._written
+        assert (request.owner, request.base, request.position, *request.marked_buffers()) == self._written
         assert request.may_run_inline
         self._request = request
 
