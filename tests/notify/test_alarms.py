@@ -7,8 +7,10 @@ import pytest
 
 from zbroker import Record, TopicPartition
 from zbroker.client.records import GroupSummary
+from zbroker.errors import UnknownTopic
+from zbroker.notify import shared_ledger
 from zbroker.notify.alarm_groups import AlarmGroups, moved_by_reset
-from zbroker.notify.alarm_starts import AlarmStarts
+from zbroker.notify.alarm_starts import RECREATED, AlarmStarts
 from zbroker.notify.messages import RecordDigest, list_records
 from zbroker.notify.problems import Problem, ProblemId
 from zbroker.notify.reports import report
@@ -40,7 +42,7 @@ def test_records_are_skipped_only_in_a_topic_that_is_older_than_the_option(first
     consumer = Mock(committed=dict)
     starts = AlarmStarts(context, "people")
     starts.prepare(["alarms"])
-    assert starts.seek(consumer, "people.1", [TopicPartition("alarms", 0)]) == expired
+    assert list(starts.seek(consumer, "people.1", [TopicPartition("alarms", 0)])) == expired
     assert [call.args for call in consumer.seek.call_args_list] == seeks
 
 
@@ -71,3 +73,26 @@ def test_a_title_does_not_call_an_unwatched_problem_resolved():
     news = News("unwatched", ProblemId("silent", "readings"), Problem("oven has not written"))
     assert report("hall", [news]).title == "zbroker hall: no longer watched: silent readings"
     assert report("hall", [news, news]).title == "zbroker hall: 2 problems no longer watched"
+
+
+@pytest.mark.parametrize("is_created_late", [False, True])
+def test_a_topic_that_was_created_again_gets_one_notice(is_created_late, monkeypatch):
+    rows = {}
+    table = Mock(get=rows.get, put=lambda key, value: rows.update({key: Mock(value=value)}))
+    monkeypatch.setattr(shared_ledger, "KeyValueTable", Mock(return_value=table))
+    context = Mock(cluster_id="c")
+    context.settings.topics = ["alarms"]
+    context.admin.describe_group.return_value.offsets = []
+    context.admin.expired_offsets.return_value = set()
+    places = [TopicPartition("alarms", number) for number in range(2)]
+
+    def notices(topic_id, committed=(), *, is_missing=False):
+        topic = Mock(id=topic_id, partitions=[Mock(), Mock()])
+        context.admin.describe_topic.side_effect = [UnknownTopic("no") if is_missing else topic, topic, topic]
+        starts = AlarmStarts(context, "people")
+        starts.prepare(["alarms"])
+        return starts.seek(Mock(committed=lambda: committed), "people.1", places)
+
+    assert notices("old", is_missing=is_created_late) == {}
+    assert notices("new") == {places[0]: RECREATED}
+    assert notices("new", places[:1]) == {}

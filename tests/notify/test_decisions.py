@@ -514,6 +514,32 @@ def test_a_tombstone_retires_a_key(site, detector):
     assert site.inbox == []
 
 
+def test_a_key_is_still_watched_after_its_records_have_expired(detector):
+    detector.on_record(b"oven", 7)
+    restarted = SilenceDetector("readings", 600_000)
+    restarted.resume(detector.silences())
+    assert not is_silent_at(restarted, 0)
+    assert not is_silent_at(restarted, 599)
+    assert [name.key for name in restarted.observe(600, is_readable=True).problems] == ["oven"]
+
+
+def test_a_topic_without_any_record_is_silent(site, detector):
+    site.run(11 * MINUTE, writing(detector))
+    assert site.body(0).startswith("Problem: readings has had no record at all for 10m")
+    site.run(5 * MINUTE, writing(detector, b"oven"))
+    assert site.titles == ["silent readings", "resolved: silent readings"]
+
+
+@pytest.mark.parametrize(
+    ("partition", "timestamp", "is_old", "counts"),
+    [(1, 4, True, False), (1, 6, True, True), (0, 4, True, True), (1, 4, False, True)],
+)
+def test_only_old_records_of_different_partitions_are_ordered_by_time(partition, timestamp, is_old, counts):
+    order = silence.KeyOrder()
+    assert order.admit(b"oven", 0, 5, is_old=True)
+    assert order.admit(b"oven", partition, timestamp, is_old=is_old) == counts
+
+
 def test_keys_are_bounded_and_long_keys_stay_apart(detector, monkeypatch):
     monkeypatch.setattr(silence, "KEYS_MAX", 3)
     for number in range(5):
@@ -563,3 +589,13 @@ def test_a_record_that_comes_during_the_delivery_of_an_equal_record_still_waits(
     digest.add([Record("alarms", 0, 1, 0, b"oven", b"hot", ())])
     digest.on_delivered(lines)
     assert (digest.settled, len(digest)) == (1, 1)
+
+
+@pytest.mark.parametrize(
+    ("values", "lines"), [("aba", ["a", "b", "a"]), ("aabababa", ["a (2 times)", "b", "b (2 times)", "a (3 times)"])]
+)
+def test_the_last_line_of_a_key_is_its_latest_record(values, lines):
+    digest = digest_of(*((b"door", value.encode()) for value in values))
+    assert [line.text.removeprefix("alarms door: ") for line in digest.next_lines()] == lines
+    digest.on_delivered(digest.next_lines())
+    assert (digest.settled, len(digest)) == (len(values), 0)

@@ -94,8 +94,7 @@ class AlarmReader(TopicReader):
         self._count += len(records)
 
     def _on_assigned(self, consumer: Consumer, group: str, partitions: Iterable[TopicPartition]) -> None:
-        for topic, partition in self._groups.starts.seek(consumer, group, partitions):
-            text = "the group's offsets have expired, so alarms may be missing"
+        for (topic, partition), text in self._groups.starts.seek(consumer, group, partitions).items():
             self._add([_notice(topic, partition, 0, text)])
 
     def _continue_at_log_start(self, consumer: Consumer, error: OffsetOutOfRange) -> None:

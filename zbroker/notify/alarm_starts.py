@@ -10,9 +10,12 @@ from zbroker import Admin, Consumer, TopicPartition
 from zbroker.client.records import GroupOffset, TopicDescription
 from zbroker.errors import UnknownGroup, UnknownTopic, ZBrokerError
 from zbroker.notify.context import Context
-from zbroker.notify.shared_ledger import FirstTopicId, ledger_topic
+from zbroker.notify.shared_ledger import FirstTopicIds, ledger_topic
 
 Offsets = dict[tuple[str, int], int]
+
+EXPIRED = "the group's offsets have expired, so alarms may be missing"
+RECREATED = "the topic was deleted and created again, so alarms may be missing"
 
 
 class AlarmStarts:
@@ -25,6 +28,8 @@ class AlarmStarts:
         """Each topic at this copy's start; None if it has no history to skip."""
         self._forbidden_since_ms: dict[str, int] = {}
         """For topics whose end could not be seen at this copy's start."""
+        self._original_ids: dict[str, str] = {}
+        """The first real id that any copy has seen of each topic."""
 
     def prepare(self, allowed: Collection[str]) -> None:
         """Finds the end of each topic's history, unless that is known already."""
@@ -56,23 +61,37 @@ class AlarmStarts:
 
     def _first_id(self, topic: str, present_id: str) -> str:
         table = ledger_topic(self._context.cluster_id or self._context.admin.cluster().id)
-        with contextlib.closing(FirstTopicId(self._context, table, f"topic/{self._group}/{topic}")) as row:
-            return row.setdefault(present_id)
+        with contextlib.closing(FirstTopicIds(self._context, table, f"topic/{self._group}/{topic}")) as row:
+            ids = row.note(present_id)
+        self._original_ids[topic] = ids[-1]
+        return ids[0]
 
-    def seek(self, consumer: Consumer, group: str, partitions: Iterable[TopicPartition]) -> list[TopicPartition]:
+    def _was_recreated(self, topic: str) -> bool:
+        present = self._describe(topic)
+        if present is None:
+            return False
+        if not self._original_ids.get(topic):
+            self._original_ids[topic] = present.id
+            with contextlib.suppress(ZBrokerError):  # the senders warn of a table that cannot be used
+                self._first_id(topic, present.id)
+        return self._original_ids[topic] != present.id
+
+    def seek(self, consumer: Consumer, group: str, partitions: Iterable[TopicPartition]) -> dict[TopicPartition, str]:
         """Moves partitions without a committed offset to the named group's offset, or else past the history.
 
-        Returns the partitions whose offset has expired. These have no history to skip.
+        Returns a notice for the partitions whose offset was lost. These have no history to skip.
         """
         committed = consumer.committed()
         new = [place for place in partitions if place not in committed]
         if not new:
-            return []
+            return {}
         admin = self._context.admin
         inherited = committed_offsets(admin, self._group)
         expired = admin.expired_offsets(group) | admin.expired_offsets(self._group)
         self._seek_new(consumer, [place for place in new if place in inherited or place not in expired], inherited)
-        return [place for place in new if place in expired]
+        firsts = [place for place in new if place.partition == 0 and place not in inherited]  # one notice for a topic
+        notices = {place: RECREATED for place in firsts if self._was_recreated(place.topic)}
+        return notices | {place: EXPIRED for place in new if place in expired}
 
     def _seek_new(self, consumer: Consumer, new: list[TopicPartition], inherited: Offsets) -> None:
         topics = {topic: self._describe(topic) for topic in {place.topic for place in new}}

@@ -74,6 +74,7 @@ class Line(NamedTuple):
         offset: the offset of the first record, in `partition`.
         timestamp: the timestamp of the last record.
         first_back: how many records from the end the first record is, as of `next_lines`.
+        is_return: whether the key has returned to this value after another value.
     """
 
     topic: str
@@ -86,6 +87,7 @@ class Line(NamedTuple):
     timestamp: int
     times: int = 1
     first_back: int = 0
+    is_return: bool = False
 
     @property
     def text(self) -> str:
@@ -100,14 +102,17 @@ class Line(NamedTuple):
 class RecordDigest:
     """Records that wait for a URL until a message has named them. Equal records are counted, and memory is bounded.
 
+    A key's last line is always its latest record, or "on, off, on" would end with "off". So a value that returns gets
+    a second line, which moves to the end each time. The first line keeps its place, so repeats never postpone it.
+
     Attributes:
         added: how many records it has ever got.
     """
 
     def __init__(self) -> None:
         self.added = 0
-        self._lines: dict[str, dict[str | None, Line]] = {}
-        """By source and value."""
+        self._lines: dict[str, dict[tuple[str | None, bool], Line]] = {}
+        """By source, and then by value and `is_return`."""
         self._kept = 0
 
     def __len__(self) -> int:
@@ -123,10 +128,12 @@ class RecordDigest:
         for record in records:
             source, value = self._place_of(record)
             lines = self._lines.setdefault(source, {})
-            if line := lines.get(value):
-                lines[value] = line._replace(last=self.added, timestamp=record.timestamp, times=line.times + 1)
+            is_return = (value, False) in lines and next(reversed(lines)) != (value, False)
+            slot = (value, is_return)
+            if line := lines.pop(slot, None):
+                lines[slot] = line._replace(last=self.added, timestamp=record.timestamp, times=line.times + 1)
             else:
-                lines[value] = Line(
+                lines[slot] = Line(
                     record.topic,
                     source,
                     value,
@@ -135,6 +142,7 @@ class RecordDigest:
                     self.added,
                     self.added,
                     record.timestamp,
+                    is_return=is_return,
                 )
                 self._kept += 1
             self.added += 1
@@ -148,7 +156,7 @@ class RecordDigest:
             value = show_bytes(record.value, VALUE_BYTES_MAX)
         lines = self._lines.get(source, {})
         kept_max = RECORDS_KEPT if lines else 2 * RECORDS_KEPT
-        if value in lines or self._kept < kept_max:
+        if (value, False) in lines or self._kept < kept_max:
             return source, value
         return record.topic, None
 
@@ -166,10 +174,12 @@ class RecordDigest:
         """Removes the lines that a message has named. Equal records that have come meanwhile stay."""
         for sent in named:
             lines = self._lines.pop(sent.source)
-            line = lines.pop(sent.value)
+            slot = (sent.value, sent.is_return)
+            line = lines[slot]
             if line.times > sent.times:
-                lines[sent.value] = line._replace(first=sent.last + 1, times=line.times - sent.times)
+                lines[slot] = line._replace(first=sent.last + 1, times=line.times - sent.times)
             else:
+                del lines[slot]
                 self._kept -= 1
             if lines:
                 self._lines[sent.source] = lines

@@ -27,6 +27,8 @@ class ProblemId(NamedTuple):
 
 
 SILENT = "silent"
+WHOLE_TOPIC = "\0"
+"""The key of a silent topic that has no known key. No real key has this text."""
 UNREADABLE = "unreadable"
 UNREACHABLE = "unreachable"
 UNDELIVERED = "undelivered"

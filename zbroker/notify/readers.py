@@ -16,7 +16,7 @@ from zbroker.errors import Diverged, MemberFenced, TopicChanged, ZBrokerError
 from zbroker.notify.context import TICK_S, Context
 from zbroker.notify.problems import Observation
 from zbroker.notify.shared_ledger import SavedSilences, ledger_topic
-from zbroker.notify.silence import KEYS_MAX, SAVE_EVERY_S, SilenceDetector
+from zbroker.notify.silence import KEYS_MAX, SAVE_EVERY_S, KeyOrder, SilenceDetector
 
 RETRY_S = 2.0
 HISTORY_RECORDS = 100_000
@@ -122,17 +122,22 @@ class SilenceReader(TopicReader):
 
     def _follow(self, consumer: Consumer, topic: str, ends: dict[int, int]) -> None:
         """Reads on. `ends` are the offsets at which the records from before the start end."""
+        order: KeyOrder | None = KeyOrder()
         while not self._context.stopping.is_set():
             records = self._poll(consumer, ends.clear)
             was_full = self._detector.is_full
             with self._mutex:
-                self._feed(records, ends)
+                self._feed(records, ends, order)
             if self._detector.is_full and not was_full:
                 self._context.warn(f"{topic} has more than {KEYS_MAX:,} keys, which is the most that --silent watches")
-            if not self._is_following:
+            if order:
                 positions = consumer.position()
-                self._is_following = all(positions.get((topic, number), 0) >= end for number, end in ends.items())
-            if self._is_following and self._detector.needs_saving and time.monotonic() >= self._save_at:
+                if any(positions.get((topic, number), 0) < end for number, end in ends.items()):
+                    continue
+                order = None  # only new records follow
+            # The table may be slow to answer, and the records that arrive meanwhile are not read.
+            self._is_following = time.monotonic() < self._save_at or self._context.cluster_id is None
+            if not self._is_following:
                 self._save_silences()
 
     def _save_silences(self) -> None:
@@ -162,12 +167,15 @@ class SilenceReader(TopicReader):
         else:
             self._saving_error = ""
 
-    def _feed(self, records: Sequence[Record], ends: dict[int, int]) -> None:
+    def _feed(self, records: Sequence[Record], ends: dict[int, int], order: KeyOrder | None) -> None:
         now = time.time()
         for record in records:
+            is_old = record.offset < ends.get(record.partition, 0)
+            if order and not order.admit(record.key, record.partition, record.timestamp, is_old=is_old):
+                continue
             if record.value is None:
                 self._detector.on_tombstone(record.key)
-            elif record.offset < ends.get(record.partition, 0):
+            elif is_old:
                 self._detector.on_old_record(record.key, now - record.timestamp / 1000, record.timestamp)
             else:
                 self._detector.on_record(record.key, record.timestamp)

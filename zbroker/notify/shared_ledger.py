@@ -4,7 +4,7 @@ A copy takes the URL's lock, reads the ledger, tells what is still news, and wri
 elected, and a copy that cannot reach the service leaves the message to the others.
 
 The table also has a row with the saved silences of each `--silent` option. It needs no lock: any copy's count will do.
-A row for each `--topic` option shows whether the topic was created while no copy ran.
+A row for each `--topic` option shows whether the topic was created, or created again, while no copy ran.
 """
 
 from __future__ import annotations
@@ -102,12 +102,16 @@ class SavedSilences(_Row):
         self._put(list(silences.items()))
 
 
-class FirstTopicId(_Row):
-    """The row of one `--topic` option: the topic's id when the option was first used, or empty for a missing topic."""
+class FirstTopicIds(_Row):
+    """The row of one `--topic` option: the topic's id when the option was first used.
 
-    def setdefault(self, topic_id: str) -> str:
-        """Returns the saved id. Saves `topic_id` first if the row is new."""
-        if saved := self._get(list[str]):
-            return saved[0]
-        self._put([topic_id])
-        return topic_id
+    If the topic was missing then, that id is empty, and the first real id follows it.
+    """
+
+    def note(self, topic_id: str) -> list[str]:
+        """Returns the saved ids. Adds `topic_id` first if the row has no real id yet."""
+        saved = self._get(list[str])
+        if not any(saved) and topic_id not in saved:
+            saved.append(topic_id)
+            self._put(saved)
+        return saved

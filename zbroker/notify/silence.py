@@ -4,16 +4,17 @@ Silence is measured on a clock that runs only while the topic can be read, so an
 Timestamps count only for records from before the start, and a wrong clock costs at most half of the limit.
 
 Timestamps cannot tell a dead device from a plant that was switched off. So the silence that one run has counted is
-saved, and the next run continues from there.
+saved, and the next run continues from there. The keys are saved too, because their records may expire in between.
 """
 
 from __future__ import annotations
 
 import zlib
+from math import inf
 from typing import NamedTuple
 
 from zbroker.notify.messages import show_bytes
-from zbroker.notify.problems import SILENT, Observation, Problem, ProblemId
+from zbroker.notify.problems import SILENT, WHOLE_TOPIC, Observation, Problem, ProblemId
 from zbroker.units import format_duration
 
 KEYS_MAX = 10_000
@@ -32,6 +33,27 @@ class Silence(NamedTuple):
 
 
 Silences = dict[str, Silence]
+
+WRITING = Silence(0, 0)
+"""Is saved for a key that has just written. It never changes, so working devices cause no writes."""
+
+
+class KeyOrder:
+    """Orders a key's records across partitions, which are read in any order. A key moves when partitions are added."""
+
+    def __init__(self) -> None:
+        self._latest: dict[str, tuple[int, float]] = {}
+
+    def admit(self, key: bytes | None, partition: int, timestamp: int, *, is_old: bool) -> bool:
+        """Takes a record, and returns False if another partition has had a later record of its key."""
+        text = _key_text(key)
+        time = timestamp if is_old else inf
+        latest_partition, latest_time = self._latest.get(text, (partition, time))
+        if partition != latest_partition and time < latest_time:
+            return False
+        if text in self._latest or len(self._latest) < 2 * KEYS_MAX:  # watched keys and retired keys
+            self._latest[text] = (partition, time)
+        return True
 
 
 class SilenceDetector:
@@ -53,25 +75,21 @@ class SilenceDetector:
         """Keys that have written since the start. An older record does not show that a key has returned."""
         self._deleted: dict[str, None] = {}
 
-    @property
-    def needs_saving(self) -> bool:
-        """Whether saved silences can matter. With a shorter limit, a start leaves a key no more than the grace."""
-        return self.limit_ms / 2000 > START_GRACE_S
-
     def silences(self) -> Silences:
-        """Returns what the next run needs: the keys that have been silent for a while, but not yet for the limit."""
-        return {
-            key: Silence(int(self._clock_s - written_at), self._timestamps[key])
-            for key, written_at in self._written_at.items()
-            if SAVE_EVERY_S <= self._clock_s - written_at < self.limit_ms / 1000
-        }
+        """Returns what the next run needs: the keys that have not yet been silent for the limit."""
+        silences = {}
+        for key, written_at in self._written_at.items():
+            seconds = self._clock_s - written_at
+            if seconds < self.limit_ms / 1000:
+                silences[key] = WRITING if seconds < SAVE_EVERY_S else Silence(int(seconds), self._timestamps[key])
+        return silences
 
     def resume(self, saved: Silences) -> None:
         """Continues the silences of an earlier run. Call it after the old records, which may lack a silent key."""
         for key, (seconds, timestamp) in saved.items():
             if key in self._alive or key in self._deleted or self._timestamps.get(key, timestamp) > timestamp:
                 continue
-            written_at = self._clock_s - min(seconds, self.limit_ms / 1000 - START_GRACE_S)
+            written_at = self._clock_s - min(seconds, max(self.limit_ms / 1000 - START_GRACE_S, 0))
             self._note(key, min(written_at, self._written_at.get(key, written_at)), timestamp)
 
     def on_old_record(self, key: bytes | None, age_s: float, timestamp: int) -> None:
@@ -121,6 +139,10 @@ class SilenceDetector:
             if written_at <= oldest
         }
         known = self._alive | self._deleted.keys()
+        if self._written_at or self._deleted:
+            known.add(WHOLE_TOPIC)
+        elif oldest >= 0:
+            problems[ProblemId(SILENT, self.topic, WHOLE_TOPIC)] = self._describe(WHOLE_TOPIC)
         return Observation(problems, lambda name: name[:2] == (SILENT, self.topic) and name.key in known)
 
     def _note(self, key: str, written_at: float, timestamp: int) -> None:
@@ -136,6 +158,8 @@ class SilenceDetector:
         sentence = f"{key} has not written to {self.topic} for {limit}"
         if not key:
             sentence = f"{self.topic} has had no record without a key for {limit}"
+        elif key == WHOLE_TOPIC:
+            sentence = f"{self.topic} has had no record at all for {limit}"
         return Problem(sentence, unhealthy=False, age_s=self.limit_ms / 1000)
 
 

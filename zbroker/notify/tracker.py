@@ -24,6 +24,7 @@ from zbroker.notify.problems import (
     SILENT,
     UNAVAILABLE,
     WATCHED_CODES,
+    WHOLE_TOPIC,
     Observation,
     Problem,
     ProblemId,
@@ -161,6 +162,8 @@ class ProblemTracker:
         forget_before = now - FLAP_FACTOR * self._after_s
         self._ended_at = {name: at for name, at in self._ended_at.items() if at > forget_before}
         for name, problem in observation.problems.items():
+            if name.key == WHOLE_TOPIC and any(other[:2] == name[:2] and other != name for other in self._episodes):
+                continue  # the topic's silent keys are known from before a restart
             episode = self._episode(name, problem)
             episode.on_present(problem, elapsed_s)
             if not episode.since:

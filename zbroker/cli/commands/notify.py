@@ -141,6 +141,8 @@ def notify(
     """
     destinations = check_options(urls, silent, topics, group, heartbeat, test=test, allows_flaws=not test)
     if test:
+        if heartbeat:
+            print_error("--test does not call the heartbeat's URL, since that would report all as well", kind="warning")
         _send_test(destinations)
         return
 
