@@ -13,8 +13,8 @@ from support.patience import PATIENCE
 from zbroker import config
 from zbroker._util.working_folder import working_folder
 from zbroker.metadata.health.service_checks import ServiceFacts, services_differ
-from zbroker.node.services import contents, process
-from zbroker.node.services.fingerprints import fingerprints
+from zbroker.node.services import contents, process, references
+from zbroker.node.services.fingerprints import PROGRAM, fingerprints
 from zbroker.node.services.supervisor import Supervisor
 from zbroker.protocol.peer_messages import DeclaredService
 from zbroker.testing.nodes import wait_for
@@ -27,6 +27,9 @@ FILES = {
     "lib/limits.py": "HOT = 240\n",
     "camera": X86,
     "start": '#!/bin/sh\n# not b.py\nexec python3 "$HERE/ovens.py" >> ./out.log\n',
+    "bare": "import importlib, sys\nsys.path.append('lib')\nimportlib.import_module('limits')\n",
+    "steps": "python3 -m ovens > b.js\n",
+    "lib/__main__.py": "import limits\n",
     "tool": "#!/hall/bin/python3\n",
     "db.env": "HOST=a\nPASSWORD=b\n",
 }
@@ -38,6 +41,7 @@ def machine(folder, entry, files):
     for name, text in files.items():
         if text is not None:
             (folder / name).write_text(text)
+    (folder / "link.py").symlink_to("lib/__main__.py")
     cluster = {"name": "plant", "nodes": {"hall": "127.0.0.1:5550"}, "services": {"ovens": entry}}
     return config.loads(json.dumps({"node": "hall", "data": ".", "cluster": cluster}), folder / "node.yaml")
 
@@ -62,6 +66,20 @@ def sentences(digests=("", "", ""), **facts):
         ({"command": ["./camera"]}, {"camera": X86 + "2"}, "program"),
         ({"command": ["./start"]}, {"lib/limits.py": "HOT = 200"}, "program"),
         ({"command": ["./start"]}, {"out.log": "started", "b.py": ""}, None),
+        *(
+            (entry, {"lib/limits.py": "HOT = 200"}, "program")
+            for entry in (
+                {"command": "python3 -c 'import time, ovens'"},
+                {"command": "python3 -u bare"},
+                {"command": "python3 lib"},
+                {"command": "python3 link.py"},
+                {"command": "python3 -m limits", "env": {"PYTHONPATH": "lib"}},
+                {"command": "sh steps"},
+                {"command": "bash -ec 'cd lib && python3 limits.py'"},
+            )
+        ),
+        ({"command": "sh steps"}, {"b.js": "1"}, None),
+        ({"command": "sh -c 'date > b.js'"}, {"b.js": "1"}, None),
         ({"command": ["./camera"]}, {"camera": ARM}, None),
         ({"command": ["./tool"]}, {"tool": "#!/store/bin/python3\n"}, None),
         ({"command": ["lib/python3", "ovens.py", "out.yaml"]}, {"lib/python3": X86, "out.yaml": "", "b.py": ""}, None),
@@ -75,7 +93,7 @@ def test_what_counts_as_a_difference(tmp_path, entry, change, part):
     found = {"older": {}}
     for node, files in (("hall", FILES), ("store", FILES | change)):
         (service,) = machine(tmp_path / node, entry, files).services
-        found[node] = {"ovens": fingerprints("ovens", service.folder, *contents.program_of(service), service.env_file)}
+        found[node] = {"ovens": fingerprints("ovens", service.folder, references.of_service(service), service.env_file)}
     sentence = sentences(contents=found)
     if part is None:
         assert sentence == ""
@@ -117,7 +135,7 @@ def test_a_copy_is_outdated_until_its_restart_and_a_scan_that_hangs_holds_nothin
         supervisor.set_stopped(())
         wait_for(lambda: supervisor.copies()[0].pid, PATIENCE)
         assert report().outdated == []
-        assert report().contents["ovens"].keys() == {"program", "env_file", "folder"}
+        assert report().contents["ovens"].keys() == {PROGRAM, "env_file", "folder"}
         (tmp_path / "run.sh").write_text("exec sleep 6000")
         outdated = wait_for(lambda: report().outdated, PATIENCE)
         assert "has changed since the service started on hall" in sentences(outdated={"hall": outdated})
@@ -125,8 +143,8 @@ def test_a_copy_is_outdated_until_its_restart_and_a_scan_that_hangs_holds_nothin
         assert report().outdated == []
 
         children = set(psutil.Process().children()) - earlier
-        (scanner,) = [child for child in children if "fingerprints.py" in "".join(child.cmdline())]
-        before = report().contents["ovens"]["program"]
+        (scanner,) = [child for child in children if "fingerprints" in "".join(child.cmdline())]
+        before = report().contents["ovens"][PROGRAM]
         monkeypatch.setattr(process, "SCAN_WAIT_S", 0)
         scanner.send_signal(signal.SIGSTOP)
         try:
@@ -134,7 +152,7 @@ def test_a_copy_is_outdated_until_its_restart_and_a_scan_that_hangs_holds_nothin
             restart()
         finally:
             scanner.kill()
-        wait_for(lambda: report().contents["ovens"].get("program", before) != before, PATIENCE)
+        wait_for(lambda: report().contents["ovens"].get(PROGRAM, before) != before, PATIENCE)
         assert report().outdated == []
         wait_for(supervisor.stop, PATIENCE)
 

@@ -198,3 +198,34 @@ def test_the_nodes_of_dev_stand_in_for_those_of_the_file(tmp_path):
     file.write_text("services: {a: {command: a, nodes: [hall], key: gone}, b: {command: b, nodes: [store, hall]}}")
     assert [one.nodes for one in read_dev_services(file, ["n1", "n2"], None)] == [("n1",), ("n2", "n1")]
     assert [(one.nodes, one.key) for one in read_dev_services(file, ["n1"], file)] == [(("n1",), file)] * 2
+
+
+@pytest.mark.parametrize(
+    "value",
+    ["A=hush", "{A=hush}", "{A:hush, A:hush}", "{A: *hush}", "{A: !hush }", "{A: !hush!x }", "{A: \u201chush\u201d}"],
+)
+def test_an_error_quotes_nothing_from_env(tmp_path, value):
+    with pytest.raises(ConfigError) as raised:
+        config.loads(text_of("command: a", f"env: {value}"), tmp_path / "node.yaml")
+    assert "hush" not in str(raised.value)
+
+
+@pytest.mark.parametrize(
+    ("command", "status", "says"),
+    [
+        ("A=hush sleep 1", 1, "move the variable"),
+        ("python3 -u gone.py", 0, "gone.py does not exist"),
+        ("python3 job.py", 0, "syntax error in line 1"),
+        ("sh -c 'dump | gzip'", 0, "counts as a success"),
+        ("sh -c 'set -o pipefail; dump | gzip'", 0, ""),
+        ("""sh -c 'grep "a|b" log | head || true'""", 0, ""),
+        ("python3 -X dev -c '1 | 2'", 0, ""),
+    ],
+)
+def test_the_check_foresees_what_a_scheduled_run_would_show_late_or_never(tmp_path, command, status, says):
+    (tmp_path / "job.py").write_text("print(hush")
+    result = check(tmp_path, f"command: {command}", "nodes: all", "schedule: '@daily'")
+    assert result.exit_code == status
+    assert says in result.stderr
+    assert ("service one" in result.stderr) == bool(says)
+    assert "hush" not in result.stderr

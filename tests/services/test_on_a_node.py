@@ -154,6 +154,8 @@ def test_a_missed_run_is_made_up_once_and_its_failure_outlasts_a_restart(node, a
 
     node.start(PATIENCE)
     wait_for(lambda: "service yearly ended with status 1" in node.said(), PATIENCE, "the run")
+    stored = node.data / "services.json"  # it is written after the log's line
+    wait_for(lambda: json.loads(stored.read_text())["yearly"].get("status") == 1, PATIENCE, "the stored outcome")
     node.kill()
     node.start(PATIENCE)
     (finding,) = wait_for(lambda: findings(admin), PATIENCE, "the finding").values()

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import ast
 import contextlib
 import io
 import os
 import re
+import shutil
 import subprocess
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
@@ -21,7 +23,7 @@ from zbroker.cli.programs import check_program
 from zbroker.config.addresses import PORTS_PER_NODE
 from zbroker.config.services import SUB_NEEDS_NODE, ServiceConfig
 from zbroker.errors import ConfigError, ZBrokerError
-from zbroker.node.services import launch
+from zbroker.node.services import launch, references
 from zbroker.security.keys import read_key
 from zbroker.units import Address
 
@@ -30,6 +32,9 @@ if TYPE_CHECKING:
 
 APP_TIMEOUT_S = 120
 _SAVED_BY_WINDOWS = re.compile(rb"\xef\xbb\xbf|\xff\xfe|[^\0]*\r\n")
+_QUOTED = re.compile(r"""'[^']*'|"[^"]*"|\\.""")
+_PIPE = re.compile(r"(?<![|>])\|(?!\||\s*head\b)")
+"""Leaves out `| head`, which ends the program before it on purpose."""
 _BEFORE_PATH = re.compile(r"^(--[\w-]+=|(\w+:)+)")
 """As in `--config=PATH` and `parquet:PATH`."""
 
@@ -51,6 +56,8 @@ def check_services(config: Config) -> list[str]:
         else:
             _check_service(service, config)
             warnings += _windows_scripts(service)
+            warnings += _broken_script(service)
+            warnings += _hidden_failures(service)
     return warnings + [
         f"other users may write {file}, and so run commands as the node's user; take that right away with `chmod go-w`"
         for file in launch.writable_by_others(answering)
@@ -99,6 +106,36 @@ def _windows_scripts(service: ServiceConfig) -> Iterator[str]:
                 )
 
 
+def _broken_script(service: ServiceConfig) -> Iterator[str]:
+    """Yields a warning if the script is missing or no valid Python. A scheduled service would show that much later."""
+    command = references.own_command(service)
+    script = references.script_of(command)
+    file = service.folder / script
+    failure = f"service {service.name} will probably fail, because {file}"
+    if not os.path.exists(file) and not shutil.which(script):
+        yield f"{failure} does not exist"
+    elif file.suffix == ".py" and os.path.isfile(file) and command[0] in ("python", "python3"):  # the node's Python
+        try:
+            ast.parse(file.read_bytes(), file)
+        except SyntaxError as error:
+            yield f"{failure} has a syntax error in line {error.lineno}"
+        except (OSError, ValueError):
+            yield f"{failure} cannot be read as Python"
+
+
+def _hidden_failures(service: ServiceConfig) -> Iterator[str]:
+    """Yields a warning for a scheduled pipe. Only the shell learns how the pipe's first programs have ended."""
+    command = references.own_command(service)
+    if not service.schedule or not any(map(references.SHELL.fullmatch, command)):
+        return
+    code = _QUOTED.sub("", references.inline_code(command))
+    if _PIPE.search(code) and not re.search("pipefail|PIPESTATUS", " ".join(command)):
+        yield (
+            f"a run of service {service.name} counts as a success even if a program before a | fails; write "
+            "`[bash, -o, pipefail, -c, '…']`"
+        )
+
+
 def _possible_paths(service: ServiceConfig) -> list[Path]:
     """Returns the paths that the check may touch. Any argument of a `zbroker` command may be a path."""
     words = dict(service.env).get("PATH", "").split(os.pathsep)
@@ -120,6 +157,8 @@ def _check_service(service: ServiceConfig, config: Config) -> None:
     with _errors_at(service, key), working_folder(service.folder), _environment(variables):
         if service.is_zbroker:
             _parse(service, config)
+        elif re.match(r"\w+=", service.words[0]) and not shutil.which(service.words[0]):
+            raise ConfigError("the command begins with a variable, and no shell runs; move the variable to `env`")
         else:
             check_program(service.words[0])
 

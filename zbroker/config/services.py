@@ -227,7 +227,7 @@ def _service(
 
     is_zbroker = "zbroker" in fields
     command = fields["zbroker" if is_zbroker else "command"]
-    words = _words(command)
+    words = _words(command.as_secret())
     one_of = is_shared and "nodes" not in fields
     if is_zbroker:
         _check_zbroker(command, words, one_of=one_of)
@@ -245,7 +245,7 @@ def _service(
         one_of=one_of,
         is_shared=is_shared,
         key=path("key", "the path of a key file") if has_keys else None,
-        env=_env(fields["env"]) if "env" in fields else (),
+        env=_env(fields["env"].as_secret()) if "env" in fields else (),
         env_file=path("env_file", "the path of a file with lines of NAME=value"),
         folder=path("folder", "the path of a folder") or file.parent,
         schedule=schedule,
@@ -310,9 +310,9 @@ SUB_NEEDS_NODE = "a bridge from sub: needs 'nodes', such as [hall]: in a fail-ov
 
 def _env(item: YamlValue) -> tuple[tuple[str, str], ...]:
     variables = []
-    for name, (key, value) in item.entries("a mapping of variables to values").items():
+    for name, (key, value) in item.entries("a mapping of variables to values, as in `NAME: value`").items():
         if not _VARIABLE.fullmatch(name):
-            key.fail(f"found {name!r}, expected a variable's name: letters, digits and underscores")
+            key.fail("expected a variable's name of letters, digits and underscores, as in `NAME: value`")
         if name == "ZBROKER_KEY":
             key.fail("found ZBROKER_KEY; name the key file with the service's 'key'")
         text = value.text("a text or a number")

@@ -41,6 +41,8 @@ _KINDS = {
 # YAML 1.1 gives << and = a meaning of their own; here they are texts like any other.
 _TEXTS = ("str", "merge", "value")
 _TYPOGRAPHIC_QUOTES = set("\u2018\u2019\u201a\u201c\u201d\u201e\u00ab\u00bb")
+_NAME_IN_PROBLEM = re.compile(r"(alias|anchor|tag handle) '[^']*'")
+"""PyYAML takes a password that begins with *, & or ! for such a name."""
 _PROBLEM_MAX = 400
 """Characters of an error's sentence, which may quote a value of any length."""
 
@@ -48,10 +50,21 @@ _PROBLEM_MAX = 400
 class YamlValue:
     """One value of a YAML file and where it stands."""
 
-    def __init__(self, file: Path, node: yaml.Node, source: str) -> None:
+    def __init__(self, file: Path, node: yaml.Node, source: str, *, is_secret: bool = False) -> None:
         self.file = file
         self._source = source
         self._node = node
+        self._is_secret = is_secret
+
+    def as_secret(self) -> YamlValue:
+        """Returns this value in a form whose errors quote no text, also of its keys and values."""
+        return YamlValue(self.file, self._node, self._source, is_secret=True)
+
+    def _quote(self, text: str) -> str:
+        return repr("***" if self._is_secret else text)
+
+    def _child(self, node: yaml.Node) -> YamlValue:
+        return YamlValue(self.file, node, self._source, is_secret=self._is_secret)
 
     @property
     def location(self) -> str:
@@ -79,19 +92,18 @@ class YamlValue:
             return "a list"
         if self._kind == "null":
             return "nothing"
-        return f"{_KINDS.get(self._kind, '')} {self._node.value!r}".strip()
+        return f"{_KINDS.get(self._kind, '')} {self._quote(self._node.value)}".strip()
 
     def text(self, expected: str) -> str:
         """A scalar as it is written, whatever YAML takes it for. `expected` goes into the error."""
         if not isinstance(self._node, yaml.ScalarNode) or self._kind == "null":
             self.fail(f"found {self.describe()}, expected {expected}{self._quoting_advice()}")
         if self._kind not in _KINDS:
-            self.fail(
-                f"found the tag {self._node.tag!r}, expected {expected}; put a value that begins with ! in quotes"
-            )
+            tag = self._quote(self._node.tag)
+            self.fail(f"found the tag {tag}, expected {expected}; put a value that begins with ! in quotes")
         text = str(self._node.value)
         if self._node.style is None and len(text) > 1 and {text[0], text[-1]} <= _TYPOGRAPHIC_QUOTES:
-            self.fail(f'found {text!r} in typographic quotes, expected straight ones (") or none')
+            self.fail(f'found {self._quote(text)} in typographic quotes, expected straight ones (") or none')
         return text
 
     def _quoting_advice(self) -> str:
@@ -143,12 +155,12 @@ class YamlValue:
             self.fail(f"found {self.describe()}, expected {expected}")
         entries: dict[str, tuple[YamlValue, YamlValue]] = {}
         for key_node, value_node in self._node.value:
-            key = YamlValue(self.file, key_node, self._source)
+            key = self._child(key_node)
             name = key.string("a key")
             if name in entries:
                 first = entries[name][0]._node.start_mark.line + 1
-                key.fail(f"key {name!r} is given twice, first in line {first}")
-            entries[name] = key, YamlValue(self.file, value_node, self._source)
+                key.fail(f"key {self._quote(name)} is given twice, first in line {first}")
+            entries[name] = key, self._child(value_node)
         return entries
 
     def fields(self, known: Sequence[str], *, required: Sequence[str] = (), expected: str) -> dict[str, YamlValue]:
@@ -166,7 +178,7 @@ class YamlValue:
         """A list's elements."""
         if not isinstance(self._node, yaml.SequenceNode):
             self.fail(f"found {self.describe()}, expected {expected}")
-        return (YamlValue(self.file, node, self._source) for node in self._node.value)
+        return (self._child(node) for node in self._node.value)
 
     @property
     def _kind(self) -> str:
@@ -206,7 +218,7 @@ def parse(data: bytes, file: Path) -> YamlValue:
     except yaml.MarkedYAMLError as problem:
         mark = problem.problem_mark or problem.context_mark
         line, column = (mark.line, mark.column) if mark is not None else (0, 0)
-        parts = [part for part in (problem.context, problem.problem) if part]
+        parts = [_NAME_IN_PROBLEM.sub(r"\1", part) for part in (problem.context, problem.problem) if part]
         sentence = "; ".join(filter(None, (f"not YAML: {', '.join(parts)}", advice_for(problem, text))))
         raise _error(file, line, column, sentence) from None
     except yaml.reader.ReaderError as problem:

@@ -3,10 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-import itertools
 import json
-import os
-import re
 import subprocess
 import sys
 import threading
@@ -17,36 +14,12 @@ from queue import SimpleQueue
 from typing import IO
 
 from zbroker.config.services import ServiceConfig
+from zbroker.node.services import references
 
 SCAN_INTERVAL_S = 5.0
 KNOWN_FOR_S = 60.0
 """How long fingerprints count if the files have stopped answering."""
-SCRIPTS = (".py", ".pyz", ".sh", ".js", ".mjs", ".cjs", ".ts", ".rb", ".pl", ".php", ".lua", ".R", ".jl", ".jar")
-"""As in `fingerprints`, whose import would load OpenSSL into every node."""
-_INSTALLED = re.compile(r"(/usr)?/s?bin/.*|/usr/lib.*|.*/(python[\d.]*|node|java|ruby|perl)")
-"""The system's programs and interpreters, which each machine updates in its own time."""
-
-
-def program_of(service: ServiceConfig) -> tuple[list[str], list[str]]:
-    """Returns the files and the Python modules that a service's entry may name as its program."""
-    files, modules = [], []
-    command = list(service.words)
-    if service.is_zbroker:
-        own = list(itertools.takewhile("--".__ne__, command))
-        command = command[len(own) + 1 :]
-        files += [word.removeprefix("--config=") for word in own if word.startswith("--config=")]
-        files += [word for option, word in itertools.pairwise(own) if option == "--config"]
-        if own[:2] == ["app", "run"]:
-            targets = [word.partition(":")[0] for word in own[2:]]
-            files += [target for target in targets if target.endswith(".py")]
-            modules += [target for target in targets if target not in files]
-    files += [word for word in command[:1] if os.sep in word and not _INSTALLED.fullmatch(word)]
-    files += [word for word in command[1:] if word.endswith(SCRIPTS)]
-    modules += [word for option, word in itertools.pairwise(command) if option == "-m"]
-    for option, line in itertools.pairwise(command):
-        if option == "-c":
-            files += [word for word in re.split(r"[\s;&|'\"]+", line) if word.endswith(SCRIPTS)]
-    return files, [module for module in modules if re.fullmatch(r"\w[\w.-]*", module)]
+_CHILD = "import sys; sys.path.append(sys.argv[1]); from zbroker.node.services import fingerprints; fingerprints.main()"
 
 
 def is_outdated(service: ServiceConfig, at_start: Mapping[str, str], now: Mapping[str, str]) -> bool:
@@ -61,8 +34,9 @@ def is_outdated(service: ServiceConfig, at_start: Mapping[str, str], now: Mappin
 
 def _request(service: ServiceConfig) -> str:
     """Returns the line that asks for a service's fingerprints; nothing if the service names no files."""
-    named = (*program_of(service), str(service.env_file or ""))
-    return json.dumps([service.name, str(service.folder), *named]) if any(named) else ""
+    named = references.of_service(service)
+    env_file = str(service.env_file or "")
+    return json.dumps([service.name, str(service.folder), named, env_file]) if any(named) or env_file else ""
 
 
 class Contents:
@@ -132,7 +106,7 @@ class Contents:
 
 def _start_child() -> subprocess.Popen[str]:
     return subprocess.Popen(
-        [sys.executable, "-I", "-S", Path(__file__).with_name("fingerprints.py")],
+        [sys.executable, "-I", "-S", "-c", _CHILD, Path(__file__).parents[3]],
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         stderr=subprocess.DEVNULL,

@@ -1,12 +1,11 @@
 """Fingerprints of a service's program and `env_file`.
 
-A node runs this file as a script, for the reason that `path_probe` gives. So it imports only the standard library. Each
-line of input has the arguments of `fingerprints` as JSON. Each line of output has such a line and its result.
+A node runs `main` in a child process, for the reason that `path_probe` gives. That process has no installed packages.
+Each line of input has the arguments of `fingerprints` as JSON. Each line of output has such a line and its result.
 """
 
 from __future__ import annotations
 
-import ast
 import codecs
 import contextlib
 import functools
@@ -20,6 +19,8 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
+from zbroker.node.services.references import SCRIPTS, References, of_script
+
 FILES_MAX = 500
 """How many files of one program are compared."""
 TEXT_BYTES_MAX = 1 << 20
@@ -27,30 +28,30 @@ TEXT_BYTES_MAX = 1 << 20
 SECRET_BYTES = 2
 SECRET_ROUNDS = 100_000
 MISSING = "missing"
-SCRIPTS = (".py", ".pyz", ".sh", ".js", ".mjs", ".cjs", ".ts", ".rb", ".pl", ".php", ".lua", ".R", ".jl", ".jar")
+PROGRAM = "program 2"
+"""The part's name. Raise its number when other files count, or nodes of two versions would seem to differ."""
 
 
 class _File(NamedTuple):
-    """What a file contains. Only a native binary has a `processor`, and only a shell script has `words`."""
+    """What a file contains. Only a native binary has a `processor`, and only a script has `named`."""
 
     digest: str
     processor: str = ""
-    imports: tuple[str, ...] = ()
-    words: tuple[str, ...] = ()
+    named: References | None = None
 
 
-def fingerprints(name: str, folder: str, files: Sequence[str], modules: Sequence[str], env_file: str) -> dict[str, str]:
+def fingerprints(name: str, folder: str, named: References, env_file: str) -> dict[str, str]:
     """Returns a fingerprint for each part of a service. A part that cannot be read now is left out.
 
     Binaries for different processors are different parts, so that they are never compared.
     """
     parts = {}
     with contextlib.suppress(OSError, ValueError):
-        digests: dict[str, list[str]] = {"program": []}
-        for file in _program(Path(folder), files, modules):
-            digests.setdefault("program", []).append("binary" if file.processor else file.digest)
+        digests: dict[str, list[str]] = {PROGRAM: []}
+        for file in _program(Path(folder), named):
+            digests[PROGRAM].append("binary" if file.processor else file.digest)
             if file.processor:
-                digests.setdefault(f"program {file.processor}", []).append(file.digest)
+                digests.setdefault(f"{PROGRAM} {file.processor}", []).append(file.digest)
         parts = {part: hashlib.sha256(" ".join(found).encode()).hexdigest()[:8] for part, found in digests.items()}
     with contextlib.suppress(OSError, ValueError):
         if env_file:
@@ -76,33 +77,45 @@ def _blind(salt: str, secret: bytes) -> str:
     return hashlib.pbkdf2_hmac("sha256", secret, salt.encode(), SECRET_ROUNDS, SECRET_BYTES).hex()
 
 
-def _program(folder: Path, files: Sequence[str], modules: Sequence[str]) -> Iterator[_File]:
-    """Yields the given files and modules, and the modules and programs beside them that they import or start."""
-    waiting = [(folder / file, (folder / file).parent) for file in files]
-    for module in modules:
-        waiting += [(path, folder) for path in _module_files(folder, f"{module}.__main__")]
-    seen: set[Path] = set()
+def _program(folder: Path, entry: References) -> Iterator[_File]:
+    """Yields the files that an entry names, and the modules and programs beside them that they import or start."""
+    folders = [folder / name for name in entry.folders]
+    waiting = [_as_program(folder / file) for file in entry.files]
+    waiting += _find(entry, folder, folder, [folder, *folders])
+    seen: set[str] = set()
     while waiting and len(seen) < FILES_MAX:
         path, root = waiting.pop(0)
-        if path in seen:
+        if (real := os.path.realpath(path)) in seen:
             continue
-        seen.add(path)
+        seen.add(real)
         file = _look_at(path)
         yield file
-        waiting += [(found, found.parent) for found in _started_programs(folder, path, file.words)]
-        for module in file.imports:
-            name = module.lstrip(".")
-            bases = [root, *path.parents]
-            level = min(len(module) - len(name), len(bases) - 1)
-            waiting += [(found, root) for found in _module_files(bases[level], name)]
+        if file.named:
+            folders += [base / name for name in file.named.folders for base in (folder, path.parent)]
+            waiting += _find(file.named, folder, path.parent, list(dict.fromkeys([root, *folders])))
 
 
-def _started_programs(folder: Path, script: Path, words: Sequence[str]) -> Iterator[Path]:
-    """Yields the programs that a shell script names, in the service's folder or beside the script."""
-    for word in words:
-        for path in (folder / word.lstrip("/"), script.parent / os.path.basename(word)):
+def _as_program(path: Path) -> tuple[Path, Path]:
+    """Returns the file that runs for a path, and the folder in which Python looks for that file's imports."""
+    if os.path.isdir(path):
+        path /= "__main__.py"
+    return path, Path(os.path.realpath(path)).parent
+
+
+def _find(named: References, folder: Path, beside: Path, roots: Sequence[Path]) -> Iterator[tuple[Path, Path]]:
+    """Yields the existing files that a script in the folder `beside` refers to, each with the folder of its imports."""
+    for word in named.words:
+        for path in (*(base / word.lstrip("/") for base in (folder, *roots)), beside / os.path.basename(word)):
             if os.path.isfile(path) and (word.endswith(SCRIPTS) or _is_own_executable(word, path)):
-                yield path
+                yield _as_program(path)
+    for module in named.modules:
+        name = module.lstrip(".")
+        if level := len(module) - len(name):
+            package = beside.joinpath(*[os.pardir] * (level - 1))
+            yield from ((path, roots[0]) for path in _module_files(package, name))
+        else:
+            bases = [*roots, folder] if name.endswith(".__main__") else roots  # `-m` looks in the working folder
+            yield from ((path, base) for base in bases for path in _module_files(base, name))
 
 
 def _is_own_executable(word: str, path: Path) -> bool:
@@ -133,12 +146,7 @@ def _read(path: Path, _version: tuple[int, ...]) -> _File:
             return _File(hashlib.file_digest(file, "sha256").hexdigest(), _processor(data))
     # pip writes the machine's own path into a script's first line.
     text = re.sub(rb"\A#!\S*/", b"#!", data).replace(b"\r\n", b"\n")
-    digest = hashlib.sha256(text).hexdigest()
-    if path.suffix == ".sh" or re.match(rb"#!(env )?\w*sh\b", text):
-        code = re.sub(r"(?m)^\s*#.*", "", text.decode(errors="replace"))
-        return _File(digest, words=tuple(dict.fromkeys(re.findall(r"[\w./-]*\.[\w./-]+", code))))
-    is_python = path.suffix == ".py" or b"python" in text.partition(b"\n")[0]
-    return _File(digest, imports=tuple(_imports(text)) if is_python else ())
+    return _File(hashlib.sha256(text).hexdigest(), named=of_script(path.name, text))
 
 
 def _processor(head: bytes) -> str:
@@ -148,32 +156,20 @@ def _processor(head: bytes) -> str:
     return head[:8].hex() if head.startswith((b"\xcf\xfa\xed\xfe", b"\xca\xfe\xba\xbe")) else ""
 
 
-def _imports(source: bytes) -> Iterator[str]:
-    with contextlib.suppress(SyntaxError, ValueError, RecursionError):
-        for node in ast.walk(ast.parse(source)):
-            if isinstance(node, ast.Import):
-                yield from (alias.name for alias in node.names)
-            elif isinstance(node, ast.ImportFrom):
-                package = "." * node.level + (f"{node.module}." if node.module else "")
-                yield from (package + alias.name for alias in node.names)
-
-
 def _answer(request: str, output: threading.Lock) -> None:
     parts = {}
     try:
-        parts = fingerprints(*json.loads(request))
+        name, folder, named, env_file = json.loads(request)
+        parts = fingerprints(name, folder, References(*named), env_file)
     finally:
         with output:
             sys.stdout.write(json.dumps([request, parts]) + "\n")
             sys.stdout.flush()
 
 
-def _main() -> None:
+def main() -> None:
+    """Answers requests until the input ends."""
     output = threading.Lock()
     for line in sys.stdin:
         threading.Thread(target=_answer, args=(line.strip(), output), daemon=True).start()
     os._exit(0)  # a thread may hang, or hold the lock of stdout
-
-
-if __name__ == "__main__":
-    _main()

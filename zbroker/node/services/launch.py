@@ -17,6 +17,7 @@ from zbroker._util.posix_zone import posix_zone
 from zbroker._util.service_reports import NAME_VARIABLE, REPORTS_VARIABLE
 from zbroker.config import Config
 from zbroker.config.services import ServiceConfig, read_env_file
+from zbroker.node.services import references
 
 ZBROKER = (sys.executable, "-P", "-m", "zbroker")
 STATE_FOLDER = "app-state"
@@ -73,7 +74,8 @@ def writable_by_others(services: Iterable[ServiceConfig]) -> list[Path]:
 def _code_files(service: ServiceConfig) -> list[Path]:
     files = [] if service.env_file is None else [service.env_file]
     values = [word.partition("=")[2] if word.startswith("--") else word for word in service.words]
-    scripts = [value for value in values if value.endswith((".py", ".sh", ".yaml", ".yml"))]
+    scripts = [value for value in values if value.endswith((*references.SCRIPTS, ".yaml", ".yml"))]
+    scripts += filter(None, [references.script_of(references.own_command(service))])
     return files + [service.folder / word for word in (service.words[0], *scripts)]
 
 
