@@ -457,3 +457,31 @@ def test_an_error_of_pip_shows_no_token(tmp_path):
     session = Mock(call=Mock(side_effect=[False, DeployError("404 for http://index/a.whl?token=hunter2 here")]))
     with pytest.raises(DeployError, match=r"(?s)a\.whl\?\*\*\* here.*requirements\.txt"):
         staging.stage(session, site.plan().steps[0].node, site.package, site.contents)
+
+
+def test_a_rollback_knows_an_omitted_worker_without_the_folder(site):
+    site.append("shared/ovens.py")
+    site.deploy()
+    del site.found["b"]
+    (risk,) = omission_risks(site.plan(is_rollback=True), {"b": None, "c": None})
+    assert risk.startswith("b keeps its version of the app ovens")
+
+
+@pytest.mark.parametrize("code", ["x = 1; import lib.limits", "import os as o, lib.limits", "__import__('lib.limits')"])
+def test_a_module_restarts_every_service_that_imports_it(site, code):
+    site.append("shared/camera.py", code)
+    site.deploy()
+    site.append("shared/lib/limits.py")
+    assert actions(site.plan())[1] == {"b": ("ovens", "camera")}
+
+
+def test_a_disabled_unit_is_enabled_without_a_restart(site):
+    site.found["b"].is_enabled = False
+    assert actions(site.plan()) == [{"b": ()}]
+    assert "enable the unit" in "".join(describe(site.plan()))
+
+
+def test_an_edit_beside_the_deployed_folders_is_pointed_out(site):
+    for file in ("ovens.py", "camera.py", "users.yaml"):
+        site.append(file)
+    assert list(site.folder().misplaced()) == [(site.path / "ovens.py", site.path / "shared/ovens.py")]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import filecmp
 import fnmatch
 import json
 import os
@@ -87,6 +88,17 @@ class Folder:
             + show_difference(name, self._contents[digest], self._contents[self._shared[name].digest])
             for (name, digest), paths in self._edited.items()
         ]
+
+    def misplaced(self) -> Iterator[tuple[Path, Path]]:
+        """Yields each top-level entry that is easily taken for a deployed file or folder, with the deployed path."""
+        names = [*self.nodes, SHARED, *(f"{SHARED}/{name}" for name in self._shared if "/" not in name)]
+        places = {Path(name).name.casefold(): self.path / name for name in names if not name.endswith(".md")}
+        for entry in sorted(self.path.iterdir()):
+            place = places.get(entry.name.casefold())
+            if place is None or entry.name in names or not (entry.exists() and place.exists()):
+                continue
+            if not entry.samefile(place) and not filecmp.cmp(entry, place, shallow=False):
+                yield entry, place
 
     def update_copies(self) -> None:
         """Makes the copies equal to the shared files, and writes the folders of new nodes."""

@@ -18,6 +18,7 @@ from zbroker.config.services import ServiceConfig
 from zbroker.deploy.model import Contents, DeployError, Files, digest_of
 from zbroker.deploy.requirements import REQUIREMENTS
 from zbroker.errors import ConfigError
+from zbroker.node.services import references
 from zbroker.security.keys import KeyFile, parse_key
 from zbroker.units import Address
 
@@ -53,6 +54,7 @@ class Service(msgspec.Struct, frozen=True):
     key: str
     trusted: tuple[str, ...] | None
     """The cluster's public keys in the service's key file; None if that file is not deployed."""
+    nodes: tuple[str, ...]
     is_app: bool
     is_scheduled: bool
     stop_timeout_s: float
@@ -92,6 +94,14 @@ def read_outline(node: str, files: Files, contents: Contents) -> Outline:
             raise DeployError(f"{node}: {error.message.replace(f'{folder}{os.sep}', '')}") from None
 
 
+def outline_if_valid(node: str, files: Files, contents: Contents) -> Outline | None:
+    """Returns the meaning of a node's files, or None for wrong files, which the deployment may be repairing."""
+    try:
+        return read_outline(node, files, contents)
+    except DeployError:
+        return None
+
+
 def without_services(files: Files, names: Collection[str], contents: Contents) -> Files:
     """Returns a node's files without the entries of some services."""
     result = dict(files)
@@ -111,14 +121,17 @@ def _pairs(section: yaml.Node) -> list[tuple[yaml.Node, yaml.Node]]:
     return section.value if isinstance(section, yaml.MappingNode) else []
 
 
-def referenced(text: str, files: Files, contents: Contents) -> frozenset[str]:
-    """Returns the files that a text names or imports, directly or through other files."""
+def referenced(service: ServiceConfig, files: Files, contents: Contents) -> frozenset[str]:
+    """Returns the files that a service names or imports, directly or through other files.
+
+    A needless restart does less harm than a missed restart. So a name counts in every folder, and data files count too.
+    """
     found: set[str] = set()
-    texts = [text]
-    while texts:
-        text = texts.pop()
-        imports = re.findall(r"(?:^[ \t]*(?:from|import) |\s-m |\bapp run )(\S+(?:, *\S+| import .*)*)", text, re.M)
-        modules = set(re.findall(r"\w+", " ".join(imports)))
+    waiting = [(_command(service), references.of_service(service))]
+    while waiting:
+        text, named = waiting.pop()
+        modules = {part for module in named.modules for part in module.split(".")}
+        modules |= {PurePosixPath(path).name for path in named.files}  # Python also runs a folder
         for path in files.keys() - found - set(_CONFIGS):
             file = PurePosixPath(path)
             is_imported = file.suffix == ".py" and not modules.isdisjoint(file.with_suffix("").parts)
@@ -126,7 +139,9 @@ def referenced(text: str, files: Files, contents: Contents) -> frozenset[str]:
             if is_imported or is_named or f"./{file.parts[0]}" in text.split():
                 found.add(path)
                 if file.suffix != ".key":
-                    texts.append(_code(contents[files[path].digest]))
+                    content = contents[files[path].digest][:_TEXT_SIZE_MAX]
+                    code = _code(content)
+                    waiting.append((code, references.of_script(path, content) or references.of_shell(code)))
     return frozenset(found)
 
 
@@ -153,7 +168,7 @@ class _Reader:
                 "lacks all keys and env files, so copy those from the folder that was deployed last"
             )
         tls = [self._path(loaded.kafka.tls_cert), self._path(loaded.kafka.tls_key)] if loaded.kafka else []
-        programs = {each.name: referenced(_command(each), self._files, self._contents) for each in loaded.services}
+        programs = {each.name: referenced(each, self._files, self._contents) for each in loaded.services}
         claimed = {*_CONFIGS, REQUIREMENTS, *tls}.union(*programs.values())
         claimed |= {self._path(path) for each in loaded.services for path in (each.key, each.env_file)}
         unclaimed = {path for path in self._files.keys() - claimed if not path.endswith((".key", ".md"))}
@@ -183,6 +198,7 @@ class _Reader:
             inputs=inputs,
             key=self._path(service.key),
             trusted=key.cluster if key else None,
+            nodes=service.nodes,
             is_app=service.is_zbroker and service.words[:2] == ("app", "run"),
             is_scheduled=bool(service.schedule),
             stop_timeout_s=service.stop_timeout / 1000,

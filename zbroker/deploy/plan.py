@@ -24,6 +24,8 @@ class Node(msgspec.Struct, frozen=True, kw_only=True):
     name: str
     machine: str
     is_running: bool
+    is_enabled: bool
+    """Whether the node starts when its machine boots."""
     record: Record
     files: Files
     """The files that are on the machine now. Like `unit`, they may differ from the record."""
@@ -92,7 +94,7 @@ def make_plan(nodes: Sequence[Node], contents: Contents, *, is_rollback: bool = 
         if not restart and node.machine in restarting:
             restart = "a machine's nodes restart together"
         services = _changed_services(node, apps)
-        if restart or services or node.changed_files or node.record.unconfirmed is not None:
+        if restart or services or node.changed_files or node.record.unconfirmed is not None or not node.is_enabled:
             # Nodes that are down start together, because they may need each other for a majority.
             rounds.setdefault(node.machine if node.is_running else "", []).append(Step(node, restart, services))
     questions = [question for node in nodes for question in _questions(node, contents)]
@@ -121,10 +123,16 @@ def changes_key(node: Node) -> bool:
     return any(_public_keys(old.key) != _public_keys(node.wanted.key) for old in node.outlines)
 
 
-def omission_risks(plan: Plan, omitted: Mapping[str, Outline]) -> Iterator[str]:
-    """Yields what goes wrong when a node that the deployment omits starts again."""
+def omission_risks(plan: Plan, omitted: Mapping[str, Outline | None]) -> Iterator[str]:
+    """Yields what goes wrong when a node that the deployment omits starts again.
+
+    The outlines are from the folder, which may be broken or no longer list a worker. So the machines' files count too.
+    """
+    deployed = [each for step in plan.steps for old in step.node.outlines for each in old.services.items()]
     for name, outline in omitted.items():
-        for app in sorted(outline.services.keys() & plan.stopped_apps):
+        services = {app for app, service in deployed if name in service.nodes}
+        services.update(outline.services if outline else ())
+        for app in sorted(services.intersection(plan.stopped_apps)):
             yield (
                 f"{name} keeps its version of the app {app}. When {name} starts, that version may process records "
                 f"beside the other workers, until you deploy to {name}."
@@ -146,6 +154,8 @@ def describe(plan: Plan) -> Iterator[str]:
             yield f"  return to zbroker {new.version} ({new.code[:8]}) in {new.path}"
         elif node.changes_environment:
             yield f"  install zbroker {new.version} ({new.code[:8]}), extras: {', '.join(new.extras) or 'none'}"
+        if node.unit and not node.is_enabled:
+            yield "  enable the unit: the node would not start after a reboot"
         if step.restart:
             yield f"  {'restart' if node.is_running else 'start'} the node: {step.restart}"
         else:

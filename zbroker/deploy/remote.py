@@ -199,7 +199,7 @@ def check_machine() -> list[str]:
         raise Failure("Python cannot create virtual environments; run `sudo apt install python3-venv` there")
     units = [unit for unit in UNITS.glob(_unit("*")) if unit.is_file() and b"zbroker run " in unit.read_bytes()]
     nodes = [unit.stem.removeprefix("zbroker-") for unit in units]
-    return [node for node in nodes if is_running(node) or _property(node, "UnitFileState") == "enabled"]
+    return [node for node in nodes if is_running(node) or _is_enabled(node)]
 
 
 def _wait(is_done: Callable[[], bool], seconds: float, problem: str) -> None:
@@ -213,6 +213,10 @@ def _wait(is_done: Callable[[], bool], seconds: float, problem: str) -> None:
 def is_running(node: str) -> bool:
     """Returns whether a node has a process."""
     return _property(node, "MainPID") != "0"
+
+
+def _is_enabled(node: str) -> bool:
+    return _property(node, "UnitFileState") == "enabled"
 
 
 def look(node: str, paths: list[str]) -> dict[str, Any]:
@@ -229,6 +233,7 @@ def look(node: str, paths: list[str]) -> dict[str, Any]:
         "unit": unit.read_text("utf-8") if unit.exists() else "",
         "environment": str(Path(command).resolve().parents[1]) if command else "",
         "is_running": is_running(node),
+        "is_enabled": _is_enabled(node),
     }
 
 
@@ -416,9 +421,9 @@ def switch(releases: dict[str, Any], restarted: list[str], services: dict[str, l
         if COMMAND.is_symlink() or not COMMAND.exists():
             COMMAND.unlink(missing_ok=True)
             COMMAND.symlink_to(f"{release['environment']['path']}/bin/zbroker")
+    _run("systemctl", "enable", "--no-reload", *map(_unit, releases))
     _run("systemctl", "daemon-reload")
     if units := [_unit(node) for node in restarted]:
-        _run("systemctl", "enable", "--no-reload", *units)
         with contextlib.suppress(Failure):  # a new unit is not loaded
             _run("systemctl", "reset-failed", *units)
         try:

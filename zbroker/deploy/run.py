@@ -13,7 +13,7 @@ from zbroker.config.cluster_folders import by_machine, unit_name
 from zbroker.deploy import survey, watch
 from zbroker.deploy.folder import Folder
 from zbroker.deploy.model import Contents, DeployError, digest_of
-from zbroker.deploy.outline import Outline, read_outline
+from zbroker.deploy.outline import Outline, outline_if_valid
 from zbroker.deploy.package import Package, read_package
 from zbroker.deploy.plan import Node, Plan, choose_serial, describe, make_plan, omission_risks
 from zbroker.deploy.rollout import Rollout, Terminal
@@ -48,6 +48,8 @@ class Deployment:
         """Makes the machines match the folder, or their previous deployment."""
         folder = Folder(self._options.folder, self._contents)
         package = None if self._options.rollback else self._read_package()
+        for path, place in folder.misplaced():
+            self._terminal.warn(f"{path} is not deployed; the machines get {place}")
         with contextlib.ExitStack() as stack:
             self._connect(folder, stack)
             nodes = self._survey(folder, package)
@@ -60,7 +62,8 @@ class Deployment:
             before = watch.read_health(admin) if may_answer else watch.Health()
             watch.check_cluster(plan, nodes, before)
             outage = watch.foreseen_outage(plan, before)
-            questions = [*folder.questions, *omission_risks(plan, self._omitted(folder))] if package else []
+            questions = folder.questions if package else []
+            questions += omission_risks(plan, self._omitted(folder))
             self._present(plan, before, [*questions, *plan.questions, *outage])
             if self._options.dry_run:
                 return
@@ -147,9 +150,9 @@ class Deployment:
             self._terminal.warn(f"the service {name} is left out until its key exists; see `zbroker user add`")
         return [survey.pair(name, found[name], release, self._contents) for name, release in releases.items()]
 
-    def _omitted(self, folder: Folder) -> dict[str, Outline]:
+    def _omitted(self, folder: Folder) -> dict[str, Outline | None]:
         names = [name for name in folder.nodes if name not in self._sessions]
-        return {name: read_outline(name, folder.files[name], self._contents) for name in names}
+        return {name: outline_if_valid(name, folder.files[name], self._contents) for name in names}
 
     def _present(self, plan: Plan, before: watch.Health, risks: list[str]) -> None:
         for line in describe(plan):

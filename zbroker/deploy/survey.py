@@ -10,7 +10,7 @@ from zbroker.config.cluster_folders import HOME, unit_name
 from zbroker.deploy import systemd_unit
 from zbroker.deploy.folder import Folder
 from zbroker.deploy.model import Contents, DeployError, Environment, Files, Record, Release
-from zbroker.deploy.outline import Outline, read_outline, without_services
+from zbroker.deploy.outline import outline_if_valid, read_outline, without_services
 from zbroker.deploy.package import Package, code_digest
 from zbroker.deploy.plan import Node
 from zbroker.deploy.ssh import Session
@@ -25,6 +25,7 @@ class Installation(msgspec.Struct):
     environment: str = ""
     is_running: bool = False
     machine: str = ""
+    is_enabled: bool = True
 
 
 def look(session: Session, node: str, folder: Folder, contents: Contents) -> Installation:
@@ -85,23 +86,17 @@ def previous_releases(found: Mapping[str, Installation]) -> dict[str, Release]:
 
 def pair(name: str, found: Installation, release: Release, contents: Contents) -> Node:
     """Returns the facts about a node that the plan needs."""
-
-    def outline_if_valid(files: Files) -> Outline | None:
-        try:
-            return read_outline(name, files, contents)
-        except DeployError:
-            return None  # the deployment may be the repair
-
     managed = {*release.files, *found.record.written}
     return Node(
         name=name,
         machine=found.machine,
         is_running=found.is_running,
+        is_enabled=found.is_enabled,
         record=found.record,
         files={path: file for path, file in found.files.items() if path in managed},
         unit=found.unit,
-        recorded=outline_if_valid(found.record.current.files) if found.record.current else None,
-        found=outline_if_valid(found.files),
+        recorded=outline_if_valid(name, found.record.current.files, contents) if found.record.current else None,
+        found=outline_if_valid(name, found.files, contents),
         release=release,
         wanted=read_outline(name, release.files, contents),
     )
