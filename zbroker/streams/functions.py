@@ -92,7 +92,7 @@ def event_time(time: Any) -> int:
         if time.tzinfo is None:  # workers in different zones would disagree
             raise InvalidTimestamp(f"the time {time} has no time zone; add one, as with .replace(tzinfo=datetime.UTC)")
         time = round(time.timestamp() * 1_000_000) // 1000
-    if not isinstance(time, int | float) or not time >= 0:
+    if isinstance(time, bool) or not isinstance(time, int | float) or not time >= 0:
         raise InvalidTimestamp(f"found the time {time!r}, expected a datetime, ISO 8601 or ms since the epoch")
     check_timestamp(int(time), now=0)
     return int(time)

@@ -7,6 +7,7 @@ from collections.abc import Collection, Iterator
 from zbroker.errors import InvalidApp
 from zbroker.streams.aggregates import Aggregate
 from zbroker.streams.topology import SINK, Node, Repartition, Source, Stage, Step, has_updates
+from zbroker.streams.windows import Windows, describe_windows, splits
 
 _WAIT = "have the first window wait for late records with grace= in place of allowed_lateness="
 
@@ -82,6 +83,21 @@ def correction_cautions(node: Node, step: str, way_out: str) -> Iterator[str]:
         yield (
             f"{step} gets the corrections of allowed_lateness=, and treats each as a separate record, so a replay may "
             f"differ; {way_out}, or {_WAIT}"
+        )
+
+
+def nesting_cautions(node: Node, windows: Windows) -> Iterator[str]:
+    """Yields the warning for windows whose boundaries lie inside the windows that they aggregate."""
+    if not isinstance(node, Step) or not node.is_window:
+        # The other side of a join only adds values to the records.
+        is_join = isinstance(node, Step) and bool(node.state)
+        for earlier in _inputs(node)[: 1 if is_join else None]:
+            yield from nesting_cautions(earlier, windows)
+    elif node.final_windows is not None and splits(windows, node.final_windows):
+        yield (
+            f"{describe_windows(windows)} begins or ends inside the earlier {describe_windows(node.final_windows)}, "
+            "whose whole result counts where it ends; give the earlier window the same tz= and offset=, and a size "
+            "that divides the later window"
         )
 
 

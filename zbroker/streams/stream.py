@@ -422,6 +422,7 @@ class WindowedStream:
             if sessions and aggregate.merge is None:
                 raise InvalidApp(f"aggregate: {name} needs merge=, because a record may join two sessions")
         self._builder.caution(lineage.update_cautions, self._node, aggregates, self._builder.updated_topics)
+        self._builder.caution(lineage.nesting_cautions, self._node, self._windows)
         if sessions:
             self._builder.caution(lineage.correction_cautions, self._node, "a session window", "use tumbling windows")
         step = partial(self._step, aggregates, described)

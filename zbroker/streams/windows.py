@@ -28,6 +28,8 @@ OVERLAP_MAX = 10_000
 DURATION_MAX = 365_000 * DAY
 _FIRST_MONDAY = 4 * DAY
 _MEAN_MONTH = round(30.436875 * DAY)
+_SAMPLE_TIMES = range(56 * 365 * DAY, 57 * 365 * DAY, 61 * DAY)
+"""Times in all seasons of 2026."""
 _EPOCH = datetime(1970, 1, 1)
 _MS = timedelta(milliseconds=1)
 
@@ -167,6 +169,14 @@ class SessionWindows(msgspec.Struct, frozen=True):
 
 
 Windows = FixedWindows | CalendarWindows | SessionWindows
+
+
+def splits(later: Windows, earlier: Windows) -> bool:
+    """Returns whether a boundary of the later windows lies inside a tumbling earlier window, in a sample year."""
+    if isinstance(later, SessionWindows) or isinstance(earlier, SessionWindows) or earlier.overlap:
+        return False
+    panes = map(later.pane, _SAMPLE_TIMES)
+    return any(earlier.pane(bound).start != bound for pane in panes for bound in (pane.start, pane.end))
 
 
 def describe(kind: str, **options: int | str) -> str:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 from streams.apps import committed, send_at, times, values
 
+from zbroker.errors import InvalidTimestamp
 from zbroker.streams import (
     App,
     Record,
@@ -18,6 +19,7 @@ from zbroker.streams import (
     total,
     tumbling,
 )
+from zbroker.streams.functions import event_time
 from zbroker.streams.simulation import START
 
 MINUTE = 60_000
@@ -275,3 +277,25 @@ def test_an_as_of_join_with_ttl_forgets_keys_that_a_table_has_deleted():
     test.advance("1m")
     assert values(test) == [["a", "a"], ["b", None]]
     assert times(test) == [5]
+
+
+@pytest.mark.parametrize(
+    ("earlier", "later", "warns"),
+    [
+        (tumbling("1h"), tumbling("1d", tz="Asia/Kolkata"), True),
+        (tumbling("1d"), tumbling("1mo", tz="Europe/London"), True),
+        (tumbling("7d"), tumbling("1mo"), True),
+        (tumbling("1h"), tumbling("1d", tz="Europe/Berlin"), False),
+        (tumbling("1h", tz="Asia/Kolkata"), tumbling("1mo", tz="Asia/Kolkata"), False),
+        (session("1m"), tumbling("1d"), False),
+    ],
+)
+def test_windows_that_do_not_nest_get_a_warning(earlier, later, warns):
+    app = App("chain")
+    app.stream("in").window(earlier).aggregate(n=count()).key("n").window(later).aggregate(n=total("n")).to("out")
+    assert bool(app.simulate().warnings) == warns
+
+
+def test_a_boolean_is_no_event_time():
+    with pytest.raises(InvalidTimestamp):
+        event_time(True)
