@@ -10,6 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from zbroker import InvalidRequest
+from zbroker.cli import query_output, terminal
 from zbroker.formats.record_table import text_of
 from zbroker.formats.values import escaped_text, repaired_json
 from zbroker.history.catalog import Catalog
@@ -137,3 +138,45 @@ def test_notes_tell_the_topics_of_a_join_apart(selected, count):
         catalog.add(("a",), "select 1::double as n", Layout("a").extended({"n": "double"}), {})
         catalog.add(("b",), "select '9' as n, 2 as m", Layout("b").extended({"n": "text"}), {})
         assert len(list(catalog.notes(f"select {selected} from a x, b", None))) == count
+
+
+@pytest.mark.parametrize(
+    ("sql", "expected"),
+    [
+        ("from t where (o->>'c')::double > 100", "NaN in 1"),
+        ("from t where (o->>'c')::double > 100 and isfinite((o->>'c')::double)", ""),
+        ("select max(o->>'x')::double as m from t order by m", ""),
+        ("select unnest([o->>'x'])::double as m from t order by m", ""),
+        ("from t where c > 100 and isfinite(id)", "NaN in 1"),
+        ("select count_if(c > 100), count_if(isfinite(c)) from t", "NaN in 1"),
+        ("select max(c) filter (isfinite(c)), count_if(isnan(c)) from t", ""),
+        ("select c > 100, isfinite(c) as ok from t where ok", ""),
+        ("select max(x) from (select c as x from t) where isfinite(x)", ""),
+        ("select max(columns('^c$')) from t", "NaN in 1"),
+        ("select max(columns('_value')) from t", "write _number"),
+        ("select max(columns('id')) from t", ""),
+        ("select time_bucket('8 hours', _timestamp, interval 6 hour) from t", "UTC"),
+        ("select time_bucket('8 hours', _timestamp, 'Europe/London') from t", ""),
+        ("from t where seen between '2026-03-03 08:00' and '2026-03-03 12:00'", "seen::timestamptz"),
+        ("from t where seen::timestamptz < '2026-03-03 12:00' or seen < '2026-03-03T12' or seen > '2026-03-03'", ""),
+        ("from t where _key = id::text", "id::bigint"),
+        ("from t where _key = 'oven-' || id", "id::bigint"),
+        ("select id::text from t where _key = id::bigint::text", ""),
+        ("select avg(_number) from t", "in place of 1 object"),
+        ("select avg(coalesce(_number, id)) from t", ""),
+    ],
+)
+def test_untidy_values_get_a_note_unless_the_query_handles_them(sql, expected, ask):
+    values = """(null, 'nan'::double, 7::double, '{"c": NaN}', '2026-03-03T09:00:00Z', null)"""
+    values += ", ('9', 1, 8, '{}', null, null)"
+    _, notes = ask(sql, values, PLAIN | {"c": "double", "id": "double", "o": "json", "seen": "text"})
+    assert expected in notes
+    assert bool(notes) == bool(expected)
+
+
+def test_nested_nan_is_written_as_valid_json(monkeypatch):
+    written = bytearray()
+    monkeypatch.setattr(terminal, "write", lambda data, _sizes: written.extend(data))
+    with duckdb.connect() as connection:
+        query_output.write_json(connection.sql("select ['nan', '-inf']::double[] as a, 'NaN' as b"), lambda: None)
+    assert json.loads(written) == {"a": ["nan", "-inf"], "b": "NaN"}

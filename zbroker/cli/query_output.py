@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 import itertools
 import os
+import re
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -24,6 +25,7 @@ ROWS_AT_ONCE = 2048
 TABLE_ROWS_MAX = 1000
 """A table's rows have to be in memory, since all of them decide how wide a column is."""
 
+_STRING_OR_NAN = re.compile(r'"(?:[^"\\]++|\\.)*+"|-?(NaN|Infinity)')
 _NUMBERS = ("TINYINT", "SMALLINT", "INTEGER", "BIGINT", "HUGEINT", "FLOAT", "DOUBLE", "DECIMAL")
 
 
@@ -61,7 +63,14 @@ def write_json(result: duckdb.DuckDBPyRelation, before_output: Callable[[], None
             value = f"if(isfinite(#{number}), {value}, to_json(#{number}::varchar))"
         pairs.append(f"{literal(name)}, {value}")
     for rows in _pages(result.project(f"json_object({', '.join(pairs)})::varchar"), ROWS_AT_ONCE, before_output):
-        terminal.write(b"".join(escape_json(line.encode()) + b"\n" for (line,) in rows), [])
+        terminal.write(b"".join(escape_json(_with_quoted_nan(line).encode()) + b"\n" for (line,) in rows), [])
+
+
+def _with_quoted_nan(line: str) -> str:
+    """Returns JSON with strings for NaN and infinity, which DuckDB leaves bare within lists and objects."""
+    if "NaN" not in line and "Infinity" not in line:
+        return line
+    return _STRING_OR_NAN.sub(lambda found: f'"{float(found[0])}"' if found[1] else found[0], line)
 
 
 def write_parquet(result: duckdb.DuckDBPyRelation, path: Path) -> None:

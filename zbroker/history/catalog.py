@@ -12,12 +12,12 @@ from zbroker._util.text import format_count
 from zbroker.errors import InvalidRequest
 from zbroker.formats.record_json import VALUE
 from zbroker.history import corrections
-from zbroker.history.basis import Rows, queried_rows
+from zbroker.history.basis import Rows, field_columns, queried_rows
 from zbroker.history.columns import ColumnType, Layout
 from zbroker.history.corrections import NUMBER, has_column
-from zbroker.history.expressions import Expressions
+from zbroker.history.expressions import Expressions, column_of
 from zbroker.history.pitfalls import Pitfalls
-from zbroker.history.statement import TablePath, identifier, rename_table, syntax_nodes
+from zbroker.history.statement import Node, TablePath, identifier, may_use, rename_table, syntax_nodes
 from zbroker.history.views import create_view
 
 _NAMES_OF_DUCKDB = frozenset(("temp", "system", "memory", "main", "information_schema", "pg_catalog"))
@@ -79,32 +79,49 @@ class Catalog:
         yield from pitfalls.notes()
         for table, layout in layouts.items():
             # A sum or a mean shows its NaN, and is spared the scan.
-            if (columns := pitfalls.compared_doubles(layout)) and not _TESTS_FOR_NAN.search(sql):
-                yield from self._nan_notes(layout.topic, queried_rows(f"from {table}", nodes, expressions), columns)
+            if doubles := pitfalls.compared_doubles(table, layout):
+                rows = queried_rows(f"from {table}", nodes, expressions)
+                yield from self._nan_notes(layout, rows, doubles, expressions)
         if any(node.get("show_type") == "DESCRIBE" for node in nodes):
             for layout in layouts.values():
                 if has_column(layout, VALUE) and not has_column(layout, NUMBER):
                     yield f"a query of {layout.topic} can also name {NUMBER}, which is {VALUE} as a double"
         for path in self._with_number:
             rows = queried_rows(f"from {_name(path)}", nodes, expressions)
-            yield from self._number_notes(self._views[path].layout.topic, rows, sql)
+            yield from self._number_notes(self._views[path].layout, rows, sql)
 
     def _count(self, rows: Rows, conditions: Iterable[str]) -> tuple[int, ...]:
         counts = ", ".join(f"count_if({condition})" for condition in conditions)
         return tuple(self._connection.execute(f"select {counts} from ({rows.sql})", rows.parameters).fetchall()[0])
 
-    def _nan_notes(self, topic: str, rows: Rows, columns: list[str]) -> list[str]:
-        counts = self._count(rows, (f"isnan({identifier(name)})" for name in columns))
-        return [_describe_nan(topic, name, count) for name, count in zip(columns, counts, strict=True) if count]
+    def _nan_notes(self, layout: Layout, rows: Rows, doubles: list[Node], expressions: Expressions) -> Iterator[str]:
+        names = {column.name.casefold(): column.name for column in layout.columns} | {NUMBER: NUMBER}
+        columns = {expressions.text(double): names.get(column_of(double)) for double in doubles}
+        rows = Rows(rows.sql, rows.parameters | expressions.parameters_of(doubles))
+        # In the query, a condition may guard a cast against errors.
+        counts = self._count(rows, (f"try(isnan({text}))" for text in columns))
+        for (text, column), count in zip(columns.items(), counts, strict=True):
+            if count and column:
+                yield _describe_nan_column(layout.topic, column, count)
+            elif count:
+                yield _describe_nan(f"{text} of {layout.topic}", text, count)
 
-    def _number_notes(self, topic: str, rows: Rows, sql: str) -> Iterator[str]:
-        conditions = (f"{NUMBER} is null and {VALUE} is not null", f"isnan({NUMBER})", _IS_ROUNDED)
-        others, nans, rounded = self._count(rows, conditions)
+    def _number_notes(self, layout: Layout, rows: Rows, sql: str) -> Iterator[str]:
+        topic = layout.topic
+        fields = field_columns(layout)
+        is_object = "false"
+        if fields and not any(may_use(sql, name) for name in fields):
+            has_field = " or ".join(f"{identifier(name)} is not null" for name in fields)
+            is_object = f"{VALUE} is null and ({has_field})"
+        conditions = (f"{NUMBER} is null and {VALUE} is not null", f"isnan({NUMBER})", _IS_ROUNDED, is_object)
+        others, nans, rounded, objects = self._count(rows, conditions)
         column = f"the column {NUMBER!r} of {topic}"
+        if objects:
+            yield f"{column} is null in place of {format_count(objects, 'object')}, whose fields have their own columns"
         if others:
             yield f"{column} is null in place of {format_count(others, 'value')} of another type, kept in {VALUE}"
         if nans and not _TESTS_FOR_NAN.search(sql):
-            yield _describe_nan(topic, NUMBER, nans)
+            yield _describe_nan_column(topic, NUMBER, nans)
         if rounded:
             yield f"{column} rounds {format_count(rounded, 'large integer')}; write try_cast({VALUE} as hugeint)"
 
@@ -122,11 +139,15 @@ class Catalog:
                     self._with_number.append(path)
 
 
-def _describe_nan(topic: str, column: str, count: int) -> str:
+def _describe_nan_column(topic: str, column: str, count: int) -> str:
     written = column if column == NUMBER else identifier(column)
+    return _describe_nan(f"the column {column!r} of {topic}", written, count)
+
+
+def _describe_nan(subject: str, written: str, count: int) -> str:
     return (
-        f"the column {column!r} of {topic} is NaN in {format_count(count, 'record')}, and NaN counts as greater than "
-        f"every number; add `where isfinite({written})`"
+        f"{subject} is NaN in {format_count(count, 'record')}, and NaN counts as greater than every number; "
+        f"add `where isfinite({written})`"
     )
 
 

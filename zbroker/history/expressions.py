@@ -57,6 +57,12 @@ class Expressions:
         used = {node["identifier"].casefold() for node in nodes_in(expression) if node.get("class") == "PARAMETER"}
         return {name: value for name, value in self._parameters.items() if name in used}
 
+    def constant(self, expression: Node) -> Any:
+        """Returns a placeholder's value, or a literal's text."""
+        if expression["class"] == "PARAMETER":
+            return self._parameters.get(expression["identifier"].casefold())
+        return expression.get("literal", {}).get("text")
+
     def time(self, expression: Node, suffix: str = "") -> int | None:
         """Returns an expression's time in ms; None unless the time is known to be the same for all rows.
 

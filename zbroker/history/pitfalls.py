@@ -20,6 +20,10 @@ SAMPLE_VALUES = 200
 _ORDERS_ARGUMENTS = re.compile(r"min|max|median|quantile(_disc)?|least|greatest")
 _ORDERS_SECOND_ARGUMENT = re.compile(r"arg_?(min|max)\w*|(min|max)_by")
 _INEQUALITY = re.compile(r"COMPARE_(LESS|GREATER)THAN\w*")
+_EQUALITIES = ("COMPARE_EQUAL", "COMPARE_NOTEQUAL")
+_FRACTIONS = ("DOUBLE", "FLOAT")
+_TEXTS = ("varchar", "text", "string")
+_TIME = re.compile(r"\d{4}-\d\d-\d\d([ T])\d\d")
 _WINTER_AND_SUMMER = "(select now() - to_months(months::integer) as moment from range(0, 12, 3) months(months))"
 
 
@@ -40,21 +44,103 @@ class Pitfalls:
 
     def notes(self) -> list[str]:
         """Returns a note for each pitfall."""
-        return list(dict.fromkeys([*self._text_orders(), *self._divisions(), *self._buckets()]))
+        about_texts = [*self._text_orders(), *self._text_times(), *self._whole_texts()]
+        return list(dict.fromkeys([*about_texts, *self._divisions(), *self._buckets()]))
 
-    def compared_doubles(self, layout: Layout) -> list[str]:
-        """Returns the names of a topic's columns of doubles whose order decides something in the query."""
-        operands = [self._expanded(one) for node in self._nodes for one in _ordered_by(node, layout)]
-        used = set(map(column_of, nodes_in(operands)))
-        return [column.name for column in layout.columns if column.type == "double" and column.name.casefold() in used]
+    def compared_doubles(self, view: str, layout: Layout) -> list[Node]:
+        """Returns a view's doubles whose order decides something without a test for NaN: columns, and casts of text."""
+        found = []
+        for node in self._nodes:
+            operands = [self._expanded(one) for one in self._operands(node, view, layout)]
+            doubles = [part for part in nodes_in(operands) if self._may_be_nan(part, view, layout)]
+            tested = self._tested_for_nan(node) if doubles else set()
+            found += [part for part in doubles if tested.isdisjoint({"*", *_columns_in(part)})]
+        return found
+
+    def _may_be_nan(self, part: Node, view: str, layout: Layout) -> bool:
+        if column_of(part) in _columns_of_type(layout, "double"):
+            return True
+        texts = {"_misfits", *_columns_of_type(layout, "text", "json")}
+        is_cast_text = part.get("class") == "CAST" and not texts.isdisjoint(_columns_in(part))
+        if not is_cast_text and column_of(part) != NUMBER:
+            return False
+        # `try` refuses what cannot be counted row by row, such as an aggregate or a subquery.
+        sql = f"select typeof((select try({self._expressions.text(part)}) from {view} limit 0))"
+        return self._expressions.value(sql, part) in _FRACTIONS
+
+    def _operands(self, node: Node, view: str, layout: Layout) -> Iterator[Node]:
+        """Yields the expressions whose order decides a node's result, with each column of `columns(…)`."""
+        for operand in _ordered_by(node, layout):
+            if operand["class"] == "STAR":
+                sql = f"select list(column_name) from (describe select {self._expressions.text(operand)} from {view})"
+                yield from map(_column, self._expressions.value(sql, operand) or ())
+            else:
+                yield operand
+
+    def _tested_for_nan(self, comparison: Node) -> set[str]:
+        """Returns the columns that are tested for NaN, apart from tests that only fill another column of the result."""
+        tests = [node for node in self._nodes if function_of(node) in ("isnan", "isfinite")]
+        for node in self._nodes if tests else ():
+            selected = node.get("select_list", [])
+            if comparison in nodes_in(selected):
+                named = _columns_in(self._nodes[0])
+                unnamed = [one for one in selected if one["alias"].casefold() not in named]
+                others = list(nodes_in([one for one in unnamed if comparison not in nodes_in(one)]))
+                tests = [test for test in tests if not any(test is other for other in others)]
+        parts = nodes_in([self._expanded(test) for test in tests])
+        tested = {"*" if part.get("class") == "STAR" else column_of(part) for part in parts}
+        return tested | {NUMBER, VALUE} if tested & {NUMBER, VALUE} else tested
+
+    def _text_times(self) -> Iterator[str]:
+        for node in self._nodes:
+            if node.get("class") not in ("COMPARISON", "BETWEEN"):
+                continue
+            sides = [node[name] for name in ("left", "right", "input", "lower", "upper") if name in node]
+            limits = [side for side in sides if side["class"] in ("CONSTANT", "PARAMETER")]
+            values = map(self._expressions.constant, limits)
+            separators = {found[1] for one in values if isinstance(one, str) and (found := _TIME.match(one))}
+            for operand in (self._expanded(side) for side in sides if separators and side not in limits):
+                for cell in self._samples(operand, "VARCHAR", "text", "json"):
+                    if (found := _TIME.match(cell)) and separators != {found[1]}:
+                        text = self._expressions.text(operand)
+                        yield (
+                            f"{text} is text, so it is compared letter by letter with a time in another format; "
+                            f"write {text}::timestamptz"
+                        )
+                        break
+
+    def _whole_texts(self) -> Iterator[str]:
+        compared = [[node["left"], node["right"]] for node in self._nodes if node.get("type") in _EQUALITIES]
+        for node in nodes_in(compared):
+            operands = arguments_of(node) if function_of(node) in ("||", "concat") else []
+            if node.get("class") == "CAST" and node.get("type_expr", {}).get("type_name", "").lower() in _TEXTS:
+                operands = [node["child"]]
+            for operand in filter(column_of, map(self._expanded, operands)):
+                cells = self._samples(operand, "DOUBLE", "double")
+                if cells and all(cell.endswith(".0") for cell in cells):
+                    text = self._expressions.text(operand)
+                    yield f"{text} is a double, so it is compared as a text such as '{cells[0]}'; write {text}::bigint"
+
+    def _samples(self, operand: Node, kind: str, *column_types: str) -> list[str]:
+        """Returns an expression's first values as text, if it has the SQL type `kind` and uses `column_types`."""
+        cells: list[str] = []
+        for view, layout in self._views.items():
+            if _columns_in(operand) & _columns_of_type(layout, *column_types) and self._type(operand, view) == kind:
+                sql = f"select list(cell) from ({self._sample(operand, view)})"
+                cells += self._expressions.value(sql, operand) or []
+        return cells
+
+    def _sample(self, operand: Node, view: str) -> str:
+        text = self._expressions.text(operand)
+        return f"select ({text})::varchar as cell from {view} where ({text}) is not null limit {SAMPLE_VALUES}"
 
     def _text_orders(self) -> Iterator[str]:
         for view, layout in self._views.items():
-            texts = {column.name.casefold() for column in layout.columns if column.type in ("text", "json")}
+            texts = _columns_of_type(layout, "text", "json")
             for node in self._nodes:
                 # Keys are names, so any order suits a list of keys.
                 suspects = texts | ({"_misfits"} if "modifiers" in node else {"_misfits", "_key"})
-                for written in _ordered_by(node, layout):
+                for written in self._operands(node, view, layout):
                     if self._is_of_other_topic(written, layout):
                         continue
                     operand = self._expanded(written)
@@ -76,7 +162,7 @@ class Pitfalls:
         if self._type(operand, view) not in ("VARCHAR", "JSON"):
             return
         text = self._expressions.text(operand)
-        sample = f"select ({text})::varchar as cell from {view} where ({text}) is not null limit {SAMPLE_VALUES}"
+        sample = self._sample(operand, view)
         # Digits with a leading zero are a code.
         is_numeric = f"count({number_in('cell')}) * 2 >= count(*) and not bool_and(regexp_matches(cell, '^0[0-9]'))"
         if self._expressions.value(f"select {is_numeric} from ({sample})", operand):
@@ -99,9 +185,11 @@ class Pitfalls:
 
     def _buckets(self) -> Iterator[str]:
         for node in self._nodes:
-            if function_of(node) != "time_bucket" or len(arguments_of(node)) != 2:
+            if function_of(node) != "time_bucket" or len(arguments_of(node)) < 2:
                 continue
-            width, time = arguments_of(node)
+            width, time, *options = arguments_of(node)
+            if options and not self._has_type(options[0], "INTERVAL"):  # a zone or an origin places the buckets
+                continue
             call = f"time_bucket({self._expressions.text(width)}"
             differs = f"{call}, moment)::timestamp <> {call}, moment::timestamp)"
             is_shifted = self._expressions.value(f"select bool_or({differs}) from {_WINTER_AND_SUMMER}", width)
@@ -130,6 +218,14 @@ class Pitfalls:
                 node.clear()
                 node.update(self._expanded(meant, expanding | {name}))
         return expanded
+
+
+def _columns_of_type(layout: Layout, *types: str) -> set[str]:
+    return {column.name.casefold() for column in layout.columns if column.type in types}
+
+
+def _columns_in(expression: Node) -> set[str]:
+    return set(filter(None, map(column_of, nodes_in(expression))))
 
 
 def _ordered_by(node: Node, layout: Layout) -> list[Node]:
@@ -167,5 +263,9 @@ def _sort_keys(order: Node, selected: list[Node]) -> list[Node]:
 
 def _without_stars(selected: Sequence[Node], layout: Layout) -> list[Node]:
     names = layout.schema(raw=True).names
-    columns = [{"class": "COLUMN_REF", "type": "COLUMN_REF", "column_names": [name]} for name in names]
+    columns = list(map(_column, names))
     return [column for one in selected for column in (columns if one["class"] == "STAR" else [one])]
+
+
+def _column(name: str) -> Node:
+    return {"class": "COLUMN_REF", "type": "COLUMN_REF", "column_names": [name]}
