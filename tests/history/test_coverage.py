@@ -11,8 +11,9 @@ from support.unreadable import store_undecodable
 
 from zbroker import Producer, ServersUnreachable
 from zbroker.cli.root import cli
+from zbroker.client.expiry import estimate_expiry, real_times
 from zbroker.history import topic_table
-from zbroker.history.coverage import estimate_expiry, estimate_times
+from zbroker.history.coverage import estimate_times
 from zbroker.history.files import naming_time
 
 MARCH_3 = 1_772_496_000_000
@@ -71,6 +72,72 @@ def test_a_late_upload_does_not_hide_expired_records(archive, topic, admin):
     admin.delete_records(topic, 0, 1)
     assert "have expired" in basis(archive, archive="", start=day(8)).notes[0]
     assert basis(archive, archive="", start=day(9)).notes == ()
+
+
+def test_a_late_upload_does_not_hide_what_expired_before_the_oldest_file(archive, topic, admin):
+    archive.record(0, 5, timestamps=[MARCH_3 + number * DAY for number in (8, 0, 9, 10, 11)])
+    admin.delete_records(topic, 0, 1)
+    archive.catch_up()
+    assert "have expired" in basis(archive, start=day(8)).notes[0]
+    assert basis(archive, start=day(9)).notes == ()
+
+
+def test_expired_records_are_noted_however_the_period_is_given(archive, topic, admin):
+    record_days(archive, 0, 6)
+    admin.delete_records(topic, 0, 3)
+    assert "have expired" in basis(archive, "from T where _timestamp::date = '2026-03-05'", archive="").notes[0]
+    assert "have expired" in basis(archive, archive="", until=day(2)).notes[0]
+    assert basis(archive, "from T where _timestamp >= '2026-03-06'", archive="").notes == ()
+    assert basis(archive, archive="", until=day(4)).notes == ()
+    admin.delete_records(topic, 0, 6)
+    assert basis(archive, "from T where _timestamp > now() - interval 1 hour", archive="").notes == ()
+
+
+def test_doubtful_times_date_a_gap_only_if_there_are_no_others():
+    year_2010 = 1_262_304_000_000
+    assert real_times([5, year_2010, MARCH_3 + DAY // 2, MARCH_3], 9, now=MARCH_3) == [MARCH_3]
+    assert real_times([5, year_2010], 9, now=MARCH_3) == [year_2010]
+
+
+def test_a_reversed_period_and_misfits_in_unnamed_columns_are_noted(archive, topic):
+    archive.send({"n": 1}, {"n": 2}, {"n": "3"})
+    assert "ends before it begins" in basis(archive, archive="", start=day(1), until=day(0)).notes[0]
+    for sql in ("select sum(#5) from T", "select sum(e) from T r(a, b, c, d, e)"):
+        assert "in place of 1 value" in basis(archive, sql, archive="").notes[0]
+
+
+def test_a_wrong_clock_does_not_keep_the_old_value_of_a_moved_key(archive, name, admin):
+    admin.create_topic(name, 4, cleanup="compact")
+    keys = [b"a", b"b", b"c"]
+    archive.record(0, 3, keys=keys, partition=0, timestamps=[3 * MARCH_3, MARCH_3, MARCH_3 + 1])
+    archive.record(3, 6, keys=keys, timestamps=[MARCH_3, 5, MARCH_3])
+    assert archive.query("select n from T order by _key", archive="") == [(3,), (4,), (2,)]
+
+
+def test_a_replay_warns_only_of_unarchived_records_of_its_period(archive, name, admin, run):
+    admin.create_topics([name, f"{name}_copy"], partitions=2)
+    archive.record(0, 1, partition=0, timestamps=[MARCH_3])
+    archive.catch_up()
+    for partition in (0, 1):
+        archive.record(1, 2, partition=partition, timestamps=[MARCH_3 + 2 * DAY])
+    replay = (f"parquet:{archive.folder}", f"topic:{name}_copy", "--until")
+    assert "warning" not in run(*replay, "2026-03-04")[1]
+    assert run(*replay, "2026-03-07")[1].count("not archived yet") == 2
+    with Producer(archive.servers, transactional_id=name) as producer, producer.transaction() as transaction:
+        transaction.send(name, b"{}", timestamp=MARCH_3).result()
+        assert "an open transaction" in run(*replay, "2026-03-04")[1]
+
+
+def test_a_replay_warns_of_a_target_that_changes_its_records(archive, name, admin, run):
+    admin.create_topic(name, 2)
+    admin.create_topic(f"{name}_copy", 1, cleanup="compact", timestamp="append")
+    admin.set_schema(name, {"type": "number"}, encoding="msgpack")
+    for partition in (0, 1):
+        archive.send(b"5", keys=[b"a"], partition=partition, timestamps=[MARCH_3 + 1 - partition])
+    archive.catch_up()
+    said = run(f"parquet:{archive.folder}", f"topic:{name}_copy")[1]
+    for warning in ("timestamp=append", "--encoding msgpack", "may keep an older value"):
+        assert warning in said
 
 
 def test_a_pause_is_no_late_upload():

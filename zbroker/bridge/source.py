@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 
-from zbroker import Admin
 from zbroker.bridge.topic_writer import TopicWriter
+from zbroker.client.admin.batch_client import BatchClient
 
 
 class Source(ABC):
@@ -18,7 +18,7 @@ class Source(ABC):
         """
         return False
 
-    def ask_cluster(self, admin: Admin) -> None:  # noqa: B027
+    def ask_cluster(self, admin: BatchClient) -> None:  # noqa: B027
         """Finds out what the source has to know of the cluster. Runs in another thread than `listen`."""
 
     @abstractmethod

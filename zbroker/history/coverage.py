@@ -6,19 +6,16 @@ Queries, replays and the archiving bridge all ask here.
 from __future__ import annotations
 
 import itertools
-import statistics
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Literal, NamedTuple
 
 from msgspec.structs import replace
 
+from zbroker.client.expiry import behind_jump, reaches_expired
 from zbroker.client.periods import ALWAYS, EARLIEST, LATEST, Period
 from zbroker.history.files import DataFile, Generation
 
 Reason = Literal["expired", "no_file", "not_archived", "damaged", "compacted", "open_transaction"]
-
-JUMP = 4
-"""A step between timestamps is a jump if it is more than this many times the usual step."""
 
 
 class Gap(NamedTuple):
@@ -122,26 +119,7 @@ def estimate_times(before: Sequence[int], after: Sequence[int]) -> tuple[int | N
         later = [time for time in after if time >= before[0]]
         return estimate_times(earlier, later) if earlier and later else (before[0], after[0])
     across = after[0] - before[0]
-    return -_behind_jump([-time for time in before], across), _behind_jump(after, across)
-
-
-def estimate_expiry(after: Sequence[int], arrival: int) -> int:
-    """Returns the time up to which records have expired, given the first kept timestamps and when the first arrived.
-
-    A jump in time follows both a late upload and a pause. But the records before a pause arrived before the jump.
-    """
-    return min(_behind_jump(after, 0), arrival) if after else arrival
-
-
-def _behind_jump(times: Sequence[int], least: int) -> int:
-    """Returns the time behind the largest lasting jump forward, if that exceeds `least`; otherwise the first time."""
-    lasting = list(itertools.accumulate(reversed(times), min))
-    steps = [(later - earlier, later) for later, earlier in itertools.pairwise(lasting)]
-    if not steps:
-        return times[0]
-    largest, behind = max(steps)
-    usual = statistics.median_low(step for step, _ in steps)
-    return max(behind, times[0]) if largest > max(least, JUMP * usual) else times[0]
+    return -behind_jump([-time for time in before], across), behind_jump(after, across)
 
 
 def concerns(gap: Gap, before: int | None, after: int | None, period: Period) -> bool:
@@ -153,7 +131,7 @@ def concerns(gap: Gap, before: int | None, after: int | None, period: Period) ->
     oldest = EARLIEST if before is None else before
     newest = LATEST if after is None else after
     if gap.reason == "expired":
-        return EARLIEST < period.since < newest
+        return reaches_expired(period, after)
     # Neighbours that are out of order say nothing about the times between them.
     return period == ALWAYS or newest < oldest or period.overlaps(oldest, newest)
 

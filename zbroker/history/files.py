@@ -10,13 +10,13 @@ import msgspec
 
 from zbroker.client.positions import Position
 from zbroker.history.store import ArchiveError
+from zbroker.protocol.messages import Topic
+from zbroker.protocol.timestamps import CLOCK_SET_MS
 
 FORMAT = 1
 FOOTER_KEY = b"zbroker"
 """The entry of a Parquet file's metadata."""
 
-CLOCK_SET_MS = 978_307_200_000
-"""The year 2001. Clocks that were never set begin in 1970, 1980 or 2000."""
 NAME_LAG_MS = 2 * 86_400_000
 
 T = TypeVar("T")
@@ -76,6 +76,8 @@ class Footer(msgspec.Struct, frozen=True):
         misfits: by column, how many values of this file did not fit.
         generations: all of the partition's generations, up to this file. Empty in older files.
         removed: the start and the end of the offsets within which compaction had removed records. None in older files.
+        arrival: when the leader got the file's first record, in ms. None in older files.
+        encoding: that of the topic's schema, or "json" without a schema. None in older files.
     """
 
     positions: tuple[Position, ...]
@@ -83,6 +85,8 @@ class Footer(msgspec.Struct, frozen=True):
     misfits: dict[str, int] = {}
     generations: tuple[Generation, ...] = ()
     removed: tuple[int, int] | None = None
+    arrival: int | None = None
+    encoding: str | None = None
 
 
 class _Envelope(msgspec.Struct):
@@ -115,6 +119,11 @@ def parse_name(name: str) -> DataFile | None:
         return None
     partition, number, generation, first, last = map(int, found.groups()[1:6])
     return DataFile(found[1], partition, number, generation, first, last + 1, bool(found[7]))
+
+
+def encoding_of(topic: Topic) -> str:
+    """Returns how a topic's values are encoded, as a footer says it."""
+    return "json" if topic.schema is None else topic.schema.encoding
 
 
 def naming_time(first: int, newest: int, now: int) -> int:

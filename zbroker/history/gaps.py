@@ -2,21 +2,21 @@
 
 from __future__ import annotations
 
-import itertools
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 
 import pyarrow as pa
 
 from zbroker._util.text import format_count
+from zbroker.client.expiry import EXPIRY_NOTE, NEIGHBOURS, estimate_expiry, reaches_expired, real_times
 from zbroker.client.periods import ALWAYS, EARLIEST, LATEST, Period
 from zbroker.formats.times import now_ms
 from zbroker.history.archive import TopicFiles
 from zbroker.history.coverage import Gap, Reason, concerns, estimate_times
-from zbroker.history.files import CLOCK_SET_MS, DataFile
+from zbroker.history.files import DataFile
 
 _NOTES: dict[Reason, str] = {
-    "expired": "the period begins before the oldest kept record of {place}; {offsets} have expired or were deleted",
+    "expired": EXPIRY_NOTE,
     "no_file": "the archive lacks {count} of {place}, the first at {first}: their file was deleted, or the records "
     "were lost before they were archived",
     "not_archived": "{offsets} of {place} were deleted before they were archived",
@@ -25,10 +25,6 @@ _NOTES: dict[Reason, str] = {
     "open_transaction": "an open transaction holds back the records of {place} from offset {first} on",
 }
 RANGES_SHOWN = 5
-NEIGHBOURS = 1000
-"""How many records on each side of a gap tell its times."""
-CLOCK_AHEAD_MS = 86_400_000
-"""How far in the future a believable timestamp can be."""
 
 
 def describe_gaps(topic: str, gaps: Iterable[Gap]) -> Iterator[str]:
@@ -43,15 +39,6 @@ def describe_gaps(topic: str, gaps: Iterable[Gap]) -> Iterator[str]:
         place = f"{topic}/{partition}" + (f" (generation {generation})" if generation > 1 else "")
         count = format_count(sum(map(len, ranges)), "offset")
         yield _NOTES[reason].format(place=place, offsets=f"offsets {offsets}", count=count, first=ranges[0].start)
-
-
-def real_times(timestamps: Iterable[int], count: int) -> list[int]:
-    """Returns the first timestamps from clocks that were set. Future times count only if there are no others."""
-    limit = now_ms() + CLOCK_AHEAD_MS
-    nearest = itertools.islice((time for time in timestamps if time >= CLOCK_SET_MS), NEIGHBOURS)
-    times, fallback = itertools.tee(nearest)
-    past = list(itertools.islice((time for time in times if time < limit), count))
-    return past or list(fallback)
 
 
 class FileGaps:
@@ -90,11 +77,26 @@ class FileGaps:
         return previous is None or any(self._folder.may_have(one, earlier) for one in (previous, file))
 
     def _times_around(self, gap: Gap, period: Period) -> tuple[int | None, int | None]:
-        if period == ALWAYS or (gap.reason == "expired" and period.since == EARLIEST):
+        if period == ALWAYS:
             return None, None
-        before = real_times(self._times_before(gap), NEIGHBOURS)
-        after = real_times(self._times_after(gap), NEIGHBOURS if before else 1)
-        return estimate_times(before, after)
+        now = now_ms()
+        before = real_times(self._times_before(gap), NEIGHBOURS, now)
+        after = real_times(self._times_after(gap), NEIGHBOURS if before else 1, now)
+        oldest, newest = estimate_times(before, after)
+        if gap.reason == "expired" and not reaches_expired(period, newest):
+            arrival = self._arrival_after(gap)
+            if arrival is not None and reaches_expired(period, arrival):  # the first record may be a late upload
+                newest = estimate_expiry(real_times(self._times_after(gap), NEIGHBOURS, now), arrival)
+        return oldest, newest
+
+    def _arrival_after(self, gap: Gap) -> int | None:
+        """Returns when the leader got the first record behind a gap, if that is known."""
+        file = self._file_after(gap)
+        return None if file is None or self._folder is None else self._folder.footer(file).arrival
+
+    def _file_after(self, gap: Gap) -> DataFile | None:
+        end = (gap.generation, gap.offsets.stop)
+        return next((file for file in self._files if (file.generation, file.end) > end), None)
 
     def _times_before(self, gap: Gap) -> Iterable[int]:
         for file in reversed(self._files):
@@ -104,11 +106,11 @@ class FileGaps:
         return ()
 
     def _times_after(self, gap: Gap) -> Iterable[int]:
-        for file in self._files:
-            if (file.generation, file.end) > (gap.generation, gap.offsets.stop):
-                first = gap.offsets.stop if file.generation == gap.generation else 0
-                return self._times_in(file, range(first, file.end), step=1)
-        return ()
+        file = self._file_after(gap)
+        if file is None:
+            return ()
+        first = gap.offsets.stop if file.generation == gap.generation else 0
+        return self._times_in(file, range(first, file.end), step=1)
 
     def _times_in(self, file: DataFile, offsets: range, step: int) -> Iterator[int]:
         assert self._folder is not None

@@ -9,15 +9,16 @@ from collections.abc import Iterable, Iterator, Sequence
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.admin.log_ends import may_hold_back
 from zbroker.client.admin.partition_history import PartitionHistory
+from zbroker.client.expiry import NEIGHBOURS
 from zbroker.client.periods import ALWAYS, EARLIEST, LATEST, Period, stamps_records
 from zbroker.client.positions import find_resumption
 from zbroker.client.records import Record
 from zbroker.errors import DataDamaged, OffsetOutOfRange
 from zbroker.history.archive import TopicFiles
 from zbroker.history.continuation import ArchiveEnd, Continuation, generations_of
-from zbroker.history.coverage import Gap, Log, cover, estimate_expiry, may_have_holes
+from zbroker.history.coverage import Gap, Log, cover, may_have_holes
 from zbroker.history.files import DataFile
-from zbroker.history.gaps import NEIGHBOURS, FileGaps, real_times
+from zbroker.history.gaps import FileGaps
 from zbroker.history.log_reader import LogReader, append_time_at
 
 
@@ -139,12 +140,12 @@ class LivePartition(FileGaps):
         return self._end
 
     def _times_around(self, gap: Gap, period: Period) -> tuple[int | None, int | None]:
-        before, after = self._known_times.get(gap) or super()._times_around(gap, period)
-        if gap.reason == "expired" and after is not None and after <= period.since and self._ends_in_log(gap):
-            arrival = append_time_at(self._client, self.history.topic, gap.partition, gap.offsets.stop)
-            if arrival is not None and period.since < arrival:
-                after = estimate_expiry(real_times(self._times_after(gap), NEIGHBOURS), arrival)
-        return before, after
+        return self._known_times.get(gap) or super()._times_around(gap, period)
+
+    def _arrival_after(self, gap: Gap) -> int | None:
+        if self._ends_in_log(gap):
+            return append_time_at(self._client, self.history.topic, gap.partition, gap.offsets.stop)
+        return super()._arrival_after(gap)
 
     def _ends_in_log(self, gap: Gap) -> bool:
         return any(number == gap.generation and gap.offsets.stop in read for read, number in self._in_log)

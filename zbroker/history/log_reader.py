@@ -32,6 +32,7 @@ class LogReader:
     Attributes:
         offset: all records before it have been yielded.
         size: the bytes that they have in the log.
+        arrival: when the leader got the first of these records, in ms; None before that record.
         stable_end: where the committed records ended at the last fetch.
         damage_end: the offset after the last damaged offset that was skipped, or 0.
         is_at_damage: whether the reader has stopped before damaged offsets.
@@ -53,6 +54,7 @@ class LogReader:
     ) -> None:
         self.offset = offset
         self.size = 0
+        self.arrival: int | None = None
         self.stable_end = offset
         self.damage_end = 0
         self.is_at_damage = False
@@ -61,7 +63,6 @@ class LogReader:
         self.malformed: BatchHeader | None = None
         self._compacts = topic.settings["cleanup"] != "delete"
         self._stops_at_damage = stops_at_damage
-        self._has_records = False
         self._client = client
         self._period = period
         self._topic = topic
@@ -99,7 +100,7 @@ class LogReader:
                 if unreadable is None:
                     raise
                 self._epoch = -1
-                if self._stops_at_damage and self._has_records:
+                if self._stops_at_damage and self.arrival is not None:
                     self.is_at_damage = True
                     return
                 self.offset = unreadable.stop
@@ -138,7 +139,8 @@ class LogReader:
                 absent = set(range(self.offset, expected)).difference(record.offset for record in records)
                 self._note_removed(min(absent), max(absent) + 1)
             self.size += header.size
-            self._has_records = self._has_records or bool(records)
+            if records and self.arrival is None:
+                self.arrival = header.append_time
             yield records, header.uncompressed_size
         self.offset = min(fetched.next_offset, end)
         self._epoch = fetched.next_epoch if fetched.next_offset <= end else -1

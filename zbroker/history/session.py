@@ -30,7 +30,7 @@ from zbroker.history.coverage import Gap
 from zbroker.history.expressions import Expressions
 from zbroker.history.gaps import describe_gaps
 from zbroker.history.periods import asked_period, excludes_partition, period_of
-from zbroker.history.statement import Node, TablePath, literal, may_use, syntax_nodes, table_paths
+from zbroker.history.statement import Node, TablePath, literal, may_use, syntax_nodes, table_paths, uses_positions
 from zbroker.history.store import ArchiveError, Store
 from zbroker.history.topic_table import OnProgress, Selection, TableLoader, TopicTable, load_tables
 from zbroker.history.views import select_records
@@ -99,6 +99,8 @@ class QuerySession:
         """Reads the query's topics, and returns its result, which DuckDB computes when it is fetched."""
         with explaining_errors():
             self.connection.extract_statements(sql)  # a syntax error does not wait for the cluster
+        if self._selection.period.since > self._selection.period.until:
+            self._note("the period has no records, because it ends before it begins; swap its two times")
         live = self._live_topics(client)
         archived = [] if self._store is None else archived_topics(self._store)
         topics = sorted({*(live or ()), *archived})
@@ -117,7 +119,7 @@ class QuerySession:
             rows = {name: self._select(table, period) for name, table in self._tables.items()}
             with self._explaining_names([path for path, topic in paths.items() if topic is None], topics):
                 result = self._bind(sql, parameters, {path: topic for path, topic in paths.items() if topic}, rows)
-            for note in self._catalog.notes(sql, parameters):
+            for note in dict.fromkeys(self._catalog.notes(sql, parameters)):
                 self._note(note)
             for table in self._tables.values():
                 table.gaps = self._queried_gaps(table)
@@ -249,7 +251,8 @@ class QuerySession:
         layout = self._views[table.layout.topic].layout
         for note in (*table.notes, *describe_gaps(layout.topic, table.gaps)):
             self._note(note)
-        uses_fields = any(may_use(sql, name) for name in basis.field_columns(layout))
+        is_by_position = uses_positions(self._nodes)
+        uses_fields = is_by_position or any(may_use(sql, name) for name in basis.field_columns(layout))
         may_miss = uses_fields and has_column(layout, VALUE)
         if may_miss and (count := basis.count_unreadable(self.connection, self._queried_rows(layout.topic), layout)):
             self._note(
@@ -257,7 +260,7 @@ class QuerySession:
                 "as an object; _value has the text"
             )
         for name, count in sorted(self._count_misfits(table).items()):
-            if name == NO_COLUMN or may_use(sql, name):
+            if name == NO_COLUMN or is_by_position or may_use(sql, name):
                 self._note(describe_misfits(layout, name, count))
         for column in layout.columns:
             if column.name != column.field and may_use(sql, column.field):

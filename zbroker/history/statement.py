@@ -101,3 +101,9 @@ def may_use(sql: str, column: str) -> bool:
     is_named = re.search(rf"(?<!\w){re.escape(name)}(?!\w)", text)
     takes_all = re.search(r"[\s,.(]\*\s*(?:[,)]|$|from|exclude|replace|rename)|columns\s*\(", text)
     return bool(is_named or takes_all or "select" not in text)
+
+
+def uses_positions(nodes: Collection[Node]) -> bool:
+    """Returns whether a query picks or renames columns by their positions, as with `#5` or `readings r(a, b)`."""
+    is_renamed = any(node.get("type") == "BASE_TABLE" and node["column_name_alias"] for node in nodes)
+    return is_renamed or any(node.get("class") == "POSITIONAL_REFERENCE" for node in nodes)

@@ -17,9 +17,11 @@ import msgspec
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.admin.log_ends import Ends, take_ends
 from zbroker.client.admin.partition_history import PartitionHistory, find_topic
-from zbroker.client.periods import ALWAYS, Period
+from zbroker.client.expiry import is_retained
+from zbroker.client.periods import EARLIEST, Period
 from zbroker.client.records import Record, TopicPartition
 from zbroker.errors import Diverged, OffsetOutOfRange, TopicChanged, ZBrokerError
+from zbroker.formats.times import now_ms
 from zbroker.history.archive import TopicArchive
 from zbroker.history.columns import ColumnType, Layout, declared_types
 from zbroker.history.continuation import generations_of
@@ -78,6 +80,7 @@ class TopicTable:
         notes: what the user has to know about missing records, apart from the gaps.
         gaps: those of the queried period.
         is_live: whether the cluster answered for all partitions.
+        partitions: how many the topic has; without the cluster, as far as the files show.
     """
 
     layout: Layout
@@ -90,6 +93,7 @@ class TopicTable:
     notes: list[str] = field(default_factory=list)
     gaps: list[Gap] = field(default_factory=list)
     is_live: bool = False
+    partitions: int = 1
 
 
 class _ListingIsOld(Exception):
@@ -176,7 +180,9 @@ class TableLoader:
         if topic is None:
             last = max((found[-1] for found in partitions.values()), key=lambda file: file.day, default=None)
             table.compacted = bool(last and self._archive and self._archive.footer(last).compacted)
+            table.partitions = max(partitions, default=0) + 1
         else:
+            table.partitions = len(topic.partitions)
             table.compacted = topic.settings["cleanup"] != "delete"
             held = self._known_ends(topic, ends)
             table.is_live = len(held) == len(topic.partitions)
@@ -254,10 +260,12 @@ class TableLoader:
         if needs_versions:
             gaps = [*finder.compacted(selection.period), *gaps]
         period = selection.period
-        gaps = finder.of_period(gaps, period)
-        if where == ALWAYS or (table.compacted and not selection.all_versions):
-            return gaps
-        return finder.of_period(gaps, Period(max(where.since, period.since), where.until))
+        if table.compacted and not selection.all_versions:
+            return finder.of_period(gaps, period)
+        asked = Period(max(where.since, period.since), min(where.until, period.until))
+        if period.since == EARLIEST and log is not None and is_retained(log.history.topic, asked, now_ms()):
+            gaps = [gap for gap in gaps if gap.reason != "expired"]
+        return finder.of_period(gaps, asked)
 
     def _read_log(self, topic: messages.Topic, logs: list[LivePartition], table: TopicTable) -> None:
         histories = [log.history for log in logs]

@@ -7,6 +7,8 @@ import glob
 import duckdb
 import pyarrow as pa
 
+from zbroker.client.producer.partitioner import partition_of
+from zbroker.formats.times import now_ms
 from zbroker.history.archive import TopicFiles
 from zbroker.history.checked_files import CheckedFiles
 from zbroker.history.columns import FIRST_COLUMNS, LAST_COLUMNS
@@ -16,6 +18,7 @@ from zbroker.history.locations import is_s3
 from zbroker.history.seal import ALL_TIMES
 from zbroker.history.statement import TablePath, identifier, literal
 from zbroker.history.topic_table import Selection, TopicTable
+from zbroker.protocol.timestamps import believable_times
 
 _SQL_TYPES = {
     pa.string(): "varchar",
@@ -27,6 +30,7 @@ _SQL_TYPES = {
     FIRST_COLUMNS["_timestamp"]: "timestamptz",
     LAST_COLUMNS["_headers"]: "struct(name varchar, value blob)[]",
 }
+_KEY_BYTES = "coalesce(_raw_key, encode(_key))"
 _KEY = r"_key, case when regexp_matches(_raw_key::varchar, '\\x5Cx[89a-f][0-9a-f]') then _raw_key end"
 r"""Identifies a key. `_key` is the same for the byte 0xff and the text `\xff`, so such a text adds its bytes.
 
@@ -58,7 +62,7 @@ def select_records(
     if selection.until is not None:
         rows = f"select * from ({rows}) where _timestamp < {_time(selection.until)}"
     if table.compacted and not selection.all_versions:
-        rows = _newest_of_each_key(rows)
+        rows = _newest_of_each_key(connection, rows, table)
     if selection.since is not None:
         rows = f"select * from ({rows}) where _timestamp >= {_time(selection.since)}"
     return rows
@@ -115,11 +119,23 @@ def _select_nothing(schema: pa.Schema) -> str:
     return f"select {columns} where false"
 
 
-def _newest_of_each_key(rows: str) -> str:
-    """A key that has moved because partitions were added has a record in two partitions. Their times decide."""
+def _newest_of_each_key(connection: duckdb.DuckDBPyConnection, rows: str, table: TopicTable) -> str:
+    """Returns the query for each key's newest value.
+
+    A key that has moved because partitions were added has a record in two partitions. Their times decide, unless a
+    time is not believable. Then the key's present partition decides, as for the last values of `zbroker web`.
+    """
     in_partition = f"partition by _partition, {_KEY} order by _generation desc, _offset desc"
-    in_topic = f"partition by {_KEY} order by _timestamp desc, _partition desc"
     rows = f"select * from ({rows}) qualify row_number() over ({in_partition}) = 1"
+    times = believable_times(now_ms())
+    is_believable = f"(_timestamp >= {_time(times.start)} and _timestamp < {_time(times.stop)})"
+    order = f"{is_believable} desc, _timestamp desc, _partition desc"
+    doubtful = f"select first({_KEY_BYTES}) from ({rows}) where _key is not null group by {_KEY}"
+    doubtful += f" having count(*) > 1 and not bool_and({is_believable})"
+    if table.partitions > 1 and (keys := connection.execute(doubtful).fetchall()):
+        places = ", ".join(literal(f"{partition_of(key, table.partitions)} {key.hex().upper()}") for (key,) in keys)
+        order = f"concat(_partition, ' ', hex({_KEY_BYTES})) in ({places}) desc, {order}"
+    in_topic = f"partition by {_KEY} order by {order}"
     return f"select * from ({rows}) qualify row_number() over ({in_topic}) = 1 and not _tombstone"
 
 

@@ -1,4 +1,4 @@
-"""Refuses timestamps that are in another unit than milliseconds since the epoch.
+"""Says which timestamps are believable, and refuses those in another unit than milliseconds since the epoch.
 
 Such mistakes are easy: `time.time()` returns seconds, and sensors and databases often use micro- or nanoseconds. A
 single record of the year 58,000 would mislead every later search by time. Machines with a wrong clock, however, must be
@@ -24,6 +24,16 @@ TIMESTAMP_MAX = 10**14 - 1
 """The latest time that a record may have, in the year 5138."""
 LIKELY_SECONDS = range(1_420_000_000, 2_520_000_000)
 """Timestamps that are probably in seconds."""
+CLOCK_SET_MS = 978_307_200_000
+"""The year 2001. Earlier timestamps say nothing, since most clocks that were never set begin in 1970, 1980 or 2000."""
+
+_YEAR_2015_MS = 1_420_000_000_000
+_CLOCK_AHEAD_MS = 60_000
+
+
+def believable_times(now: int) -> range:
+    """Returns the timestamps that give no reason to doubt their clock: from 2015 to a minute after `now`."""
+    return range(_YEAR_2015_MS, now + _CLOCK_AHEAD_MS)
 
 
 def check_timestamp_max(timestamp: int) -> None:

@@ -11,11 +11,8 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable
 
 from zbroker.client.producer.partitioner import partition_of
+from zbroker.protocol.timestamps import believable_times
 from zbroker.web.spans import Entry
-
-CLOCK_SET_MS = 1_420_000_000_000
-"""A timestamp before 2015 comes from a clock that was never set."""
-CLOCK_AHEAD_MS = 60_000
 
 
 class SharedKeys:
@@ -27,7 +24,7 @@ class SharedKeys:
 
     def __init__(self, entries: Iterable[Entry], count: int, now: int) -> None:
         self._count = count
-        self._plausible = range(CLOCK_SET_MS, now + CLOCK_AHEAD_MS)
+        self._believable = believable_times(now)
         by_key: dict[bytes, list[Entry]] = defaultdict(list)
         for entry in entries:
             if entry.record.key is not None:
@@ -35,10 +32,10 @@ class SharedKeys:
         self.newest = {key: self._newest_of(key, found) for key, found in by_key.items() if len(found) > 1}
 
     def _newest_of(self, key: bytes, entries: list[Entry]) -> Entry:
-        if any(entry.record.timestamp not in self._plausible for entry in entries):
+        if any(entry.record.timestamp not in self._believable for entry in entries):
             present = partition_of(key, self._count)
             entries = [entry for entry in entries if entry.record.partition == present] or entries
-        return max(entries, key=lambda entry: (entry.record.timestamp in self._plausible, merge_rank(entry)))
+        return max(entries, key=lambda entry: (entry.record.timestamp in self._believable, merge_rank(entry)))
 
     def outdated(self, entries: list[Entry], will_send: Callable[[Entry], bool]) -> dict[Entry, Entry]:
         """Returns the values of one partition that must be left out, each with the record that has replaced it."""

@@ -31,7 +31,7 @@ from zbroker.history.continuation import ArchiveEnd, Continuation, generations_o
 from zbroker.history.conversion import Converter, describe_misfits
 from zbroker.history.coverage import continued, deleted_behind
 from zbroker.history.file_writer import Spool
-from zbroker.history.files import DataFile, Footer, Generation
+from zbroker.history.files import DataFile, Footer, Generation, encoding_of
 from zbroker.history.log_reader import LogReader, append_time_at
 from zbroker.history.store import Store
 
@@ -59,7 +59,9 @@ class NextFile:
         """Returns the file's footer, once its records have been read."""
         latest = self.continuation.generation_up_to(reader.offset, self.history.lineage)
         removed = (max(reader.removed.start, self.first), reader.removed.stop)
-        return Footer(positions, self.history.compacts, dict(misfits), continued(self.generations, latest), removed)
+        generations = continued(self.generations, latest)
+        encoding = encoding_of(self.history.topic)
+        return Footer(positions, self.history.compacts, dict(misfits), generations, removed, reader.arrival, encoding)
 
 
 class PartitionArchiver:

@@ -13,10 +13,14 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from zbroker.bridge.endpoint import BridgeError, BridgeRun
+from zbroker.bridge.parquet.replay_checks import MovedKeys, target_warnings, unarchived_warnings
 from zbroker.bridge.source import Source
 from zbroker.bridge.topic_writer import TopicWriter
+from zbroker.client.admin.batch_client import BatchClient
+from zbroker.client.admin.partition_history import find_topic
 from zbroker.client.periods import Period
 from zbroker.errors import ZBrokerError
+from zbroker.formats.record_json import VALUE
 from zbroker.history.archive import TopicFiles, archived_topics, is_archive, open_store
 from zbroker.history.continuation import generations_of
 from zbroker.history.coverage import cover
@@ -42,6 +46,9 @@ class ParquetSource(Source):
         address = settings.source.address
         self._topic = os.path.basename(address.rstrip("/") if is_s3(address) else os.path.realpath(address))
         self._writer: TopicWriter | None = None
+        self._partitions = self._folder.partitions()
+        self._encodings: set[str] = set()
+        self._moved_keys: MovedKeys | None = None
         # All files are checked first, so that a replay does not fail halfway.
         plan = [(file, groups) for file in self._files() if (groups := self._row_groups(file))]
         self._batches = self._read(plan)
@@ -50,6 +57,18 @@ class ParquetSource(Source):
                 f"if {settings.sink} is archived to this folder or queried with it, the replayed records count twice; "
                 "queries read the archive without a replay, so use another topic, or give this topic a new archive"
             )
+
+    def ask_cluster(self, admin: BatchClient) -> None:
+        settings = self._job.settings
+        target = find_topic(admin, settings.sink.address)
+        warnings = list(target_warnings(target, self._encodings))
+        with self._job.calling("source"):
+            warnings += unarchived_warnings(admin, self._topic, self._folder, self._partitions, self._period)
+        for warning in warnings:
+            self._job.warn(warning)
+        merges_partitions = settings.partition is not None or max(self._partitions) >= len(target.partitions)
+        if merges_partitions and target.settings["cleanup"] != "delete":
+            self._moved_keys = MovedKeys()
 
     def open(self, writer: TopicWriter) -> None:
         self._writer = writer
@@ -67,6 +86,12 @@ class ParquetSource(Source):
             return
         columns = [column.to_pylist() for column in batch.columns]
         for key, value, headers, timestamp, partition in zip(*columns, strict=True):
+            if self._moved_keys is not None and self._moved_keys.goes_back(key, partition, timestamp):
+                self._moved_keys = None
+                self._job.warn(
+                    f"a key is in several archived partitions, so {self._job.settings.sink} may keep an older value; "
+                    f"replay without --partition into a topic with {max(self._partitions) + 1} partitions"
+                )
             if timestamp in LIKELY_SECONDS:
                 self._job.warn_seldom("timestamp", "records of January 1970 get the time of their replay")
                 timestamp = None
@@ -82,7 +107,7 @@ class ParquetSource(Source):
 
     def _files(self) -> Iterator[DataFile]:
         store = self._folder.store
-        partitions = self._folder.partitions()
+        partitions = self._partitions
         for found in partitions.values():
             self._folder.check_no_overlap(found)
             self._warn_of_gaps(found)
@@ -106,11 +131,13 @@ class ParquetSource(Source):
     def _row_groups(self, file: DataFile) -> list[int]:
         """Returns the row groups of a file that may have records of the period."""
         self._job.note_call_progress()
-        self._folder.footer(file)  # refuses a later format
+        footer = self._folder.footer(file)  # refuses a later format
         with self._folder.reading(file.name) as source:
             column = source.schema.names.index("_timestamp")
             ranges = [source.metadata.row_group(at).column(column).statistics for at in range(source.num_row_groups)]
             groups = [at for at, one in enumerate(ranges) if self._period.overlaps(one.min_raw, one.max_raw)]
+            if groups and footer.encoding and VALUE in source.schema_arrow.names:
+                self._encodings.add(footer.encoding)
             if groups and "_raw" not in source.schema_arrow.names:
                 raise BridgeError(
                     f"{self._folder.describe(file.name)} was written with --no-raw, and lacks the records' bytes; "
