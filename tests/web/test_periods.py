@@ -196,3 +196,17 @@ def test_last_finds_the_newest_records_before_an_old_timestamp(caller, admin, pr
 def test_a_period_can_reach_the_ends_of_the_calendar(caller, producer, topic):
     producer.send(topic, b"1").result()
     assert caller.values(topic, from_="0001-01-01T00:00", until="9999-12-31T23:59") == [1]
+
+
+@pytest.mark.parametrize(("since", "count"), [(PERIOD["from_"], 1), (PERIOD["until"], 0)])
+def test_readers_say_that_the_start_of_a_period_has_expired(
+    servers, caller, producer, topic, monkeypatch, since, count
+):
+    producer.send_many(topic, [b"x"] * 5, partition=0, timestamps=[START, START - 9, END, END + 1, END + 2]).result()
+    with zbroker.Admin(servers) as admin:
+        admin.delete_records(topic, 0, 1)
+    assert [gap["reason"] for gap in caller.page(topic, from_=since)["gaps"]] == ["deleted"] * count
+    monkeypatch.setattr(terminal, "write", lambda _data, _sizes: None)
+    monkeypatch.setattr(consume, "log_to_stderr", lambda: None)
+    result = CliRunner().invoke(consume.consume, [topic, "--servers", servers, "--from", since, "--until-end"])
+    assert (result.exit_code, result.stderr.count("have expired")) == (0, count)

@@ -9,10 +9,13 @@ from typing import NamedTuple
 
 import msgspec
 
+from zbroker.client.expiry import find_expiry_note
 from zbroker.client.periods import ALWAYS
 from zbroker.errors import InvalidRequest
 from zbroker.formats.csv_output import CsvWriter
 from zbroker.formats.record_table import fields_of
+from zbroker.formats.times import now_ms
+from zbroker.protocol.messages import Topic
 from zbroker.web.bookmarks import NONE, Gap
 from zbroker.web.cursors import Cursor, locate, partitions_of
 from zbroker.web.login import Login
@@ -115,6 +118,8 @@ async def read_page(login: Login, name: str, choices: Choices, limit: int, searc
         await for_each(cursors, Cursor.locate)
     else:
         await locate(cursors, choices)
+        if choices.last is None and isinstance(choices.start, tuple):
+            gaps += await _find_expired(login, topic, choices)
     bookmark.opened_at = None
     sources = list(map(Source, cursors))
     entries = await _merge(sources, limit, search_s, gaps)
@@ -126,6 +131,18 @@ async def read_page(login: Login, name: str, choices: Choices, limit: int, searc
             cursor.progress.end = NONE
     is_full = len(entries) == limit or sum(len(entry.json) for entry in entries) >= PAGE_BYTES_MAX
     return Page(entries, gaps, bookmark.format().decode(), has_more, is_full)
+
+
+async def _find_expired(login: Login, topic: Topic, choices: Choices) -> list[Gap]:
+    """Returns a gap for each partition in which the start of the period has expired."""
+    gaps = {}
+
+    async def check(partition: int) -> None:
+        if note := await login.client.run(find_expiry_note(topic, partition, choices.bookmark.period, now_ms())):
+            gaps[partition] = Gap(topic.name, partition, "deleted", note)
+
+    await for_each(partitions_of(topic, choices), check)
+    return [gaps[partition] for partition in sorted(gaps)]
 
 
 async def read_whole(login: Login, name: str, choices: Choices) -> Page:

@@ -201,6 +201,8 @@ def consume(
     log_to_stderr()
     with open_admin(servers, timeout) as admin:  # this also checks that a server answers and has the topics
         partitions = _find_partitions(admin, topics, start, partition)
+        if group is None and isinstance(start, tuple):
+            _warn_of_expiry(admin, partitions, start[1])
         schema_of = cache(partial(_find_schema, servers, timeout))
         if parquet:
             schemas = [admin.describe_topic(name).schema for name in dict.fromkeys(name for name, _ in partitions)]
@@ -343,6 +345,22 @@ def _find_partitions(
             if isinstance(start, int):
                 check_offset(name, part, start, "start with --from earliest or --from latest")
     return found
+
+
+def _warn_of_expiry(admin: Admin, partitions: Mapping[TopicPartition, PartitionDescription], since: int) -> None:
+    """Warns of each partition in which records from a time on have expired."""
+    from zbroker.client.admin.partition_history import find_topic, run_operation
+    from zbroker.client.expiry import find_expiry_note
+    from zbroker.client.periods import Period
+
+    topic_of = cache(partial(find_topic, admin))
+    shortened = [place for place, part in partitions.items() if part.start_offset]
+    try:
+        for name, number in shortened:
+            if note := run_operation(admin, partial(find_expiry_note, topic_of(name), number, Period(since), now_ms())):
+                print_error(note, kind="warning")
+    except ZBrokerError as error:  # the consumer outlasts an outage
+        print_error(f"it is not known whether the start of the period has expired: {error}", kind="warning")
 
 
 def _check_servers(servers: str, timeout: float) -> None:
