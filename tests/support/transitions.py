@@ -18,6 +18,7 @@ from zbroker.client.consumer.partition_fetcher import PartitionFetcher
 from zbroker.client.consumer.transaction_input import TransactionInput
 from zbroker.client.network.routed_request import RoutedRequest
 from zbroker.kafka.classic_group import ClassicGroup
+from zbroker.log.journal.journal import Journal
 from zbroker.metadata.bootstrap import ClusterBootstrap
 from zbroker.metadata.quorum import MetadataQuorum
 from zbroker.metadata.raft.election import Election
@@ -30,8 +31,8 @@ from zbroker.replication.replica import Replica
 from zbroker.transactions.coordinator import TransactionCoordinator
 
 MACHINES = (
-    Broker, ClassicGroup, ClusterBootstrap, Election, Follower, GroupMembership, Lifecycle, MetadataQuorum, Partition,
-    PartitionFetcher, Replica, RoutedRequest, SnapshotManager, TransactionInput,
+    Broker, ClassicGroup, ClusterBootstrap, Election, Follower, GroupMembership, Journal, Lifecycle, MetadataQuorum,
+    Partition, PartitionFetcher, Replica, RoutedRequest, SnapshotManager, TransactionInput,
 )  # fmt: skip
 
 

@@ -69,6 +69,7 @@ def test_a_new_leader_does_not_wait_for_a_follower_whose_disk_stalls() -> None:
     leader, follower = scenario.leader, scenario.followers[1]
     control(scenario, follower, wanted=False)
     control(scenario, leader, wanted=False)
+    scenario.takes()  # so the follower has files, and has to save the new epoch
     follower.stall_disk()
     leader.kill()
     scenario.another_leads(leader)

@@ -151,6 +151,7 @@ def test_a_follower_that_waits_for_a_probe_is_probed_although_it_is_sent_heartbe
 ) -> None:
     """It missed something and said so, and that answer was lost: it ignores whatever is not a probe."""
     scenario = Scenario()
+    scenario.takes()  # so every follower has opened the partition
     controller = scenario.controller
     assert controller is not None
     machine = next(each for each in scenario.followers if each is not controller)

@@ -82,7 +82,7 @@ def test_a_restarted_node_with_a_full_disk_does_not_count_as_up() -> None:
     """That one is registered as up, and nobody tells the controller otherwise but a start that it never heard of."""
     scenario = Scenario(replicas=3, min_insync=2)
     node = next(each for each in scenario.followers if each is not scenario.controller)
-    fill_up(node.disk, 500)
+    fill_up(node.disk)
     for _ in range(2):
         node.kill()
         node.start()

@@ -3,17 +3,17 @@
 A few logs flush their own segments side by side. Further writes wait until a flush ends. If several wait by then, they
 are written into their segments, and then into a frame. One frame is on its way at a time.
 
-========== ========== ===========================================================================
-from       to         when
-========== ========== ===========================================================================
-replaying  absent     the journal of the last run is replayed and removed, or there was none
-absent     creating   many logs flush at once, and a journal is allowed
-creating   ready      the file is on disk
-creating   absent     a limit was reached, such as a full disk
-ready      draining   `close()`, or a limit kept a frame from being written
-draining   absent     all segments are flushed, and the file is removed
-any        failed     the disk has failed. Nothing is retired any more, and the node has to stop
-========== ========== ===========================================================================
+========== ============================================ ========== ============================================
+state      on                                           next       effect
+========== ============================================ ========== ============================================
+replaying  the last run's journal is replayed, if any   absent     all logs may open
+absent     many logs flush at once, and it is allowed   creating   fills the file
+creating   the file is on disk                          ready      writes get entries
+creating   a limit, such as a full disk                 absent     no new try for a minute
+ready      close, or a limit has refused a frame        draining   flushes the segments, and removes the file
+draining   the file is removed                          absent     held requests run
+any        the disk has failed                          failed     nothing is retired; the node has to stop
+========== ============================================ ========== ============================================
 """
 
 from __future__ import annotations
