@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import random
-import re
 import secrets
 
+from zbroker.client.added_partitions import format_first_added, parse_first_added
 from zbroker.client.admin.operations import Kind, ask
 from zbroker.client.admin.requests import GroupCoordinator
 from zbroker.client.expired_offsets import describe_expiry
@@ -30,8 +30,6 @@ from zbroker.web.bookmarks import Position
 from zbroker.web.partitions import for_each
 
 _ID_PREFIX = "plain-"
-_FIRST_ADDED = re.compile(r"plain: whole from partition ([0-9]{1,5})")
-"""The metadata of commits. They tell a later member which partitions were added since the group began."""
 
 
 def new_member_id(former: str = "") -> str:
@@ -98,7 +96,7 @@ class Membership:
     async def _commit(self) -> None:
         cursor = self._cursor
         member = self._member
-        metadata = f"plain: whole from partition {len(member.starts)}"
+        metadata = format_first_added(len(member.starts))
         offsets = [
             messages.GroupOffset(
                 topic_id=cursor.topic_id, partition=number, offset=offset, leader_epoch=epoch, metadata=metadata
@@ -166,8 +164,8 @@ class Membership:
         for one in reply.offsets:
             if one.error:
                 raise self._error_of(one)
-            if found := _FIRST_ADDED.fullmatch(one.metadata):
-                del self._member.starts[int(found[1]) :]
+            if (first_added := parse_first_added(one.metadata)) is not None:
+                del self._member.starts[first_added:]
             if one.partition in added and one.offset >= 0:
                 cursor.places[one.partition] = place_of(Position(one.offset, epoch=one.leader_epoch))
         await for_each(sorted(added - cursor.places.keys()), self._begin)

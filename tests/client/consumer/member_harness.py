@@ -160,6 +160,8 @@ class MemberHarness:
             )
             for n in numbers
         ]))  # fmt: skip
+        if self.pending(messages.FetchOffsets):  # before it starts at "latest", a member asks for all offsets
+            self.answer(messages.FetchOffsets, messages.FetchOffsetsReply())
         return asked
 
     def join(self, *numbers: int, **committed: int) -> None:

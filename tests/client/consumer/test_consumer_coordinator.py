@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 from client.consumer.member_harness import HERE, THERE, MemberHarness, announced_owned, topic_id, tp
+from support.patience import PATIENCE
 
 from zbroker.client.consumer.offset_committer import OffsetAndEpoch, OffsetCommit
 from zbroker.client.logger import log
@@ -1113,4 +1114,38 @@ def test_a_member_is_told_in_which_of_its_partitions_the_offsets_have_expired(ca
     assert log.flush(10)
     assert "in t/0 have expired" in caplog.text
     assert "--topic t --to earliest --yes`" in caplog.text
+    member.answer_offsets()
     assert member.asked(ListOffsets).at == "latest"
+
+
+@pytest.mark.parametrize(
+    ("topic", "metadata", "start", "warns"),
+    [
+        ("t", "plain: whole from partition 1", "earliest", False),
+        ("t", "plain: whole from partition 2", "latest", False),
+        ("t", "", "latest", True),
+        ("other", "plain: whole from partition 1", "latest", True),
+        (None, "", "latest", False),
+    ],
+)
+def test_latest_does_not_silently_skip_what_was_added_to_a_stopped_group(topic, metadata, start, warns, caplog):
+    member = MemberHarness(start="latest")
+    member.join()
+    member.answer_heartbeat(2, 1)
+    member.answer(FetchOffsets, FetchOffsetsReply())
+    others = [GroupOffset(topic_id=topic_id(topic), topic=topic, offset=5, metadata=metadata)] if topic else []
+    member.answer(FetchOffsets, FetchOffsetsReply(offsets=others))
+    assert member.answer(ListOffsets, ListOffsetsReply(offset=3, high_watermark=3, leader_epoch=1)).at == start
+    log.flush(PATIENCE)
+    assert ("--partition 1 --to earliest" in caplog.text) == warns
+
+
+@pytest.mark.parametrize(("stored", "count"), [("", 6), ("plain: whole from partition 2", 2)])
+def test_commits_keep_the_partition_count_with_which_the_group_began(stored, count):
+    member = MemberHarness(start="latest")
+    member.join()
+    member.answer_heartbeat(2, 0)
+    offset = GroupOffset(topic_id=topic_id(), topic="t", offset=5, metadata=stored)
+    member.answer(FetchOffsets, FetchOffsetsReply(offsets=[offset]))
+    committing(member, p0=6)
+    assert member.asked(CommitOffsets).offsets[0].metadata == f"plain: whole from partition {count}"

@@ -34,6 +34,7 @@ from math import inf
 from zbroker.client.consumer.consumer_settings import GroupSettings
 from zbroker.client.consumer.fetcher import Fetcher
 from zbroker.client.consumer.group_membership import GroupMembership, to_wire_partitions
+from zbroker.client.consumer.group_starts import GroupStarts
 from zbroker.client.consumer.offset_committer import OffsetAndEpoch, OffsetCommit, OffsetCommitter
 from zbroker.client.consumer.partition_fetcher import PartitionFetcher
 from zbroker.client.consumer.subscription import SubscriptionState, TopicPartitionState
@@ -76,7 +77,10 @@ class ConsumerCoordinator:
         self.membership.on_assignment_change = self._on_assignment_change
         self.membership.on_removed = self._on_removed
         self.membership.on_left = self._on_left
-        self.committer = OffsetCommitter(self.membership, self.locator, fetcher.network, random)
+        self._starts = GroupStarts(settings.group, fetcher)
+        self.committer = OffsetCommitter(
+            self.membership, self.locator, fetcher.network, random, self._starts.metadata_of
+        )
         self.is_session_restored = False
         """Whether what was held back may be handed out again."""
         fetcher.context.on_start_found = self._on_start_found
@@ -243,7 +247,12 @@ class ConsumerCoordinator:
         self.fetcher.check_ended()
 
     def _on_committed_offsets(
-        self, requested: dict[TopicPartition, TopicPartitionState], outcome: ReplyOrError, now: float
+        self,
+        requested: dict[TopicPartition, TopicPartitionState],
+        outcome: ReplyOrError,
+        now: float,
+        *,
+        has_all: bool = False,
     ) -> None:
         """Reads assigned partitions from their committed offsets on, unless they were revoked in the meantime."""
         assigned = [
@@ -254,18 +263,25 @@ class ConsumerCoordinator:
         found: dict[TopicPartition, messages.GroupOffset] = {}
         if isinstance(outcome, messages.FetchOffsetsReply):
             found = {TopicPartition(one.topic, one.partition): one for one in outcome.offsets}
-            self._warn_of_expired(outcome, assigned)
+            self._starts.on_offsets(outcome.offsets)
+            if not has_all:
+                self._warn_of_expired(outcome, assigned)
         elif not isinstance(outcome, UnknownGroup):
             error = outcome if isinstance(outcome, ZBrokerError) else ZBrokerError(f"unexpected answer: {outcome!r}")
             self._begin_leaving(error, keep=False, deadline=now + LEAVE_TIMEOUT)
             return
+        undecided = {}
         for tp in assigned:
             topic_id, committed = self.membership.owned[tp], found.get(tp)
             if committed is not None and committed.offset >= 0:
                 self.committer.committed[tp] = committed.offset
                 self.fetcher.open(tp, topic_id, committed.offset, committed.leader_epoch)
+            elif not has_all and self._starts.needs_other_offsets(tp):
+                undecided[tp] = requested[tp]
             else:
-                self.fetcher.open(tp, topic_id, self.fetcher.start_position(tp))
+                self.fetcher.open(tp, topic_id, self._starts.choose(tp, topic_id))
+        if undecided:  # unlike a request that names partitions, this request waits for no transaction
+            self._fetch_offsets(None, partial(self._on_committed_offsets, undecided, has_all=True), inf, now)
 
     def _warn_of_expired(self, reply: messages.FetchOffsetsReply, assigned: list[TopicPartition]) -> None:
         """Says where the group's offsets have expired, since the consumer would seem to belong to a new group."""
@@ -284,6 +300,7 @@ class ConsumerCoordinator:
             return
         tp, position = fetcher.tp, OffsetAndEpoch(fetcher.merger.position, fetcher.merger.position_epoch)
         self.subscription.set_start(tp, position)
+        self._starts.on_start_found(tp, position.offset)
         if self.settings.auto_commit:
             self._next_commit_at = 0.0
         elif self.fetcher.start_position(tp) != "earliest" and self.membership.state == "member":
