@@ -9,6 +9,7 @@ from support.patience import PATIENCE
 from support.tools import missing
 
 from zbroker import Consumer, InvalidRequest, Producer, SerializationError
+from zbroker.client.logger import log
 from zbroker.client.serializers import deserializer, make_serializer
 
 START = 1_700_000_000_000
@@ -107,3 +108,32 @@ def test_a_pools_workers_send_their_last_records(broker, tmp_path, method):
     script.write_text(POOL)
     subprocess.run([sys.executable, script, broker.server, method], check=True, timeout=PATIENCE)
     assert sorted(int(record.value) for record in stored(broker)) == list(range(40))
+
+
+def test_a_generator_may_yield_one_object_again(broker):
+    def changing(item):
+        for number in b"ab":
+            item[0] = number
+            yield item
+
+    with Producer(broker.server, serializer="json") as producer:
+        producer.send_many("t", changing([0]), changing(bytearray(1)))
+    assert [(record.key, record.value) for record in stored(broker)] == [(b"a", b"[97]"), (b"b", b"[98]")]
+
+
+@pytest.mark.parametrize("keys", [None, ["a", "b"]])
+def test_matching_a_set_by_position_warns(broker, caplog, keys):
+    with Producer(broker.server) as producer:
+        producer.send_many("t", {"a", "b"}, keys)
+    log.flush(PATIENCE)
+    assert ("a set has no order" in caplog.text) == bool(keys)
+
+
+def test_an_async_callback_is_reported(broker, caplog):
+    async def callback(*_):
+        pass
+
+    with Producer(broker.server) as producer:
+        producer.send("t", "a", on_delivery=callback)
+    log.flush(PATIENCE)
+    assert "async on_delivery was not run" in caplog.text

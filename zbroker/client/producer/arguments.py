@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from datetime import datetime
 from time import time_ns
 from typing import Any
 
+from zbroker.client.logger import log
 from zbroker.client.python_values import FRAME_ADVICE, is_frame, to_python
 from zbroker.client.serializers import ToBytes, to_bytes
 from zbroker.errors import InvalidRequest
@@ -48,7 +49,7 @@ def _convert_time(given: Any) -> int | None:
 
 def checked_timestamps(times: Iterable[Any]) -> list[int]:
     """Returns the `timestamps` of `send_many` in ms since the epoch."""
-    found = _items_of(times, "timestamp")
+    found = list(_items_of(times, "timestamp"))
     if set(map(type, found)) == {int} and min(found) >= LIKELY_SECONDS.stop:
         checked_timestamp(max(found))
         return found
@@ -59,16 +60,26 @@ def checked_timestamps(times: Iterable[Any]) -> list[int]:
 
 
 def to_bytes_list(given: Iterable[Any], serialize: ToBytes | None, what: str) -> Sequence[bytes | None]:
-    """Returns the values or the keys of `send_many` as bytes."""
+    """Returns the values or the keys of `send_many` as bytes.
+
+    Each item is converted before the next is taken, because a generator may change and yield one object again.
+    """
     items = given if isinstance(given, list | tuple) else _items_of(given, what)
     if serialize is not None:
         return [serialize(item) for item in items]
-    if set(map(type, items)) <= {bytes}:
+    if isinstance(items, list | tuple) and set(map(type, items)) <= {bytes}:
         return items
-    return [to_bytes(item, what) for item in items]
+    return [item if type(item) is bytes else to_bytes(item, what) for item in items]
 
 
-def _items_of(given: Any, what: str) -> list[Any]:
+def warn_of_unordered(*columns: Iterable[Any] | None) -> None:
+    """Warns if a set is matched by position with another argument of `send_many`."""
+    given = {id(column): column for column in columns if column is not None}
+    if len(given) > 1 and any(isinstance(column, set | frozenset) and len(column) > 1 for column in given.values()):
+        log.warning("send_many matches values, keys and timestamps by position, but a set has no order; pass lists")
+
+
+def _items_of(given: Any, what: str) -> Iterator[Any]:
     """Returns one item for each record. Refuses what would yield letters or the names of fields instead."""
     expected = f"{what}s is a list with one for each {'record' if what == 'value' else 'value'}"
     found = f"{expected}, not a {type(given).__name__}"
@@ -82,6 +93,6 @@ def _items_of(given: Any, what: str) -> list[Any]:
         except TypeError:
             pass
         else:
-            return list(items)
+            return items
     advice = "use `send` for one record" if what == "value" else f"to repeat it, pass `[{what}] * len(values)`"
     raise InvalidRequest(f"{found}; {advice}")

@@ -31,7 +31,13 @@ from zbroker.client.network.metadata import DEFAULT_MAX_BATCH, MetadataCache
 from zbroker.client.network.network_client import NetworkClient
 from zbroker.client.pool_workers import finish_before_termination
 from zbroker.client.producer.accumulator import Accumulator
-from zbroker.client.producer.arguments import checked_partition, checked_timestamp, checked_timestamps, to_bytes_list
+from zbroker.client.producer.arguments import (
+    checked_partition,
+    checked_timestamp,
+    checked_timestamps,
+    to_bytes_list,
+    warn_of_unordered,
+)
 from zbroker.client.producer.batch_appender import KeyedRecord
 from zbroker.client.producer.bulk_send import BulkSend
 from zbroker.client.producer.delivery import Appender, Delivery, DeliveryGroup, OnDelivery, unsettled
@@ -209,7 +215,7 @@ class Producer(BaseClient):
                 timestamp in seconds, microseconds or nanoseconds is refused.
             headers: (name, bytes or None) pairs, or a dict.
             on_delivery: called as `on_delivery(metadata, None)` on success, or `on_delivery(None, error)` on failure.
-                The callback runs on the client's thread and must not block.
+                The callback runs on the client's thread and must not block or be async.
 
         Raises:
             BufferFull: the buffer is full, and `block_on_full` is False or `max_block` has passed. In `on_delivery` or
@@ -295,6 +301,7 @@ class Producer(BaseClient):
         partition, timestamp = check_destination(topic, partition, timestamp)
         if times is not None and timestamp is not None:
             raise InvalidRequest("send_many takes timestamp or timestamps, not both")
+        warn_of_unordered(values, keys, times)
         timestamps = None if times is None else checked_timestamps(times)
         self._start()
         return BulkSend(

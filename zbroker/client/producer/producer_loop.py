@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Collection
+from types import CoroutineType
 
 from zbroker.client.logger import log
 from zbroker.client.network.backoff import earliest
@@ -164,18 +165,24 @@ class ProducerLoop(LoopHandler):
     def _run_callbacks(self, batch: ProducerBatch) -> None:
         """Calls the `on_delivery` of each record that has one."""
         callbacks, batch.callbacks = batch.callbacks or [], None
+        not_run = 0
         for index, function in callbacks:
             self._accumulator.running_callback = function
             try:
                 if batch.error is not None:
-                    function(None, batch.error)
+                    result = function(None, batch.error)
                 else:
-                    function(batch.metadata(index), None)
+                    result = function(batch.metadata(index), None)
+                if isinstance(result, CoroutineType):
+                    result.close()
+                    not_run += 1
             except BaseException as error:  # SystemExit, too: other records need this thread
                 log.error("on_delivery %r failed; the record itself is as it was", function, cause=error)
         self._accumulator.running_callback = None
+        if not_run:
+            log.error("an async on_delivery was not run; pass a plain function, or await the delivery")
         if batch.unreported is not None:
-            batch.unreported.count -= len(callbacks)
+            batch.unreported.count -= len(callbacks) - not_run
 
     def wind_down(self, _now: float) -> bool:
         """Sends what is left without lingering; True once every batch is finished."""
