@@ -9,6 +9,7 @@ Large batches are decoded and encoded in pieces, so that no call holds the inter
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator, Sequence
 from typing import Any
 
@@ -142,8 +143,10 @@ def iter_key_checks(batch: Buffer, header: BatchHeader) -> Iterator[int]:
             decode_with_strings(_decode_keyed, piece)
             yield len(piece)
     except _MALFORMED as error:
+        lacks_key = re.search(r"got `(None|null)` - at `\$\[\d+\]\[1\]`", str(error))
+        cause = "has a record without a key" if lacks_key else f"is malformed ({error})"
         raise InvalidRecord(
-            f"every record of a compacted topic has a key, and this batch is not so: {error}; nothing of it was taken"
+            f"every record of a compacted topic has a key, but this batch {cause}; none of its records was stored"
         ) from None
 
 

@@ -22,6 +22,7 @@ from support.patience import PATIENCE
 
 from zbroker import (
     Admin,
+    AsyncProducer,
     AsyncQueueWorker,
     ClientClosed,
     Forbidden,
@@ -187,12 +188,35 @@ def test_a_job_fails_with_the_future_that_its_handler_returns(queue, is_async):
     assert [(job.offset, job.error[:10]) for job in queue.admin.jobs(queue.name)] == [(1, "ValueError")]
 
 
-def test_a_job_fails_with_the_delivery_that_its_handler_returns(queue):
+@pytest.mark.parametrize("is_async", [False, True])
+@pytest.mark.parametrize("wrap", [lambda one: one, lambda one: [one]], ids=["alone", "list"])
+def test_a_job_fails_with_the_delivery_that_its_handler_returns(queue, is_async, wrap):
     queue.fill(b"no key", attempts=1)
     table = queue.admin.create_topic(f"{queue.name}.table", cleanup="compact").name
     with Producer(queue.servers) as producer:
-        queue.run(lambda job: producer.send(table, job.value), False)
+        queue.run(lambda job: wrap(producer.send(table, job.value)), is_async)
     assert [job.offset for job in queue.admin.jobs(queue.name)] == [0]
+
+
+def test_a_job_fails_with_an_async_delivery(queue):
+    queue.fill(b"no key", attempts=1)
+    table = queue.admin.create_topic(f"{queue.name}.table", cleanup="compact").name
+
+    async def run():
+        async with AsyncProducer(queue.servers) as producer, queue.worker(AsyncQueueWorker) as worker:
+            await worker.run(lambda job: producer.send(table, job.value), until_empty=True)
+
+    asyncio.run(run())
+    assert "has a record without a key" in queue.dead()[0][1]
+
+
+def test_a_worker_warns_that_its_queue_has_lost_its_topics(queue, caplog):
+    queue.fill(b"")
+    queue.admin.delete_topic(queue.name)
+    with QueueWorker(queue.servers, queue=queue.name) as worker:
+        worker.run(print, until_empty=True)
+    log.flush(PATIENCE)
+    assert f"`zbroker queue declare {queue.name} TOPIC`" in caplog.text
 
 
 def test_a_coroutine_whose_own_task_was_cancelled_has_failed(queue):

@@ -13,7 +13,9 @@ from types import TracebackType
 
 from zbroker._util.forks import exit_if_forked
 from zbroker.client.aio.bridge import LoopQueue, task_waiter
-from zbroker.client.worker.base_worker import BaseWorker, check_has_run, on_handler_failed
+from zbroker.client.aio.producer import AsyncDelivery
+from zbroker.client.producer.delivery import Delivery, DeliveryGroup
+from zbroker.client.worker.base_worker import BaseWorker, check_has_run, on_handler_failed, parts_of
 from zbroker.client.worker.job import Job
 from zbroker.client.worker.prefetch import Prefetch
 from zbroker.client.worker.worker_loop import CLOSE_TIMEOUT, Demand
@@ -163,8 +165,8 @@ class _Tasks:
             result = self._handler(job) if self._worker._deserialize(job) else None
             if inspect.isawaitable(result):
                 result = await result
-            if isinstance(result, Future):  # the work has only begun
-                await asyncio.wrap_future(result)
+            if result is not None:
+                await _finish(result)
         except BaseException as error:
             exit_if_forked(self._pid, error)
             is_cancelled = isinstance(error, asyncio.CancelledError)
@@ -179,7 +181,7 @@ class _Tasks:
             return
         exit_if_forked(self._pid)
         try:
-            if inspect.iscoroutine(result) or not inspect.isawaitable(result):  # a task or a delivery is under way
+            if inspect.iscoroutine(result) or not inspect.isawaitable(result):  # a task or a delivery has ended
                 check_has_run(job, result)
             job.ack()
         except InvalidRequest as error:
@@ -188,3 +190,14 @@ class _Tasks:
     def _stop_with(self, error: BaseException) -> None:
         self._error = self._error or error
         self._worker.stop()
+
+
+async def _finish(result: object) -> None:
+    """Waits for the work that a handler has returned, and raises its error."""
+    for part in parts_of(result):
+        if isinstance(part, Future):
+            await asyncio.wrap_future(part)
+        elif isinstance(part, Delivery | DeliveryGroup):
+            await asyncio.to_thread(part.result)
+        elif isinstance(part, AsyncDelivery | asyncio.Future):
+            await part

@@ -238,6 +238,11 @@ def on_handler_failed(job: Job, error: BaseException) -> None:
     job.retry(error=error)
 
 
+def parts_of(result: object) -> Iterable[object]:
+    """Returns the things that a handler has returned. Each may be work that has only begun."""
+    return result if isinstance(result, list | tuple | set) else (result,)
+
+
 def check_has_run(job: Job, result: object) -> None:
     """Refuses a handler that has returned without doing its work, which would acknowledge every job unseen."""
     is_generator = inspect.isgenerator(result) or inspect.isasyncgen(result)

@@ -9,6 +9,7 @@ from collections.abc import Callable
 
 import msgspec
 
+from zbroker._util.text import command_line
 from zbroker.client.admin.requests import CHANGE_HEDGE_DELAY
 from zbroker.client.logger import log
 from zbroker.client.network.backoff import RetryBackoff
@@ -86,6 +87,12 @@ class Declaration:
         found = next((queue for queue in reply.queues if queue.name == wanted.queue), messages.Queue())
         self.queue = found
         if set(wanted.topics) <= set(found.topics) and wanted.queue_settings.items() <= found.settings.items():
+            if found.name and not found.topics:
+                log.warning(
+                    "queue %r has no topics, and so gets no jobs; a deleted topic leaves its queues, even if it is "
+                    "created again; add a topic with `%s TOPIC`",
+                    found.name, command_line("queue declare", found.name),
+                )  # fmt: skip
             # A bare name declares nothing: with a typing error in it, the worker would wait for ever.
             self._on_complete(None)
         else:

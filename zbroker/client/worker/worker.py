@@ -18,7 +18,7 @@ from zbroker.client.base_client import require
 from zbroker.client.latch import WAIT_MAX, Latch, check_not_client_thread
 from zbroker.client.producer.delivery import Delivery, DeliveryGroup
 from zbroker.client.waiter import run, thread_waiter
-from zbroker.client.worker.base_worker import BaseWorker, check_has_run, on_handler_failed
+from zbroker.client.worker.base_worker import BaseWorker, check_has_run, on_handler_failed, parts_of
 from zbroker.client.worker.job import Job
 from zbroker.client.worker.prefetch import Prefetch
 from zbroker.client.worker.worker_loop import CLOSE_TIMEOUT, Demand
@@ -227,8 +227,8 @@ class _Threads:
             return
         try:
             result = self._handler(job) if worker._deserialize(job) else None
-            if isinstance(result, Future | Delivery | DeliveryGroup):  # the work has only begun
-                result.result()
+            if result is not None:
+                _finish(result)
         except BaseException as error:
             exit_if_forked(self._pid, error)
             if not isinstance(error, Exception):
@@ -244,6 +244,13 @@ class _Threads:
             if result is not None:
                 check_has_run(job, result)
             job.ack()
+
+
+def _finish(result: object) -> None:
+    """Waits for the work that a handler has returned, and raises its error."""
+    for part in parts_of(result):
+        if isinstance(part, Future | Delivery | DeliveryGroup):
+            part.result()
 
 
 def _stop_at_signals(stop: Callable[[], None], abort: Callable[[], None]) -> contextlib.AbstractContextManager[None]:
