@@ -296,3 +296,15 @@ def test_a_server_that_hangs_up_at_the_greeting_is_named(topic, bridge):
         server.settimeout(PATIENCE)
         source = bridge(f"pull:tcp://127.0.0.1:{server.getsockname()[1]}", f"topic:{topic}")
         wait_for(lambda: server.accept()[0].close() or "hangs up at once" in source.said, PATIENCE)
+
+
+def test_req_reports_the_refusal_of_a_rep_bridge(servers, topic, bridge, program):
+    fill(servers, topic, [b"a", b"b"])
+    peer = program(zmq.REP, bind=(address := tcp()))
+    sink = bridge(f"topic:{topic}", f"req:{address}", "--from", "earliest", "--until-end")
+    for answer in (b"ERROR too_large", b"OK"):
+        peer.recv_multipart()
+        peer.send(answer)
+    assert sink.wait() == 1
+    assert f"ERROR too_large to offset 0 of {topic}/0" in sink.said
+    assert "1 dropped" in sink.said

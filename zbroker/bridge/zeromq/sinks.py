@@ -12,11 +12,14 @@ from zbroker import Record
 from zbroker._util.zmq_calls import NOBLOCK, POLLIN, poll, send
 from zbroker.bridge.endpoint import TICK_S, BridgeRun, Sink
 from zbroker.bridge.zeromq.sockets import BridgeSocket, frames_of
+from zbroker.errors import ERRORS_BY_CODE
 
 TICK_MS = int(TICK_S * 1000)
 SNDMORE = int(zmq.SNDMORE)
 SUBSCRIBING_S = 0.2
 """Time after the first subscription in which the subscriber's further prefixes arrive."""
+_REFUSALS = frozenset(f"ERROR {code}".encode() for code in ERRORS_BY_CODE)
+"""The answers of a `rep:` source that has not stored a message."""
 
 
 class PushSink(Sink):
@@ -132,7 +135,6 @@ class ReqSink(PushSink):
         count, until = 0, monotonic() + TICK_S
         while count < len(records) and monotonic() < until and self._ask(records[count]):
             count += 1
-        self._job.messages += count
         return count
 
     def _ask(self, record: Record) -> bool:
@@ -142,8 +144,13 @@ class ReqSink(PushSink):
                 return False
             self.in_flight, self._sent_at = 1, monotonic()
         if poll([(self._socket, POLLIN)], TICK_MS):
-            self._socket.recv_multipart(NOBLOCK)
+            answer = self._socket.recv_multipart(NOBLOCK)[0]
             self.in_flight = 0
+            if answer in _REFUSALS:
+                place = f"offset {record.offset} of {record.topic}/{record.partition}"
+                self._job.drop(f"{settings.sink} has answered {answer.decode()} to {place}")
+            else:
+                self._job.messages += 1
             return True
         # A large message, or its answer, may be on its way.
         if monotonic() >= max(self._sent_at, self.moved_at) + settings.timeout:
