@@ -13,13 +13,15 @@ from msgspec.structs import replace
 from support.seeds import seeds
 
 from zbroker import errors
+from zbroker.errors import NotEnoughReplicas
 from zbroker.plain import answers
+from zbroker.plain.appends import describe_wait
 from zbroker.plain.reading import move_to_topic
 from zbroker.plain.replies import refusal
 from zbroker.plain.requests import envelope_length, parse_request
 from zbroker.plain.tokens import Cursor, Member, Ticket, format_token, parse_token
 from zbroker.plain.writing import produce_reply
-from zbroker.protocol.messages import Ancestor, Partition, Topic
+from zbroker.protocol.messages import Ancestor, Partition, ProduceReply, Topic
 
 NOW = 1_800_000_000_000
 TICKET = Ticket("t", "a", "c", 2, 7, 3, False)
@@ -146,3 +148,14 @@ def test_one_user_cannot_fill_the_port():
         return refused
 
     assert asyncio.run(run()) == [("ann", b"again", b"overloaded")]
+
+
+def test_a_waiting_write_names_its_partition_and_the_cause():
+    async def run():
+        sent = {0: asyncio.Future(), 1: asyncio.Future()}
+        sent[0].set_result(ProduceReply())
+        assert describe_wait("t", sent).startswith("t/1 has not confirmed the write: its leader or")
+        sent[1].set_result(NotEnoughReplicas("too few replicas"))
+        assert describe_wait("t", sent).startswith("t/1 has not confirmed the write: too few replicas")
+
+    asyncio.run(run())

@@ -36,10 +36,11 @@ Respond = Callable[[Frames], None]
 class _Work:
     """The work on a request. `callers` has when each waiting caller gets `again`."""
 
-    __slots__ = ("callers", "client", "size", "task")
+    __slots__ = ("callers", "client", "request", "size", "task")
     task: asyncio.Task[None]
 
-    def __init__(self, client: UserClient) -> None:
+    def __init__(self, client: UserClient, request: Request) -> None:
+        self.request = request
         self.client = client
         self.size = 0
         self.callers: list[tuple[float, Respond]] = []
@@ -87,7 +88,7 @@ class Answers:
             )
             return
         if work is None:
-            work = self._open[key] = _Work(client)
+            work = self._open[key] = _Work(client, request)
             work.task = self._loop.create_task(self._run(key, work, request, is_repeatable))
         work.callers.append((monotonic() + ANSWER_S, respond))
         work.size += size
@@ -123,12 +124,12 @@ class Answers:
     def _drop_oldest(self) -> None:
         self._kept_bytes -= self._kept.popitem(last=False)[1].size
 
-    def on_tick(self, now: float, cause: str = "") -> None:
-        """Answers the requests that are overdue, and drops old results. `cause` is why the cluster does not answer."""
-        late = refusal(RequestTimedOut(f"{cause or 'the cluster has not answered yet'}; repeat the request"))
+    def on_tick(self, now: float, cause_of: Callable[[Request], str] = lambda _request: "") -> None:
+        """Answers the requests that are overdue, and drops old results. `cause_of` says why a request waits."""
         for work in self._open.values():
             while work.callers and work.callers[0][0] <= now:
                 _, respond = work.callers.pop(0)
-                respond(late)
+                cause = cause_of(work.request) or "the cluster has not answered yet"
+                respond(refusal(RequestTimedOut(f"{cause}; repeat the request")))
         while self._kept and next(iter(self._kept.values())).expires_at <= now:
             self._drop_oldest()

@@ -18,6 +18,8 @@ from zbroker.errors import (
     MessageTooLarge,
     NotReady,
     Overloaded,
+    RequestTimedOut,
+    ServersUnreachable,
     TopicChanged,
     UnknownTopic,
     ZBrokerError,
@@ -74,14 +76,14 @@ def exceeded_rate(outcome: object) -> int:
 
 
 async def append_with_ticket(
-    client: UserClient, topic: Topic, batches: Mapping[int, Sequence[Row]], ticket: Ticket
+    client: UserClient, topic: Topic, batches: Mapping[int, Sequence[Row]], ticket: Ticket, sent: dict[int, Appended]
 ) -> dict[int, ReplyOrError]:
-    """Sends each partition's batch, with retries.
+    """Sends each partition's batch, with retries. `sent` gets the first attempts, for `describe_wait`.
 
     Waiting for the user's rate has no timeout. A request that began anew would spend the rate on the batches that are
     already stored, and so never end.
     """
-    sent = {number: append(client, topic, number, batch, ticket) for number, batch in batches.items()}
+    sent |= {number: append(client, topic, number, batch, ticket) for number, batch in batches.items()}
     replies = {number: await future for number, future in sent.items()}
 
     async def retry(number: int) -> None:
@@ -91,15 +93,31 @@ async def append_with_ticket(
             await asyncio.sleep(RATE_PAUSE_S)
             reply = await send()
         if isinstance(reply, ZBrokerError) and (reply.retriable or isinstance(reply, TopicChanged)):
-            may_be_stored = reply.outcome_unknown
+            failure = reply
             reply = await send(attempts=None)
-            if may_be_stored and isinstance(reply, ZBrokerError):
+            if isinstance(reply, ServersUnreachable) and isinstance(failure, RequestTimedOut):
+                reply = with_unknown_outcome(failure)  # the deadline has cut an attempt short: the leader may be up
+            elif failure.outcome_unknown and isinstance(reply, ZBrokerError):
                 reply = with_unknown_outcome(reply)
         replies[number] = reply
+        del sent[number]
 
     if failed := [number for number, reply in replies.items() if isinstance(reply, ZBrokerError)]:
         await asyncio.gather(*map(retry, failed))
     return replies
+
+
+def describe_wait(topic: str, sent: Mapping[int, Appended]) -> str:
+    """Returns why a write has no outcome yet, for the first partition that holds it up. Empty if none does."""
+    for number, future in sent.items():
+        if not future.done():
+            cause = "its leader or an in-sync replica is down, or has a slow disk or link"
+        elif isinstance(error := future.result(), ZBrokerError) and error.retriable:
+            cause = str(error)
+        else:
+            continue
+        return f"{topic}/{number} has not confirmed the write: {cause} (see `zbroker cluster status`)"
+    return ""
 
 
 class _Combined:

@@ -90,6 +90,18 @@ async def fetch(client: UserClient, cursor: Cursor, reads: Reads, leaders: Leade
             cursor.places[number] = _BEGINNING
     elif reply := await Membership(client, topic, cursor, cursor.member).renew():
         return reply
+    own = _start_reads(client, topic, cursor, reads)
+    if all(read.result is None for read in own):
+        leaders.probe(topic, cursor.places)
+        await _wait(own, until)
+        # `again` has no cursor, and a member that keeps an old epoch is fenced in the end.
+        if epoch == _member_epoch(cursor) and not any(isinstance(read.result, Span) for read in own):
+            leaders.check(topic, cursor.places, monotonic())
+    return await _reply(client, topic, cursor, own, reads)
+
+
+def _start_reads(client: UserClient, topic: Topic, cursor: Cursor, reads: Reads) -> list[Read]:
+    """Returns the reads at a cursor's places. The partitions take turns to come first."""
     share = REPLY_BYTES // max(1, len(cursor.places))
     size = max(FETCH_BYTES_MIN, min(share, cursor.records_max * FETCH_BYTES_A_RECORD))
     places = list(cursor.places.items())
@@ -98,13 +110,11 @@ async def fetch(client: UserClient, cursor: Cursor, reads: Reads, leaders: Leade
     # With little room, further fetches would push out records that were fetched, and not delivered yet.
     may_fetch = reads.has_room or cursor.turn % FETCH_ALL_EVERY == 0
     own = [] if may_fetch else reads.finished(client, topic, places)
-    own = own or [reads.at(client, topic, number, place, size) for number, place in places]
-    if all(read.result is None for read in own):
-        leaders.probe(topic, cursor.places)
-        await _wait(own, until)
-        # `again` has no cursor, and a member that keeps an old epoch is fenced in the end.
-        if epoch == _member_epoch(cursor) and not any(isinstance(read.result, Span) for read in own):
-            leaders.check(topic, cursor.places, monotonic())
+    return own or [reads.at(client, topic, number, place, size) for number, place in places]
+
+
+async def _reply(client: UserClient, topic: Topic, cursor: Cursor, own: Sequence[Read], reads: Reads) -> Frames:
+    """Returns the reply for a cursor's reads, or finds out why a read has failed."""
     try:
         return _collect(cursor, own, reads)
     except UnknownTopic:

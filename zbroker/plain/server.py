@@ -99,10 +99,13 @@ class _Port:
             case requests.Leave():
                 return await reading.leave(client, request.cursor)
 
+    def _cause_of_wait(self, request: requests.Request) -> str:
+        return self._cluster.unreachable_reason or self._writing.cause_of_wait(request)
+
     async def _tick(self) -> None:
         while True:
             now = monotonic()
-            self._answers.on_tick(now, self._cluster.unreachable_reason)
+            self._answers.on_tick(now, self._cause_of_wait)
             self._listener.on_tick(int(now * 1000))
             await asyncio.sleep(TICK_S)
 

@@ -29,12 +29,19 @@ from zbroker.errors import (
     TopicChanged,
     ZBrokerError,
 )
-from zbroker.plain.appends import PRODUCE_TIMEOUT_MS, Combiner, append_with_ticket, exceeded_rate
+from zbroker.plain.appends import (
+    PRODUCE_TIMEOUT_MS,
+    Appended,
+    Combiner,
+    append_with_ticket,
+    describe_wait,
+    exceeded_rate,
+)
 from zbroker.plain.client import UserClient
 from zbroker.plain.leaders import check_elected
 from zbroker.plain.reads import Reader
 from zbroker.plain.replies import Frames, is_final, warning
-from zbroker.plain.requests import NewTicket, Produce, Row
+from zbroker.plain.requests import NewTicket, Produce, Request, Row
 from zbroker.plain.tokens import COUNTER_MAX, WRITTEN_MAX, Ticket, format_token
 from zbroker.protocol.messages import InitProducerId, InitProducerIdReply, ProduceReply, Topic
 from zbroker.serving.reading import fetch_next
@@ -56,6 +63,8 @@ class Writing:
     def __init__(self, own: UserClient) -> None:
         self._own = own
         self._combiner = Combiner()
+        self._sent: dict[int, dict[int, Appended]] = {}
+        """The batches of each open request, by the request's `id`."""
 
     async def ticket(self, client: UserClient, request: NewTicket) -> Frames:
         """Answers `ticket`."""
@@ -64,14 +73,25 @@ class Writing:
 
     async def produce(self, client: UserClient, request: Produce) -> Frames:
         """Answers `produce`."""
-        if request.ticket is not None:
-            return await self._produce_once(client, request.ticket, request.rows)
+        sent = self._sent[id(request)] = {}
+        try:
+            if request.ticket is None:
+                return await self._produce_combined(client, request, sent)
+            return await self._produce_once(client, request.ticket, request.rows, sent)
+        finally:
+            del self._sent[id(request)]
+
+    def cause_of_wait(self, request: Request) -> str:
+        """Returns why a write is still open. Empty if that is not known, and for other requests."""
+        return describe_wait(request.topic, self._sent.get(id(request), {})) if isinstance(request, Produce) else ""
+
+    async def _produce_combined(self, client: UserClient, request: Produce, sent: dict[int, Appended]) -> Frames:
         topic = await client.topic(request.topic, "write")
         rows = request.rows
         shares = _shares(rows, len(topic.partitions), self._combiner.turn)
         check_elected(topic, shares)  # else each repetition would store the records of the other partitions
         size = request.size // len(shares)
-        sent = {
+        sent |= {
             number: self._combiner.append(client, topic, number, [rows[index] for index in indexes], size)
             for number, indexes in shares.items()
         }
@@ -80,7 +100,9 @@ class Writing:
             outcomes = refuse_beyond_rate(outcomes, request.size)
         return produce_reply(topic.name.encode(), shares, outcomes)
 
-    async def _produce_once(self, client: UserClient, ticket: Ticket, rows: Sequence[Row]) -> Frames:
+    async def _produce_once(
+        self, client: UserClient, ticket: Ticket, rows: Sequence[Row], sent: dict[int, Appended]
+    ) -> Frames:
         topic = await client.topic(ticket.topic, "write", partial(_fits, ticket, client))
         has_changed = not _fits(ticket, client, topic)
         if has_changed:  # its producer id may be another writer's here
@@ -92,7 +114,7 @@ class Writing:
         shares = _shares(rows, ticket.partitions, ticket.producer_id)
         check_elected(topic, shares)
         batches = {number: [rows[index] for index in indexes] for number, indexes in shares.items()}
-        replies = await append_with_ticket(client, topic, batches, ticket)
+        replies = await append_with_ticket(client, topic, batches, ticket, sent)
         outcomes: dict[int, Outcome] = {}
         written = dict(ticket.written)
         lost: dict[int, int] = {}
