@@ -6,7 +6,7 @@ import pytest
 from support.bridges import fill, numbers, values, wait_for_position
 
 from zbroker import TopicPartition
-from zbroker.bridge.other_members import _look
+from zbroker.client.other_members import are_abandoned
 
 TP = TopicPartition("t", 0)
 
@@ -20,8 +20,7 @@ def test_only_a_later_heartbeat_shows_that_a_member_is_alive(committed, heard, a
         offsets=[SimpleNamespace(topic="t", partition=0, offset=committed)],
         members=[SimpleNamespace(assignment=(TP,), target=(), heard=seconds) for seconds in heard],
     )
-    job = SimpleNamespace(settings=SimpleNamespace(group="g"))
-    assert _look(job, SimpleNamespace(describe_group=lambda _: group), {TP: 5}, waited=2) is answer
+    assert are_abandoned(SimpleNamespace(describe_group=lambda _: group), "g", {TP: 5}, waited=2) is answer
 
 
 @pytest.mark.long

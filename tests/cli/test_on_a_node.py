@@ -14,8 +14,9 @@ from datetime import datetime, timedelta
 from pathlib import Path
 
 import pytest
+from support.patience import PATIENCE
 
-from zbroker import Producer
+from zbroker import Admin, Consumer, Producer
 from zbroker.testing.nodes import NodeProcess, running_node, wait_for
 
 pytestmark = pytest.mark.slow
@@ -358,3 +359,23 @@ def test_a_data_folder_that_is_not_ours(tmp_path: Path, change: str) -> None:
     assert str(node.data) in said
     if change == "newer":
         assert "99" in said
+
+
+@pytest.mark.long
+def test_until_end_reads_the_partitions_of_a_silent_member(server, topic):
+    well(server, "produce", topic, stdin=b"a\n")
+    with Consumer(server.servers, topic, group=topic, start="earliest", instance="away", session_timeout=4) as member:
+        assert member.poll(PATIENCE)
+    assert well(server, "consume", topic, "--group", topic, "--from", "earliest", "--until-end") == b"a\n"
+
+
+def test_replaced_times_and_a_second_header_cause_warnings(server, tmp_path):
+    with Admin(server.servers) as admin:
+        admin.create_topic("stamped", timestamp="append")
+    done = run(server, "produce", "stamped", "--jsonl", "--time-field", "t", stdin=b'{"t": 1775217600}')
+    assert b"instead of --time-field" in done.stderr
+    line = [sys.executable, "-m", "zbroker", "consume", "stamped", "--csv", "--last", "1", "--until-end"]
+    with (tmp_path / "table.csv").open("ab", buffering=0) as output:
+        output.write(b"a,b\n")
+        done = subprocess.run([*line, "--servers", server.servers], stdout=output, stderr=subprocess.PIPE, check=True)
+    assert b"another header" in done.stderr

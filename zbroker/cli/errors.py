@@ -6,6 +6,7 @@ import contextlib
 import difflib
 import re
 import sys
+from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 
 import click
@@ -13,6 +14,9 @@ import click
 from zbroker import errors
 from zbroker._util.text import quote_word
 from zbroker.errors import ZBrokerError
+
+OVERRIDABLE = ("--servers", "--key", "--timeout")
+"""Options that an alias or a wrapper script sets, and that its caller may set again."""
 
 ADVICE: dict[type[ZBrokerError], str] = {
     errors.UnknownTopic: "list topics with `zbroker topic list`, or create one with `zbroker topic create`",
@@ -160,6 +164,21 @@ class CommandGroup(click.Group):
     def _subcommands(self, ctx: click.Context, name: str) -> Iterable[str]:
         command = self.get_command(ctx, name)
         return command.list_commands(ctx) if isinstance(command, click.Group) else ()
+
+
+def repeated_options(command: click.Command, arguments: Sequence[str]) -> list[str]:
+    """Returns the options of which Click would silently drop a value."""
+    context = click.Context(command, resilient_parsing=True)
+    if isinstance(command, click.Group) and arguments and (inner := command.get_command(context, arguments[0])):
+        return repeated_options(inner, arguments[1:])
+    _, _, given = command.make_parser(context).parse_args(list(arguments))
+    return [
+        option.opts[0]
+        for option, count in Counter(given).items()
+        if count > 1
+        and isinstance(option, click.Option)
+        and not (option.multiple or option.is_flag or option.opts[0] in OVERRIDABLE)
+    ]
 
 
 def usage_sentence(error: click.UsageError, path: str) -> str:

@@ -22,7 +22,7 @@ from typing import Any, NoReturn
 import click
 
 from zbroker.cli import terminal
-from zbroker.cli.errors import CommandGroup, command_path, error_sentence, usage_sentence
+from zbroker.cli.errors import CommandGroup, command_path, error_sentence, repeated_options, usage_sentence
 from zbroker.cli.parsing import epilog
 from zbroker.cli.terminal import print_error, print_stderr
 from zbroker.version import __version__
@@ -72,6 +72,14 @@ class RootGroup(CommandGroup):
         module, _, name = COMMANDS[cmd_name].partition(":")
         command: click.Command = getattr(importlib.import_module(module), name)
         return command
+
+    def resolve_command(
+        self, ctx: click.Context, args: list[str]
+    ) -> tuple[str | None, click.Command | None, list[str]]:
+        if not ctx.resilient_parsing:
+            for option in repeated_options(self, args):
+                print_error(f"{option} is given more than once, and only its last value counts", kind="warning")
+        return super().resolve_command(ctx, args)
 
     def invoke(self, ctx: click.Context) -> Any:
         try:

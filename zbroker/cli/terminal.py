@@ -100,11 +100,16 @@ def on_terminal() -> bool:
 
 def is_output_a_new_file() -> bool:
     """Returns whether standard output is an empty file."""
+    return output_file_size() == 0
+
+
+def output_file_size() -> int | None:
+    """Returns the size of standard output, or None if it is no regular file."""
     try:
         status = os.fstat(sys.stdout.fileno())
     except (OSError, ValueError):
-        return False
-    return stat.S_ISREG(status.st_mode) and status.st_size == 0
+        return None
+    return status.st_size if stat.S_ISREG(status.st_mode) else None
 
 
 def print_json(value: Any) -> None:

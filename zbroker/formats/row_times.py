@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
+from contextlib import suppress
 from datetime import UTC, datetime, timedelta, timezone
 from decimal import Decimal
 
@@ -21,6 +22,7 @@ _EPOCH, _MS = datetime(1970, 1, 1, tzinfo=UTC), timedelta(milliseconds=1)
 _EXCEL_EPOCH = datetime(1899, 12, 30)
 
 _NUMBER = re.compile(r"([0-9]{1,20})(?:[.,][0-9]{1,20})?")
+_MIXES_MONTHS_AND_MINUTES = re.compile(r"%[HI]:%m|%[Yy][-./]?%M|%d[-./]?%M|^%M[-./]")
 _DATE_AND_HOUR = re.compile(r"20\d\d(0[1-9]|1[0-2])[0-3]\d[0-2]\d")
 # The groups are atomic, because `(?:…)*+` accepts incomplete repetitions before Python 3.11.5.
 _PLAIN = r"\d{4}-\d\d-\d\d[T ]\d\d:\d\d:\d\d(?>\.\d++)?+"
@@ -31,7 +33,7 @@ _ROUNDING = 0.0005
 
 
 def check_format(form: str) -> str:
-    """Refuses a format that cannot give a day."""
+    """Refuses a format that cannot give a day, or that would give wrong times."""
     if form not in (*UNITS, "excel") and not re.search("%[YyGcx]", form):
         raise ValueError(
             f"found {form!r}, expected a format with a year, such as '%d/%m/%Y %H:%M', or {', '.join(UNITS)} or excel"
@@ -42,7 +44,21 @@ def check_format(form: str) -> str:
         datetime.strptime(_EPOCH.strftime(form), form)
     except re.error:
         raise ValueError(f"found {form!r}, which has a field twice; months are %m, and minutes %M") from None
+    if _MIXES_MONTHS_AND_MINUTES.search(form):
+        raise ValueError(f"found {form!r}; months are %m, and minutes %M")
+    if "%d" in form and not re.search("%[mbBjUWVcx]", form):
+        raise ValueError(f"found {form!r}, which would put every day into January; add the month, such as %m")
+    if "%I" in form and "%p" not in form:
+        raise ValueError(f"found {form!r}, which would read noon as midnight; write %H for the hour, or add %p")
     return form
+
+
+def _parse_with(text: str, form: str) -> datetime:
+    """Returns the time of a text. Unlike `strptime`, it heeds AM and PM after %H."""
+    if "%p" in form and "%H" in form:
+        with suppress(ValueError):  # 13:00 PM
+            return datetime.strptime(text, form.replace("%H", "%I"))
+    return datetime.strptime(text, form)
 
 
 class TimeReader:
@@ -132,7 +148,7 @@ class TimeReader:
             else:
                 found = int(value * UNITS[form or _unit_of(number[1])])
         else:
-            moment = datetime.strptime(text, form) if form else parse_written(text)
+            moment = _parse_with(text, form) if form else parse_written(text)
             found = (moment - _EPOCH) // _MS if moment.tzinfo else self._in_zone(moment, key)
         if not 0 <= found <= TIMESTAMP_MAX:
             raise ValueError("a record's time must be between the years 1970 and 5138")

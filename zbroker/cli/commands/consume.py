@@ -58,6 +58,8 @@ POLL_MAX_RECORDS = 5000
 COMMIT_TIMEOUT_S = 3.0
 """Time for the last commit after a signal."""
 
+MEMBER_CHECK_S = 0.25
+
 DISTANCE_FACTOR = 8
 """How many times further back `--last` reads if it has not found enough records."""
 
@@ -208,6 +210,8 @@ def consume(
         elif as_csv:
             output = _to_csv(fields, _may_be_several(topics), flatten, schema_of)
     has_end = until_end or until is not None
+    if has_end and (cause := _why_empty(start, until, has_position=group is not None, has_topics=bool(partitions))):
+        print_error(f"the output is empty, because {cause}", kind="warning")
     with UnreadableRecords(group, skips=skip_unreadable) as unreadable, output as format_records:
         loop = ConsumeLoop(
             format_records,
@@ -227,7 +231,8 @@ def consume(
                 return
         from zbroker.client.consumer.consumer import PeriodConsumer
 
-        with PeriodConsumer(
+        open_consumer = partial(
+            PeriodConsumer,
             servers,
             *(topics if partition is None else dict.fromkeys(topic for topic, _ in partitions)),
             group=group,
@@ -236,8 +241,52 @@ def consume(
             until_end=until_end,
             until=None if until is None else ("time", until),
             isolation=isolation,
-        ) as consumer:
-            loop.run(consumer, commit=group is not None)
+        )
+        read: set[TopicPartition] = set()
+        while True:
+            with open_consumer() as consumer:
+                loop.run(consumer, commit=group is not None)
+                if group is None or loop.remaining == 0 or not consumer.ended:
+                    return
+                read.update(consumer.assignment())
+            if read.issuperset(partitions):
+                return
+            with open_admin(servers, timeout) as admin:
+                if not _has_abandoned_partitions(admin, group, {name for name, _ in partitions}, read, until):
+                    return
+            print_info(f"a member has left the group {group!r} with unread partitions; this command reads them")
+
+
+def _has_abandoned_partitions(
+    admin: Admin, group: str, topics: set[str], read: set[TopicPartition], until: int | None
+) -> bool:
+    """Returns whether there are unread partitions that no member has. Waits while their member may be dead."""
+    from zbroker.client.other_members import REPORT_AFTER_S, are_abandoned, ends_of_others
+
+    began = time.monotonic()
+    ends = ends_of_others(admin, topics, read, until)
+    if not ends:
+        return False
+    has_warned = False
+    while (answer := are_abandoned(admin, group, ends, time.monotonic() - began)) is None:
+        if not has_warned and time.monotonic() - began > REPORT_AFTER_S:
+            print_error("a member of the group has unread partitions and is silent; waiting", kind="warning")
+            has_warned = True
+        time.sleep(MEMBER_CHECK_S)
+    return answer
+
+
+def _why_empty(start: Start | None, until: int | None, *, has_position: bool, has_topics: bool) -> str:
+    """Returns why a command with an end can write nothing, whatever the topics contain. Empty if it can."""
+    if not has_topics:
+        return "no topic matches; see `zbroker topic list`"
+    if has_position or until is None:
+        return ""
+    if start in (None, "latest"):
+        return "reading starts at the end; add --from earliest"
+    if isinstance(start, tuple) and start[1] > until:
+        return "--from is later than --until; swap them"
+    return ""
 
 
 def _choose_format(separator: bytes | None, null: bool, as_json: bool, form: str | None) -> FormatRecords:
@@ -270,6 +319,8 @@ def _to_csv(fields: Sequence[str], with_topic: bool, flatten: bool, schema_of: S
     from zbroker.formats.csv_output import CsvWriter
 
     warn = partial(print_error, kind="warning")
+    if not fields and terminal.output_file_size():
+        warn("the file is not empty, and gets another header, perhaps with other columns; fix the columns with --field")
     writer = CsvWriter(
         fields,
         warn,

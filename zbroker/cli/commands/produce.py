@@ -231,6 +231,11 @@ def produce(
         raise click.ClickException("standard input is closed, but records are read from it")
     with open_admin(servers, timeout) as admin:  # this also checks that a server answers and has the topic
         described = admin.describe_topic(topic)
+    if how["time_fields"] and described.settings.get("timestamp") == "append":
+        print_error(
+            f"topic {topic} has timestamp=append, so records get their time of arrival instead of --time-field",
+            kind="warning",
+        )
     limit = units.parse_size(described.settings["max_batch"])
     if sys.stdin.isatty() and sys.stderr.isatty():
         print_info("type one record per line; Ctrl-D ends the input")
