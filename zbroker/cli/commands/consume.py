@@ -179,7 +179,8 @@ def consume(
 
     With --group, it commits the offsets of the records that it has written, and --from only applies to partitions
     without a committed offset. If a signal interrupts a write, the group reads those records again. Records that are
-    written to a pipe count as read, even if the next program fails before it has read them.
+    written to a pipe count as read, even if the next program fails before it has read them. With --until-end or
+    --until, it leaves unread partitions only to members that still send heartbeats.
 
     With --csv and --parquet, a row contains the record's key, time (in UTC), partition and offset, and then a column
     for each field of its value.

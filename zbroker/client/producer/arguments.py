@@ -89,7 +89,7 @@ def _items_of(given: Any, what: str) -> Iterator[Any]:
     has_fields = what == "value" and (isinstance(given, Mapping) or hasattr(given, "model_dump"))
     if not has_fields and not isinstance(given, str | bytes | bytearray | memoryview):
         try:
-            items = iter(given)
+            items: Iterator[Any] = iter(given)
         except TypeError:
             pass
         else:
