@@ -11,11 +11,12 @@ from zbroker.client.producer.partitioner import partition_of
 from zbroker.client.records import Record
 from zbroker.formats.times import now_ms
 from zbroker.protocol.messages import Finding, MetadataReply, Partition, Topic
+from zbroker.serving.positions import Position
+from zbroker.serving.spans import Entry, Span
 from zbroker.web.availability import has_outage
-from zbroker.web.bookmarks import Position, Progress
+from zbroker.web.bookmarks import Progress
 from zbroker.web.last_values import Newest
 from zbroker.web.snapshots import Snapshots
-from zbroker.web.spans import Entry, Span
 from zbroker.web.static import OwnersFiles
 
 pytestmark = [pytest.mark.slow, pytest.mark.keyless("a wall display has no key")]

@@ -15,9 +15,10 @@ from zbroker.client.records import Record
 from zbroker.errors import DeliveryTimeout, Forbidden, InvalidRecord, Overloaded, ServersUnreachable
 from zbroker.protocol.messages import Ancestor, Partition, Topic
 from zbroker.security.keys import cluster_key
+from zbroker.serving.positions import Position
 from zbroker.testing.nodes import free_ports
 from zbroker.web import bodies, connection, problems, stream_response
-from zbroker.web.bookmarks import Bookmark, Position
+from zbroker.web.bookmarks import Bookmark
 from zbroker.web.parameters import Parameters, parse_choices
 from zbroker.web.spans import encode_record
 from zbroker.web.users import Users

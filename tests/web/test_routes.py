@@ -25,9 +25,9 @@ from zbroker import Producer
 from zbroker.client.cluster_wait import is_cluster_away
 from zbroker.errors import TopicRestoring
 from zbroker.security.keys import cluster_key
+from zbroker.serving.positions import Gap
 from zbroker.web import pages
 from zbroker.web.bodies import BODY_BYTES_MAX
-from zbroker.web.bookmarks import Gap
 from zbroker.web.login import Login, closing
 from zbroker.web.parameters import CHOICES, Parameters, parse_choices
 from zbroker.web.problems import HttpError

@@ -16,7 +16,7 @@ from zbroker.plain.cluster import Cluster
 from zbroker.protocol import messages
 from zbroker.protocol.chunks import Batch
 from zbroker.security.rights import Right
-from zbroker.web.partitions import ReadingClient
+from zbroker.serving.partitions import ReadingClient
 
 TOPIC_KEPT_S = 10.0
 """For how long a topic is not asked for again, unless the metadata change."""

@@ -25,9 +25,9 @@ from zbroker.plain.reads import Reader, place_of
 from zbroker.plain.replies import Frames, warning
 from zbroker.plain.tokens import Cursor, Member, format_token
 from zbroker.protocol import messages
+from zbroker.serving.partitions import for_each
+from zbroker.serving.positions import Position
 from zbroker.topics import PARTITIONS_MAX
-from zbroker.web.bookmarks import Position
-from zbroker.web.partitions import for_each
 
 _ID_PREFIX = "plain-"
 

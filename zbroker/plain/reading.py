@@ -17,9 +17,9 @@ from zbroker.plain.replies import Frames, record_frames, warning
 from zbroker.plain.requests import Consume
 from zbroker.plain.tokens import Cursor, Member, format_token
 from zbroker.protocol.messages import Topic
-from zbroker.web.bookmarks import Position
-from zbroker.web.partitions import for_each
-from zbroker.web.spans import Span
+from zbroker.serving.partitions import for_each
+from zbroker.serving.positions import Position
+from zbroker.serving.spans import Span
 
 WAIT_S = 1.0
 REPLY_BYTES = 1 << 20

@@ -12,9 +12,9 @@ from typing import TypeVar
 from zbroker.plain.client import UserClient
 from zbroker.plain.tokens import Place
 from zbroker.protocol.messages import Topic
-from zbroker.web.bookmarks import Position
-from zbroker.web.partitions import PartitionReader
-from zbroker.web.spans import Span
+from zbroker.serving.partitions import PartitionReader
+from zbroker.serving.positions import Position
+from zbroker.serving.spans import Span
 
 KEPT_S = 5.0
 KEPT_BYTES_MAX = 8 << 20

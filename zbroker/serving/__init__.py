@@ -1,4 +1,4 @@
-"""What the console and `zbroker web` share: the HTTP server, and the fetches behind a page.
+"""What the console, `zbroker web` and the plain port share: the HTTP server, and the fetches behind a reply.
 
 ============= ====================================================================
 module        owns
@@ -9,5 +9,8 @@ module        owns
 `client`      fetches at any offset, and the decoding of their batches
 `chunk`       the decoded result of a fetch; pure
 `reading`     fetches side by side, and the thread that decodes records
+`positions`   a reader's position, and gaps; pure
+`spans`       records that were read; pure
+`partitions`  the fetches of one partition
 ============= ====================================================================
 """

@@ -27,8 +27,8 @@ module            owns
 `misfits`         why a schema has refused each record
 `tables`          a table's keys, with HTTP's conditions
 `bookmarks`       the positions in an event's id and in a page's `next`; pure
-`spans`           records that were read, and their JSON; pure
-`partitions`      the fetches of one partition
+`spans`           the records that a request wants, and their JSON; pure
+`client`          the client that reads for one user
 `last_values`     each key's newest record in a partition
 `snapshots`       the last values of one request
 `shared_keys`     last values of keys that are in several partitions; pure

@@ -14,7 +14,8 @@ from typing import Any, Literal, NamedTuple, TypeVar
 from zbroker.client.admin.operations import ask
 from zbroker.errors import Forbidden, UnknownTopic, ZBrokerError
 from zbroker.protocol.messages import Metadata, MetadataReply, Topic
-from zbroker.web.partitions import WebClient, for_each
+from zbroker.serving.partitions import for_each
+from zbroker.web.client import WebClient
 
 T = TypeVar("T")
 Reason = Literal["unreachable", "unavailable", "catching_up", "unknown"]

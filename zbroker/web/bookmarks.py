@@ -12,19 +12,15 @@ from __future__ import annotations
 
 import hashlib
 import re
-import zlib
-from typing import Literal
 
 import msgspec
 
 from zbroker.client.lineage import Lineage
 from zbroker.client.periods import ALWAYS, Period
-from zbroker.client.records import Record
 from zbroker.errors import InvalidRequest
 from zbroker.protocol.messages import Topic
+from zbroker.serving.positions import NONE, Gap, Position
 
-NONE = -1
-CHECKSUM_BITS = 16
 EPOCH_MAX = 2**31 - 1
 
 _HEAD = re.compile(r"(?:t(-?[0-9]{1,19})t([0-9]{1,19}))?p([0-9]{1,18}|end)(?:o([0-9]{1,15}))?", re.ASCII)
@@ -34,71 +30,6 @@ _PROGRESS = re.compile(
     r"(?:s([0-9]{1,18}))?(?:u([0-9]{1,18}))?",
     re.ASCII,
 )
-
-GapReason = Literal["deleted", "damaged", "diverged", "topic_deleted", "topic_changed"]
-
-
-class Gap(msgspec.Struct, frozen=True):
-    """Why a reader could not go on exactly where it was. `partition` is None if that concerns the whole topic."""
-
-    topic: str
-    partition: int | None
-    reason: GapReason
-    detail: str
-
-
-class Position(msgspec.Struct, frozen=True, gc=False):
-    """The next offset to read.
-
-    An old disk image gives offsets to other records. So a position also has a fingerprint of the last record that was
-    read: its timestamp, and a checksum of its value.
-
-    Attributes:
-        since: the offsets between that record and `offset`, such as those of transaction markers.
-        epoch: a leader epoch that reached at least up to `offset`. It is kept only if there is no fingerprint, or if
-            compaction may remove the fingerprint's record.
-    """
-
-    offset: int
-    fingerprint: int = NONE
-    since: int = 0
-    epoch: int = NONE
-
-    @classmethod
-    def behind(cls, record: Record, epoch: int = NONE) -> Position:
-        """Returns the position that follows a record."""
-        checksum = zlib.crc32(record.value or b"") % (1 << CHECKSUM_BITS)
-        return cls(record.offset + 1, max(0, record.timestamp) << CHECKSUM_BITS | checksum, 0, epoch)
-
-    @property
-    def record_offset(self) -> int:
-        """The offset of the fingerprint's record."""
-        return self.offset - 1 - self.since
-
-    @property
-    def timestamp(self) -> int:
-        """The timestamp of the fingerprint's record."""
-        return self.fingerprint >> CHECKSUM_BITS
-
-    def follows(self, record: Record) -> bool:
-        """Returns whether a record has this position's fingerprint."""
-        return Position.behind(record).fingerprint == self.fingerprint
-
-    def moved_to(self, offset: int, epoch: int) -> Position:
-        """Returns the position behind further offsets that have no records."""
-        if self.fingerprint == NONE:
-            return Position(offset, epoch=epoch)
-        return Position(offset, self.fingerprint, self.since + offset - self.offset, epoch)
-
-    def format(self) -> bytes:
-        """Returns its part of a bookmark."""
-        if self.fingerprint == NONE:
-            text = b"%d" % self.offset
-        elif self.since:
-            text = b"%dk%xm%d" % (self.offset, self.fingerprint, self.since)
-        else:
-            text = b"%dk%x" % (self.offset, self.fingerprint)
-        return text if self.epoch == NONE else b"%bl%d" % (text, self.epoch)
 
 
 class Progress(msgspec.Struct, eq=False):

@@ -12,14 +12,16 @@ from zbroker.errors import InvalidRequest, OffsetOutOfRange, UnknownPartition
 from zbroker.formats.times import Start
 from zbroker.protocol.messages import Topic
 from zbroker.protocol.timestamps import LIKELY_SECONDS
+from zbroker.serving.partitions import FETCH_BYTES, PartitionReader, for_each
+from zbroker.serving.positions import NONE, Position
 from zbroker.serving.reading import aside
-from zbroker.web.bookmarks import NONE, Position, Progress
+from zbroker.serving.spans import Span
+from zbroker.web.bookmarks import Progress
 from zbroker.web.login import Login
 from zbroker.web.parameters import Choices
-from zbroker.web.partitions import FETCH_BYTES, PartitionReader, for_each
 from zbroker.web.skipping import period_ends_at, skip_to_period
 from zbroker.web.snapshots import Snapshots
-from zbroker.web.spans import Selection, Span
+from zbroker.web.spans import Selection
 
 SEARCHED_MAX = 2_000_000
 """Records among which `last` looks for matches."""
@@ -108,7 +110,7 @@ class Cursor:
             ends = await self.reader.ends()  # a log that has lost its tail may never reach the end
             self.progress.end = min(self.progress.end, max(ends.high_watermark, ends.replicated_end))
         schema = self.reader.topic.schema
-        return await aside(partial(self.within_end(span).select, self._choices.selection, schema, count_max))
+        return await aside(partial(self._choices.selection.select, self.within_end(span), schema, count_max))
 
     async def read_at(self, position: Position, size: int = FETCH_BYTES, *, wait: bool = False) -> Span:
         """Reads once from a position on, and returns the records of the period."""

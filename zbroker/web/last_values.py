@@ -7,9 +7,9 @@ from collections import OrderedDict
 from typing import NamedTuple
 
 from zbroker.errors import InvalidRequest, NotReady
-from zbroker.web.bookmarks import Gap, Position
-from zbroker.web.partitions import PartitionReader
-from zbroker.web.spans import Entry, Span
+from zbroker.serving.partitions import PartitionReader
+from zbroker.serving.positions import Gap, Position
+from zbroker.serving.spans import Entry, Span
 
 LAST_VALUES_BYTES_MAX = 32 << 20
 """Of the newest records of all keys in one partition."""

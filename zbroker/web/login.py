@@ -13,12 +13,13 @@ from zbroker.client.aio.producer import AsyncProducer
 from zbroker.errors import ClientClosed, Forbidden, UnknownTopic, ZBrokerError, clone_error
 from zbroker.protocol.messages import MetadataReply, Topic, TopicSchema
 from zbroker.security.keys import KeyFile
+from zbroker.serving.partitions import PartitionReader
 from zbroker.serving.reading import TAIL_PARTITIONS_MAX
 from zbroker.units import Address
 from zbroker.web import producer_ids
 from zbroker.web.availability import Availability
+from zbroker.web.client import WebClient
 from zbroker.web.last_values import LastValues
-from zbroker.web.partitions import PartitionReader, WebClient
 from zbroker.web.problems import HttpError
 from zbroker.web.tables import Table
 from zbroker.web.tails import Tail

@@ -13,15 +13,15 @@ from zbroker.client.periods import ALWAYS
 from zbroker.errors import InvalidRequest
 from zbroker.formats.csv_output import CsvWriter
 from zbroker.formats.record_table import fields_of
-from zbroker.web.bookmarks import NONE, Gap
+from zbroker.serving.partitions import FETCH_BYTES, for_each
+from zbroker.serving.positions import NONE, Gap
+from zbroker.serving.spans import Entry, Span
 from zbroker.web.cursors import Cursor, locate, partitions_of
 from zbroker.web.login import Login
 from zbroker.web.parameters import RECORDS_MAX, Choices
-from zbroker.web.partitions import FETCH_BYTES, for_each
 from zbroker.web.problems import HttpError
 from zbroker.web.shared_keys import merge_rank
 from zbroker.web.snapshots import Snapshots
-from zbroker.web.spans import Entry, Span
 
 LIMIT_DEFAULT = 100
 PAGE_BYTES_MAX = 8 << 20

@@ -9,9 +9,9 @@ from zbroker.client.periods import Period
 from zbroker.errors import DataDamaged, InvalidRecord, OffsetOutOfRange
 from zbroker.protocol.chunks import Batch
 from zbroker.protocol.messages import Fetch, Topic
+from zbroker.serving.positions import Position
 from zbroker.serving.reading import aside
-from zbroker.web.bookmarks import Position
-from zbroker.web.partitions import WebClient
+from zbroker.web.client import WebClient
 
 FETCH_BYTES = 1 << 20
 SEARCHED_BYTES_MAX = 16 << 20

@@ -7,14 +7,15 @@ from functools import partial
 
 from zbroker.formats.times import now_ms
 from zbroker.protocol.messages import Topic
+from zbroker.serving.partitions import PartitionReader, for_each
+from zbroker.serving.positions import NONE, Position
 from zbroker.serving.reading import aside
-from zbroker.web.bookmarks import NONE, Position, Progress
+from zbroker.serving.spans import Entry, Span
+from zbroker.web.bookmarks import Progress
 from zbroker.web.last_values import LastValues, Newest
 from zbroker.web.login import Login
 from zbroker.web.parameters import Choices
-from zbroker.web.partitions import PartitionReader, for_each
 from zbroker.web.shared_keys import SharedKeys
-from zbroker.web.spans import Entry, Span
 
 
 class Snapshots:

@@ -1,24 +1,19 @@
-"""Records that were read from one partition: which of them a request wants, and their JSON. Pure."""
+"""Which records of a span a request wants, and their JSON. Pure."""
 
 from __future__ import annotations
 
-from bisect import bisect_left
 from itertools import islice
 from typing import Any
 
 import msgspec
 
-from zbroker.client.periods import ALWAYS, Period
 from zbroker.client.records import Record
 from zbroker.formats import page_values
 from zbroker.formats.fields import FieldReader
 from zbroker.formats.filters import parse_filter
 from zbroker.formats.record_json import to_text
 from zbroker.protocol.messages import TopicSchema
-from zbroker.web.bookmarks import NONE, Gap, Position
-
-ENTRY_BYTES = 200
-"""What a record counts as, beside its key and value."""
+from zbroker.serving.spans import Entry, Span
 
 _encode = msgspec.json.Encoder().encode
 _LINE_BREAKS = {character.encode(): b"\\u%04x" % ord(character) for character in "\x85\u2028\u2029"}
@@ -65,41 +60,6 @@ def _put_text(fields: dict[str, Any], name: str, binary_name: str, data: bytes |
         fields[binary_name] = data
 
 
-class Entry:
-    """A record, which is encoded once however many streams send it."""
-
-    __slots__ = ("epoch", "json", "position_text", "record", "schema")
-
-    def __init__(self, record: Record, epoch: int = NONE) -> None:
-        self.record = record
-        self.schema: TopicSchema | None = None
-        self.epoch = epoch
-        self.json = b""
-        self.position_text = b""
-
-    @property
-    def position(self) -> Position:
-        """The position behind the record."""
-        return Position.behind(self.record, self.epoch)
-
-    @property
-    def size(self) -> int:
-        """About how much memory the record takes, in bytes."""
-        record = self.record
-        headers = sum(ENTRY_BYTES + len(value or b"") for _, value in record.headers)
-        return ENTRY_BYTES + len(record.key or b"") + len(record.value or b"") + headers
-
-    def encoded(self, schema: TopicSchema | None, *, as_text: bool) -> Entry:
-        """Returns the entry with `json` and `position_text`. Requests share entries, so another form is a copy."""
-        is_other = as_text or (self.json and self.schema != schema)
-        entry = Entry(self.record, self.epoch) if is_other else self
-        if not entry.json:
-            entry.schema = schema
-            entry.position_text = self.position.format()
-            entry.json = encode_record(self.record, schema, as_text=as_text)
-        return entry
-
-
 class Selection:
     """The records that have a key and pass a filter. The constructor raises `InvalidRequest` for a bad filter."""
 
@@ -120,52 +80,21 @@ class Selection:
         fields = self._fields.read(record.value, schema) if self._filter.names else {}
         return self._filter.test(fields, record.key)
 
-
-class Span(msgspec.Struct, frozen=True):
-    """What lies between two positions of a partition.
-
-    Attributes:
-        position: behind the span.
-        gaps: they come before the entries.
-        is_last: whether the partition had no further records.
-    """
-
-    entries: list[Entry]
-    position: Position
-    gaps: tuple[Gap, ...] = ()
-    is_last: bool = False
-
-    def starting_at(self, offset: int) -> Span:
-        """Returns the span without the records before an offset."""
-        if not self.entries or self.entries[0].record.offset >= offset:
-            return self
-        return msgspec.structs.replace(self, entries=self.entries[self._index_of(offset) :])
-
-    def ending_at(self, offset: int) -> Span:
-        """Returns the span without the records from an offset on."""
-        if self.position.offset < offset:
-            return self
-        entries = self.entries[: self._index_of(offset)]
-        position = self.position
-        if position.offset > offset:
-            last = entries[-1].position if entries else Position(offset)
-            position = last.moved_to(offset, position.epoch)
-        return Span(entries, position, self.gaps, is_last=True)
-
-    def within(self, period: Period) -> Span:
-        """Returns the span with only the records of a period."""
-        if period == ALWAYS:
-            return self
-        entries = [entry for entry in self.entries if entry.record.timestamp in period]
-        return msgspec.structs.replace(self, entries=entries)
-
-    def select(self, selection: Selection, schema: TopicSchema | None, count_max: int | None = None) -> Span:
+    def select(self, span: Span, schema: TopicSchema | None, count_max: int | None = None) -> Span:
         """Returns the span with only the wanted records, encoded. It ends early if there are too many."""
-        matches = (entry for entry in self.entries if selection.matches(entry, schema))
-        entries = [entry.encoded(schema, as_text=selection.as_text) for entry in islice(matches, count_max)]
-        if len(entries) == count_max and entries[-1].record is not self.entries[-1].record:
-            return Span(entries, entries[-1].position, self.gaps)
-        return msgspec.structs.replace(self, entries=entries)
+        matches = (entry for entry in span.entries if self.matches(entry, schema))
+        entries = [_encoded(entry, schema, as_text=self.as_text) for entry in islice(matches, count_max)]
+        if len(entries) == count_max and entries[-1].record is not span.entries[-1].record:
+            return Span(entries, entries[-1].position, span.gaps)
+        return msgspec.structs.replace(span, entries=entries)
 
-    def _index_of(self, offset: int) -> int:
-        return bisect_left(self.entries, offset, key=lambda entry: entry.record.offset)
+
+def _encoded(shared: Entry, schema: TopicSchema | None, *, as_text: bool) -> Entry:
+    """Returns the entry with `json` and `position_text`. Requests share entries, so another form is a copy."""
+    is_other = as_text or (shared.json and shared.schema != schema)
+    entry = Entry(shared.record, shared.epoch) if is_other else shared
+    if not entry.json:
+        entry.schema = schema
+        entry.position_text = shared.position.format()
+        entry.json = encode_record(shared.record, schema, as_text=as_text)
+    return entry

@@ -17,17 +17,17 @@ import msgspec
 from zbroker.client.topic_patterns import is_pattern, matches
 from zbroker.errors import InvalidRequest, TopicRestoring, UnknownTopic, ZBrokerError, clone_error
 from zbroker.protocol.messages import MetadataReply, Topic, TopicSchema
+from zbroker.serving.partitions import FETCH_BYTES, for_each
+from zbroker.serving.positions import NONE, Gap
 from zbroker.serving.reading import aside
+from zbroker.serving.spans import Span
 from zbroker.web.availability import Reason
-from zbroker.web.bookmarks import NONE, Gap
 from zbroker.web.cursors import Cursor, locate, partitions_of
 from zbroker.web.login import Login
 from zbroker.web.pages import Source
 from zbroker.web.parameters import Choices
-from zbroker.web.partitions import FETCH_BYTES, for_each
 from zbroker.web.shared_keys import merge_rank
 from zbroker.web.snapshots import Snapshots
-from zbroker.web.spans import Span
 from zbroker.web.tails import RETRY_S, gathering_pause
 
 Write = Callable[[bytes], Awaitable[None]]
@@ -390,8 +390,8 @@ class Stream:
         if selection.takes_all and is_encoded:
             return span
         if sum(len(entry.json) for entry in span.entries) <= INLINE_BYTES_MAX:
-            return span.select(selection, schema)
-        return await aside(partial(span.select, selection, schema))
+            return selection.select(span, schema)
+        return await aside(partial(selection.select, span, schema))
 
     async def _send(self, cursor: Cursor, span: Span, write: Write) -> None:
         bookmark = self._bookmark

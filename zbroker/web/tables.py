@@ -13,7 +13,7 @@ from zbroker.client.records import Record
 from zbroker.client.table.reader import TableReader
 from zbroker.client.table.writer import ABSENT, TableWriter
 from zbroker.errors import Conflict, NotReady
-from zbroker.web.partitions import WebClient
+from zbroker.web.client import WebClient
 
 ATTEMPTS_MAX = 5
 """Of a write whose condition, such as `If-Match: *`, still holds after another client has changed the key."""

@@ -13,10 +13,11 @@ from time import monotonic
 from typing import NamedTuple
 
 from zbroker.errors import InternalError, ZBrokerError
+from zbroker.serving.partitions import PartitionReader
+from zbroker.serving.positions import Position
 from zbroker.serving.reading import aside
-from zbroker.web.bookmarks import Position
-from zbroker.web.partitions import PartitionReader
-from zbroker.web.spans import Selection, Span
+from zbroker.serving.spans import Span
+from zbroker.web.spans import Selection
 
 KEPT_S = 2.0
 KEPT_BYTES = 1 << 20
@@ -114,7 +115,7 @@ class Tail:
             self._kept.clear()
             self._size = 0
         elif span.position != self.position:
-            await aside(lambda: span.select(Selection(), self.reader.topic.schema))
+            await aside(lambda: Selection().select(span, self.reader.topic.schema))
             size = sum(len(entry.json) for entry in span.entries)
             self._kept.append(_Kept(self.position.offset, span, size, monotonic()))
             self._size += size

@@ -11,13 +11,13 @@ from typing import Any, TypeVar
 from zbroker.client.admin.operations import Operation, Result, ask
 from zbroker.client.positions import Absence, Verdict, judge
 from zbroker.client.records import Record, TopicPartition
-from zbroker.errors import DataDamaged, Diverged, OffsetOutOfRange, ZBrokerError
+from zbroker.errors import DataDamaged, Diverged, OffsetOutOfRange
 from zbroker.formats.times import Start, now_ms
 from zbroker.protocol.messages import Fetch, FetchReply, ListOffsets, ListOffsetsReply, Topic
-from zbroker.serving.client import Fetched, Fetcher, FetchingClient
+from zbroker.serving.client import Fetched, Fetcher
+from zbroker.serving.positions import NONE, Gap, GapReason, Position
 from zbroker.serving.reading import aside, fetch_next, together
-from zbroker.web.bookmarks import NONE, Gap, GapReason, Position
-from zbroker.web.spans import Entry, Span
+from zbroker.serving.spans import Entry, Span
 
 T = TypeVar("T")
 
@@ -48,26 +48,6 @@ class ReadingClient(Fetcher):
     @abstractmethod
     async def run(self, operation: Operation[Result]) -> Result:
         """Runs an operation. The timeout counts for each of its steps."""
-
-
-class WebClient(FetchingClient, ReadingClient):
-    """A client that lives for long, and so learns of new leaders as consumers do."""
-
-    _follows_changes = True
-
-    @property
-    def error(self) -> ZBrokerError | None:
-        """Why the client has ended, such as a key that was removed."""
-        return self._connection.error
-
-    @property
-    def disconnects(self) -> int:
-        """How many connections the client has lost."""
-        return self._requests.network.disconnects
-
-    async def run(self, operation: Operation[Result]) -> Result:
-        """Runs an operation. The timeout counts for each of its steps."""
-        return await self._call(operation, timeout_each_step=True)
 
 
 class PartitionReader:
