@@ -11,7 +11,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable
 
 from zbroker.client.producer.partitioner import partition_of
-from zbroker.web.spans import Entry
+from zbroker.serving.spans import Entry
 
 CLOCK_SET_MS = 1_420_000_000_000
 """A timestamp before 2015 comes from a clock that was never set."""
