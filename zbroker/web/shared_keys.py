@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable
 
 from zbroker.client.producer.partitioner import partition_of
 from zbroker.protocol.timestamps import believable_times
-from zbroker.web.spans import Entry
+from zbroker.serving.spans import Entry
 
 
 class SharedKeys:
