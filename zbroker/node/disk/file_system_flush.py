@@ -31,7 +31,7 @@ class FileSystemFlush:
         self._lock = threading.Lock()
         self._fd = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         self._device = os.fstat(self._fd).st_dev
-        self._overdue: threading.Thread | None = None
+        self._thread: threading.Thread | None = None
         self.is_trusted = _is_supported(self._fd)
 
     def close(self) -> None:
@@ -44,31 +44,34 @@ class FileSystemFlush:
         """Returns True if these files and folders are on disk now, and False if the caller has to flush each."""
         if len(paths) < FILES_MIN or not self.is_trusted:
             return False
-        if self._overdue is not None and self._overdue.is_alive():
-            return False
-        thread = threading.Thread(target=self._flush_all, name="storage-syncfs", daemon=True)
         try:
             if any(os.stat(path).st_dev != self._device for path in paths):
                 return False
-            thread.start()
-        except (OSError, RuntimeError):  # a file is missing, or the system allows no more threads
+        except OSError:
             return False
-        thread.join(min(WAIT_A_FILE_S * len(paths), WAIT_MAX_S))
-        if thread.is_alive():
-            self._overdue = thread
+        with self._lock:
+            return self._flush_within(min(WAIT_A_FILE_S * len(paths), WAIT_MAX_S))
+
+    def _flush_within(self, seconds: float) -> bool:
+        if self._thread is not None and self._thread.is_alive():
             return False
-        return self.is_trusted
+        self._thread = threading.Thread(target=self._flush_all, name="storage-syncfs", daemon=True)
+        try:
+            self._thread.start()
+        except RuntimeError:  # the system allows no more threads
+            return False
+        self._thread.join(seconds)
+        return not self._thread.is_alive() and self.is_trusted
 
     def _flush_all(self) -> None:
-        with self._lock:
-            try:
-                syncfs(self._fd)
-                # `syncfs` succeeds on a file system that an error has made read-only, and its last writes may come
-                # after its flush of the disk's cache.
-                os.fsync(self._fd)
-            except Exception:
-                # The error is reported once, and may be of any file. From now on only a file's own flush can tell.
-                self.is_trusted = False
+        try:
+            syncfs(self._fd)
+            # `syncfs` succeeds on a file system that an error has made read-only, and its last writes may come after
+            # its flush of the disk's cache.
+            os.fsync(self._fd)
+        except Exception:
+            # The error is reported once, and may be of any file. From now on only a file's own flush can tell.
+            self.is_trusted = False
 
 
 def syncfs(fd: int) -> None:

@@ -10,10 +10,10 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
-from queue import SimpleQueue
 from typing import Any, cast
 
 from zbroker.log.storage import Completion, Files, StorageRequest, execute
+from zbroker.log.write_requests import Maintenance
 
 REQUESTS_MAX = 64
 WORKING_MAX = 16
@@ -26,27 +26,44 @@ class Runner:
     def __init__(self, files: Files, complete: Callable[[list[Completion]], None]) -> None:
         self._files = files
         self._complete = complete
-        self._queue: SimpleQueue[StorageRequest | None] = SimpleQueue()
+        self._waiting: list[list[StorageRequest]] = [[], [], []]
+        """The requests by their `_rank`."""
+        self._changed = threading.Condition()
+        self._is_closed = False
         self._thread = threading.Thread(target=self._run, name="storage-groups", daemon=True)
         self._thread.start()
 
     def submit(self, request: StorageRequest) -> None:
         """Queues a request."""
-        self._queue.put(request)
+        with self._changed:
+            self._waiting[_rank(request)].append(request)
+            self._changed.notify()
 
     def close(self) -> None:
         """Finishes all queued requests, then ends the thread."""
-        self._queue.put(None)
+        with self._changed:
+            self._is_closed = True
+            self._changed.notify()
         self._thread.join()
 
     def _run(self) -> None:
-        while True:
-            group = [self._queue.get()]
-            while len(group) < REQUESTS_MAX and not self._queue.empty():
-                group.append(self._queue.get())
-            self._complete(run_in_lockstep(self._files, [request for request in group if request is not None]))
-            if group[-1] is None:
-                return
+        while group := self._next_group():
+            self._complete(run_in_lockstep(self._files, group))
+
+    def _next_group(self) -> list[StorageRequest]:
+        with self._changed:
+            self._changed.wait_for(lambda: self._is_closed or any(self._waiting))
+            most_urgent = next((requests for requests in self._waiting if requests), [])
+            group = most_urgent[:REQUESTS_MAX]
+            del most_urgent[:REQUESTS_MAX]
+        return group
+
+
+def _rank(request: StorageRequest) -> int:
+    """Returns 0 for a write, 1 for a checkpoint that a write waits for, and 2 for any other checkpoint."""
+    if not isinstance(request, Maintenance):
+        return 0
+    return 1 if request.purpose == "mark" else 2
 
 
 def run_in_lockstep(files: Files, requests: Sequence[StorageRequest]) -> list[Completion]:

@@ -77,7 +77,7 @@ class ThreadedStorage:
         self._threads: dict[Lane, list[threading.Thread]] = {lane: [] for lane in THREADS}
         self._sharing: set[StorageRequest] = set()
         """The requests under way that can share their flushes."""
-        self._lockstep = {lane: lockstep.Runner(files, self._complete) for lane in THREADS_MAX}
+        self._lockstep = lockstep.Runner(files, self._complete)
         for lane, count in THREADS.items():
             for _ in range(count):
                 self._start_thread(lane)
@@ -87,11 +87,11 @@ class ThreadedStorage:
         if request.may_run_inline:
             self._inline.append(request)
             return
-        if request.shares_flushes and request.lane in self._lockstep:
+        if request.shares_flushes and request.lane != "metadata":
             self._sharing.add(request)
             if len(self._sharing) > LOCKSTEP_FROM:
                 self._on_threads += 1
-                self._lockstep[request.lane].submit(request)
+                self._lockstep.submit(request)
                 return
         self._hand_to_thread([request])
 
@@ -170,8 +170,7 @@ class ThreadedStorage:
     def close(self) -> None:
         """Finishes all queued requests, then ends the threads."""
         self.run_inline()
-        for runner in self._lockstep.values():
-            runner.close()
+        self._lockstep.close()
         for lane, threads in self._threads.items():
             for _ in threads:
                 self._lanes[lane].put(None)
