@@ -1,23 +1,16 @@
-# The manual as a site. `tox -e site` builds it into site/, and `mkdocs serve` shows it while you edit.
-# The navigation is the README's table of pages. docs/site_pages.py adds it, with the pages that are not in docs/.
+# Zensical's settings for the manual. `tox -e site` builds it into site/.
+# docs/site_build.py adds the navigation, and the pages that are not in docs/.
 
 site_name: zbroker
 site_description: A replicated log broker and stream processor for a few machines on a LAN
 use_directory_urls: false
-exclude_docs: |
-  *.py
-  *.pyc
-hooks: [docs/site_pages.py]
-watch: [README.md, CHANGELOG.md, CONTRIBUTING.md, zbroker]
 
 validation:
-  omitted_files: warn
-  absolute_links: warn
-  unrecognized_links: warn
-  anchors: warn
+  invalid_links: true
+  invalid_link_anchors: true
 
 theme:
-  name: material
+  variant: classic
   font: false  # a plant's network may have no internet
   features: [navigation.footer, navigation.prune, search.highlight]
   palette:
@@ -38,26 +31,24 @@ markdown_extensions:
       slugify: !!python/object/apply:pymdownx.slugs.slugify {kwds: {case: lower}}
 
 plugins:
-  - search:
-      separator: '[\s\-.,:()=`"/]+'
-  - mkdocstrings:
-      handlers:
-        python:
-          paths: [.]
-          options:
-            extensions: [docs/site_async.py]
-            filters: ["!^_"]
-            inherited_members: true
-            members_order: source
-            merge_init_into_class: true
-            separate_signature: true
-            show_bases: false
-            show_if_no_docstring: true
-            show_root_full_path: false
-            show_root_heading: true
-            show_signature_annotations: true
-            show_source: false
-            show_attribute_values: false
-            docstring_section_style: list
-            # Types are in the signatures.
-            docstring_options: {warn_missing_types: false}
+  search:
+    separator: '[\s\-.,:()=`"/]+'
+  mkdocstrings:
+    handlers:
+      python:
+        options:
+          filters: ["!^_"]
+          inherited_members: true
+          members_order: source
+          merge_init_into_class: true
+          separate_signature: true
+          show_bases: false
+          show_if_no_docstring: true
+          show_root_full_path: false
+          show_root_heading: true
+          show_signature_annotations: true
+          show_source: false
+          show_attribute_values: false
+          docstring_section_style: list
+          # Types are in the signatures.
+          docstring_options: {warn_missing_types: false}

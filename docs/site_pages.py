@@ -1,19 +1,14 @@
-"""MkDocs hooks that make a site of the repository's pages, which are written to be read in the repository.
+"""Makes the site's pages of the repository's pages, which are written to be read in the repository.
 
-They add the README and the reference, take the navigation from the README's table of pages, and give each file or
-folder that a page links to outside docs/ a page of its own. They change no file.
+It adds the README, takes the navigation from the README's table of pages, and gives each file or folder that a page
+links to outside docs/ a page of its own. It changes no file.
 """
 
 from __future__ import annotations
 
-import gc
 import posixpath
 import re
 from pathlib import Path
-
-import site_reference
-from mkdocs.config.defaults import MkDocsConfig
-from mkdocs.structure.files import File, Files, InclusionLevel
 
 ROOT = Path(__file__).parents[1]
 CODE_OR_LINK = re.compile(
@@ -56,7 +51,7 @@ def with_site_links(path: Path, linked: list[Path]) -> str:
             return match[0]
         target = (path.parent / match[1]).resolve()
         if not target.exists():
-            return match[0]  # MkDocs reports it
+            return match[0]  # Zensical reports it
         linked.append(target)
         return posixpath.relpath(site_path(target), posixpath.dirname(site_path(path)) or ".")
 
@@ -78,31 +73,13 @@ def capitalized(text: str) -> str:
     return text[0].upper() + text[1:]
 
 
-def on_startup(command: str, **_: object) -> None:
-    """Turns the garbage collector off for a single build, in which it would search the parsed source over and over."""
-    if command == "build":
-        gc.disable()
-
-
-def on_files(files: Files, config: MkDocsConfig) -> Files:
-    """Adds the pages that are not in docs/, and sets the navigation."""
-    api = site_reference.api_pages()
-    commands = site_reference.command_pages()
-    config.nav = navigation(list(api), list(commands))
-    for name, text in (api | commands).items():
-        files.append(File.generated(config, name, content=text))
-
+def pages() -> dict[str, str]:
+    """Returns the Markdown of the guides and of all that they link to, by the paths in the site."""
     waiting = [ROOT / "README.md", *sorted(ROOT.glob("docs/*.md"))]
-    done = set()
+    found: dict[str, str] = {}
     while waiting:
         path = waiting.pop()
         name = site_path(path)
-        if path in done or not name.endswith(".md"):
-            continue
-        done.add(path)
-        text = with_site_links(path, waiting)
-        if page := files.get_file_from_path(name):
-            page.content_string = text
-        else:
-            files.append(File.generated(config, name, content=text, inclusion=InclusionLevel.NOT_IN_NAV))
-    return files
+        if name.endswith(".md") and name not in found:
+            found[name] = with_site_links(path, waiting)
+    return found

@@ -53,6 +53,12 @@ def api_page_of(module: str, name: str) -> str:
     return "tools"
 
 
+def consumer_members(consumer: type) -> list[str]:
+    """Returns a consumer's public members with `poll` first. By default, inherited members would come first."""
+    names = [name for base in consumer.__mro__ for name in (*vars(base), *inspect.get_annotations(base))]
+    return [name for name in dict.fromkeys(["poll", *names]) if not name.startswith("_")]
+
+
 def api_pages() -> dict[str, str]:
     """Returns the Markdown of the API's pages, by their paths in the site."""
     pages = {key: f"# {title}\n" for key, title in API_TITLES.items()}
@@ -66,6 +72,9 @@ def api_pages() -> dict[str, str]:
         pages[key] += f"\n::: {module}.{name}\n"
         if key == "errors":  # every exception would repeat the members of ZBrokerError
             pages[key] += "    options: {inherited_members: false, show_bases: true}\n"
+        if name in ("Consumer", "AsyncConsumer"):
+            members = consumer_members(getattr(importlib.import_module(module), name))
+            pages[key] += f"    options: {{members: {members}, group_by_category: false}}\n"
     return {f"api/{key}.md": text for key, text in pages.items()}
 
 

@@ -59,6 +59,9 @@ def sections(site: Path, folder: str) -> dict[str, str]:
 def check_api(site: Path) -> None:
     documented = sections(site, "api")
     assert sorted(set(expected_anchors()) - set(documented)) == []
+    assert "67108864" in documented["zbroker.Producer"].replace("_", "")
+    assert [name for name, text in documented.items() if "BUFFER_BYTES" in text] == []
+    assert next(name for name in documented if name.startswith("zbroker.Consumer.")) == "zbroker.Consumer.poll"
     awaited = documented["zbroker.AsyncAdmin.create_topic"]
     assert "async" in awaited
     assert [name for name in inspect.signature(zbroker.Admin.create_topic).parameters if name not in awaited] == [
@@ -77,8 +80,8 @@ def check_commands(site: Path) -> None:
 
 
 def check_search(site: Path) -> None:
-    index = json.loads((site / "search/search_index.json").read_text("utf-8"))
-    places = {entry["location"] for entry in index["docs"]}
+    index = json.loads((site / "search.json").read_text("utf-8"))
+    places = {entry["location"] for entry in index["items"]}
     assert {"tutorial.html#kill-a-node", "api/consumer.html#zbroker.Consumer.resume", "commands/produce.html"} <= places
 
 
@@ -90,9 +93,9 @@ def check_nothing_is_loaded_from_elsewhere(site: Path) -> None:
 # One test, because each of pytest's workers would build the site for a shared fixture.
 @pytest.mark.long
 def test_the_site_builds_strictly_and_its_reference_is_complete(tmp_path: Path) -> None:
-    if find_spec("mkdocs") is None:
+    if find_spec("zensical") is None:
         missing("the extra `docs`")
-    command = [sys.executable, "-m", "mkdocs", "build", "--strict", "--site-dir", str(tmp_path)]
+    command = [sys.executable, "docs/site_build.py", str(tmp_path)]
     built = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
     assert built.returncode == 0, built.stderr
     check_api(tmp_path)
