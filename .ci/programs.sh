@@ -1,0 +1,19 @@
+# Sourced by .ci/run and .ci/long.
+
+# The programs and headers that tests need, each with its Debian package. A test fails without its program.
+programs=(
+    ip:iproute2 chromium:chromium curl:curl openssl:openssl prometheus:prometheus mosquitto_passwd:mosquitto
+    mosquitto_pub:mosquitto-clients pg_lsclusters:postgresql /usr/sbin/pgbouncer:pgbouncer /usr/sbin/nginx:nginx-light
+    c++:g++ /usr/include/zmq.h:libzmq3-dev /usr/include/zmq_addon.hpp:cppzmq-dev
+)
+
+# Installs the packages of missing programs, where that is allowed.
+provide_programs() {
+    local program packages=()
+    for program in "${programs[@]}"; do
+        command -v "${program%:*}" >/dev/null || [ -f "${program%:*}" ] || packages+=("${program#*:}")
+    done
+    if [ "${#packages[@]}" != 0 ] && [ "$(id -u)" = 0 ] && command -v apt-get >/dev/null; then
+        { apt-get update -qq && apt-get install -qq -y --no-install-recommends "${packages[@]}"; } >/dev/null
+    fi
+}
