@@ -235,13 +235,15 @@ def findings() -> str:
 
 
 def exceptions() -> str:
-    """Every error that a program may have to do with, the client's own among them."""
+    """Returns a table of the client's own errors, and the classes of the errors that `errors` describes."""
     rows = (
         [f"`{kind.__name__}`", f"`{kind.code}`", f"`{kind.hint}`",
          "yes" if kind.unknown_by_default else "", sentence(kind)]
-        for kind in (*LOCAL_ERRORS, *ERRORS_BY_CODE.values())
+        for kind in LOCAL_ERRORS
     )  # fmt: skip
-    return table(["class", "code", "hint", "outcome unknown", "meaning"], rows)
+    own = table(["class", "code", "hint", "outcome unknown", "meaning"], rows).rstrip()
+    sent = "\n".join(f"- `{code}`: `{kind.__name__}`" for code, kind in sorted(ERRORS_BY_CODE.items()))
+    return f"{own}\n\nThe nodes' codes have these classes:\n\n{sent}"
 
 
 def error_names() -> list[str]:

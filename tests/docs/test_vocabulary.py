@@ -87,7 +87,7 @@ NOT_OURS = {
     "test-suite.md": "flink quix",
     "transactions.md": "tx",
     "tutorial.md": "EventSource",
-    "upgrading.md": "starts",
+    "upgrading.md": "f7217dc starts",
     "web.md": "Accept credentials ETag EventSource Expect Host innerHTML Link NaN textContent withCredentials",
     "windows.md": "celsius datetime",
 }

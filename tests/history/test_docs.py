@@ -12,6 +12,8 @@ from support.patience import PATIENCE
 from support.tools import missing
 
 PAGE = Path(__file__).parents[2] / "docs/history.md"
+TYPED = ("$ ", "    ")
+"""How a command and its further lines begin."""
 
 
 def test_from_a_sensor_to_a_mean_and_a_frame(servers, tmp_path, monkeypatch):
@@ -21,10 +23,10 @@ def test_from_a_sensor_to_a_mean_and_a_frame(servers, tmp_path, monkeypatch):
     monkeypatch.setenv("ZBROKER_SERVERS", servers)
     page = PAGE.read_text(encoding="utf-8")
     lines = re.search(r"```console\n(.*?)```", page, re.DOTALL)[1].splitlines()
-    commands = [line.removeprefix("$ ") for line in lines if line.startswith("$ ")]
+    commands = [line.removeprefix("$ ") for line in lines if line.startswith(TYPED)]
     script = "\n".join([f'zbroker() {{ "{sys.executable}" -m zbroker "$@"; }}', *commands])
     done = subprocess.run(["sh", "-ec", script], capture_output=True, text=True, timeout=4 * PATIENCE)
-    assert done.stdout.splitlines() == [line for line in lines if not line.startswith("$ ")], done.stderr
+    assert done.stdout.splitlines() == [line for line in lines if not line.startswith(TYPED)], done.stderr
 
     names = {}
     exec(re.search(r"```py\n(.*?)```", page, re.DOTALL)[1], names)
