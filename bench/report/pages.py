@@ -114,15 +114,6 @@ def medians(results: Results) -> str:
     return table(("case", *TITLES.values()), rows) + "\nEmpty cells:\n\n" + "".join(f"- {why}\n" for why in reasons)
 
 
-def ratios(results: Results) -> str:
-    """How many times better zbroker is."""
-    rows = [
-        [title, *by_peer(results, figure, lambda row, own=own: f"{float(f'{times_better(own, row):.2g}'):g}")]
-        for title, figure, own in comparisons(results)
-    ]
-    return table(("case", *(TITLES[name] for name in PEERS)), rows)
-
-
 def clients(results: Results) -> str:
     """The clients that were tried, the winner first."""
     rows = []
@@ -151,7 +142,7 @@ def queues(path: Path) -> str:
 
 
 WRITERS: dict[str, Callable[[Results], str]] = {
-    **{writer.__name__: writer for writer in (headline, slower, conditions, medians, ratios, clients)},
+    **{writer.__name__: writer for writer in (headline, slower, conditions, medians, clients)},
     "queues": lambda _: queues(RESULTS / "queues.json"),
     **{name: partial(further_figures, name) for name in further.METRICS},
 }

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import shutil
 from functools import partial
+from itertools import count
 
 import pytest
 from click.testing import CliRunner
@@ -19,6 +20,7 @@ from zbroker.protocol.features import FEATURE_LEVEL, LAZY_FILES_LEVEL
 from zbroker.protocol.messages import FinishUpgrade, ReassignPartitions
 from zbroker.testing.nodes import ClusterProcesses, wait_for
 from zbroker.testing.simulator.cluster import SimulatedCluster
+from zbroker.testing.simulator.timeline import MS
 
 
 def nodes_with(scenario, folder):
@@ -164,3 +166,27 @@ def test_a_single_node_and_the_log_commands_report_a_lost_folder(tmp_path):
             list(consumer)
         with Consumer(cluster.servers, "unused", start="earliest", until_end=True) as consumer:
             assert list(consumer) == []
+
+
+def test_a_follower_that_creates_the_files_of_one_partition_after_the_other_stays_in_sync(monkeypatch):
+    scenario = Scenario(partitions=30)
+    cluster = scenario.cluster
+    cluster.run(1)
+    states = scenario.invariants.metadata.topics[scenario.topic_id].partitions
+    versions = [state.version for state in states]
+    storage = scenario.followers[0].process.storage
+    submit = storage.submit
+    delays = count(500 * MS, 500 * MS)
+
+    def submit_slowly(request):
+        is_first = getattr(request, "creates_folder", False)
+        cluster.timeline.after(next(delays) if is_first else 0, partial(submit, request))
+
+    monkeypatch.setattr(storage, "submit", submit_slowly)
+    leader = scenario.leader
+    led = [partition for partition in leader.broker.replica_manager if partition.leads]
+    for partition in led:
+        scenario.prober.produce(leader.name, ("t", scenario.topic_id, partition.number), "all")
+    scenario.prober.wake_soon()
+    cluster.run_until(lambda: all(partition.high_watermark == 1 for partition in led), 20, "all are committed")
+    assert [state.version for state in states] == versions

@@ -41,6 +41,7 @@ class CatchUpThrottle:
 
     Attributes:
         heard_at: when the node last answered for any partition; ms, monotonic.
+        first_write_at: when it last confirmed its first records of any partition; ms, monotonic.
         allowance: ms that leaders wait longer for the node at present, because nodes are busy.
         pauses_alone: the node is the only one that has paused lately.
     """
@@ -48,6 +49,7 @@ class CatchUpThrottle:
     def __init__(self, limit: int) -> None:
         self.limit = limit
         self.heard_at = -1_000_000
+        self.first_write_at = -1_000_000
         self.allowance = 0
         self.pauses_alone = False
         self.used = 0

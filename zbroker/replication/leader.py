@@ -61,7 +61,7 @@ from zbroker.replication.high_watermark import in_sync_offset, is_majority, majo
 RETRY_MS = 100
 FULL_MS = 1000
 EPOCH_START_FACTOR = 10
-"""How much longer a node that begins thousands of epochs may take for one of them than for catching up."""
+"""How much longer than for catching up a node may take for one of thousands of new epochs, or of first records."""
 REMINDER_MS = 100
 """How long a follower that is idle may not know the newest high watermark."""
 MAX_APPEND_BYTES = 1 << 20
@@ -293,6 +293,8 @@ class Leader:
 
     def _update_progress(self, follower: FollowerProgress, answer: AppendEntriesReply) -> None:
         """What an answer says of the part of the log that is known to agree."""
+        if answer.written and not follower.written:
+            follower.throttle.first_write_at = self._now
         # A probe's acceptance says where the logs agree; nothing behind what was sent can be acknowledged.
         follower.written = max(follower.written, min(answer.written, follower.next_offset))
         follower.flushed = max(follower.flushed, min(answer.flushed, follower.next_offset))
@@ -664,6 +666,8 @@ class Leader:
         lag_max = self.settings.max_lag_ms
         if follower.state != "streaming" and now - follower.throttle.heard_at < lag_max:
             lag_max *= EPOCH_START_FACTOR  # it answers for other partitions, and comes to this one
+        elif not follower.written and now - follower.throttle.first_write_at < lag_max:
+            lag_max *= EPOCH_START_FACTOR  # it creates the files of other partitions, and comes to this one
         return now - follower.caught_up_at > lag_max + self._lag_allowance(follower)
 
     def _lag_allowance(self, follower: FollowerProgress) -> int:
