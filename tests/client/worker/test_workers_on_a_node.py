@@ -189,13 +189,33 @@ def test_a_job_fails_with_the_future_that_its_handler_returns(queue, is_async):
 
 
 @pytest.mark.parametrize("is_async", [False, True])
-@pytest.mark.parametrize("wrap", [lambda one: one, lambda one: [one]], ids=["alone", "list"])
+@pytest.mark.parametrize("wrap", [lambda one: one, lambda one: {"sent": [(1, one)]}], ids=["alone", "nested"])
 def test_a_job_fails_with_the_delivery_that_its_handler_returns(queue, is_async, wrap):
     queue.fill(b"no key", attempts=1)
     table = queue.admin.create_topic(f"{queue.name}.table", cleanup="compact").name
     with Producer(queue.servers) as producer:
         queue.run(lambda job: wrap(producer.send(table, job.value)), is_async)
     assert [job.offset for job in queue.admin.jobs(queue.name)] == [0]
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+def test_a_job_is_not_finished_by_a_list_of_coroutines_that_never_ran(queue, is_async):
+    queue.fill(b"work")
+    with pytest.raises(InvalidRequest, match="its work was not done"):
+        queue.run(lambda _job: [asyncio.sleep(0), asyncio.sleep(0)], is_async)
+    assert queue.rest() == [(b"work", 1)]
+
+
+def test_a_handler_may_return_finished_coroutines_in_a_list_that_contains_itself(queue):
+    async def handle(_job):
+        calls = [asyncio.sleep(0)]
+        await asyncio.gather(*calls)
+        calls.append(calls)
+        return calls
+
+    queue.fill(b"", attempts=1)
+    queue.run(handle, True)
+    assert queue.dead() == {}
 
 
 def test_a_job_fails_with_an_async_delivery(queue):

@@ -181,7 +181,7 @@ class _Tasks:
             return
         exit_if_forked(self._pid)
         try:
-            if inspect.iscoroutine(result) or not inspect.isawaitable(result):  # a task or a delivery has ended
+            if result is not None and not _is_begun(result):
                 check_has_run(job, result)
             job.ack()
         except InvalidRequest as error:
@@ -190,6 +190,11 @@ class _Tasks:
     def _stop_with(self, error: BaseException) -> None:
         self._error = self._error or error
         self._worker.stop()
+
+
+def _is_begun(result: object) -> bool:
+    """Returns whether a result is an awaitable that runs by itself, such as a task or a delivery."""
+    return inspect.isawaitable(result) and not inspect.iscoroutine(result)
 
 
 async def _finish(result: object) -> None:

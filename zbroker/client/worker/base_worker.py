@@ -6,7 +6,8 @@ import contextlib
 import inspect
 import random
 import secrets
-from collections.abc import Callable, Iterable, Mapping
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
 from math import inf
 from time import monotonic
@@ -33,6 +34,8 @@ from zbroker.schemas.encodings import ENCODINGS, check_encoding
 from zbroker.security.keys import KeyFile, KeyOption, find_key
 from zbroker.topics import check_name
 from zbroker.units import Address
+
+_COLLECTIONS = (list, tuple, set, frozenset, deque, dict)
 
 
 class BaseWorker(BaseClient):
@@ -238,17 +241,29 @@ def on_handler_failed(job: Job, error: BaseException) -> None:
     job.retry(error=error)
 
 
-def parts_of(result: object) -> Iterable[object]:
-    """Returns the things that a handler has returned. Each may be work that has only begun."""
-    return result if isinstance(result, list | tuple | set) else (result,)
+def parts_of(result: object) -> Iterator[object]:
+    """Yields what a handler has returned, also from nested collections. Each part may be work that has only begun."""
+    pending = deque([result])
+    seen: set[int] = set()
+    while pending:
+        part = pending.popleft()
+        if not isinstance(part, _COLLECTIONS):
+            yield part
+        elif id(part) not in seen:
+            seen.add(id(part))
+            pending.extend(part.values() if isinstance(part, dict) else part)
 
 
 def check_has_run(job: Job, result: object) -> None:
     """Refuses a handler that has returned without doing its work, which would acknowledge every job unseen."""
+    coroutines = filter(inspect.iscoroutine, parts_of(result))
+    unstarted = [one for one in coroutines if inspect.getcoroutinestate(one) == inspect.CORO_CREATED]
     is_generator = inspect.isgenerator(result) or inspect.isasyncgen(result)
-    if is_generator or inspect.isawaitable(result):
-        job.release()
-        if inspect.iscoroutine(result):
-            result.close()
-        advice = "a handler cannot use `yield`" if is_generator else "await it, in a handler of an AsyncQueueWorker"
-        raise InvalidRequest(f"the handler returned {type(result).__name__!r}, so its work was not done; {advice}")
+    if not (unstarted or is_generator or inspect.isawaitable(result)):
+        return
+    job.release()
+    for coroutine in unstarted:
+        coroutine.close()
+    kind = "coroutine" if unstarted else type(result).__name__
+    advice = "a handler cannot use `yield`" if is_generator else "await it, in a handler of an AsyncQueueWorker"
+    raise InvalidRequest(f"the handler returned {kind!r}, so its work was not done; {advice}")
