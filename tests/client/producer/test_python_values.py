@@ -2,6 +2,7 @@
 
 import subprocess
 import sys
+from time import tzset
 
 import pytest
 from support.fakebroker import FakeBroker
@@ -9,6 +10,8 @@ from support.patience import PATIENCE
 from support.tools import missing
 
 from zbroker import Consumer, InvalidRequest, Producer, SerializationError
+from zbroker.client.admin.admin import parse_offset_spec
+from zbroker.client.consumer.consumer_settings import parse_start
 from zbroker.client.logger import log
 from zbroker.client.serializers import deserializer, make_serializer
 
@@ -137,3 +140,23 @@ def test_an_async_callback_is_reported(broker, caplog):
         producer.send("t", "a", on_delivery=callback)
     log.flush(PATIENCE)
     assert "async on_delivery was not run" in caplog.text
+
+
+@pytest.fixture
+def two_hours_east():
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("TZ", "EET-2")
+        tzset()
+        yield
+    tzset()
+
+
+@pytest.mark.tools
+@pytest.mark.usefixtures("two_hours_east")
+@pytest.mark.parametrize("parse", [parse_start, parse_offset_spec])
+def test_consumers_and_admins_read_times_alike(pandas, parse):
+    assert parse(pandas.Timestamp("2023-11-15 00:13:20")) == ("time", START)
+    assert parse(pandas.Timestamp("2004-06-01 00:00:00.001Z")) == ("time", 1_086_048_000_001)
+    assert parse(("time", pandas.Series([START]).max())) == ("time", START)
+    with pytest.raises(InvalidRequest, match="NaT"):
+        parse(pandas.NaT)

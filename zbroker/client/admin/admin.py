@@ -13,7 +13,7 @@ from functools import partial
 from pathlib import Path
 from time import monotonic
 from types import TracebackType
-from typing import Any, Self
+from typing import Any, Self, cast
 
 from zbroker.client.admin import (
     group_operations,
@@ -29,7 +29,7 @@ from zbroker.client.admin.operations import OffsetSpec, Operation, Result, Voter
 from zbroker.client.admin.requests import AdminRequest, AdminRequests
 from zbroker.client.admin.user_operations import Grants, new_user
 from zbroker.client.base_client import BaseClient, parse_server_argument, require
-from zbroker.client.consumer.consumer_settings import check_choice, check_time, parse_start
+from zbroker.client.consumer.consumer_settings import check_choice, parse_start
 from zbroker.client.latch import check_timeout
 from zbroker.client.network.connection import Connection
 from zbroker.client.network.metadata import MetadataCache
@@ -739,13 +739,10 @@ class Admin(BaseAdmin):
 
 
 def parse_offset_spec(at: Any) -> OffsetSpec:
-    """The `at` of `Admin.offsets`."""
-    if isinstance(at, datetime.datetime):
-        return ("time", max(0, int(at.timestamp() * 1000)))
-    if at in ("earliest", "latest"):
-        return at  # type: ignore[no-any-return]
-    if isinstance(at, tuple) and len(at) == 2 and at[0] == "time" and isinstance(at[1], int):
-        return ("time", check_time(at[1]))
+    """Returns the `at` of `Admin.offsets`, which means the same as a consumer's `start`."""
+    is_time = isinstance(at, datetime.datetime) or (isinstance(at, tuple) and at[:1] == ("time",))
+    if is_time or at in ("earliest", "latest"):
+        return cast(OffsetSpec, parse_start(at))
     raise InvalidRequest(f'an offset is "earliest", "latest", a datetime or ("time", milliseconds), not {at!r}')
 
 

@@ -130,7 +130,7 @@ def parse_start(start: Any) -> StartPosition:
     if isinstance(start, int) and not isinstance(start, bool) and start >= 0:
         return start
     if isinstance(start, datetime.datetime):
-        return ("time", max(0, to_milliseconds(start)))
+        return ("time", max(0, to_milliseconds(from_pandas(start))))  # pandas itself takes a naive time for UTC
     if isinstance(start, datetime.timedelta):
         moment = datetime.datetime.now(datetime.UTC) - abs(start)
         return ("time", max(0, to_milliseconds(moment)))
