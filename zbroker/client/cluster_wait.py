@@ -1,4 +1,4 @@
-"""What queue workers and stream apps share that were told to `wait_for_cluster`: which errors pass, and the log."""
+"""Decides which errors a worker or an app with `wait_for_cluster` waits out, and logs the wait."""
 
 from __future__ import annotations
 

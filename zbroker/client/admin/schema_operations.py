@@ -8,16 +8,15 @@ from typing import Any, get_args
 import msgspec
 
 from zbroker.client.admin import operations
+from zbroker.client.admin.fetching import fetch_batches
 from zbroker.client.admin.operations import Operation, ask, find_topic, new_request_id
-from zbroker.client.admin.requests import AdminRequest
 from zbroker.client.base_client import require
 from zbroker.client.batch_records import records_of
 from zbroker.client.logger import log
-from zbroker.client.network.network_client import Body
-from zbroker.client.records import Record, SchemaCheck, SchemaMisfit, TopicPartition
+from zbroker.client.records import Record, SchemaCheck, SchemaMisfit
 from zbroker.errors import InvalidSchema, OffsetOutOfRange, ZBrokerError
 from zbroker.protocol import messages
-from zbroker.protocol.chunks import ChunkReader
+from zbroker.protocol.chunks import offset_behind
 from zbroker.protocol.messages import SchemaEncoding, SchemaMode, TopicSchema
 from zbroker.schemas import inference
 from zbroker.schemas.checker import VALUE_BYTES_MAX, checker_of, parse_document
@@ -157,23 +156,18 @@ def _shares(sizes: Sequence[int], total: int) -> list[int]:
 
 def _read(topic: messages.Topic, partition: int, offset: int, end: int) -> Operation[list[Record]]:
     records: list[Record] = []
-    reader = ChunkReader(offset)
     while offset < end:
         message = messages.Fetch(topic=topic.name, topic_id=topic.topic_id, partition=partition, offset=offset)
-        received: list[Body] = []
-        (outcome,) = yield [AdminRequest(message, TopicPartition(topic.name, partition), on_body=received.append)]
-        if isinstance(outcome, OffsetOutOfRange):  # retention has just deleted the records
-            break
-        reply = operations.expect_reply(outcome, messages.FetchReply)
-        batches = reader.take(received[0], reply.next_offset)
-        if batches is None:
+        try:
+            reply, batches = yield from fetch_batches(message)
+        except OffsetOutOfRange as error:  # retention has just deleted records
+            offset = offset_behind(error, offset) or end
             continue
         for batch in batches:
             records += (_cut(one) for one in records_of(batch, topic.name, partition, offset) if one.offset < end)
         if reply.next_offset <= offset:
             break
         offset = reply.next_offset
-        reader = ChunkReader(offset)
     return records
 
 

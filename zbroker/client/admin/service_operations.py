@@ -9,7 +9,6 @@ from msgspec.structs import replace
 
 from zbroker._util.text import command_line
 from zbroker.client.admin.operations import Operation, ask, new_request_id, optional_request
-from zbroker.client.admin.requests import AdminRequest
 from zbroker.client.network.node_features import NodeTooOld
 from zbroker.client.records import ServiceDescription
 from zbroker.errors import Forbidden, InvalidRequest, UnknownOperation, WaitTimedOut
@@ -149,8 +148,8 @@ def _copies_of(name: str, nodes: dict[str, messages.Node]) -> Operation[list[Ser
 
 
 def _copies(nodes: dict[str, messages.Node], request: messages.DescribeServices) -> Operation[list[ServiceDescription]]:
-    requests: list[AdminRequest] = [optional_request(_copy_of(request), node) for node in nodes.values()]
-    outcomes = yield requests
+    # Each node gets its own message, because sending sets the correlation number.
+    outcomes = yield [optional_request(replace(request), node) for node in nodes.values()]
     replies = [outcome for outcome in outcomes if isinstance(outcome, messages.DescribeServicesReply)]
     if not replies:
         for outcome in outcomes:
@@ -165,11 +164,6 @@ def _copies(nodes: dict[str, messages.Node], request: messages.DescribeServices)
                 if request.name in ("", name):
                     copies[name, node] = ServiceDescription(name, node, "unknown")
     return [copies[key] for key in sorted(copies)]
-
-
-def _copy_of(request: messages.DescribeServices) -> messages.DescribeServices:
-    """Returns a message for one node. Sending sets its correlation number."""
-    return messages.DescribeServices(name=request.name, include_output=request.include_output)
 
 
 def _describe(copy: messages.ServiceCopy, node: str) -> ServiceDescription:

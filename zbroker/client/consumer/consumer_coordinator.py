@@ -88,7 +88,7 @@ class ConsumerCoordinator:
         self._offset_fetches: dict[RoutedRequest, None] = {}
         """Requests for committed offsets; those without a deadline are for partitions that are to be read."""
         self._warn_at: dict[RoutedRequest, float] = {}
-        """For those without a deadline."""
+        """When to warn of each request in `_offset_fetches` that has no deadline."""
         self._next_commit_at = 0.0
         self._pending_leave: tuple[bool, float] | None = None
         """Leaving is due, once the commits are answered: whether the place is kept, and until when to try."""

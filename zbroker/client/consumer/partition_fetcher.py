@@ -173,7 +173,7 @@ class PartitionFetcher:
         self.last_error: ZBrokerError | None = None
         """Why the last request is to be repeated."""
         self.rollbacks = context.metadata.rollbacks
-        """Those of the metadata when the leader epochs were last forgotten."""
+        """The value of `MetadataCache.rollbacks` when the leader epochs were last forgotten."""
         self.corrupt_fetches = 0
         self.truncated_from: int | None = None
         """The position before the log was found to be another one; the application is to be told."""

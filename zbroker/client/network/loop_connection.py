@@ -60,7 +60,7 @@ class LoopConnection:
         self._handler.after_step()
 
     def _post_from_any_thread(self, command: Command) -> None:
-        with contextlib.suppress(RuntimeError):  # the gateway has stopped
+        with contextlib.suppress(RuntimeError):  # the event loop is closed
             self._loop.call_soon_threadsafe(self.post, command)
 
     def _watch(self, descriptor: int) -> None:

@@ -30,6 +30,7 @@ from zbroker.client.network.network_client import NetworkClient, ReplyOrError, S
 from zbroker.client.network.node_addresses import NodeAddresses
 from zbroker.client.network.request_size import names_fit
 from zbroker.client.network.routed_request import UNKNOWN_GRACE, RoutedRequest
+from zbroker.client.periods import stamps_records
 from zbroker.errors import Forbidden, NotReady, ServersUnreachable, UnknownTopic, ZBrokerError
 from zbroker.protocol import messages
 from zbroker.protocol.frames import CLUSTER_SUBJECT
@@ -532,7 +533,7 @@ class MetadataCache:
             topic_id=topic.topic_id,
             leaders=tuple(leaders),
             max_batch=_max_batch(topic.settings.get("max_batch")),
-            append_time=topic.settings.get("timestamp") == "append",
+            append_time=stamps_records(topic),
             refuses_misfits=topic.schema is not None and topic.schema.mode == "refuse",
             ancestors=ancestors_of(topic),
             schema=topic.schema,

@@ -130,7 +130,8 @@ def _checked_records(records: Any) -> Collection[Record]:
             "transaction(consumer, records) takes a list of the consumer's records, or one record, "
             f"not a {type(records).__name__}"
         )
-    for kind in set(map(type, records)) - {Record}:
+    if other_kinds := set(map(type, records)) - {Record}:
+        kind = other_kinds.pop()
         raise InvalidRequest(f"transaction(consumer, records) takes the consumer's records, not a {kind.__name__}")
     return records
 
