@@ -1,6 +1,8 @@
 """An app's lag as that of its consumer group."""
 
 import signal
+from contextlib import closing
+from functools import partial
 
 import pytest
 from click.testing import CliRunner
@@ -11,6 +13,7 @@ from zbroker.client.records import APP_NOTE
 from zbroker.protocol.messages import GroupOffset
 from zbroker.streams import App, count, tumbling
 from zbroker.streams.worker import lag_reporter
+from zbroker.streams.worker.host import ClusterHost
 from zbroker.testing.nodes import wait_for
 
 TWO_READERS = """
@@ -132,3 +135,24 @@ def test_an_app_reports_the_late_records_that_no_topic_keeps(deployment, monkeyp
     app.stream("in").window(tumbling("1m")).aggregate(n=count()).to("out")
     app.run(until_end=True)
     assert any(getattr(message, "dropped_late", False) for message in sent) == is_reported
+
+
+def test_another_workers_task_is_found_in_a_commit_log_with_a_new_id(deployment):
+    async def position_of_task(reporter, scheduler):
+        reporter._scheduler.close()
+        reporter._scheduler = scheduler
+        await reporter._compare()
+        (place,) = reporter._reported
+        (task,) = reporter._readers(place)
+        return await reporter._lower_to_task(task, place, 100, scheduler.host.clock())
+
+    deployment.create("in", "out")
+    app = App("app")
+    app.stream("in").to("out")
+    host = ClusterHost(deployment.admin)
+    with closing(lag_reporter.LagReporter(app.pipelines(), host, None)) as reporter:
+        for end in (2, 4):
+            deployment.send(range(2))
+            app.run(until_end=True)
+            assert host.call(partial(position_of_task, reporter)) == end
+            deployment.admin.reset_app("app")  # like a restore, this gives the commit log another id

@@ -19,7 +19,7 @@ import pytest
 from streams.apps import values
 from support.tools import missing
 
-from zbroker.streams import App, AppFailed, InvalidApp, codec, count, mean, tumbling
+from zbroker.streams import App, AppFailed, InvalidApp, codec, count, least, mean, tumbling
 
 
 @pytest.mark.slow
@@ -178,3 +178,19 @@ def test_a_deque_and_a_pattern_from_the_state_can_be_written():
 def test_a_union_that_only_pydantic_reads_is_refused_with_the_way_out():
     with pytest.raises(InvalidApp, match="declare it as a pydantic model"):
         App("app").stream("in", msgspec.defstruct("Host", [("address", IPv4Address | Path)]))
+
+
+@pytest.mark.tools
+def test_aggregates_take_the_times_and_missing_values_of_pandas():
+    if importlib.util.find_spec("pandas") is None:
+        missing("pandas is not installed")
+    import pandas
+
+    numbers = [pandas.NA, 3]
+    times = [pandas.NaT, pandas.Timestamp("2026-03-03 12:00Z")]
+    app = App("app")
+    app.stream("in").aggregate(mean=mean(lambda row: numbers[row]), since=least(lambda row: times[row])).to("out")
+    with app.simulate() as test:
+        for row in range(2):
+            test.send("in", row, key="oven")
+        assert values(test, "out")[-1] == {"mean": 3.0, "since": "2026-03-03T12:00:00Z"}

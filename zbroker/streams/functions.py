@@ -19,6 +19,7 @@ from zbroker.protocol.timestamps import check_timestamp
 from zbroker.streams.events import Events
 from zbroker.streams.values import from_numpy
 from zbroker.streams.windows import Duration, milliseconds
+from zbroker.units import to_milliseconds
 
 T = TypeVar("T")
 FIELD = "__zbroker_field__"
@@ -91,7 +92,7 @@ def event_time(time: Any) -> int:
     if isinstance(time, datetime):
         if time.tzinfo is None:  # workers in different zones would disagree
             raise InvalidTimestamp(f"the time {time} has no time zone; add one, as with .replace(tzinfo=datetime.UTC)")
-        time = round(time.timestamp() * 1_000_000) // 1000
+        time = to_milliseconds(time)
     if isinstance(time, bool) or not isinstance(time, int | float) or not time >= 0:
         raise InvalidTimestamp(f"found the time {time!r}, expected a datetime, ISO 8601 or ms since the epoch")
     check_timestamp(int(time), now=0)

@@ -240,6 +240,8 @@ def hopping(
         hopping("24h", every="8h", offset="6h", tz="Europe/Berlin")  # the last three shifts
 
     `grace`, `tz` and `offset` are the same as for `tumbling`. Raises `InvalidApp` if `every` is longer than `size`.
+
+    If `every` is whole weeks, pass `tz` to begin on Mondays. Without `tz`, windows begin on Thursdays, as 1970 did.
     """
     shift = milliseconds("offset", offset)
     wait = milliseconds("grace", grace)

@@ -128,6 +128,7 @@ def test_a_late_partial_aggregate_is_counted_and_not_written():
         restart_as(test, ovens(late="late"))
         assert values(test, "late") == []
         assert "late records: 2" in test.warnings[-1]
+        assert any(task.processor.has_dropped_late for task in test.manager.tasks.values())
 
 
 def test_a_partial_aggregate_that_fails_is_named_by_its_records():

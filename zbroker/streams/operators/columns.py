@@ -8,11 +8,11 @@ from decimal import Decimal
 from operator import itemgetter
 from typing import Any, NamedTuple
 
+from zbroker.client.python_values import from_numpy, from_pandas
 from zbroker.streams.aggregates import Aggregate
 from zbroker.streams.codec import IMMUTABLE
 from zbroker.streams.events import Events, EventsFailed, Origin, apply
 from zbroker.streams.functions import Function
-from zbroker.streams.values import from_numpy
 
 Accumulators = list[Any]
 """One accumulator for each aggregate."""
@@ -111,7 +111,8 @@ def _add_integers(targets: list[Accumulators], slot: int, items: Sequence[int], 
 
 
 def _plain(item: Any) -> Any:
-    """A field as aggregates take it. NumPy's small integers would overflow, and NaN is a missing value."""
+    """Returns a field as aggregates take it. NumPy's small integers would overflow. NaN, NaT and NA are missing."""
+    item = from_pandas(item)
     if getattr(item, "shape", None) == ():
         item = from_numpy(item)
     is_nan = item != item if isinstance(item, float) else isinstance(item, Decimal) and item.is_nan()

@@ -348,9 +348,8 @@ class Input:
 
 def _is_blank(origin: Origin, error: Exception) -> bool:
     """Whether a record is a blank line where JSON was expected. It is skipped, as a null value is."""
-    return not (origin.value or b"").removeprefix(codecs.BOM_UTF8).strip() and isinstance(
-        error, ValueError | msgspec.DecodeError
-    )
+    text = (origin.value or b"").removeprefix(codecs.BOM_UTF8)
+    return not text.strip() and isinstance(error, ValueError | msgspec.DecodeError)
 
 
 def _read_times(function: Function, field: str, events: Events, errors: dict[Origin, Exception]) -> None:

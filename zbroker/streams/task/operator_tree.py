@@ -131,7 +131,7 @@ class OperatorTree:
 
     @property
     def due(self) -> int:
-        """The event time of the earliest timer."""
+        """The earliest event time at which a window, a join or a timer has work without further input."""
         times = (operator.index.earliest for operator in self._operators if operator.index is not None)
         return min(times, default=END_OF_TIME)
 

@@ -424,6 +424,7 @@ class Processor:
             # Partial aggregates are from a program without such a topic. They no longer have their records.
             records = [index for index, value in enumerate(events.values) if type(value) is not Partial]
             self._sink.write_late(topic, events.take(records))
+            self.has_dropped_late |= len(records) < len(events)
         else:
             self.has_dropped_late = True
 

@@ -20,7 +20,7 @@ from zbroker.protocol import messages
 from zbroker.streams.task.commit_log import read_progress
 from zbroker.streams.task.partition import RemotePartition, describe
 from zbroker.streams.task.progress import Place, Position
-from zbroker.streams.task.scheduler import Host, Scheduler
+from zbroker.streams.task.scheduler import TOPIC_GONE, Host, Scheduler
 from zbroker.streams.task.task import Task
 from zbroker.streams.task.task_manager import TaskId, TaskManager
 from zbroker.streams.topology import Pipeline
@@ -97,7 +97,7 @@ class LagReporter:
                 pause = WRITE_INTERVAL if has_written else REPORT_INTERVAL
             except ZBrokerError as error:
                 self._compared_at = -inf  # the commit may have been carried out
-                if not error.retriable:  # the manager reports outages
+                if not (error.retriable or isinstance(error, TOPIC_GONE)):  # tasks report outages and lost topics
                     pause = COMPARE_INTERVAL
                     self._warn_once(error)
         self.is_done = True
@@ -142,7 +142,8 @@ class LagReporter:
         if not self._logs:
             inputs = {planned.topic for stage in self._stages for planned in stage.inputs}
             await self._commit({place: -1 for place in self._reported if place.topic not in inputs})
-            self._logs = await describe(self._scheduler, [stage.commit_log for stage in self._stages])
+        # Each time, because a restore gives the commit logs new ids.
+        self._logs = await describe(self._scheduler, [stage.commit_log for stage in self._stages])
         self._compared_at = self._host.clock()
 
     def _readers(self, place: InputPartition) -> Iterator[TaskId]:
