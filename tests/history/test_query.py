@@ -214,3 +214,10 @@ def test_a_comparison_with_a_devices_nan_gets_a_note(archive, topic, caplog):
     assert "NaN" not in caplog.text
     assert archive.query("select count(*) from T where celsius > 90") == [(1,)]
     assert "is NaN in 1 record" in caplog.text
+
+
+def test_a_result_does_not_replace_a_pipe(command, tmp_path):
+    pipe = tmp_path / "pipe"
+    os.mkfifo(pipe)
+    assert command("select 1", "--parquet", pipe)[0] == 2
+    assert pipe.is_fifo()

@@ -180,3 +180,28 @@ def test_nested_nan_is_written_as_valid_json(monkeypatch):
     with duckdb.connect() as connection:
         query_output.write_json(connection.sql("select ['nan', '-inf']::double[] as a, 'NaN' as b"), lambda: None)
     assert json.loads(written) == {"a": ["nan", "-inf"], "b": "NaN"}
+
+
+@pytest.mark.parametrize(
+    ("write", "sql", "expected"),
+    [
+        (query_output.write_json, "select 1 as a, 2 as a, 3 as a_2", b'{"a":1,"a_3":2,"a_2":3}\n'),
+        (query_output.write_csv, "select unnest([1, null, 2]) as a", b'a\n1\n""\n2\n'),
+    ],
+)
+def test_output_keeps_each_name_and_each_row(monkeypatch, write, sql, expected):
+    written = bytearray()
+    monkeypatch.setattr(terminal, "write", lambda data, _sizes: written.extend(data))
+    monkeypatch.setattr(terminal, "is_output_a_new_file", lambda: False)
+    with duckdb.connect() as connection:
+        write(connection.sql(sql), lambda: None)
+    assert written == expected
+
+
+def test_a_result_goes_to_the_file_that_a_link_names(tmp_path):
+    target = tmp_path / "shared.parquet"
+    target.write_bytes(b"old")
+    (tmp_path / "link.parquet").symlink_to(target)
+    with duckdb.connect() as connection:
+        query_output.write_parquet(connection.sql("select 1"), tmp_path / "link.parquet")
+    assert target.read_bytes().startswith(b"PAR1")

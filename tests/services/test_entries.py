@@ -7,6 +7,7 @@ from click.testing import CliRunner
 
 from zbroker import config
 from zbroker._util import path_probe
+from zbroker.cli.commands import node
 from zbroker.cli.root import cli
 from zbroker.config.services import read_dev_services, read_env_file
 from zbroker.errors import ConfigError
@@ -229,3 +230,17 @@ def test_the_check_foresees_what_a_scheduled_run_would_show_late_or_never(tmp_pa
     assert says in result.stderr
     assert ("service one" in result.stderr) == bool(says)
     assert "hush" not in result.stderr
+
+
+@pytest.mark.parametrize("listener", ["http", "kafka", "plain"])
+def test_config_check_refuses_a_server_on_another_port_of_its_node(tmp_path, listener):
+    file = tmp_path / "node.yaml"
+    file.write_text(text_of("zbroker: web --listen 127.0.0.1:8080") + f"{listener}: 127.0.0.1:8080\n")
+    assert "8080, which hall needs for itself" in CliRunner().invoke(cli, ["config", "check", str(file)]).stderr
+
+
+def test_dev_shows_each_warning_about_its_services_once(tmp_path, capsys):
+    services = tmp_path / "services.yaml"
+    services.write_text("services:\n  one:\n    command: sh missing.sh\n")
+    node._check_services(node.write_configs(tmp_path / "data", 2, 5550, services=services))
+    assert capsys.readouterr().err.count("missing.sh does not exist") == 1

@@ -210,3 +210,15 @@ def test_readers_say_that_the_start_of_a_period_has_expired(
     monkeypatch.setattr(consume, "log_to_stderr", lambda: None)
     result = CliRunner().invoke(consume.consume, [topic, "--servers", servers, "--from", since, "--until-end"])
     assert (result.exit_code, result.stderr.count("have expired")) == (0, count)
+
+
+@pytest.mark.parametrize(("until", "count"), [("2023-11-14T22:13:25Z", 1), ("2023-11-14T22:13:35Z", 0)])
+def test_consume_says_that_all_records_before_a_time_have_expired(
+    servers, admin, producer, topic, monkeypatch, until, count
+):
+    producer.send_many(topic, [b"x"] * 2, partition=0, timestamps=[START, END]).result()
+    admin.delete_records(topic, 0, 1)
+    monkeypatch.setattr(terminal, "write", lambda _data, _sizes: None)
+    monkeypatch.setattr(consume, "log_to_stderr", lambda: None)
+    result = CliRunner().invoke(consume.consume, [topic, "--servers", servers, "--from", "earliest", "--until", until])
+    assert (result.exit_code, result.stderr.count("have expired")) == (0, count)

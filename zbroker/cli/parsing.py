@@ -350,6 +350,14 @@ def epilog(*examples: str) -> str:
 # Checks -------------------------------------------------------------------------------------------
 
 
+def check_output_file(option: str, path: Path) -> None:
+    """Refuses a path to which a finished file cannot be renamed. The rename would replace a pipe or a device."""
+    if str(path) == "-" or not path.parent.is_dir() or (path.exists() and not path.is_file()):
+        raise click.BadParameter(
+            f"found {str(path)!r}, expected a file in a folder that exists", param_hint=f"'{option}'"
+        )
+
+
 def check_separator(separator: bytes | None, null: bool) -> None:
     """Refuses a separator that contains the byte that ends a record: no record could contain it."""
     terminator = b"\0" if null else b"\n"

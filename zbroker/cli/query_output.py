@@ -49,7 +49,8 @@ def write_csv(result: duckdb.DuckDBPyRelation, before_output: Callable[[], None]
     for rows in _pages(_as_texts(result), ROWS_AT_ONCE, before_output):
         for row in rows:
             pairs = zip(converters, row, strict=True)
-            lines.append(",".join("" if cell is None else convert(cell) for convert, cell in pairs))
+            line = ",".join("" if cell is None else convert(cell) for convert, cell in pairs)
+            lines.append(line or '""')  # readers skip a blank line
         terminal.write("".join(f"{line}\n" for line in lines).encode(), [])
         lines = []
 
@@ -82,7 +83,8 @@ def write_parquet(result: duckdb.DuckDBPyRelation, path: Path) -> None:
 @contextlib.contextmanager
 def replacing(path: Path) -> Iterator[Path]:
     """Yields a temporary path, whose file replaces `path` if the block succeeds."""
-    unfinished = path.absolute().with_name(f".{path.name}.{os.getpid()}")
+    path = path.resolve()  # a symbolic link stays, and its target is replaced
+    unfinished = path.with_name(f".{path.name}.{os.getpid()}")
     try:
         yield unfinished
         unfinished.replace(path)
@@ -104,7 +106,8 @@ def _distinct(names: list[str]) -> list[str]:
     """Returns the names, with a number behind each that is repeated."""
     distinct: list[str] = []
     for name in names:
-        candidates = itertools.chain([name], (f"{name}_{number}" for number in itertools.count(2)))
+        numbered = (f"{name}_{number}" for number in itertools.count(2))
+        candidates = itertools.chain([name], (one for one in numbered if one not in names))
         distinct.append(next(one for one in candidates if one not in distinct))
     return distinct
 

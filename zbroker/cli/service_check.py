@@ -258,13 +258,21 @@ def _check_server(command: ServerCommand, ctx: click.Context) -> None:
 
 def _check_port(listen: Address, config: Config) -> None:
     """Refuses the port of a node on this machine. A server that started first would keep that node from starting."""
+    for node, taken in _node_listeners(config):
+        hosts = {host.replace("localhost", "127.0.0.1") for host in (listen.host, taken.host)}
+        if listen.port == taken.port and (len(hosts) == 1 or "0.0.0.0" in hosts):
+            raise ConfigError(
+                f"found port {listen.port}, which {node} needs for itself; choose another port with --listen"
+            )
+
+
+def _node_listeners(config: Config) -> Iterator[tuple[str, Address]]:
+    """Yields the name and each listening address of the nodes on this machine, as far as one node's file tells."""
     here = config.this_node.address.host
     for node in config.cluster.nodes:
-        base = node.address.port
-        if node.address.host != here or not base <= listen.port < base + PORTS_PER_NODE:
-            continue
-        hosts = {host.replace("localhost", "127.0.0.1") for host in (listen.host, node.listen or here)}
-        if len(hosts) == 1 or "0.0.0.0" in hosts:
-            raise ConfigError(
-                f"found port {listen.port}, which {node.name} needs for itself; choose another port with --listen"
-            )
+        if node.address.host == here:
+            for port in range(node.address.port, node.address.port + PORTS_PER_NODE):
+                yield node.name, Address(node.listen or here, port)
+    kafka = None if config.kafka is None else config.kafka.listen
+    for address in filter(None, (config.http, kafka, config.plain)):
+        yield config.node, address

@@ -27,6 +27,7 @@ from zbroker.cli.parsing import (
     WholeNumber,
     check_exclusive,
     check_offset,
+    check_output_file,
     check_separator,
     choose_partitions,
     client_options,
@@ -204,8 +205,8 @@ def consume(
     log_to_stderr()
     with open_admin(servers, timeout) as admin:  # this also checks that a server answers and has the topics
         partitions = _find_partitions(admin, topics, start, partition)
-        if group is None and isinstance(start, tuple):
-            _warn_of_expiry(admin, partitions, start[1])
+        if group is None and (isinstance(start, tuple) or (start == "earliest" and until is not None)):
+            _warn_of_expiry(admin, partitions, start, until)
         schema_of = cache(partial(_find_schema, servers, timeout))
         if parquet:
             schemas = [admin.describe_topic(name).schema for name in dict.fromkeys(name for name, _ in partitions)]
@@ -350,10 +351,7 @@ def _to_parquet(
         from zbroker.formats.parquet_output import ParquetWriter, TooManyColumns
     except ImportError:
         raise click.ClickException(missing_extra("--parquet", "arrow")) from None
-    if str(path) == "-" or not path.parent.is_dir() or (path.exists() and not path.is_file()):
-        raise click.BadParameter(
-            f"found {str(path)!r}, expected a file in a folder that exists", param_hint="'--parquet'"
-        )
+    check_output_file("--parquet", path)
     with closing(
         ParquetWriter(path.resolve(), fields, with_topic=with_topic, flatten=flatten, schema_of=schema_of)
     ) as writer:
@@ -399,17 +397,20 @@ def _find_partitions(
     return found
 
 
-def _warn_of_expiry(admin: Admin, partitions: Mapping[TopicPartition, PartitionDescription], since: int) -> None:
-    """Warns of each partition in which records from a time on have expired."""
+def _warn_of_expiry(
+    admin: Admin, partitions: Mapping[TopicPartition, PartitionDescription], start: Start, until: int | None
+) -> None:
+    """Warns of each partition in which records of the period have expired."""
     from zbroker.client.admin.partition_history import find_topic, run_operation
     from zbroker.client.expiry import find_expiry_note
     from zbroker.client.periods import Period
 
+    period = Period.between(start, ("time", until))
     topic_of = cache(partial(find_topic, admin))
     shortened = [place for place, part in partitions.items() if part.start_offset]
     try:
         for name, number in shortened:
-            if note := run_operation(admin, partial(find_expiry_note, topic_of(name), number, Period(since), now_ms())):
+            if note := run_operation(admin, partial(find_expiry_note, topic_of(name), number, period, now_ms())):
                 print_error(note, kind="warning")
     except ZBrokerError as error:  # the consumer outlasts an outage
         print_error(f"it is not known whether the start of the period has expired: {error}", kind="warning")

@@ -240,8 +240,9 @@ def _check_services(files: Mapping[str, Path]) -> None:
     from zbroker.cli.service_check import check_services
     from zbroker.config import load
 
-    for file in files.values():
-        check_services(load(file))
+    warnings = [warning for file in files.values() for warning in check_services(load(file))]
+    for warning in dict.fromkeys(warnings):
+        print_error(warning, "warning")
 
 
 def _write_stderr_by_thread() -> None:

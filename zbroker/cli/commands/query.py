@@ -15,7 +15,7 @@ import click
 
 from zbroker._util.extras import missing_extra
 from zbroker.cli import terminal
-from zbroker.cli.parsing import LocalPath, ParsedText, check_exclusive, client_options, epilog
+from zbroker.cli.parsing import LocalPath, ParsedText, check_exclusive, check_output_file, client_options, epilog
 from zbroker.formats.times import now_ms, parse_time
 from zbroker.formats.zones import parse_zone
 from zbroker.history.locations import check_location
@@ -97,7 +97,7 @@ def query(
 
     check_exclusive(csv=as_csv, json=as_json, parquet=parquet, plot=plot)
     if parquet is not None:
-        _check_file("--parquet", parquet)
+        check_output_file("--parquet", parquet)
     if plot is not None:
         _check_plot(plot)
     since = _read_time("--from", start, time_zone)
@@ -145,15 +145,8 @@ def query(
             _run_interruptibly(lambda: terminal.print_info(session.find_basis().summary), session.connection.interrupt)
 
 
-def _check_file(option: str, path: Path) -> None:
-    if str(path) == "-" or not path.parent.is_dir():
-        raise click.BadParameter(
-            f"found {str(path)!r}, expected a file in a folder that exists", param_hint=f"'{option}'"
-        )
-
-
 def _check_plot(path: Path) -> None:
-    _check_file("--plot", path)
+    check_output_file("--plot", path)
     if path.suffix.lower() not in PLOT_SUFFIXES:
         raise click.BadParameter(f"found {str(path)!r}, expected a .png, .svg or .pdf file", param_hint="'--plot'")
     if importlib.util.find_spec("matplotlib") is None:
