@@ -1149,3 +1149,14 @@ def test_commits_keep_the_partition_count_with_which_the_group_began(stored, cou
     member.answer(FetchOffsets, FetchOffsetsReply(offsets=[offset]))
     committing(member, p0=6)
     assert member.asked(CommitOffsets).offsets[0].metadata == f"plain: whole from partition {count}"
+
+
+def test_a_topic_that_is_created_again_does_not_keep_its_higher_partition_count():
+    member = MemberHarness(start="latest")
+    member.join()
+    member.metadata.request_refresh(member.now)
+    member.answer_metadata(partitions=2)
+    member.answer_heartbeat(2, 0)
+    member.answer(FetchOffsets, FetchOffsetsReply(offsets=[GroupOffset(topic_id=topic_id(), topic="t", offset=5)]))
+    committing(member, p0=6)
+    assert member.asked(CommitOffsets).offsets[0].metadata == "plain: whole from partition 2"

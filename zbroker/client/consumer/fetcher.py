@@ -239,7 +239,9 @@ class Fetcher:
                 if not self.settings.grouped:
                     self._on_topic_found(view)
                 is_new = self._has_metadata and topic not in self._topic_names
-                self._first_partition_counts.setdefault(topic, 0 if is_new else len(view.leaders))
+                count = self._first_partition_counts.get(topic, 0 if is_new else len(view.leaders))
+                # A topic that was created again may have fewer partitions.
+                self._first_partition_counts[topic] = min(count, len(view.leaders))
             elif topic not in self._topic_names:
                 self._on_match_gone(topic, now)
             elif topic in self._metadata.unknown_topics:
