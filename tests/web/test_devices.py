@@ -6,7 +6,7 @@ import asyncio
 import gzip
 import json
 from time import monotonic
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 from urllib.parse import urlsplit
 
 import pytest
@@ -18,6 +18,7 @@ from uvicorn.server import ServerState
 from web.callers import Caller
 
 from zbroker.errors import NotReady, Overloaded
+from zbroker.protocol.messages import Ancestor, Topic
 from zbroker.security.keys import cluster_key, find_key
 from zbroker.testing.nodes import wait_for
 from zbroker.web import bodies, connection, downloads, idempotency, login_pool, producer_ids, refusals
@@ -37,6 +38,23 @@ def test_a_repeated_post_is_stored_once(caller, topic):
     assert caller.ask("POST", path, b"other", KEYED).status == 422
     assert caller.ask("POST", path, b"sale", KEYED, key="other").status == 422
     assert caller.values(topic) == ["sale"]
+
+
+def test_a_repeated_post_is_stored_once_in_a_recreated_topic(caller, admin, topic):
+    caller.ask("POST", f"/topics/{topic}", b"sale", KEYED)
+    admin.delete_topic(topic)
+    admin.create_topic(topic)
+    assert [caller.ask("POST", f"/topics/{topic}", b"sale", KEYED).status for _ in range(2)] == [200, 200]
+    assert caller.values(topic) == ["sale"]
+
+
+def test_a_repeated_write_sends_only_the_records_that_a_restored_topic_lacks():
+    attempt = AsyncMock(side_effect=lambda indexes: [Place(0, index) for index in indexes])
+    restored = Topic(name="t", topic_id="new", ancestors=(Ancestor("old", end_offsets=(1,)),))
+    write = idempotency.KeyedWrite("u", b"", 2)
+    for topic in (Topic(name="t", topic_id="old"), None, restored, restored):
+        asyncio.run(write.outcomes(attempt, AsyncMock(return_value=topic), Mock(), PATIENCE))
+    assert [call.args[0] for call in attempt.call_args_list] == [[0, 1], [1]]
 
 
 def test_a_repeated_batch_stores_only_the_records_that_failed(caller, admin, topic):
@@ -68,7 +86,7 @@ def test_a_retry_attaches_to_the_pending_write_and_never_resends_an_unknown_reco
         keys = idempotency.IdempotencyKeys()
 
         def post(timeout):
-            return keys.write_of("u", "t", "k", b"", 3).outcomes(attempt, Mock(), timeout)
+            return keys.write_of("u", "t", "k", b"", 3).outcomes(attempt, AsyncMock(return_value=None), Mock(), timeout)
 
         assert all(outcome.outcome_unknown for outcome in await post(0))
         keys.expire(monotonic() + 2 * idempotency.KEPT_S)

@@ -11,7 +11,9 @@ from time import monotonic
 
 import msgspec
 
+from zbroker.client.lineage import Lineage
 from zbroker.errors import Overloaded, WaitTimedOut, ZBrokerError
+from zbroker.protocol.messages import Topic
 from zbroker.web.problems import HttpError
 from zbroker.web.writing import Outcome, Place
 
@@ -26,6 +28,8 @@ _UNKNOWN = -2
 
 Attempt = Callable[[list[int]], Awaitable[list[Outcome]]]
 """Writes a request's records with these indexes, and returns their outcomes."""
+FindTopic = Callable[[], Awaitable[Topic | None]]
+"""Returns the topic that has the request's topic name now, or None if that is not known."""
 
 
 def digest(*parts: object) -> bytes:
@@ -36,7 +40,7 @@ def digest(*parts: object) -> bytes:
 class KeyedWrite:
     """What is known about each record of the requests with one key."""
 
-    __slots__ = ("_offsets", "_partitions", "content", "size", "task", "used_at", "user")
+    __slots__ = ("_offsets", "_partitions", "_topic_id", "content", "size", "task", "used_at", "user")
 
     def __init__(self, user: str, content: bytes, count: int) -> None:
         self.user = user
@@ -46,8 +50,12 @@ class KeyedWrite:
         self.task: asyncio.Task[list[Outcome]] | None = None
         self._partitions = array("i", [_NOT_STORED]) * count
         self._offsets = array("q", [0]) * count
+        self._topic_id = ""
+        """Of the topic that has the stored records; empty if it is not known."""
 
-    async def outcomes(self, attempt: Attempt, hold: Callable[[], Callable[[], None]], timeout: float) -> list[Outcome]:
+    async def outcomes(
+        self, attempt: Attempt, find_topic: FindTopic, hold: Callable[[], Callable[[], None]], timeout: float
+    ) -> list[Outcome]:
         """Returns the outcomes of the pending attempt, or of a new attempt. An attempt outlives its request.
 
         Args:
@@ -55,7 +63,7 @@ class KeyedWrite:
         """
         if self.task is None:
             release = hold()
-            self.task = asyncio.create_task(self._run(attempt))
+            self.task = asyncio.create_task(self._run(attempt, find_topic))
             self.task.add_done_callback(lambda _: release())
         task = self.task
         await asyncio.wait([task], timeout=timeout)
@@ -64,7 +72,30 @@ class KeyedWrite:
         advice = "repeat the request with the same Idempotency-Key to get its outcome"
         return self._known(WaitTimedOut("the write is still pending", outcome_unknown=True, http_advice=advice))
 
-    async def _run(self, attempt: Attempt) -> list[Outcome]:
+    async def _run(self, attempt: Attempt, find_topic: FindTopic) -> list[Outcome]:
+        try:
+            if self._topic_id and (topic := await find_topic()):
+                self._forget_lost(topic)
+            missing_before = self._partitions.count(_NOT_STORED)
+            outcomes = await self._send_missing(attempt)
+            if self._partitions.count(_NOT_STORED) < missing_before:
+                # Asked after the write: an id from before could be a deleted topic's, and cause a duplicate.
+                topic = await find_topic()
+                self._topic_id = "" if topic is None else topic.topic_id
+            return outcomes
+        finally:
+            self.task = None
+            self.used_at = monotonic()
+
+    def _forget_lost(self, topic: Topic) -> None:
+        """Marks the records that a recreated or restored topic lacks as not stored."""
+        if topic.topic_id == self._topic_id:
+            return
+        for index, partition in enumerate(self._partitions):
+            if partition >= 0 and self._offsets[index] >= Lineage(topic, partition).shared_ends.get(self._topic_id, 0):
+                self._partitions[index] = _NOT_STORED
+
+    async def _send_missing(self, attempt: Attempt) -> list[Outcome]:
         outcomes = self._known(_given_up("an earlier write with this Idempotency-Key was never acknowledged"))
         missing = [index for index, partition in enumerate(self._partitions) if partition == _NOT_STORED]
         for index in missing:
@@ -75,9 +106,6 @@ class KeyedWrite:
             if not missing:  # an empty batch has no outcome that could carry the error
                 raise
             results = [error] * len(missing)
-        finally:
-            self.task = None
-            self.used_at = monotonic()
         for index, result in zip(missing, results, strict=True):
             outcomes[index] = result
             if isinstance(result, Place):

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Callable, Collection
+from functools import partial
 
 from starlette.responses import Response
 
 from zbroker.errors import ZBrokerError
 from zbroker.formats.record_format import InputRecord
+from zbroker.protocol.messages import Topic
 from zbroker.topics import check_name
 from zbroker.web import problems, writing
 from zbroker.web.downloads import Downloads
@@ -21,6 +24,8 @@ OUTCOME_BYTES = 40
 """Of a stored record in a response."""
 TIMEOUT_MARGIN_S = 0.5
 """Lets a write that was held back for the whole timeout report that it has stored nothing."""
+FIND_TOPIC_S = 1.0
+"""The longest that a silent node delays the answer to a write whose outcome is known."""
 
 
 class WriteRoutes:
@@ -103,7 +108,18 @@ class WriteRoutes:
         if request.idempotency_key is None:
             return attempt(list(range(count)))
         write = self.keys.write_of(login.metadata.user or "", topic, request.idempotency_key, digest(content), count)
-        return write.outcomes(attempt, request.hold, login.client.timeout + TIMEOUT_MARGIN_S)
+        find_topic = partial(_find_topic, login, topic)
+        return write.outcomes(attempt, find_topic, request.hold, login.client.timeout + TIMEOUT_MARGIN_S)
+
+
+async def _find_topic(login: Login, name: str) -> Topic | None:
+    """Returns a topic as of this call. Returns None if no node answers, or the topic is missing or being restored."""
+    try:
+        await asyncio.wait_for(login.refresh(), FIND_TOPIC_S)
+    except (TimeoutError, ZBrokerError):
+        return None
+    topic = login.topics.get(name)
+    return None if topic is None or topic.restoring else topic
 
 
 def _batch_response(
