@@ -116,3 +116,7 @@ def test_an_object_stays_whole_if_the_database_would_cut_its_flattened_names():
     long = "x" * 62
     values, _, _ = convert(f'{{"a": {{"b": 1}}, "c": {{"{long}": 2}}}}', flattens=True)
     assert values == {"a.b": 1, "c": f'{{"{long}":2}}'}
+
+
+def test_a_date_column_reads_the_same_dates_as_a_timestamp_column():
+    assert convert('{"x": "3.4.2026"}', {"x": Column("date")}, SQLITE)[0]["x"] == "2026-04-03"

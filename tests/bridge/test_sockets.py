@@ -162,6 +162,26 @@ def test_a_new_subscriber_gets_the_last_value_of_each_of_its_keys(servers, topic
     assert sink.stop() == 0
 
 
+def test_last_values_are_the_newest_records_of_the_present_topic(servers, admin, name, bridge, program):
+    admin.create_topic(name, partitions=2)
+    now = 1_700_000_000_000
+    for partition in (0, 1):  # either partition may be read first
+        keys = [b"deleted%d" % partition, b"moved%d" % partition]
+        fill(servers, name, [b"old", b"old"], keys, partition=partition, timestamp=now)
+        fill(servers, name, [None, b"new"], keys, partition=1 - partition, timestamp=now + 1)
+    bridge(f"topic:{name}*", f"pub:{(address := tcp())}", "--bind", "--last-values").ready()
+    early = program(zmq.SUB, connect=address)
+    early.subscribe(b"")
+    assert dict(early.recv_multipart() for _ in range(2)) == {b"moved0": b"new", b"moved1": b"new"}
+    admin.delete_topic(name)
+    admin.create_topic(name)
+    fill(servers, name, [b"1"], [b"only"])
+    assert early.recv_multipart() == [b"only", b"1"]
+    late = program(zmq.SUB, connect=address)
+    late.subscribe(b"")
+    assert late.recv_multipart() == [b"only", b"1"]
+
+
 def test_last_values_wait_for_an_open_transaction(servers, topic, bridge, program):
     with contextlib.closing(History(servers, topic)) as history:
         history.write()

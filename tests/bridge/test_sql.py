@@ -193,3 +193,18 @@ def test_a_name_that_no_table_can_have_is_refused(servers, topic, into, table):
     fill(servers, topic, as_json({"n": 0}))
     status, said = into(table)
     assert (status, "choose another --table" in said) == (1, True), said
+
+
+def test_upsert_keeps_the_newest_record_of_a_key_in_several_partitions(servers, admin, topic, url, load):
+    admin.alter_topic(topic, partitions=2)
+    now = 1_700_000_000_000
+    fill(servers, topic, [b"2"] * 3, [b"moved", b"revived", b"same"], partition=0, timestamp=now)
+    fill(servers, topic, [b"2"], [b"future"], partition=0, timestamp=3 * now)
+    load("--upsert")
+    fill(servers, topic, [b"1", None, b"1"], [b"moved", b"revived", b"future"], partition=1, timestamp=now - 1)
+    fill(servers, topic, [b"1"], [b"same"], partition=0, timestamp=now - 1)
+    for partition, key in enumerate([b"deleted0", b"deleted1"]):  # either partition may be read first
+        fill(servers, topic, [b"1"], [key], partition=partition, timestamp=now - 1)
+        fill(servers, topic, [None], [key], partition=1 - partition, timestamp=now)
+    assert "changes no row" in load("--upsert")[1]
+    assert dict(query(url, f"select _key, _value from {topic}")) == {"moved": 2, "revived": 2, "same": 1, "future": 1}

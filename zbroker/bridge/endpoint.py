@@ -196,6 +196,9 @@ class Sink(ABC):
         """Why the other side turns down what is sent, if it does. Data that moves is no progress then."""
         return ""
 
+    def on_source_rewritten(self) -> None:  # noqa: B027
+        """Takes note that the source may no longer have records that the sink has got."""
+
     def idle(self) -> None:  # noqa: B027
         """Looks after the connection while there is nothing to write. Does not wait."""
 

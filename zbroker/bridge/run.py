@@ -18,7 +18,7 @@ from zbroker.bridge.settings import BridgeSettings
 from zbroker.bridge.shared_group import watching_group
 from zbroker.bridge.source import Source
 from zbroker.bridge.source_watch import watching_source
-from zbroker.bridge.topic_reader import TopicReader, read_to_end, wait_for_sink
+from zbroker.bridge.topic_reader import TopicReader, wait_for_sink
 from zbroker.bridge.topic_writer import TopicWriter, describe_for_writing
 from zbroker.bridge.zeromq.sinks import PubSink, PushSink, ReqSink
 from zbroker.bridge.zeromq.sources import PullSource, RepSource, SubSource
@@ -160,7 +160,7 @@ def _deliver(job: BridgeRun, admin: BatchClient, topics: list[str]) -> list[Topi
             _warn_of_no_topic(job)
         start: Any = settings.start
         if isinstance(sink, PubSink) and settings.last_values:
-            start = read_to_end(job, sink.remember) or "earliest"
+            start = sink.load_last_values() or "earliest"
         elif start is None:
             start = "earliest" if sink.keeps_positions else "latest"
         reader = TopicReader(job, admin, sink, start, lambda: _warn_if_missing(job, admin))

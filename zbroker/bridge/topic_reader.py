@@ -306,6 +306,7 @@ class TopicReader:
                 self._job.note_progress(monotonic())
 
     def _on_diverged(self, error: Diverged) -> None:
+        self._sink.on_source_rewritten()
         details: dict[str, Any] = error.details
         tp = TopicPartition(details["topic"], details["partition"])
         if self._delivered is not None:
@@ -315,6 +316,7 @@ class TopicReader:
         self._place_again([tp])
 
     def _on_topic_changed(self, error: TopicChanged) -> None:
+        self._sink.on_source_rewritten()
         if self._delivered is None:
             self._job.warn(str(error))
             self._place_again()  # the sink knows topics by their id
@@ -380,6 +382,8 @@ class TopicReader:
                 starts = self._sink.starts(sorted(self._unplaced))
         else:
             starts = self._delivered.starts(sorted(self._unplaced), self._consumer.position())
+            if starts:
+                self._sink.on_source_rewritten()
         self._unverified -= self._unplaced
         self._placed -= self._unplaced
         self._placed |= {tp for tp, start in starts.items() if isinstance(start, int)}

@@ -43,6 +43,7 @@ DIMENSIONS_MAX = 6
 _KINDS: dict[type, Kind] = {bool: "boolean", int: "number", float: "float"}
 _SCHEMA_KINDS: dict[ColumnType, Kind] = {"boolean": "boolean", "integer": "integer", "float": "float", "time": "time"}
 """The others are text."""
+_ORIGIN_KINDS = {TIMESTAMP: ("time", "integer", "number"), PARTITION: ("integer", "number"), TOPIC: ("text",)}
 _HOLDS = {"boolean": "true and false", "integer": "whole numbers of 64 bits"}
 _WORD = re.compile(rb"(\s*[-+]?[a-z]+\s*)\0*")
 _FRACTION = re.compile(r"[.,]([0-9]+)")
@@ -165,6 +166,11 @@ class Columns:
     def names_of(self, fields: Sequence[str]) -> list[str]:
         return [self.name_of(field) for field in fields]
 
+    def origin(self) -> list[str]:
+        """Returns the columns of a row's timestamp, partition and any topic; none if their types cannot be compared."""
+        names = [name for name in self._own_names if fold(name) in _ORIGIN_KINDS]
+        return names if all(self._columns[name].kind in _ORIGIN_KINDS[fold(name)] for name in names) else []
+
     def row(self, record: Record) -> Row:
         """Converts a record. Raises `Misfit`."""
         time_name = self._own_names[1]
@@ -251,6 +257,8 @@ class Columns:
             return self._array_cell(record, field, value, column)
         if kind == "time":
             return self._time_cell(record, field, value, column)
+        if kind == "date" and found is str:
+            return self._date_cell(record, field, value)
         cell = value
         is_exact = found is int and kind == "number" and (self._rules.has_long_numbers or value in INT64)
         if not is_exact and not (found is str and column.parses_text):
@@ -263,9 +271,17 @@ class Columns:
             self._warn(record, field, f"is {cell}, which its column rounds to about 7 digits")
         elif cell != cell and not self._rules.has_nan:
             self._warn(record, field, "is NaN, which this database stores as NULL")
-        elif kind == "date" and type(cell) is str and _has_time_of_day(cell):
-            self._warn(record, field, f"is {_shown(cell)}, which its column rounds down to the day")
         return cell
+
+    def _date_cell(self, record: Record, field: str, text: str) -> str:
+        """Returns a date in ISO 8601, since PostgreSQL takes 3.4.2026 for March. The database judges other text."""
+        try:
+            time = parse_datetime(text)
+        except ValueError:
+            return text
+        if time.time() != datetime.min.time():
+            self._warn(record, field, f"is {_shown(text)}, which its column rounds down to the day")
+        return time.date().isoformat()
 
     def _array_cell(self, record: Record, field: str, value: Any, column: Column) -> str:
         """Returns a list in PostgreSQL's notation for arrays. Text is taken to be in that notation."""
@@ -362,14 +378,6 @@ def _time(value: Any) -> datetime | None:
         return time if time.tzinfo is None else time.astimezone(UTC)
     except (TypeError, ValueError, OverflowError):
         return None
-
-
-def _has_time_of_day(text: str) -> bool:
-    try:
-        time = parse_datetime(text)
-    except ValueError:
-        return False
-    return time.time() != datetime.min.time()
 
 
 def _has_at_most(decimals: int, value: Any) -> bool:

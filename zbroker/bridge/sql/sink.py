@@ -125,6 +125,9 @@ class SqlSink(Sink):
             )
         return self._positions.starts(partitions)
 
+    def on_source_rewritten(self) -> None:
+        self._table.tombstones.clear()
+
     def write(self, records: Sequence[Record]) -> int:
         if self._errors is not None and not self._errors.wait(TICK_S):
             return 0
@@ -297,7 +300,15 @@ class SqlSink(Sink):
         # A tombstone has no fields, so it deletes all rows of its key.
         tombstone_key = [KEY, *(name for name in self._key if name in (TOPIC, PARTITION))]
         filled = self._filled.add(connection, rows)
-        self._table.upsert(connection, rows, columns.names_of(self._key), columns.names_of(tombstone_key), filled)
+        outdated = self._table.upsert(
+            connection, rows, columns.names_of(self._key), columns.names_of(tombstone_key), filled, columns.origin()
+        )
+        if outdated:
+            warning = (
+                f"{describe(place_of(outdated[0].record))} changes no row, since its key has a later timestamp in "
+                "another partition or topic; unless the bridge is catching up, check the producers' clocks"
+            )
+            self._job.warn_seldom("outdated", warning, VALUE_WARNING_S)
 
     def _is_on_trial(self, batch: Batch) -> bool:
         """Returns whether a refusal of this transaction would be blamed on its only row."""

@@ -8,16 +8,18 @@ from __future__ import annotations
 import itertools
 import secrets
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from datetime import timedelta
 from decimal import Decimal
 from typing import Any
 
 import sqlalchemy as sa
 
 from zbroker.bridge.endpoint import BridgeError
+from zbroker.bridge.newest import Tombstones, newer_times
 from zbroker.bridge.sql.database import Refused
 from zbroker.bridge.sql.layout import Layout, read_layout
 from zbroker.bridge.sql.positions import POSITIONS
-from zbroker.bridge.sql.rows import OFFSET, Column, Kind, Row, fold
+from zbroker.bridge.sql.rows import EPOCH, OFFSET, Column, Kind, Row, fold
 
 TYPES: dict[Kind, sa.types.TypeEngine[Any]] = {
     "boolean": sa.Boolean(),
@@ -30,6 +32,8 @@ TYPES: dict[Kind, sa.types.TypeEngine[Any]] = {
 }
 FILLED_NAME = "zbroker_columns"
 KEYS_AT_ONCE = 100
+_OLDER = 0
+_NEWER = 1
 _PLACEHOLDERS = {"qmark": "?", "format": "%s", "pyformat": "%s", "numeric_dollar": "${}"}
 
 
@@ -50,6 +54,7 @@ class Table:
         self._written_name = name
         self._dialect = dialect
         self._is_found = False
+        self.tombstones = Tombstones()
 
     @property
     def columns(self) -> dict[str, Column]:
@@ -141,39 +146,93 @@ class Table:
         key: Sequence[str],
         tombstone_key: Sequence[str],
         filled: Collection[str],
-    ) -> None:
+        origin: Sequence[str],
+    ) -> list[Row]:
         """Updates the rows with the same `key` in place, and adds the others. It needs no unique index.
+
+        Returns the rows that were left out because their key has a newer record; see `zbroker.bridge.newest`.
 
         Args:
             tombstone_key: the columns by which a tombstone finds the rows that it deletes.
             filled: the columns that get their default if a row lacks them.
+            origin: see `Columns.origin`.
         """
-        if set(tombstone_key) <= set(key):  # else an update can change which tombstone deletes a row
-            rows = _tombstones_first(rows, tombstone_key)
-        for are_tombstones, run in itertools.groupby(rows, _is_tombstone):
-            if are_tombstones:
-                self._delete(connection, list(run), tombstone_key)
-                continue
-            latest = list({_key_of(row, key): row for row in run}.values())
-            exist = self._exist(connection, latest, key)
-            self._update(connection, list(itertools.compress(latest, exist)), key, filled)
-            self.insert(connection, [row for row, exists in zip(latest, exist, strict=True) if not exists])
+        outdated: list[Row] = []
+        for _, of_partition in itertools.groupby(rows, lambda row: (row.record.topic, row.record.partition)):
+            ordered: list[Row] = []
+            for row in of_partition:
+                if self.tombstones.admit(_key_of(row, tombstone_key), row.record):
+                    ordered.append(row)
+                else:
+                    outdated.append(row)
+            if set(tombstone_key) <= set(key):  # else an update can change which tombstone deletes a row
+                ordered = _tombstones_first(ordered, tombstone_key)
+            for are_tombstones, run in itertools.groupby(ordered, _is_tombstone):
+                if are_tombstones:
+                    outdated += self._delete(connection, list(run), tombstone_key, origin)
+                    continue
+                latest = list({_key_of(row, key): row for row in run}.values())
+                by_age = self._by_stored_age(connection, latest, key, origin)
+                self._update(connection, by_age[_OLDER], key, filled)
+                self.insert(connection, by_age[None])
+                outdated += by_age[_NEWER]
+        return outdated
 
-    def _delete(self, connection: sa.Connection, rows: Sequence[Row], key: Sequence[str]) -> None:
-        statement = f"DELETE FROM {self._sql_name} WHERE {self._match(key, self._placeholders())}"
-        connection.exec_driver_sql(statement, self._parameters(rows, key))
-        if self._layout.has_policies and any(self._exist(connection, rows, key)):
+    def _delete(
+        self, connection: sa.Connection, rows: Sequence[Row], key: Sequence[str], origin: Sequence[str]
+    ) -> list[Row]:
+        """Deletes the rows of tombstones, and returns the tombstones whose rows are newer and stay."""
+        marks = self._placeholders()
+        condition = f"{self._age(origin, marks)} = {_OLDER} AND {self._match(key, marks)}"
+        statement = f"DELETE FROM {self._sql_name} WHERE {condition}"
+        connection.exec_driver_sql(statement, self._age_parameters(rows, origin, key))
+        remaining = self._by_stored_age(connection, rows, key, origin)
+        if self._layout.has_policies and remaining[_OLDER]:
             raise Refused("a row-level security policy keeps the bridge from deleting its row")
+        return remaining[_NEWER]
 
-    def _exist(self, connection: sa.Connection, rows: Sequence[Row], key: Sequence[str]) -> list[bool]:
-        """Returns for each row whether the table has its key. Only the database knows which values are equal."""
-        found: list[bool] = []
+    def _by_stored_age(
+        self, connection: sa.Connection, rows: Sequence[Row], key: Sequence[str], origin: Sequence[str]
+    ) -> dict[int | None, list[Row]]:
+        """Groups rows by whether the table's row of their key is older, newer or missing (None).
+
+        Only the database knows which keys are equal.
+        """
+        grouped: dict[int | None, list[Row]] = {_OLDER: [], _NEWER: [], None: []}
         for at in range(0, len(rows), KEYS_AT_ONCE):
-            keys = self._parameters(rows[at : at + KEYS_AT_ONCE], key)
+            part = rows[at : at + KEYS_AT_ONCE]
             marks = self._placeholders()
-            tests = (f"EXISTS (SELECT 1 FROM {self._sql_name} WHERE {self._match(key, marks)})" for _ in keys)
-            found += connection.exec_driver_sql(f"SELECT {', '.join(tests)}", tuple(itertools.chain(*keys))).one()
-        return found
+            tests = ", ".join(
+                f"(SELECT min({self._age(origin, marks)}) FROM {self._sql_name} WHERE {self._match(key, marks)})"
+                for _ in part
+            )
+            parameters = tuple(itertools.chain(*self._age_parameters(part, origin, key)))
+            for row, age in zip(part, connection.exec_driver_sql(f"SELECT {tests}", parameters).one(), strict=True):
+                grouped[age].append(row)
+        return grouped
+
+    def _age(self, origin: Sequence[str], marks: Iterator[str]) -> str:
+        """Returns the SQL that says whether a stored row is older or newer than a record."""
+        if not origin:
+            return str(_OLDER)
+        time = self._quote(origin[0])
+        is_newer = f"{time} >= {next(marks)} AND {time} < {next(marks)} AND NOT ({self._match(origin[1:], marks)})"
+        return f"CASE WHEN {is_newer} THEN {_NEWER} ELSE {_OLDER} END"
+
+    def _age_parameters(self, rows: Sequence[Row], origin: Sequence[str], key: Sequence[str]) -> list[tuple[Any, ...]]:
+        """Returns each row's parameters for `_age`, followed by those of its key."""
+        others = self._parameters(rows, [*origin[1:], *key])
+        if not origin:
+            return others
+        kind = self.columns[origin[0]].kind
+        adapt = self._adapter(kind)
+
+        def cell(timestamp: int) -> Any:
+            value = EPOCH + timedelta(milliseconds=timestamp) if kind == "time" else timestamp
+            return value if adapt is None else adapt(value)
+
+        periods = (newer_times(row.record) for row in rows)
+        return [(cell(times.start), cell(times.stop), *rest) for times, rest in zip(periods, others, strict=True)]
 
     def _update(
         self, connection: sa.Connection, rows: Sequence[Row], key: Sequence[str], filled: Collection[str]

@@ -8,9 +8,11 @@ from time import monotonic
 
 import zmq
 
-from zbroker import Record
+from zbroker import Record, TopicPartition
 from zbroker._util.zmq_calls import NOBLOCK, POLLIN, poll, send
 from zbroker.bridge.endpoint import TICK_S, BridgeRun, Sink
+from zbroker.bridge.newest import Tombstones, is_outdated
+from zbroker.bridge.topic_reader import read_to_end
 from zbroker.bridge.zeromq.sockets import BridgeSocket, frames_of
 from zbroker.errors import ERRORS_BY_CODE
 
@@ -85,15 +87,31 @@ class PubSink(PushSink):
         super().__init__(job)
         self._begins_at = -inf if job.settings.last_values else inf
         self._last_values: dict[bytes | None, Record] = {}
+        self._tombstones = Tombstones()
+        self._is_stale = False
         self._owed: dict[bytes | None, None] = {}
         """The keys whose last values a new subscriber has yet to get."""
 
     def open(self, _topics: Sequence[str]) -> None:
         self._open(zmq.XPUB, {zmq.XPUB_NODROP: 1, zmq.XPUB_VERBOSE: 1})
 
-    def remember(self, records: Sequence[Record]) -> None:
+    def load_last_values(self) -> dict[TopicPartition, int]:
+        """Reads the last values from the source, and returns the positions behind them."""
+        self._last_values = {}
+        self._tombstones.clear()
+        ends = read_to_end(self._job, self._remember)
+        self._owed = {key: None for key in self._owed if key in self._last_values}
+        self._is_stale = False
+        return ends
+
+    def on_source_rewritten(self) -> None:
+        self._is_stale = self._job.settings.last_values
+
+    def _remember(self, records: Sequence[Record]) -> None:
         """Keeps the last value of each key."""
         for record in records:
+            if is_outdated(record, self._last_values.get(record.key)) or not self._tombstones.admit(record.key, record):
+                continue
             if record.value is None:
                 self._last_values.pop(record.key, None)
             else:
@@ -106,11 +124,13 @@ class PubSink(PushSink):
             return 0
         count = 0 if self._owed else super().write(records)
         if self._job.settings.last_values:
-            self.remember(records[:count])
+            self._remember(records[:count])
         return count
 
     def idle(self) -> None:
         self._watch()
+        if self._is_stale:
+            self.load_last_values()
         while poll([(self._socket, POLLIN)], 0):
             event = self._socket.recv(NOBLOCK)
             if event[:1] == b"\1":
