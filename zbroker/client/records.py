@@ -301,7 +301,7 @@ class GroupOffset(msgspec.Struct, frozen=True):
     high_watermark: int | None
     """The partition's high watermark; None if the leader did not answer."""
     lag: int | None
-    """The high watermark minus the committed offset; None if either value is unknown."""
+    """The high watermark minus the committed offset, or minus the start of an added partition; None if unknown."""
     member: str | None = None
     """The id of the member that owns the partition."""
     time: int | None = None

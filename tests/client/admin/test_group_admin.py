@@ -198,7 +198,7 @@ def test_a_coordinator_that_moves_or_starts_is_asked_again() -> None:
 @pytest.mark.parametrize(("refused", "unknown"), [([0], True), ([0, 1], False)], ids=["a part", "all"])
 def test_a_reset_of_which_a_part_is_refused_says_so(refused: list[int], unknown: bool) -> None:
     offsets = {TopicPartition("t", number): (5, -1) for number in range(2)}
-    flow = group_operations._commit("g", offsets)
+    flow = group_operations._commit("g", offsets, {})
     (request,) = next(flow)
     assert isinstance(request.message, CommitOffsets)
     errors = [GroupOffset(topic="t", partition=number, offset=5, error="unknown_topic") for number in refused]
@@ -238,3 +238,15 @@ def test_a_change_that_is_refused_after_an_unanswered_attempt_may_have_been_made
     ):
         change(broker.server)
     assert caught.value.outcome_unknown
+
+
+def test_a_partition_added_to_a_stopped_group_has_lag_and_is_reset(admin, node):
+    with Consumer(node.servers, "sales", group="g", until_end=True) as consumer:
+        assert list(consumer) == []
+    admin.alter_topic("sales", partitions=3)
+    with Producer(node.servers) as producer:
+        producer.send("sales", b"new", partition=2)
+    admin.reset_group("g", ("shift", -2))
+    assert [one.lag for one in admin.describe_group("g").offsets] == [2, 2, 1]
+    admin.reset_group("g", "latest")
+    assert [one.offset for one in admin.describe_group("g").offsets] == [10, 10, 1]

@@ -439,7 +439,7 @@ def _warn_of_unarchived(admin: Admin, name: str) -> None:
     for group in overview.groups or ():
         if any(" to parquet:" not in member.client for member in group.members):
             continue
-        lags = [one.lag for one in group.offsets if one.topic == name and one.offset is not None]
+        lags = [one.lag for one in group.offsets if one.topic == name and (one.offset is not None or one.lag)]
         is_unknown |= None in lags
         if lag := sum(filter(None, lags)):
             condition = "" if group.members else "if it belongs to an archive, "

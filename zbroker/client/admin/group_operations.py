@@ -10,6 +10,7 @@ from contextlib import suppress
 from typing import Literal
 
 from zbroker._util.text import command_line
+from zbroker.client.added_partitions import format_first_added, parse_first_added
 from zbroker.client.admin.operations import Operation, ask, describe_topic, expect_reply, find_topic, metadata
 from zbroker.client.admin.requests import AdminRequest, GroupCoordinator
 from zbroker.client.network.request_size import split_partitions
@@ -77,13 +78,16 @@ def group_description(
     """A group's description. A partition's lag is known if its high watermark is, and leaves out deleted records."""
     owners = {tp: member.member_id for member in reply.members for tp in _flatten(member.assignment)}
     committed = {TopicPartition(one.topic, one.partition): one for one in reply.offsets}
+    added = _added_partitions(_first_added(reply.offsets), partitions.keys())
     offsets = []
-    for place in sorted({*owners, *committed}):
+    for place in sorted({*owners, *committed, *added}):
         one = committed.get(place)
         offset = None if one is None or one.offset < 0 else one.offset
         part = partitions.get(place)
         start, high_watermark = (None, None) if part is None else (part.start_offset, part.high_watermark)
-        lag = None if high_watermark is None or offset is None else max(0, high_watermark - max(offset, start or 0))
+        lag = None
+        if high_watermark is not None and (offset is not None or place in added):
+            lag = max(0, high_watermark - max(offset or 0, start or 0))
         offsets.append(
             GroupOffset(
                 *place, offset, high_watermark, lag, member=owners.get(place),
@@ -99,24 +103,26 @@ def group_description(
 
 def reset_group(name: str, to: ResetTarget, topics: TopicsOrPartitions, dry_run: bool) -> Operation[list[OffsetChange]]:
     """See `Admin.reset_group`."""
-    committed = yield from _committed_without_members(name, missing_ok=topics is not None, refuses_apps=True)
-    partitions = yield from _select_partitions(committed, topics, to)
+    committed, first_added = yield from _committed_without_members(
+        name, missing_ok=topics is not None, refuses_apps=True
+    )
+    partitions = yield from _select_partitions(committed, first_added, topics, to)
     targets = yield from _target_offsets(partitions, to, committed)
     changes = [OffsetChange(*tp, committed.get(tp), targets[tp][0]) for tp in sorted(targets)]
     if targets and not dry_run:
-        yield from _commit(name, targets)  # even without a change: the commit shows that the group is in use
+        yield from _commit(name, targets, first_added)  # even without a change: it shows that the group is in use
     return changes
 
 
 def delete_offsets(name: str, topics: TopicsOrPartitions) -> Operation[list[OffsetChange]]:
     """See `Admin.delete_offsets`."""
-    committed = yield from _committed_without_members(name, missing_ok=False)
+    committed, _ = yield from _committed_without_members(name, missing_ok=False)
     wanted = list(topics or ())
     if not wanted:
         raise InvalidRequest("name the topics or partitions whose offsets are to be forgotten")
     gone = {tp: (-1, -1) for tp in committed if tp in wanted or tp.topic in wanted}
     if gone:
-        yield from _commit(name, gone)
+        yield from _commit(name, gone, {})
     return [OffsetChange(*place, committed[place], None) for place in sorted(gone)]
 
 
@@ -146,15 +152,24 @@ def _describe_partitions(topics: Iterable[str]) -> Operation[dict[TopicPartition
     return found
 
 
+def _first_added(offsets: Iterable[messages.GroupOffset]) -> dict[str, int]:
+    """Returns, by topic, the first partition that the group reads from its beginning if it has no offset there."""
+    return {one.topic: first for one in offsets if (first := parse_first_added(one.metadata)) is not None}
+
+
+def _added_partitions(first_added: Mapping[str, int], partitions: Iterable[TopicPartition]) -> set[TopicPartition]:
+    return {tp for tp in partitions if tp.topic in first_added and tp.partition >= first_added[tp.topic]}
+
+
 def _committed_without_members(
     name: str, *, missing_ok: bool, refuses_apps: bool = False
-) -> Operation[dict[TopicPartition, int]]:
-    """The committed offsets of a group. Raises `GroupNotEmpty` if it has members."""
+) -> Operation[tuple[dict[TopicPartition, int], dict[str, int]]]:
+    """Returns a group's committed offsets, and their `_first_added`. Raises `GroupNotEmpty` if it has members."""
     try:
         reply = yield from _describe(name)
     except UnknownGroup:
         if missing_ok:
-            return {}
+            return {}, {}
         raise
     if refuses_apps and any(one.metadata == APP_NOTE for one in reply.offsets):
         raise InvalidRequest(
@@ -168,11 +183,12 @@ def _committed_without_members(
         raise GroupNotEmpty(
             f"group {name!r} has members ({who}), which would not notice: stop them first", members=len(reply.members)
         )
-    return {TopicPartition(one.topic, one.partition): one.offset for one in reply.offsets if one.offset >= 0}
+    committed = {TopicPartition(one.topic, one.partition): one.offset for one in reply.offsets if one.offset >= 0}
+    return committed, _first_added(reply.offsets)
 
 
 def _select_partitions(
-    committed: dict[TopicPartition, int], topics: TopicsOrPartitions, to: ResetTarget
+    committed: dict[TopicPartition, int], first_added: Mapping[str, int], topics: TopicsOrPartitions, to: ResetTarget
 ) -> Operation[dict[TopicPartition, str]]:
     """The chosen partitions, with their topics' ids. A topic's name stands for all its partitions."""
     wanted: list[TopicPartition | str] = list(committed) if topics is None else list(topics)
@@ -186,6 +202,9 @@ def _select_partitions(
         if refused.error == Forbidden.code:
             raise forbidden(reply.user, "read", refused.name)
     counts = {topic.name: topic for topic in reply.topics if topic.error is None}
+    if topics is None:
+        existing = (TopicPartition(name, part.partition) for name, topic in counts.items() for part in topic.partitions)
+        wanted += sorted(_added_partitions(first_added, existing))
     found: dict[TopicPartition, str] = {}
     for one in wanted:
         name = one if isinstance(one, str) else one[0]
@@ -246,12 +265,21 @@ def _is_time(to: ResetTarget) -> bool:
     return isinstance(to, tuple) and to[0] == "time"
 
 
-def _commit(name: str, offsets: dict[TopicPartition, tuple[int, int]]) -> Operation[None]:
+def _commit(
+    name: str, offsets: dict[TopicPartition, tuple[int, int]], first_added: Mapping[str, int]
+) -> Operation[None]:
+    notes = {TopicPartition(topic, 0): format_first_added(first) for topic, first in first_added.items()}
     commits = [
         messages.CommitOffsets(
             group=name,
             offsets=[
-                messages.GroupOffset(topic=tp.topic, partition=tp.partition, offset=offset, leader_epoch=epoch)
+                messages.GroupOffset(
+                    topic=tp.topic,
+                    partition=tp.partition,
+                    offset=offset,
+                    leader_epoch=epoch,
+                    metadata=notes.get(tp, ""),
+                )
                 for tp, (offset, epoch) in chunk.items()
             ],
         )
