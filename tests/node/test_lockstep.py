@@ -9,6 +9,7 @@ import pytest
 from zbroker.log import StorageRequest
 from zbroker.node.disk import file_system_flush
 from zbroker.node.disk.file_system_flush import FileSystemFlush
+from zbroker.node.disk.files import RealFiles
 from zbroker.node.disk.lockstep import run_in_lockstep
 
 
@@ -41,7 +42,9 @@ class CountingFiles:
 
 def run(files, count):
     requests = [Steps(owner=str(number), lane="flush", count=number % 4) for number in range(count)]
-    return {int(done.request.owner): done.result for done in run_in_lockstep(files, requests)}
+    completions = []
+    run_in_lockstep(files, requests, completions.extend)
+    return {int(done.request.owner): done.result for done in completions}
 
 
 def test_requests_of_different_lengths_take_one_flush_for_each_step():
@@ -54,6 +57,24 @@ def test_without_a_shared_flush_each_request_gets_the_result_of_its_own():
     assert run(CountingFiles(shares=False), 6) == {0: 0, 1: 1, 2: 2, 3: None, 4: 0, 5: 1}
 
 
+def test_without_a_shared_flush_a_request_does_not_wait_for_the_flushes_of_others():
+    files = CountingFiles(shares=False)
+    completed = threading.Event()
+    results = []
+
+    def flush(path):
+        assert path != "slow/0" or completed.wait(20)
+        files.flushes.append([path])
+
+    def complete(completions):
+        results.extend((done.request.owner, done.result) for done in completions)
+        completed.set()
+
+    files.flush = flush
+    run_in_lockstep(files, [Steps(owner=owner, lane="write", count=2) for owner in ("slow", "quick")], complete)
+    assert results == [("quick", 2), ("slow", 2)]
+
+
 def test_requests_run_although_the_system_allows_no_more_threads(monkeypatch):
     starts = [threading.Thread.start] * 4
 
@@ -64,6 +85,22 @@ def test_requests_run_although_the_system_allows_no_more_threads(monkeypatch):
 
     monkeypatch.setattr(threading.Thread, "start", start)
     assert run(CountingFiles(shares=True), 8) == {number: number % 4 for number in range(8)}
+
+
+def test_a_lost_page_fails_each_request_that_flushes_its_segment(tmp_path, monkeypatch):
+    errors = [OSError(errno.EIO, "lost")]
+
+    def report_once(*_, **__):
+        if errors:
+            raise errors.pop()
+
+    monkeypatch.setattr("zbroker.node.disk.files.flush", report_once)
+    files = RealFiles(tmp_path)
+    files.write("0.log", 0, [b"batch"])
+    for _ in range(2):
+        with pytest.raises(OSError, match="lost"):
+            files.flush("0.log")
+    files.close()
 
 
 @pytest.fixture

@@ -35,13 +35,30 @@ _READ, _WRITE = os.O_RDONLY | os.O_CLOEXEC, os.O_RDWR | os.O_CREAT | os.O_CLOEXE
 class _OpenFile:
     """An open file. `users` counts the calls that use it; if `closing` is set, the last of them closes the file."""
 
-    __slots__ = ("closing", "fd", "users", "writable")
+    __slots__ = ("closing", "fd", "flush_error", "flush_lock", "users", "writable")
 
     def __init__(self, fd: int, writable: bool) -> None:
         self.fd = fd
         self.writable = writable
         self.users = 1
         self.closing = False
+        self.flush_lock = threading.Lock()
+        self.flush_error: OSError | None = None
+
+    def flush_segment(self) -> None:
+        """Flushes the file, and fails if an earlier flush has failed.
+
+        A log's write and its checkpoint may flush a segment at the same time. The system reports a lost page to only
+        one of them, and the other would take the page for flushed.
+        """
+        with self.flush_lock:
+            if self.flush_error is not None:
+                raise self.flush_error
+            try:
+                flush(self.fd, data_only=True)
+            except OSError as error:
+                self.flush_error = error
+                raise
 
 
 class RealFiles:
@@ -145,7 +162,10 @@ class RealFiles:
         """Flushes a file's content and size to disk."""
         file = self._acquire(path, writable=True, create=False)
         try:
-            flush(file.fd, data_only=True)
+            if path.endswith(file_names.LOG) and not path.startswith(set_aside.FOLDER):
+                file.flush_segment()
+            else:
+                flush(file.fd, data_only=True)
         finally:
             self._release(file)
 

@@ -3,6 +3,9 @@
 A log's first record needs a folder and several small files, and each step has to be on disk before the next begins.
 Here each request runs unchanged on a thread of its own. A flush waits until all other requests wait for a flush too, or
 have ended. Then one flush serves them all.
+
+If the file system cannot do that, the group breaks up, and each request is completed as soon as it ends. Otherwise no
+request would end before hundreds of flushes, and a slow disk would count as stalled.
 """
 
 from __future__ import annotations
@@ -44,14 +47,16 @@ class Runner:
             group = [self._queue.get()]
             while len(group) < REQUESTS_MAX and not self._queue.empty():
                 group.append(self._queue.get())
-            self._complete(run_in_lockstep(self._files, [request for request in group if request is not None]))
+            run_in_lockstep(self._files, [request for request in group if request is not None], self._complete)
             if group[-1] is None:
                 return
 
 
-def run_in_lockstep(files: Files, requests: Sequence[StorageRequest]) -> list[Completion]:
-    """Runs requests, and returns their completions."""
-    group = _Group(files, len(requests))
+def run_in_lockstep(
+    files: Files, requests: Sequence[StorageRequest], complete: Callable[[list[Completion]], None]
+) -> None:
+    """Runs requests, and passes their completions to `complete`, from any thread."""
+    group = _Group(files, len(requests), complete)
     threads = []
     without_thread = []
     for request in requests:
@@ -65,16 +70,20 @@ def run_in_lockstep(files: Files, requests: Sequence[StorageRequest]) -> list[Co
             threads.append(thread)
     for thread in threads:
         thread.join()
-    return group.completions + [execute(files, request) for request in without_thread]
+    complete(group.completions)
+    for request in without_thread:
+        complete([execute(files, request)])
 
 
 class _Group:
     """The `Files` of requests that run in lockstep."""
 
-    def __init__(self, files: Files, members: int) -> None:
+    def __init__(self, files: Files, members: int, complete: Callable[[list[Completion]], None]) -> None:
         self.completions: list[Completion] = []
         self._files = files
         self._members = members
+        self._complete = complete
+        self._has_broken_up = False
         self._lock = threading.Lock()
         self._working = threading.Semaphore(WORKING_MAX)
         self._paths: list[str] = []
@@ -85,7 +94,11 @@ class _Group:
 
     def run(self, request: StorageRequest) -> None:
         with self._working:
-            self.completions.append(execute(cast("Files", self), request))
+            completion = execute(cast("Files", self), request)
+        if self._has_broken_up:
+            self._complete([completion])
+        else:
+            self.completions.append(completion)
         self.leave()
 
     def leave(self) -> None:
@@ -100,17 +113,20 @@ class _Group:
         self._share(folder, self._files.flush_folder)
 
     def _share(self, path: str, own_flush: Callable[[str], None]) -> None:
+        if self._has_broken_up or not self._flush_with_others(path):
+            self._has_broken_up = True
+            own_flush(path)
+
+    def _flush_with_others(self, path: str) -> bool:
         self._working.release()
         with self._lock:
             step = self._step
             self._paths.append(path)
             self._flush_if_all_wait()
         try:
-            is_flushed = step.result()
+            return step.result()
         finally:
             self._working.acquire()
-        if not is_flushed:
-            own_flush(path)
 
     def _flush_if_all_wait(self) -> None:
         if not self._paths or len(self._paths) < self._members:
