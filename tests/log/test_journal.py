@@ -7,11 +7,13 @@ from log.journal_world import Node, run_history
 from support.seeds import seeds
 
 from zbroker.errors import DiskFull, LimitReached
-from zbroker.log import cut_off, execute, set_aside
-from zbroker.log.journal import frames, journal, retirement
+from zbroker.log import cut_off, execute, inventory, set_aside
+from zbroker.log.journal import frames, inspection, journal, retirement
 from zbroker.log.journal.journal import JournalSettings
 from zbroker.log.journal.requests import FlushSegments, WriteFrame
+from zbroker.log.torn_writes import SECTOR
 from zbroker.log.unused_space import PAGE
+from zbroker.log.verifier import verify_folder
 from zbroker.log.write_requests import Truncate, delete_folder
 from zbroker.testing.simulator.disk import PowerLost
 
@@ -33,6 +35,21 @@ def refuse(disk, operation, prefix, code=errno.ENOSPC):
             raise OSError(code, "refused")
 
     disk.hook = hook
+
+
+def assert_nothing_is_left(node):
+    assert node.disk.list("") == ["inventory", "journal", "topics"]
+    assert node.disk.list(frames.FOLDER) == [frames.NAME]
+    assert frames.is_absent(node.disk)
+
+
+def set_aside_segments(node):
+    """Returns the name of the log and the bytes of each segment that is set aside."""
+    return [
+        (folder.partition("-journal-")[0], node.disk.durable(f"{set_aside.FOLDER}/{folder}/{name}"))
+        for folder in node.disk.list(set_aside.FOLDER)
+        for name in node.disk.list(f"{set_aside.FOLDER}/{folder}")
+    ]
 
 
 def last_frame(node):
@@ -101,7 +118,7 @@ def test_logs_work_without_a_journal(reason):
     node.is_allowed = reason == "no room"
     node.disk.free_bytes = 100_000
     node.write_to_all(5)
-    assert frames.FOLDER not in node.disk.list("")
+    assert frames.is_absent(node.disk)
     assert not node.is_format_raised
     assert [member.log.flushed_offset for member in node.members] == [5] * 4
 
@@ -111,7 +128,7 @@ def test_a_clean_stop_leaves_whole_segments_and_no_journal():
     node.stop()
     assert node.journal.is_closed
     node.drop_unflushed()
-    assert frames.FOLDER not in node.disk.list("")
+    assert frames.is_absent(node.disk)
     node.start()
     node.check()
 
@@ -124,7 +141,7 @@ def test_a_quiet_node_retires_its_entries():
 
 
 def test_a_replay_can_be_interrupted_at_each_step():
-    for step in range(1, 14):
+    for step in range(1, 16):
         node = journaled()
         node.drop_unflushed()
         node.disk.crash_at = node.disk.operations + step
@@ -145,7 +162,7 @@ def test_a_journal_that_cannot_be_overwritten_is_given_up(operation):
     node.run()
     assert [member.log.flushed_offset for member in node.members] == [4, 6, 5, 5]
     node.drop_unflushed()
-    assert frames.FOLDER not in node.disk.list("")
+    assert frames.is_absent(node.disk)
     node.start()
     node.check()
 
@@ -184,7 +201,7 @@ def test_a_log_that_cannot_be_replayed_stays_closed_and_keeps_its_entries():
     node.wait(3)
     node.check()
     assert [member.log.end_offset for member in node.members] == [5, 3, 5, 5]
-    assert node.disk.list("") == ["inventory", "topics"]
+    assert_nothing_is_left(node)
 
 
 def test_a_log_that_cannot_be_replayed_can_be_deleted():
@@ -196,7 +213,7 @@ def test_a_log_that_cannot_be_replayed_can_be_deleted():
     delete_folder(node.journal, blocked.folder)
     node.wait(5)
     assert node.disk.list("topics/t") == ["0", "1", "2"]
-    assert node.disk.list("") == ["inventory", "topics"]
+    assert_nothing_is_left(node)
 
 
 def test_the_deletion_of_a_topic_retires_its_entries():
@@ -238,9 +255,115 @@ def test_a_damaged_journal_is_set_aside_and_its_intact_frames_are_replayed(damag
     assert node.disk.list(set_aside.FOLDER) == SET_ASIDE
 
 
+LOSSES = {
+    "flipped body": lambda disk, last: disk.flip_bits(frames.PATH, last + 100),
+    "flipped magic": lambda disk, last: disk.flip_bits(frames.PATH, last),
+    "zeros": lambda disk, last: disk.write(frames.PATH, last, [bytes(PAGE)]),
+    "shortened": lambda disk, last: disk.truncate(frames.PATH, last),
+    "emptied": lambda disk, _: disk.truncate(frames.PATH, 0),
+    "removed": lambda disk, _: disk.remove_folder(frames.FOLDER),
+}
+
+
+@pytest.mark.parametrize("loss", LOSSES)
+def test_the_loss_of_the_last_frames_is_a_finding(loss):
+    node = journaled()
+    LOSSES[loss](node.disk, last_frame(node))
+    for _ in range(2):
+        node.start()
+        node.check()
+    assert node.disk.list(set_aside.FOLDER) == SET_ASIDE
+    assert node.disk.list(f"{set_aside.FOLDER}/{SET_ASIDE[0]}") == [frames.NAME]
+
+
+def test_logs_wait_for_as_long_as_no_page_of_the_journal_is_readable():
+    node = journaled()
+    node.drop_unflushed()
+    node.disk.fails_read = frames.PATH.__eq__
+    node.start()
+    node.wait(100)
+    node.disk.fails_read = None
+    node.wait(3)
+    node.check()
+    assert_nothing_is_left(node)
+
+
+def test_a_long_wait_for_room_does_not_turn_a_short_read_error_into_damage():
+    node = journaled()
+    node.drop_unflushed()
+    refuse(node.disk, "write", "topics")
+    node.start()
+    node.wait(70)
+    node.disk.hook = None
+    errors = iter([True] * 3)
+    node.disk.fails_read = lambda path: path == frames.PATH and next(errors, False)
+    node.wait(12)
+    node.check()
+    assert_nothing_is_left(node)
+
+
+def test_a_marker_without_room_keeps_only_its_own_log_closed():
+    node = journaled()
+    node.drop_unflushed()
+    refuse(node.disk, "write", ("topics/t/0", "journal/t-1"))
+    node.start()
+    node.wait(3)
+    assert [member.log.state for member in node.members] == ["opening", "opening", "open", "open"]
+    node.disk.hook = None
+    node.wait(3)
+    node.check()
+
+
+def test_a_copy_over_an_older_copy_leaves_no_old_entries():
+    node = journaled()
+    older = {path: node.disk.durable(path) for path in (frames.PATH, inventory.entry_path(frames.FOLDER))}
+    node.members[0].truncate(3)
+    node.run()
+    node.stop()
+    node.disk.make_folder(frames.FOLDER)
+    for path, content in older.items():
+        if node.disk.size(path) < 0:
+            node.disk.write(path, 0, [content])
+    node.start()
+    node.check()
+    assert_nothing_is_left(node)
+
+
+def test_segments_are_inspected_as_a_replay_leaves_them():
+    node = journaled()
+    path = node.members[0].segment(0)
+    whole = node.disk.read(path, 0, node.members[0].log.size)
+    runs = frames.read(node.disk).runs
+    node.disk.truncate(path, runs[0].position)
+    view = inspection.as_replayed(node.disk, inspection.missing_runs(node.disk, runs))
+    assert view.size(path) == len(whole)
+    assert b"".join(view.read(path, at, 77) for at in range(0, len(whole) + 200, 77)) == whole
+
+
+@pytest.mark.parametrize(("content", "is_intact"), [(b"", True), (bytes(8), True), (b"garbage", False)])
+def test_an_index_that_a_power_cut_has_torn_is_no_damage(content, is_intact):
+    node = journaled()
+    member = node.members[0]
+    index = member.segment(0).replace(".log", ".index")
+    node.disk.write(index, 0, [content])
+    node.disk.truncate(index, len(content))
+    assert verify_folder(node.disk, member.folder).intact == is_intact
+
+
+def test_a_removal_that_was_interrupted_before_its_flush_is_finished():
+    node = journaled()
+    refuse(node.disk, "flush_folder", frames.FOLDER, errno.EMFILE)
+    node.start()
+    node.run()
+    node.disk.hook = None
+    node.wait(3)
+    node.check()
+    assert_nothing_is_left(node)
+
+
 def test_a_torn_last_frame_is_kept_and_is_no_finding():
     node = journaled()
-    node.disk.flip_bits(frames.PATH, last_frame(node) + 100)
+    node.disk.write(frames.PATH, last_frame(node) + SECTOR, [frames.blank(SECTOR, node.settings.size)])
     node.start()
     node.check()
     assert node.disk.list(cut_off.FOLDER) == ["00000001-journal"]
@@ -256,7 +379,7 @@ def test_entries_whose_retirement_the_disk_has_lost_overwrite_no_batch():
     node.disk.write(frames.PATH, 0, [old])
     node.start()
     node.check()
-    assert node.disk.list(set_aside.FOLDER) == SET_ASIDE
+    assert [log for log, _ in set_aside_segments(node)] == ["t-0"]
 
 
 def test_a_replay_replaces_garbage():
@@ -271,11 +394,12 @@ def test_a_replay_replaces_garbage():
 def test_a_replay_creates_no_segment_and_keeps_the_entries_of_a_lost_one():
     node = journaled()
     lost = node.members.pop()
+    (run,) = [run for run in frames.read(node.disk).runs if run.folder == lost.folder]
     node.disk.lose_file(lost.segment(0))
     node.start()
     node.check()
     assert lost.names(".log") == []
-    assert node.disk.list(set_aside.FOLDER) == SET_ASIDE
+    assert set_aside_segments(node) == [("t-3", run.data)]
 
 
 def test_no_content_passes_for_a_frame():
@@ -283,8 +407,9 @@ def test_no_content_passes_for_a_frame():
     forger.head = frames.Place(99, 0)
     forged = forger.add([], forger.head)[1][:40]
     disk = Node(logs=0).disk
-    for padding in range(PAGE - 80, PAGE):
-        ring = frames.Ring(1 << 20)
+    for padding in range(PAGE - 120, PAGE):
+        ring = frames.Ring(2 * PAGE)
+        disk.write("file", 0, [frames.blank(2 * PAGE, 2 * PAGE)])
         entries = [frames.Entry("topics/t/0", 0, 0, b"x" * padding + forged)]
         disk.write("file", 0, [ring.add(entries, ring.tail)[1]])
         assert frames.read(disk, "file") == (entries, False, range(0))

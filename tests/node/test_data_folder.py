@@ -224,6 +224,16 @@ def test_a_node_notices_that_its_folder_is_gone(tmp_path: Path, how: str) -> Non
     folder.close()
 
 
+def test_a_damaged_journal_is_reported_while_a_log_still_waits_for_its_replay(tmp_path: Path) -> None:
+    folder = DataFolder(tmp_path, "node1")
+    (tmp_path / "journal").mkdir()
+    (tmp_path / "journal/damaged").touch()
+    watch = DiskMonitor(folder)
+    assert wait_for(lambda: watch.set_aside) == ["journal"]
+    watch.close()
+    folder.close()
+
+
 def test_a_new_folder_is_for_its_owner_alone_and_an_old_one_keeps_its_mode(tmp_path: Path) -> None:
     shared = tmp_path / "shared"
     shared.mkdir()

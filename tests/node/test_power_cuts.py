@@ -99,12 +99,16 @@ def test_records_that_are_only_in_the_journal_are_shown_and_its_damage_is_a_find
         disk.cut_power()
         node.kill()
         disk.switch_on()
-        assert "are only in the journal; start the node" in str(CliRunner().invoke(verify, [str(node.data)]).exception)
-        in_segments = shown_values(node.data / "topics")
-        assert in_segments < sent
-        assert in_segments | shown_values(journal.parent) == sent
+        segments = b"".join(path.read_bytes() for path in node.data.glob("topics/*/*/*.log"))
+        assert not all(value.encode() in segments for value in sent)
+        verified = CliRunner().invoke(verify, [str(node.data)])
+        assert verified.exception is None, verified.output
+        (node.data / "topics" / frames.NAME).mkdir()  # only a file of this name is a journal
+        assert shown_values(node.data / "topics") == sent
+        (node.data / "topics" / frames.NAME).rmdir()
         with journal.open("r+b") as file:
             file.write(b"?")
+        assert "is damaged or lost" in str(CliRunner().invoke(show, [str(node.data)]).exception)
         intact = shown_values(journal.parent)
         node.start()
         wait_for(lambda: "the damaged journal" in str(losses(node)), 30, "the finding")

@@ -12,7 +12,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
 from zbroker.cli.errors import check_system
-from zbroker.cli.formatting import format_count
 from zbroker.cli.terminal import print_error
 from zbroker.errors import DataFolderError, ZBrokerError
 
@@ -37,8 +36,8 @@ class LogFolder(NamedTuple):
     """The topic's name, or its id if the name is not known."""
     partition: int = 0
     segment: str | None = None
-    entries: Files | None = None
-    """A journal's entries as segments, if `root` is a journal."""
+    view: Files | None = None
+    """What is read in place of the files below `root`: a journal's entries, or segments completed by them."""
 
     @property
     def title(self) -> str:
@@ -48,8 +47,8 @@ class LogFolder(NamedTuple):
     @property
     def files(self) -> Files:
         """The files below `root`."""
-        if self.entries is not None:
-            return self.entries
+        if self.view is not None:
+            return self.view
         check_system()
         from zbroker.node.disk.files import RealFiles
 
@@ -99,35 +98,47 @@ def find_journaled_logs(path: Path) -> list[LogFolder]:
     names = read_topic_names(data) if data is not None and journals else {}
     found = []
     for journal in sorted(journals):
+        if not journal.is_file() or journal.stat().st_size == len(frames.PLACEHOLDER):
+            continue
         contents = frames.read(LogFolder(journal.parent, "").files, journal.name)
         if contents.is_damaged:
-            print_error(f"{journal} is damaged, and only the records of its intact frames are shown", "warning")
+            print_error(
+                f"{journal} is damaged. Only the records of its intact frames are shown. A node's start puts these "
+                "into their topics, so do not produce them again",
+                "warning",
+            )
         entries = inspection.as_segments(contents.runs)
         for folder in sorted({run.folder for run in contents.runs}):
             _, topic_id, partition = folder.split("/")
-            found.append(LogFolder(journal, folder, names.get(topic_id, topic_id), int(partition), entries=entries))
+            found.append(LogFolder(journal, folder, names.get(topic_id, topic_id), int(partition), view=entries))
     return found
 
 
-def check_journal(folders: Sequence[LogFolder]) -> None:
-    """Raises `DataFolderError` if records of these logs are only in a journal, as after a power failure."""
+@contextlib.contextmanager
+def completed_by_journals(folders: Sequence[LogFolder]) -> Iterator[list[LogFolder]]:
+    """Yields the same logs, with the records that are only in a journal, as after a power failure.
+
+    Raises:
+        DataFolderError: at the end, if a journal is damaged or lost.
+    """
     from zbroker.broker.partitions.partition import TOPICS_FOLDER
     from zbroker.log.journal import frames, inspection
 
-    for root in dict.fromkeys(folder.root for folder in folders if folder.folder.startswith(TOPICS_FOLDER)):
+    views = {}
+    damaged = []
+    for root in dict.fromkeys(folder.root for folder in folders if folder.folder.startswith(f"{TOPICS_FOLDER}/")):
         files = LogFolder(root, "").files
         contents = frames.read(files)
-        behind = inspection.logs_behind(files, contents.runs)
-        if any(folder.root == root and folder.folder in behind for folder in folders):
-            raise DataFolderError(
-                f"the newest records of {format_count(len(behind), 'log')} are only in the journal; start the node "
-                f"and stop it, which completes the logs, or read them with `zbroker log show {root / frames.FOLDER}`"
-            )
-        if contents.is_damaged:
-            raise DataFolderError(
-                f"the journal in {root} is damaged, or a node is writing it, so the logs may lack their newest "
-                "records; start the node if it is down, stop it, and repeat the command"
-            )
+        # A journal may look damaged while a node writes it, but then it has changed by the second reading.
+        if contents.is_damaged and frames.read(files) == contents:
+            damaged.append(root)
+        views[root] = inspection.as_replayed(files, inspection.missing_runs(files, contents.runs))
+    yield [folder._replace(view=views.get(folder.root)) for folder in folders]
+    if damaged:
+        raise DataFolderError(
+            f"the journal in {damaged[0]} is damaged or lost, so the logs may lack their newest records; put an intact "
+            f"{frames.PATH} back if you have it, start the node, and see docs/recovery.md"
+        )
 
 
 def _partition_folders(path: Path) -> Iterator[Path]:

@@ -21,6 +21,7 @@ from zbroker.log.cleaner import state
 from zbroker.log.leader_epochs import LeaderEpochs
 from zbroker.log.segment import DamagedRange, ScanCursor, read_leniently, scan_file
 from zbroker.log.storage import Files
+from zbroker.log.torn_writes import has_unwritten_blocks
 from zbroker.protocol.batch import BatchHeader, payload_intact
 from zbroker.protocol.markers import StoredMarker, read_marker
 
@@ -243,12 +244,15 @@ def _check_segment(
 
 def _index_state(files: Files, folder: str, segment: SegmentReport) -> str:
     path = file_names.path(folder, segment.base, file_names.INDEX)
-    if files.size(path) < 0:
+    size = files.size(path)
+    if size < 0:
         return "missing"
     try:
         index = durable_file.load_as(files, path, indexes.MAGIC, indexes.decode)
     except UnsupportedVersion:
         return "stale"
+    if index is None and (not size or has_unwritten_blocks(files, path, 0, size)):
+        return "stale"  # an index is never flushed, so a power failure tears it on a sound disk, too
     if index is None or index.base != segment.base:
         return "corrupt"
     return "ok" if index.covered == segment.size else "stale"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 from collections.abc import Iterator, Sequence
 from itertools import combinations
@@ -13,7 +14,14 @@ import click
 from zbroker._util.text import escape_text
 from zbroker.cli.errors import CommandGroup
 from zbroker.cli.formatting import format_count, format_seconds, format_size, format_timestamp
-from zbroker.cli.log_folders import METADATA, LogFolder, check_journal, find_journaled_logs, find_logs, read_snapshot
+from zbroker.cli.log_folders import (
+    METADATA,
+    LogFolder,
+    completed_by_journals,
+    find_journaled_logs,
+    find_logs,
+    read_snapshot,
+)
 from zbroker.cli.parsing import epilog, json_option
 from zbroker.cli.terminal import on_terminal, print_json, print_line
 from zbroker.errors import DataDamaged, ZBrokerError
@@ -52,11 +60,15 @@ def show(path: Path, records: bool, as_json: bool) -> None:
     last batch may be incomplete. A transaction's batches are shown with its outcome, and their records only if it is
     committed.
     """
+    journaled = find_journaled_logs(path)
+    with completed_by_journals(find_logs(path, may_be_none=bool(journaled))) as folders:
+        _show_logs(folders + journaled, records=records, as_json=as_json)
+
+
+def _show_logs(folders: list[LogFolder], *, records: bool, as_json: bool) -> None:
     from zbroker.log.verifier import ScannedBatch, StoredMarkers, scan_segment
 
-    journaled = find_journaled_logs(path)
-    folders = find_logs(path, may_be_none=bool(journaled))
-    for folder in folders + journaled:
+    for folder in folders:
         files = folder.files
         markers = StoredMarkers(files, folder.folder)
         for segment in folder.segments():
@@ -76,7 +88,6 @@ def show(path: Path, records: bool, as_json: bool) -> None:
                 else:
                     for row in rows or ():
                         click.echo(_record_line(row))
-    check_journal(folders)
 
 
 def _batch_line(found: ScannedBatch | DamagedRange) -> str:
@@ -214,9 +225,13 @@ def verify(paths: tuple[Path, ...], as_json: bool) -> None:
     The exit status is 1 if a log is damaged, or if replicas differ. Stop the nodes first: a batch that is being written
     looks damaged. If a node did not stop gracefully, replicas may differ in records that were not committed.
     """
-    folders = [(path, folder) for path in paths for folder in find_logs(path)]
-    check_journal([folder for _, folder in folders])
-    found = [VerifiedLog(path, folder, _verify(folder)) for path, folder in folders]
+    with contextlib.ExitStack() as stack:
+        logs = [(path, stack.enter_context(completed_by_journals(find_logs(path)))) for path in paths]
+        found = [VerifiedLog(path, folder, _verify(folder)) for path, folders in logs for folder in folders]
+        _report(paths, found, as_json=as_json)
+
+
+def _report(paths: tuple[Path, ...], found: list[VerifiedLog], *, as_json: bool) -> None:
     pairs = compare_replicas(found) if len(paths) > 1 else []
     if as_json:
         reports = [one.report for one in found]

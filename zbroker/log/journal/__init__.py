@@ -15,11 +15,11 @@ entry, or the journal is removed. The invariants are:
 5. A frame overwrites only frames whose entries are retired.
 6. A log is recovered only after its entries are replayed, flushed and retired.
 7. A replay can be interrupted and repeated. It creates no segment, and overwrites no other intact batch.
-8. A journal whose live entries cannot all be read and replayed is set aside, which is a finding.
+8. A journal that is damaged or lost is set aside, and so are entries that fit no segment. Each is a finding.
 
 `journal` decides which way a write takes (1, 2), `retirement` when entries are retired (3, 4), `frames` where a frame
 lies (5), and `replay_gate` when a log may open (6). These decisions read no clock and open no file. `requests` and
 `replay` (7, 8) do the file work.
 
-The journal is created when it is first needed. A replay and a clean stop remove it.
+The journal is created when it is first needed. A replay and a clean stop remove it, and leave a placeholder.
 """

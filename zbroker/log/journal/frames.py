@@ -1,8 +1,11 @@
-"""The journal's file: a ring of numbered frames, which has a fixed size and is filled with zeros in advance.
+"""The journal's file: a ring of numbered frames, which has a fixed size and is filled with blank sectors in advance.
 
-Each frame begins on a new page, so that a torn write cannot harm the frame before it. Its further pages begin with a
+Each frame begins on a new page, so that a torn write cannot harm the frame before it. Its further sectors begin with a
 zero byte, so that no record's content can pass for the beginning of a frame. The intact frame with the highest number
 says which frames are live. Frames with lower numbers are of earlier laps.
+
+Each sector ends with its own CRC-32C, which is seeded with the file's size. A torn write mixes old and new sectors,
+and leaves each sector intact. So a wrong CRC shows damage even in the last frame, and also that the file was shortened.
 
 A frame's layout, little-endian: 4 B magic, u64 number, u64 number of the first live frame, u32 length of the body,
 u32 CRC-32C of the 24 bytes before it and the body; then the body, which is a MessagePack array of entries.
@@ -15,20 +18,24 @@ from typing import NamedTuple
 
 import msgspec
 
-from zbroker.log import file_names
+from zbroker.log import file_names, inventory
 from zbroker.log.segment import read_leniently
-from zbroker.log.storage import Files, watch_reads
+from zbroker.log.storage import Files
+from zbroker.log.torn_writes import SECTOR
 from zbroker.log.unused_space import PAGE, round_up_to_page
 from zbroker.protocol.batch import crc32c
 
 FOLDER = "journal"
 NAME = "frames"
 PATH = f"{FOLDER}/{NAME}"
+PLACEHOLDER = b"no frames\n"
+"""What is left of a removed journal. If the data folder is copied over an older copy, this replaces the old frames."""
 
 _MAGIC = b"ZBJF"
 _HEAD = struct.Struct("<4sQQI")
 _CRC = struct.Struct("<I")
 _BODY_AT = _HEAD.size + _CRC.size
+_SECTOR_CONTENT = SECTOR - _CRC.size
 _ENTRY_OVERHEAD = 32
 """The most bytes that an entry needs beside its folder and its data."""
 
@@ -83,7 +90,7 @@ class Ring:
 
     def add(self, entries: list[Entry], first_live: Place) -> tuple[int, bytes]:
         """Returns the next frame's position in the file, and its bytes."""
-        frame = _encode(self.head.number, first_live.number, entries)
+        frame = _encode(self.head.number, first_live.number, entries, self._size)
         start = self._start_of(len(frame))
         self.head = Place(self.head.number + 1, start + len(frame))
         assert self.head.distance - self.tail.distance <= self._size, "a live frame would be overwritten"
@@ -95,18 +102,29 @@ class Ring:
 
 
 def _frame_length(body_length: int) -> int:
-    further_pages = len(range(PAGE, _BODY_AT + body_length, PAGE - 1))
-    return (1 + further_pages) * PAGE
+    further_sectors = len(range(_SECTOR_CONTENT, _BODY_AT + body_length, _SECTOR_CONTENT - 1))
+    return round_up_to_page((1 + further_sectors) * SECTOR)
 
 
-def _encode(number: int, first_live: int, entries: list[Entry]) -> bytes:
+def blank(length: int, file_size: int) -> bytes:
+    """Returns sectors that belong to no frame."""
+    return _sector(b"", file_size) * (length // SECTOR)
+
+
+def _sector(content: bytes, file_size: int) -> bytes:
+    content = content.ljust(_SECTOR_CONTENT, b"\0")
+    return content + _CRC.pack(crc32c(content, file_size))
+
+
+def _encode(number: int, first_live: int, entries: list[Entry], file_size: int) -> bytes:
     body = msgspec.msgpack.encode(entries)
     head = _HEAD.pack(_MAGIC, number, first_live, len(body))
     content = head + _CRC.pack(crc32c(body, crc32c(head))) + body
-    further = [content[at : at + PAGE - 1] for at in range(PAGE, len(content), PAGE - 1)]
-    frame = b"\0".join([content[:PAGE], *further])
+    step = _SECTOR_CONTENT - 1
+    further = [b"\0" + content[at : at + step] for at in range(_SECTOR_CONTENT, len(content), step)]
+    frame = b"".join([_sector(part, file_size) for part in (content[:_SECTOR_CONTENT], *further)])
     # The system would have to read a page that is written only in part.
-    return frame.ljust(round_up_to_page(len(frame)), b"\0")
+    return frame + blank(-len(frame) % PAGE, file_size)
 
 
 class Contents(NamedTuple):
@@ -114,7 +132,7 @@ class Contents(NamedTuple):
 
     Attributes:
         runs: the live entries. Entries that continue each other in a segment are joined.
-        is_damaged: a live frame is missing, or a part of the file is unreadable.
+        is_damaged: the file or a live frame is missing, or a sector is unreadable or has changed.
         torn: the positions of an incomplete last frame; empty if there is none.
     """
 
@@ -123,20 +141,28 @@ class Contents(NamedTuple):
     torn: range
 
 
+def is_absent(files: Files) -> bool:
+    """Returns whether a data folder has no journal, and has not lost a journal either."""
+    size = files.size(PATH)
+    return size == len(PLACEHOLDER) or (size < PAGE and not inventory.is_listed(files, FOLDER))
+
+
 def read(files: Files, path: str = PATH) -> Contents:
     """Reads a journal's file."""
-    errors: list[OSError] = []
-    files = watch_reads(files, lambda _, error: errors.append(error))
     size = files.size(path)
+    data = read_leniently(files, path, 0, size) if size >= PAGE else b""
+    size = len(data)
+    if size < PAGE:
+        return Contents([], path != PATH or not is_absent(files), range(0))
     bodies: dict[int, bytes] = {}
     broken: dict[int, range] = {}
     live = range(0)
     for position in range(0, size - PAGE + 1, PAGE):
-        magic, number, first_live, length = _HEAD.unpack(read_leniently(files, path, position, _HEAD.size))
+        magic, number, first_live, length = _HEAD.unpack_from(data, position)
         if magic != _MAGIC:
             continue
         place = range(position, min(size, position + _frame_length(length)))
-        body = _intact_body(read_leniently(files, path, position, len(place)), length)
+        body = _intact_body(data[position : place.stop], length)
         if body is None:
             broken[number] = place
             continue
@@ -145,14 +171,18 @@ def read(files: Files, path: str = PATH) -> Contents:
             live = range(first_live, number + 1)
     intact = [bodies[number] for number in live if number in bodies]
     # A frame is begun only after the frame before it is flushed.
-    is_damaged = bool(errors) or len(intact) < len(live) or live.stop + 1 in broken
+    is_damaged = len(intact) < len(live) or live.stop + 1 in broken or _has_bad_sector(data)
     return Contents(_join_entries(intact), is_damaged, broken.get(live.stop, range(0)))
 
 
+def _has_bad_sector(data: bytes) -> bool:
+    sectors = (data[at : at + SECTOR] for at in range(0, len(data), SECTOR))
+    return any(sector != _sector(sector[:_SECTOR_CONTENT], len(data)) for sector in sectors)
+
+
 def _intact_body(frame: bytes, length: int) -> bytes | None:
-    content = bytearray(frame)
-    del content[PAGE::PAGE]
-    body = bytes(content[_BODY_AT : _BODY_AT + length])
+    further = [frame[at + 1 : at + _SECTOR_CONTENT] for at in range(SECTOR, len(frame), SECTOR)]
+    body = b"".join([frame[_BODY_AT:_SECTOR_CONTENT], *further])[:length]
     (crc,) = _CRC.unpack_from(frame, _HEAD.size)
     return body if crc32c(body, crc32c(frame[: _HEAD.size])) == crc else None
 

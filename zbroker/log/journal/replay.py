@@ -9,15 +9,26 @@ from __future__ import annotations
 from typing import ClassVar
 
 from zbroker.errors import LimitReached, ZBrokerError
-from zbroker.log import cut_off, inventory, os_errors, set_aside
+from zbroker.log import cut_off, file_names, inventory, os_errors, set_aside
 from zbroker.log.journal import frames
 from zbroker.log.journal.frames import FOLDER, NAME, PATH, Entry
 from zbroker.log.journal.requests import JournalRequest, flush_segments, remove_journal
 from zbroker.log.segment import DamagedRange, ScanCursor, read_leniently, scan_file
 from zbroker.log.segment_copies import SegmentPart, flush_names, log_name
-from zbroker.log.storage import DiskEvidence, Files, ReadFailed, watch_lookups
+from zbroker.log.storage import (
+    DiskEvidence,
+    Files,
+    ReadFailed,
+    read_failed,
+    watch_lookups,
+    watch_reads,
+    without_bad_blocks,
+)
+from zbroker.log.unused_space import PAGE
+from zbroker.protocol.batch import crc32c, read_header
 
-_DAMAGE_MARKER = f"{FOLDER}/damaged"
+DAMAGE_MARKER = f"{FOLDER}/damaged"
+"""Stands for the damage, also as a finding, until all logs are replayed and the journal can be set aside."""
 
 
 class Replay(JournalRequest):
@@ -25,9 +36,11 @@ class Replay(JournalRequest):
 
     Attributes:
         only: the folders of the logs that an earlier try has left, or None. The other logs may be open.
+        accepts_bad_frames: `accepts_bad_blocks` holds for the journal's own file, too.
     """
 
     only: frozenset[str] | None = None
+    accepts_bad_frames: bool = False
 
     disk_evidence: ClassVar[DiskEvidence] = "work"
 
@@ -40,33 +53,41 @@ class Replay(JournalRequest):
         """
         files = watch_lookups(files, optional=None)
         with os_errors.raising_limits(PATH):
-            if files.size(PATH) >= 0:
+            if not frames.is_absent(files):
                 return self._replay(files)
-            if FOLDER in files.list(""):  # a crash has interrupted its creation or removal
+            if _has_leftovers(files):
                 remove_journal(files)
         return {}
 
+    def _read(self, files: Files) -> frames.Contents:
+        if not self.accepts_bad_frames:
+            return frames.read(without_bad_blocks(files))
+        errors: list[OSError] = []
+        contents = frames.read(watch_reads(files, lambda _, error: errors.append(error)))
+        if errors and len(errors) > files.size(PATH) // PAGE:
+            raise read_failed(PATH, errors[0])  # no page is readable, so this is an outage, and not a bad block
+        return contents
+
     def _replay(self, files: Files) -> dict[str, ZBrokerError]:
-        contents = frames.read(files)
+        contents = self._read(files)
         runs = [run for run in unretired(files, contents.runs) if self.only is None or run.folder in self.only]
-        is_damaged = contents.is_damaged or files.size(_DAMAGE_MARKER) >= 0
-        by_segment: dict[tuple[str, str], list[Entry]] = {}
-        for run in runs:
-            by_segment.setdefault((run.folder, run.path), []).append(run)
+        is_damaged = contents.is_damaged or files.size(DAMAGE_MARKER) >= 0
         written = []
         failed: dict[str, ZBrokerError] = {}
-        for (folder, path), segment_runs in by_segment.items():
+        for path, segment_runs in by_segment(runs).items():
+            folder = file_names.parent(path)
             try:
-                if _write_back(files, path, segment_runs):
+                if fits(files, path, segment_runs):
+                    _write_back(files, segment_runs)
                     written.append(path)
                 elif inventory.is_listed(files, folder):  # else it was deleted while it could not be replayed
-                    is_damaged = True
+                    _set_runs_aside(files, segment_runs)
             except (OSError, ReadFailed) as error:
                 failed[folder] = _reason(path, error)
         flush_segments(files, written)
         if failed:
-            _mark_replayed(files, {run.folder for run in runs} - failed.keys(), is_damaged=is_damaged)
-            return failed
+            replayed = {run.folder for run in runs} - failed.keys()
+            return failed | _mark_replayed(files, replayed, is_damaged=is_damaged)
         if is_damaged:
             _set_aside(files)
         else:
@@ -75,34 +96,57 @@ class Replay(JournalRequest):
         return {}
 
 
+def _has_leftovers(files: Files) -> bool:
+    """Returns whether a creation or a removal was interrupted, or an older copy of the data folder has left files."""
+    if files.size(PATH) != len(frames.PLACEHOLDER):
+        return FOLDER in files.list("")  # only the placeholder proves that the removal is flushed
+    return files.list(FOLDER) != [NAME] or inventory.is_listed(files, FOLDER)
+
+
 def unretired(files: Files, runs: list[Entry]) -> list[Entry]:
     """Returns the entries of the logs that have no marker."""
     markers = set(files.list(FOLDER))
     return [run for run in runs if _marker_name(run.folder) not in markers]
 
 
+def by_segment(runs: list[Entry]) -> dict[str, list[Entry]]:
+    """Returns the entries by the paths of their segments."""
+    grouped: dict[str, list[Entry]] = {}
+    for run in runs:
+        grouped.setdefault(run.path, []).append(run)
+    return grouped
+
+
 def _marker_name(folder: str) -> str:
     return f"{log_name(folder)}.replayed"
 
 
-def _mark_replayed(files: Files, folders: set[str], *, is_damaged: bool) -> None:
+def _mark_replayed(files: Files, folders: set[str], *, is_damaged: bool) -> dict[str, ZBrokerError]:
+    """Writes the markers. Returns the logs whose markers a limit has refused: only these have to stay closed."""
     files.flush(PATH)  # a killed process may have left the last frame in the cache, and it may retire further logs
     if is_damaged:
-        files.write(_DAMAGE_MARKER, 0, [])
+        files.write(DAMAGE_MARKER, 0, [])
         files.flush_folder(FOLDER)
+    refused: dict[str, ZBrokerError] = {}
     for folder in sorted(folders):
-        files.write(f"{FOLDER}/{_marker_name(folder)}", 0, [])
+        try:
+            with os_errors.raising_limits(FOLDER):
+                files.write(f"{FOLDER}/{_marker_name(folder)}", 0, [])
+        except os_errors.LIMIT_ERRORS as error:
+            refused[folder] = error
     files.flush_folder(FOLDER)
+    return refused
 
 
-def _write_back(files: Files, path: str, runs: list[Entry]) -> bool:
-    """Writes entries into their segment. Returns False if the segment is missing, or is another segment by now."""
-    if files.size(path) < 0 or _has_other_batches(files, path, runs):
-        return False
+def fits(files: Files, path: str, runs: list[Entry]) -> bool:
+    """Returns False if the segment of these entries is missing, or is another segment by now."""
+    return files.size(path) >= 0 and not _has_other_batches(files, path, runs)
+
+
+def _write_back(files: Files, runs: list[Entry]) -> None:
     # Equal bytes are written, too: after a failed flush, the cache may have pages that the disk lacks.
     for run in runs:
-        files.write_back(path, run.position, run.data)
-    return True
+        files.write_back(run.path, run.position, run.data)
 
 
 def _has_other_batches(files: Files, path: str, runs: list[Entry]) -> bool:
@@ -143,9 +187,23 @@ def _reason(path: str, error: OSError | ReadFailed) -> ZBrokerError:
     )
 
 
+def _set_runs_aside(files: Files, runs: list[Entry]) -> None:
+    """Saves entries as segments. The folder is named after their content, so a repeated replay adds no second copy."""
+    for run in runs:
+        folder = f"{set_aside.FOLDER}/{log_name(run.folder)}-{FOLDER}-{crc32c(run.data)}"
+        path = file_names.path(folder, read_header(run.data).base_offset, file_names.LOG)
+        files.make_folder(folder)
+        files.write_back(path, 0, run.data)
+        files.flush(path)
+        flush_names(files, folder)
+
+
 def _set_aside(files: Files) -> None:
     folder = set_aside.new_folder(files, FOLDER, "damaged")
     files.make_folder(folder)
     flush_names(files, folder)
-    files.rename(PATH, f"{folder}/{NAME}")
+    try:
+        files.rename(PATH, f"{folder}/{NAME}")
+    except FileNotFoundError:
+        files.write(f"{folder}/{NAME}", 0, [])  # the journal is lost, and the finding needs a file
     files.flush_folder(folder)

@@ -28,6 +28,8 @@ class ReplayGate:
         self._held: list[StorageRequest] = []
         self._deletions: set[StorageRequest] = set()
         self._failing_since: int | None = None
+        self._unreadable_since: int | None = None
+        """Since when each try has failed to read the journal itself."""
         self._next_try = 0
 
     @property
@@ -46,10 +48,13 @@ class ReplayGate:
         """Begins a try if it is due."""
         if self.is_replaying or self._deletions or now < self._next_try:
             return
-        patience = read_retries.RECOVERY_TRIES * read_retries.INTERVAL_MS
-        has_lasted = self._failing_since is not None and now - self._failing_since >= patience
         self.is_replaying = True
-        self._storage.submit(Replay(only=self._left, accepts_bad_blocks=has_lasted))
+        replay = Replay(
+            only=self._left,
+            accepts_bad_blocks=_has_lasted(self._failing_since, now),
+            accepts_bad_frames=_has_lasted(self._unreadable_since, now),
+        )
+        self._storage.submit(replay)
 
     def on_done(self, request: StorageRequest) -> None:
         """Notes that a log's request has ended."""
@@ -64,6 +69,10 @@ class ReplayGate:
             self._left = frozenset(errors)
         if self._failing_since is None:
             self._failing_since = now
+        if completion.is_read_error and self._unreadable_since is None:
+            self._unreadable_since = now
+        elif not completion.is_read_error and not completion.request.skipped_error:
+            self._unreadable_since = None
         refused = []
         for request in self._held:
             error = errors.get(request.owner, completion.error)
@@ -75,3 +84,7 @@ class ReplayGate:
             self._storage.submit(request)
         self._held.clear()
         return refused
+
+
+def _has_lasted(since: int | None, now: int) -> bool:
+    return since is not None and now - since >= read_retries.RECOVERY_TRIES * read_retries.INTERVAL_MS

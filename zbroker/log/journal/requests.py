@@ -5,8 +5,8 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Callable
 
-from zbroker.log import durable_file, file_names, os_errors
-from zbroker.log.journal.frames import FOLDER, PATH
+from zbroker.log import durable_file, file_names, inventory, os_errors
+from zbroker.log.journal.frames import FOLDER, PATH, PLACEHOLDER, blank
 from zbroker.log.storage import Files, Lane, StorageRequest
 from zbroker.log.write_requests import Write
 
@@ -37,15 +37,16 @@ class CreateJournal(JournalRequest):
             try:
                 files.make_folder(FOLDER)
                 for position in range(0, self.size, _FILL_STEP):
-                    files.write(temporary, position, [bytes(min(_FILL_STEP, self.size - position))])
+                    files.write(temporary, position, [blank(min(_FILL_STEP, self.size - position), self.size)])
                 files.flush(temporary)
                 self.raise_format()
                 files.rename(temporary, PATH)
                 files.flush_folder(FOLDER)
                 files.flush_folder("")
-            except OSError:
+                inventory.add(files, FOLDER)
+            except (OSError, *os_errors.LIMIT_ERRORS):
                 with contextlib.suppress(OSError):
-                    files.remove_folder(FOLDER)
+                    remove_journal(files)
                 raise
 
 
@@ -107,9 +108,15 @@ def flush_segments(files: Files, paths: list[str]) -> None:
 
 
 def remove_journal(files: Files) -> None:
-    """Removes the journal's folder for good."""
+    """Removes the frames and a replay's markers for good, and leaves the placeholder if there is room."""
+    durable_file.remove(files, inventory.entry_path(FOLDER))
+    with contextlib.suppress(FileNotFoundError):
+        files.flush_folder(inventory.FOLDER)  # else a crash could make the journal look lost
     durable_file.remove(files, PATH)
     with contextlib.suppress(FileNotFoundError):
         files.flush_folder(FOLDER)  # else a crash could bring back the frames without a replay's markers
     files.remove_folder(FOLDER)
     files.flush_folder("")
+    with contextlib.suppress(OSError):
+        files.make_folder(FOLDER)
+        files.write(PATH, 0, [PLACEHOLDER])
