@@ -113,7 +113,7 @@ class Groups:
 
 def a_commit_whose_answer_is_lost() -> Groups:
     """It is carried out; its member is out by the time that it can ask again, and another has gone on."""
-    groups = Groups()
+    groups = Groups(seed=2)  # not every seed gets there; the mutation below shows that this seed does
     network, checks = groups.cluster.network, groups.invariants.groups.checks
     first = groups.join("m1", commits=1.0)  # the application commits, at each of its calls
     groups.share(first)

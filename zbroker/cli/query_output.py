@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 import itertools
 import os
+import re
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -24,6 +25,7 @@ ROWS_AT_ONCE = 2048
 TABLE_ROWS_MAX = 1000
 """A table's rows have to be in memory, since all of them decide how wide a column is."""
 
+_STRING_OR_NAN = re.compile(r'"(?:[^"\\]++|\\.)*+"|-?(NaN|Infinity)')
 _NUMBERS = ("TINYINT", "SMALLINT", "INTEGER", "BIGINT", "HUGEINT", "FLOAT", "DOUBLE", "DECIMAL")
 
 
@@ -47,7 +49,8 @@ def write_csv(result: duckdb.DuckDBPyRelation, before_output: Callable[[], None]
     for rows in _pages(_as_texts(result), ROWS_AT_ONCE, before_output):
         for row in rows:
             pairs = zip(converters, row, strict=True)
-            lines.append(",".join("" if cell is None else convert(cell) for convert, cell in pairs))
+            line = ",".join("" if cell is None else convert(cell) for convert, cell in pairs)
+            lines.append(line or '""')  # readers skip a blank line
         terminal.write("".join(f"{line}\n" for line in lines).encode(), [])
         lines = []
 
@@ -61,7 +64,14 @@ def write_json(result: duckdb.DuckDBPyRelation, before_output: Callable[[], None
             value = f"if(isfinite(#{number}), {value}, to_json(#{number}::varchar))"
         pairs.append(f"{literal(name)}, {value}")
     for rows in _pages(result.project(f"json_object({', '.join(pairs)})::varchar"), ROWS_AT_ONCE, before_output):
-        terminal.write(b"".join(escape_json(line.encode()) + b"\n" for (line,) in rows), [])
+        terminal.write(b"".join(escape_json(_with_quoted_nan(line).encode()) + b"\n" for (line,) in rows), [])
+
+
+def _with_quoted_nan(line: str) -> str:
+    """Returns JSON with strings for NaN and infinity, which DuckDB leaves bare within lists and objects."""
+    if "NaN" not in line and "Infinity" not in line:
+        return line
+    return _STRING_OR_NAN.sub(lambda found: f'"{float(found[0])}"' if found[1] else found[0], line)
 
 
 def write_parquet(result: duckdb.DuckDBPyRelation, path: Path) -> None:
@@ -73,7 +83,8 @@ def write_parquet(result: duckdb.DuckDBPyRelation, path: Path) -> None:
 @contextlib.contextmanager
 def replacing(path: Path) -> Iterator[Path]:
     """Yields a temporary path, whose file replaces `path` if the block succeeds."""
-    unfinished = path.absolute().with_name(f".{path.name}.{os.getpid()}")
+    path = path.resolve()  # a symbolic link stays, and its target is replaced
+    unfinished = path.with_name(f".{path.name}.{os.getpid()}")
     try:
         yield unfinished
         unfinished.replace(path)
@@ -95,7 +106,8 @@ def _distinct(names: list[str]) -> list[str]:
     """Returns the names, with a number behind each that is repeated."""
     distinct: list[str] = []
     for name in names:
-        candidates = itertools.chain([name], (f"{name}_{number}" for number in itertools.count(2)))
+        numbered = (f"{name}_{number}" for number in itertools.count(2))
+        candidates = itertools.chain([name], (one for one in numbered if one not in names))
         distinct.append(next(one for one in candidates if one not in distinct))
     return distinct
 

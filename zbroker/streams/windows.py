@@ -28,6 +28,8 @@ OVERLAP_MAX = 10_000
 DURATION_MAX = 365_000 * DAY
 _FIRST_MONDAY = 4 * DAY
 _MEAN_MONTH = round(30.436875 * DAY)
+_SAMPLE_TIMES = range(56 * 365 * DAY, 57 * 365 * DAY, 61 * DAY)
+"""Times in all seasons of 2026."""
 _EPOCH = datetime(1970, 1, 1)
 _MS = timedelta(milliseconds=1)
 
@@ -169,6 +171,14 @@ class SessionWindows(msgspec.Struct, frozen=True):
 Windows = FixedWindows | CalendarWindows | SessionWindows
 
 
+def splits(later: Windows, earlier: Windows) -> bool:
+    """Returns whether a boundary of the later windows lies inside a tumbling earlier window, in a sample year."""
+    if isinstance(later, SessionWindows) or isinstance(earlier, SessionWindows) or earlier.overlap:
+        return False
+    panes = map(later.pane, _SAMPLE_TIMES)
+    return any(earlier.pane(bound).start != bound for pane in panes for bound in (pane.start, pane.end))
+
+
 def describe(kind: str, **options: int | str) -> str:
     """Options for a fingerprint, whose numbers are durations.
 
@@ -230,6 +240,8 @@ def hopping(
         hopping("24h", every="8h", offset="6h", tz="Europe/Berlin")  # the last three shifts
 
     `grace`, `tz` and `offset` are the same as for `tumbling`. Raises `InvalidApp` if `every` is longer than `size`.
+
+    If `every` is whole weeks, pass `tz` to begin on Mondays. Without `tz`, windows begin on Thursdays, as 1970 did.
     """
     shift = milliseconds("offset", offset)
     wait = milliseconds("grace", grace)

@@ -2,6 +2,7 @@
 
 import subprocess
 import sys
+from time import tzset
 
 import pytest
 from support.fakebroker import FakeBroker
@@ -9,6 +10,9 @@ from support.patience import PATIENCE
 from support.tools import missing
 
 from zbroker import Consumer, InvalidRequest, Producer, SerializationError
+from zbroker.client.admin.admin import parse_offset_spec
+from zbroker.client.consumer.consumer_settings import parse_start
+from zbroker.client.logger import log
 from zbroker.client.serializers import deserializer, make_serializer
 
 START = 1_700_000_000_000
@@ -107,3 +111,52 @@ def test_a_pools_workers_send_their_last_records(broker, tmp_path, method):
     script.write_text(POOL)
     subprocess.run([sys.executable, script, broker.server, method], check=True, timeout=PATIENCE)
     assert sorted(int(record.value) for record in stored(broker)) == list(range(40))
+
+
+def test_a_generator_may_yield_one_object_again(broker):
+    def changing(item):
+        for number in b"ab":
+            item[0] = number
+            yield item
+
+    with Producer(broker.server, serializer="json") as producer:
+        producer.send_many("t", changing([0]), changing(bytearray(1)))
+    assert [(record.key, record.value) for record in stored(broker)] == [(b"a", b"[97]"), (b"b", b"[98]")]
+
+
+@pytest.mark.parametrize("keys", [None, ["a", "b"]])
+def test_matching_a_set_by_position_warns(broker, caplog, keys):
+    with Producer(broker.server) as producer:
+        producer.send_many("t", {"a", "b"}, keys)
+    log.flush(PATIENCE)
+    assert ("a set has no order" in caplog.text) == bool(keys)
+
+
+def test_an_async_callback_is_reported(broker, caplog):
+    async def callback(*_):
+        pass
+
+    with Producer(broker.server) as producer:
+        producer.send("t", "a", on_delivery=callback)
+    log.flush(PATIENCE)
+    assert "async on_delivery was not run" in caplog.text
+
+
+@pytest.fixture
+def two_hours_east():
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("TZ", "EET-2")
+        tzset()
+        yield
+    tzset()
+
+
+@pytest.mark.tools
+@pytest.mark.usefixtures("two_hours_east")
+@pytest.mark.parametrize("parse", [parse_start, parse_offset_spec])
+def test_consumers_and_admins_read_times_alike(pandas, parse):
+    assert parse(pandas.Timestamp("2023-11-15 00:13:20")) == ("time", START)
+    assert parse(pandas.Timestamp("2004-06-01 00:00:00.001Z")) == ("time", 1_086_048_000_001)
+    assert parse(("time", pandas.Series([START]).max())) == ("time", START)
+    with pytest.raises(InvalidRequest, match="NaT"):
+        parse(pandas.NaT)
