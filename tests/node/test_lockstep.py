@@ -130,6 +130,6 @@ def test_syncfs_is_never_believed_again_after_an_error(flush, monkeypatch):
 def test_a_syncfs_that_takes_long_is_not_waited_for(flush, monkeypatch):
     ended = threading.Event()
     monkeypatch.setattr(file_system_flush, "syncfs", lambda _: ended.wait())
-    monkeypatch.setattr(file_system_flush, "WAIT_A_FILE_S", 0)
+    monkeypatch.setattr(file_system_flush, "WAIT_MAX_S", 0)
     assert not flush()
     ended.set()

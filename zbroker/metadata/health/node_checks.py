@@ -286,7 +286,7 @@ def records_set_aside(facts: NodeFacts) -> Iterator[Problem]:
             facts.node,
             f"acknowledged records of {', '.join(names[:NAMES_SHOWN])}{more} may be lost: {facts.node} had records "
             "that it could not read at its start, or that a leader lacked or could not read. Check the disks. "
-            f"The records are in the folder {set_aside.FOLDER} in the data folder of {facts.node}. Save what you need, "
+            f"What is left is in the folder {set_aside.FOLDER} in the data folder of {facts.node}. Save what you need, "
             "and then remove that folder",
             f"zbroker log show DATA/{set_aside.FOLDER} --records",
         )

@@ -12,6 +12,7 @@ from pathlib import Path
 
 FILES_MIN = 4
 """The fewest files that are worth it."""
+WAIT_S = 0.25
 WAIT_A_FILE_S = 0.02
 WAIT_MAX_S = 2.0
 """How long `syncfs` is waited for. It writes other programs' files, too, and these may be large."""
@@ -50,7 +51,7 @@ class FileSystemFlush:
         except OSError:
             return False
         with self._lock:
-            return self._flush_within(min(WAIT_A_FILE_S * len(paths), WAIT_MAX_S))
+            return self._flush_within(min(WAIT_S + WAIT_A_FILE_S * len(paths), WAIT_MAX_S))
 
     def _flush_within(self, seconds: float) -> bool:
         if self._thread is not None and self._thread.is_alive():

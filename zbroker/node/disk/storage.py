@@ -52,14 +52,18 @@ INLINE_PAUSE_S, INLINE_PAUSE_MAX_S = 1.0, 60.0
 class ThreadedStorage:
     """Runs disk requests, and collects their completions. Only the reactor's thread may call it."""
 
-    def __init__(self, files: Files, clock: Callable[[], float] = time.monotonic) -> None:
+    def __init__(
+        self, files: Files, clock: Callable[[], float] = time.monotonic, *, shares_flushes: bool = False
+    ) -> None:
         """
         Args:
             files: the files that the requests work on.
             clock: returns seconds; measures the quick requests.
+            shares_flushes: the file system can flush many files at once. Without that, `lockstep` gains nothing.
         """
         self._files = files
         self._clock = clock
+        self._shares_flushes = shares_flushes
         self._inline: deque[StorageRequest] = deque()
         self._written_now: set[str] = set()
         """The logs that have written at once in this turn."""
@@ -87,7 +91,7 @@ class ThreadedStorage:
         if request.may_run_inline:
             self._inline.append(request)
             return
-        if request.shares_flushes and request.lane != "metadata":
+        if self._shares_flushes and request.shares_flushes and request.lane != "metadata":
             self._sharing.add(request)
             if len(self._sharing) > LOCKSTEP_FROM:
                 self._on_threads += 1
