@@ -131,3 +131,39 @@ def test_a_start_needs_a_fresh_grant_and_a_freeze_does_not_extend_the_lease():
     assert machine.tick(9) == "running"
     assert machine.tick(35) == "stopping"
     assert machine.life.kill_at(machine.orders) == 40
+
+
+@pytest.mark.parametrize("is_requested", [False, True])
+@pytest.mark.parametrize("error", [HOUR, 3650 * DAY])
+def test_an_extra_start_on_a_clock_that_is_behind_makes_no_run_due_again(error, is_requested):
+    machine = Machine()
+    machine.tick(2 * HOUR)
+    if is_requested:
+        machine.end()
+    machine.boot(2 * HOUR - error)
+    assert machine.tick(machine.now, restarts=int(is_requested), schedules_from=machine.now) == "running"
+    machine.end()
+    assert machine.tick(3 * HOUR) == "pending"
+    assert machine.tick(DAY + 2 * HOUR) == "running"
+
+
+@pytest.mark.parametrize("orders", [{"is_closing": True}, {"is_stopped": True}, {}], ids=["node", "user", "timeout"])
+def test_a_stop_of_the_processes_that_a_run_has_left_does_not_change_its_outcome(orders):
+    machine = Machine(timeout=10_000)
+    machine.tick(2 * HOUR)
+    machine.life.on_program_exited()
+    assert machine.tick(2 * HOUR + 10, **orders) == "stopping"
+    machine.end()
+    machine.boot(3 * HOUR)
+    assert machine.tick(3 * HOUR, is_stopped=False) == "pending"
+    assert machine.failure() is None
+
+
+def test_a_stop_during_a_restart_leaves_no_run_to_catch_up_on():
+    machine = Machine(catch_up=False)
+    machine.tick(2 * HOUR)
+    machine.tick(2 * HOUR, restarts=1)
+    machine.tick(2 * HOUR, is_stopped=True)
+    machine.end(-15)
+    machine.tick(2 * HOUR)
+    assert machine.tick(9 * HOUR, is_stopped=False) == "pending"

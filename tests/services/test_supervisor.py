@@ -197,3 +197,12 @@ def test_a_damaged_file_of_last_runs_is_a_failure_until_a_run_succeeds(supervise
     assert "unknown outcome" in wait_for(supervisor.failing, PATIENCE)[0].last_exit
     supervisor.restart("backup")
     copy_of(supervisor, lambda copy: copy.state == "scheduled")
+
+
+def test_an_outcome_that_could_not_be_written_is_written_later(supervise, tmp_path):
+    supervisor = supervise(backup={"command": "mkdir services.partial", "schedule": "@yearly"})
+    supervisor.restart("backup")
+    wait_for(lambda: not supervisor._surroundings.last_runs.is_written, PATIENCE)
+    (tmp_path / "services.partial").rmdir()
+    wait_for(supervisor.stop, PATIENCE)
+    assert LastRuns(tmp_path, None).get("backup").status == 0

@@ -27,9 +27,14 @@ SPARE_RUNS = 4
 
 
 class LastRuns:
-    """The file, which the constructor reads. Only `get` never blocks."""
+    """The file, which the constructor reads. Only `get` never blocks.
+
+    Attributes:
+        is_written: False from a failed write until the next successful `save`.
+    """
 
     def __init__(self, folder: Path, report: ReportEvent) -> None:
+        self.is_written = True
         self._file = folder / FILE
         self._report = report
         self._lock = threading.Lock()
@@ -68,7 +73,11 @@ class LastRuns:
             if not self._replace(content.ljust(RUN_BYTES * (len(runs) + SPARE_RUNS))):
                 self._overwrite(content)
         except OSError as error:
-            self._report("service_runs_unknown", file=str(self._file), error=error.strerror)
+            if self.is_written:
+                self._report("service_runs_unknown", file=str(self._file), error=error.strerror)
+            self.is_written = False
+        else:
+            self.is_written = True
 
     def _replace(self, content: bytes) -> bool:
         """Replaces the file atomically. Returns False if the disk has no room for a second file."""

@@ -112,6 +112,7 @@ class Lifecycle:
         self._restarts_served = 0
         self._is_next_a_restart = False
         self._stop_reason: StopReason | None = None
+        self._has_run_ended = False
         self._stopped_at = math.inf
         self._held_up_since = math.inf
 
@@ -176,17 +177,25 @@ class Lifecycle:
         self.state = "running"
         self._report("service_started", service=self._name, pid=pid)
 
+    def on_program_exited(self) -> None:
+        """Notes that only processes which the program has left remain. A later stop interrupts no scheduled run."""
+        if self.schedule is not None and self.state == "running":
+            self._has_run_ended = True
+
     def on_ended(self, status: int | None, orders: Orders, now: float, wall: float) -> Exit | None:
         """Notes the end of all processes, or of a start without a process. Returns the exit if it is a fault."""
         reason = self._stop_reason
         if status is not None and now >= self.kill_at(orders):
             self._report("service_killed", service=self._name)
             reason = reason or "unwanted"  # the lease has run out while the node was frozen
+        if self._has_run_ended:
+            reason = None
         ran_s = now - self.since
         self.state = "pending"
         self.pid = None
         self.since = now
         self._stop_reason = None
+        self._has_run_ended = False
         self._stopped_at = math.inf
         self._held_up_since = math.inf
         if reason is None:
@@ -195,7 +204,7 @@ class Lifecycle:
             return self._on_exit(Exit(status, now, self._timeout_clause()), ran_s, wall)
         self._report("service_stopped", service=self._name)
         self._end_pause()
-        if self.schedule is not None and reason == "stopped":
+        if self.schedule is not None and (reason == "stopped" or orders.is_stopped):
             self.schedule.on_cancelled()
         elif self.schedule is not None and reason != "restart" and orders.config is not None:
             self._interrupt(self.schedule, now, wall)

@@ -110,7 +110,10 @@ class Schedule:
     def on_start(self, now: float, *, is_requested: bool = False) -> None:
         """Notes a start, which stands for all runs that were due until now."""
         attempts = 1 if is_requested else self.last.attempts + 1
-        self.last = replace(self.last, began=now, began_before=self._served_until, reset=None, attempts=attempts)
+        self.last = replace(self.last, attempts=attempts)
+        # An extra start on a clock that is behind must not make the last run due again once the clock is corrected.
+        if now >= min(self.last.began, self.next_run):
+            self.last = replace(self.last, began=now, began_before=self._served_until, reset=None)
 
     def on_outcome(self, now: float, status: int | None, problem: str = "") -> None:
         """Notes the end of a run that is not to be repeated."""

@@ -192,7 +192,7 @@ class Service:
     def _store(self) -> None:
         schedule = self._lifecycle.schedule
         last = None if schedule is None else schedule.last
-        if last != self._stored:
+        if last != self._stored or (last is not None and not self._around.last_runs.is_written):
             self._around.last_runs.save(self.name, last)
             self._stored = last
 
@@ -255,6 +255,8 @@ class Service:
         is_signalled = False
         sent_deadline = None
         while (status := process.wait(self._output, POLL_S)) is None:
+            if process.child.has_left_processes:
+                self._lifecycle.on_program_exited()
             if self._tick() == "stopping" and not is_signalled:
                 is_signalled = True
                 process.child.send_signal(signal.SIGTERM)
