@@ -44,6 +44,7 @@ def test_records_are_skipped_only_in_a_topic_that_is_older_than_the_option(first
     starts.prepare(["alarms"])
     assert list(starts.seek(consumer, "people.1", [TopicPartition("alarms", 0)])) == expired
     assert [call.args for call in consumer.seek.call_args_list] == seeks
+    assert [call.args for call in consumer.commit.call_args_list] == [({("alarms", 0): 7},)] * len(seeks)
 
 
 @pytest.mark.parametrize(("log_start", "resets"), [(5, 0), (2, 1)])

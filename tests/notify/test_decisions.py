@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 from datetime import UTC, datetime
+from unittest.mock import Mock
 
 import pytest
 
@@ -13,7 +14,8 @@ from zbroker.notify import messages, silence, tracker
 from zbroker.notify.context import NotifySettings
 from zbroker.notify.messages import RecordDigest, list_records
 from zbroker.notify.pacing import BURST, RETRY_MAX_S, Pacer
-from zbroker.notify.problems import combine, observe_cluster, observe_outage, observe_topic, observe_url
+from zbroker.notify.problems import ProblemId, combine, observe_cluster, observe_outage, observe_topic, observe_url
+from zbroker.notify.readers import SilenceReader
 from zbroker.notify.reports import by_urgency, report
 from zbroker.notify.silence import SilenceDetector
 from zbroker.notify.tracker import ProblemTracker
@@ -514,8 +516,44 @@ def test_a_tombstone_retires_a_key(site, detector):
     assert site.inbox == []
 
 
-def test_a_key_is_still_watched_after_its_records_have_expired(detector):
+@pytest.mark.parametrize(("cut_off_s", "has_backlog"), [(MINUTE, False), (HOUR, False), (HOUR, True)])
+def test_a_copy_that_was_cut_off_does_not_take_a_silent_key_to_have_returned(detector, cut_off_s, has_backlog):
+    def is_back(now):
+        observation = detector.observe(now, is_readable=True)
+        return observation.covers(ProblemId("silent", "readings", "oven"))
+
+    detector.on_record(b"oven", 0)
+    assert is_back(0)
+    detector.observe(5, is_readable=False)
+    detector.observe(cut_off_s, is_readable=True)
+    if has_backlog:
+        detector.on_record(b"oven", 1)
+    reported_at = max(10 * MINUTE, cut_off_s + MINUTE)
+    assert not is_back(reported_at)
+    detector.on_record(b"oven", 2)
+    assert is_back(reported_at + 5)
+
+
+@pytest.mark.parametrize("polls_first", [False, True])
+def test_the_time_in_which_a_copy_was_frozen_silences_no_key(polls_first):
+    reader = SilenceReader(Mock(settings=Mock(silent={"readings": 600_000})), "readings")
+    reader._is_following = True
+    reader._detector.on_record(b"oven", 0)
+    reader._note_poll(0)
+    reader.observe(0, has_leaders=True)
+    if polls_first:
+        reader._note_poll(HOUR)
+    for now in range(HOUR, HOUR + 600):
+        assert not reader.observe(now, has_leaders=True).problems
+        reader._note_poll(now)
+    assert reader.observe(HOUR + 603, has_leaders=True).problems
+
+
+@pytest.mark.parametrize("silent_s", [0, HOUR])
+def test_a_key_is_still_watched_after_its_records_have_expired(detector, silent_s):
     detector.on_record(b"oven", 7)
+    detector.observe(0, is_readable=True)
+    detector.observe(silent_s, is_readable=True)
     restarted = SilenceDetector("readings", 600_000)
     restarted.resume(detector.silences())
     assert not is_silent_at(restarted, 0)

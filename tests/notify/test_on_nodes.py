@@ -382,7 +382,9 @@ def test_a_saved_silence_is_continued_and_saved_again(key, node, admin, stack, s
     table = stack.enter_context(KeyValueTable(node.servers, topic, key=key))
     row = "silent.readings.3600000"
     table.put(row, zlib.compress(b'[["oven",[3599,7]]]'))
-    start(node.servers, webhook.url, "--silent", "readings=1h")
+    table.put("silent.readings.60000", zlib.compress(b'[["oven",[0,0]],["press",[0,0]]]'))
+    table.put("silent.readings.2.60000", zlib.compress(b'[["of another topic",[0,0]]]'))
+    copy = start(node.servers, webhook.url, "--silent", "readings=1h")
 
     def saved():
         return dict(json.loads(zlib.decompress(table.get(row).value)))
@@ -391,6 +393,12 @@ def test_a_saved_silence_is_continued_and_saved_again(key, node, admin, stack, s
     seconds, timestamp = saved()["oven"]
     assert 45 * 60 <= seconds < 50 * 60
     assert timestamp == 7
+    assert set(saved()) == {"oven", "press"}
+
+    table.put(row, zlib.compress(b"[]"))
+    copy.process.terminate()
+    copy.process.wait(PATIENCE)
+    assert set(saved()) == {"oven", "press"}
 
 
 def test_findings_and_the_heartbeat_require_an_administrator(tmp_path, node, admin, stack, start):

@@ -147,8 +147,8 @@ def test_notify_resolves_a_reported_problem_and_continues_a_silence(servers, kep
         with bakery.notifying(servers, webhook.url, "--silent", "mixers=2s", "--silent", "doors=1d"):
             wait_for(lambda: webhook.messages, PATIENCE, "the message")
             wait_for(lambda: bakery.row(table, bakery.SILENCES_KEY) != saved, PATIENCE, "the new silences")
-        # A restart leaves the key 15 minutes of its day.
-        assert bakery.row(table, bakery.SILENCES_KEY) == [["gate", [85_500, bakery.BEGIN]]]
+            # A restart leaves the key 15 minutes of its day.
+            assert bakery.row(table, bakery.SILENCES_KEY) == [["gate", [85_500, bakery.BEGIN]]]
     assert webhook.messages == [
         ("zbroker test: resolved: silent mixers", "Resolved: mixer-1 has not written to mixers for 2s")
     ]

@@ -95,6 +95,7 @@ class AlarmStarts:
 
     def _seek_new(self, consumer: Consumer, new: list[TopicPartition], inherited: Offsets) -> None:
         topics = {topic: self._describe(topic) for topic in {place.topic for place in new}}
+        history_ends: Offsets = {}
         for topic, number in new:
             history = self._histories[topic]
             present = topics[topic]
@@ -107,10 +108,18 @@ class AlarmStarts:
                 start = history.partitions[number].high_watermark
                 if since_ms := self._forbidden_since_ms.get(topic):
                     start = self._context.admin.offsets(topic, ("time", since_ms), [number])[number]
+                if start is not None:
+                    history_ends[topic, number] = start
             if start is None:
                 consumer.seek(topic, number, "latest")
             elif start != present.partitions[number].start_offset:  # the reader reports deleted records
                 consumer.seek(topic, number, start)
+        # This cannot wait for a delivery: a restart would take the undelivered records for history.
+        if history_ends:
+            try:
+                consumer.commit(history_ends)
+            except ZBrokerError as error:
+                self._context.warn(f"a restart before the first delivery may skip records: {error}")
 
     def _describe(self, topic: str) -> TopicDescription | None:
         with contextlib.suppress(UnknownTopic):

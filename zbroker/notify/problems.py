@@ -50,12 +50,19 @@ def watch_id(code: str, subject: str) -> ProblemId:
 
 
 class Problem(NamedTuple):
-    """A problem in words. `unhealthy` is as in a finding. `age_s` is how long it lasts before it can be seen."""
+    """A problem in words.
+
+    Attributes:
+        unhealthy: as in a finding.
+        age_s: how long it lasts before it can be seen.
+        is_age_known: whether its beginning was seen, even if the last observation did not cover it.
+    """
 
     sentence: str
     command: str = ""
     unhealthy: bool = True
     age_s: float = 0.0
+    is_age_known: bool = False
 
 
 class Observation(NamedTuple):

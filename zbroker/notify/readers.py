@@ -19,6 +19,8 @@ from zbroker.notify.shared_ledger import SavedSilences, ledger_topic
 from zbroker.notify.silence import KEYS_MAX, SAVE_EVERY_S, KeyOrder, SilenceDetector
 
 RETRY_S = 2.0
+PAUSE_S = 5.0
+"""A longer time between two polls shows that the process was frozen, and is nobody's silence."""
 HISTORY_RECORDS = 100_000
 """The last records of a topic from which its keys are learned, however old they are."""
 HISTORY_MARGIN_MS = 3_600_000
@@ -84,6 +86,9 @@ class SilenceReader(TopicReader):
         self._detector = SilenceDetector(topic, context.settings.silent[topic])
         self._mutex = threading.Lock()
         self._is_following = False
+        self._polled_at = inf
+        self._has_paused = False
+        """Whether a pause has ended since the last observation."""
         self._has_resumed = False
         self._save_at = -inf
         self._saving_error = ""
@@ -91,7 +96,9 @@ class SilenceReader(TopicReader):
     def observe(self, now: float, *, has_leaders: bool) -> Observation:
         """Returns the silent keys. Any thread may call it."""
         with self._mutex:
-            return self._detector.observe(now, is_readable=has_leaders and self._is_following)
+            has_paused = self._has_paused or now - self._polled_at > PAUSE_S
+            self._has_paused = False
+            return self._detector.observe(now, is_readable=has_leaders and self._is_following and not has_paused)
 
     def _read(self) -> None:
         settings = self._context.settings
@@ -127,6 +134,7 @@ class SilenceReader(TopicReader):
             records = self._poll(consumer, ends.clear)
             was_full = self._detector.is_full
             with self._mutex:
+                self._note_poll(time.monotonic())
                 self._feed(records, ends, order)
             if self._detector.is_full and not was_full:
                 self._context.warn(f"{topic} has more than {KEYS_MAX:,} keys, which is the most that --silent watches")
@@ -139,6 +147,13 @@ class SilenceReader(TopicReader):
             self._is_following = time.monotonic() < self._save_at or self._context.cluster_id is None
             if not self._is_following:
                 self._save_silences()
+        if self._has_resumed and order is None:
+            self._save_silences()
+
+    def _note_poll(self, now: float) -> None:
+        if now - self._polled_at > PAUSE_S:
+            self._has_paused = True
+        self._polled_at = now
 
     def _save_silences(self) -> None:
         """Saves the keys' silences for the next run. The first time, it continues the silences of the last run."""
@@ -151,9 +166,9 @@ class SilenceReader(TopicReader):
         try:
             with closing(SavedSilences(self._context, table, f"silent.{detector.topic}.{detector.limit_ms}")) as row:
                 saved = row.read()
+                earlier = {} if self._has_resumed else row.read_newest() | saved
                 with self._mutex:
-                    if not self._has_resumed:
-                        detector.resume(saved)
+                    detector.resume(earlier)
                     silences = detector.silences()
                 self._has_resumed = True
                 if silences != saved:

@@ -10,13 +10,14 @@ A row for each `--topic` option shows whether the topic was created, or created 
 from __future__ import annotations
 
 import contextlib
+import string
 import zlib
 from collections.abc import Iterator
 from typing import TypeVar
 
 import msgspec
 
-from zbroker import KeyValueTable
+from zbroker import KeyValueTable, Record
 from zbroker.errors import LeaseLost, TopicExists, UnknownTopic
 from zbroker.notify.context import Context
 from zbroker.notify.problems import ProblemId
@@ -34,6 +35,15 @@ Item = TypeVar("Item")
 def ledger_topic(cluster_id: str) -> str:
     """Returns the table's topic. With a fixed name, the topic of a new cluster would make a restore into it fail."""
     return NOTIFY_TOPIC_PREFIX + cluster_id[:8]
+
+
+def _decode(record: Record | None, shape: type[list[Item]]) -> list[Item]:
+    if record is None:
+        return []
+    try:
+        return msgspec.json.decode(zlib.decompress(record.value), type=shape)
+    except (msgspec.DecodeError, zlib.error):
+        return []  # at worst, open problems are told again, or a silent key is told later
 
 
 class _Row:
@@ -57,12 +67,7 @@ class _Row:
             with contextlib.suppress(TopicExists):
                 self._context.admin.create_topic(self.topic, 1, cleanup="compact")
             record = self._table.get(self._key)
-        if record is None:
-            return []
-        try:
-            return msgspec.json.decode(zlib.decompress(record.value), type=shape)
-        except (msgspec.DecodeError, zlib.error):
-            return []  # at worst, open problems are told again, or a silent key is told later
+        return _decode(record, shape)
 
     def _put(self, items: list[Item]) -> None:
         # Compressed, so that thousands of silent keys fit into a batch.
@@ -91,11 +96,18 @@ class SharedLedger(_Row):
 
 
 class SavedSilences(_Row):
-    """The row of one `--silent` option."""
+    """The row of one `--silent` option. Its key ends with a dot and the limit."""
 
     def read(self) -> Silences:
         """Returns the silences."""
         return dict(self._get(list[tuple[str, Silence]]))
+
+    def read_newest(self) -> Silences:
+        """Returns the topic's silences that were saved last, with any limit."""
+        prefix = self._key.rstrip(string.digits).encode()
+        rows = [row for row in self._table.records(prefix) if row.key.removeprefix(prefix).isdigit()]
+        newest = max(rows, key=lambda row: row.offset, default=None)
+        return dict(_decode(newest, list[tuple[str, Silence]]))
 
     def write(self, silences: Silences) -> None:
         """Replaces the silences."""

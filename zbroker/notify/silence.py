@@ -5,6 +5,9 @@ Timestamps count only for records from before the start, and a wrong clock costs
 
 Timestamps cannot tell a dead device from a plant that was switched off. So the silence that one run has counted is
 saved, and the next run continues from there. The keys are saved too, because their records may expire in between.
+
+Each copy has its own clock, so a key that one copy reports may still be within its limit for another copy. Only a
+record that is known to be recent therefore shows that a key is not silent.
 """
 
 from __future__ import annotations
@@ -23,6 +26,10 @@ KEY_BYTES_MAX = 64
 START_GRACE_S = 900.0
 """The time that devices get to start with the plant, however long their saved silence is."""
 SAVE_EVERY_S = 300.0
+MARGIN = 0.25
+"""The part of the limit by which the copies' clocks may differ."""
+CATCH_UP_S = 30.0
+"""The most time that a reader gets for the records that it has missed."""
 
 
 class Silence(NamedTuple):
@@ -68,7 +75,11 @@ class SilenceDetector:
         self.limit_ms = limit_ms
         self.is_full = False
         self._clock_s = 0.0
-        self._readable_at: float | None = None
+        self._margin_s = MARGIN * limit_ms / 1000
+        self._was_readable = False
+        self._readable_at = inf
+        self._caught_up_at = -inf
+        """Records that arrive before this time on the clock may have waited for longer than the margin."""
         self._written_at: dict[str, float] = {}
         self._timestamps: dict[str, int] = {}
         self._alive: set[str] = set()
@@ -76,12 +87,11 @@ class SilenceDetector:
         self._deleted: dict[str, None] = {}
 
     def silences(self) -> Silences:
-        """Returns what the next run needs: the keys that have not yet been silent for the limit."""
+        """Returns what the next run needs: all keys, since a new URL has yet to hear of the silent keys."""
         silences = {}
         for key, written_at in self._written_at.items():
-            seconds = self._clock_s - written_at
-            if seconds < self.limit_ms / 1000:
-                silences[key] = WRITING if seconds < SAVE_EVERY_S else Silence(int(seconds), self._timestamps[key])
+            seconds = min(self._clock_s - written_at, self.limit_ms / 1000)
+            silences[key] = WRITING if seconds < SAVE_EVERY_S else Silence(int(seconds), self._timestamps[key])
         return silences
 
     def resume(self, saved: Silences) -> None:
@@ -127,23 +137,31 @@ class SilenceDetector:
     def observe(self, now: float, *, is_readable: bool) -> Observation:
         """Returns the silent keys."""
         if not is_readable:
-            self._readable_at = None
+            self._was_readable = False
             return Observation({}, lambda _name: False)
-        if self._readable_at is not None:
-            self._clock_s += now - self._readable_at
-        self._readable_at = now
+        self._advance_clock(now)
         oldest = self._clock_s - self.limit_ms / 1000
         problems = {
-            ProblemId(SILENT, self.topic, key): self._describe(key)
+            ProblemId(SILENT, self.topic, key): self._describe(key)._replace(is_age_known=key in self._alive)
             for key, written_at in self._written_at.items()
             if written_at <= oldest
         }
-        known = self._alive | self._deleted.keys()
+        recent = max(oldest + self._margin_s, self._caught_up_at)
+        known = {key for key in self._alive if self._written_at[key] >= recent} | self._deleted.keys()
         if self._written_at or self._deleted:
             known.add(WHOLE_TOPIC)
         elif oldest >= 0:
             problems[ProblemId(SILENT, self.topic, WHOLE_TOPIC)] = self._describe(WHOLE_TOPIC)
         return Observation(problems, lambda name: name[:2] == (SILENT, self.topic) and name.key in known)
+
+    def _advance_clock(self, now: float) -> None:
+        elapsed_s = now - self._readable_at
+        if self._was_readable:
+            self._clock_s += elapsed_s
+        elif elapsed_s > self._margin_s:
+            self._caught_up_at = self._clock_s + min(CATCH_UP_S, self._margin_s)
+        self._was_readable = True
+        self._readable_at = now
 
     def _note(self, key: str, written_at: float, timestamp: int) -> None:
         self._deleted.pop(key, None)

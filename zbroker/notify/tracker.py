@@ -168,7 +168,7 @@ class ProblemTracker:
             episode.on_present(problem, elapsed_s)
             if not episode.since:
                 episode.since = f"{local_time - timedelta(seconds=problem.age_s):%Y-%m-%d %H:%M:%S %Z}"
-                if not self._was_covered(name):
+                if not (problem.is_age_known or self._was_covered(name)):
                     episode.since += " or earlier"
         self._was_covered = observation.covers
         for name, episode in list(self._episodes.items()):
