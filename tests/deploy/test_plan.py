@@ -485,3 +485,33 @@ def test_an_edit_beside_the_deployed_folders_is_pointed_out(site):
     for file in ("ovens.py", "camera.py", "users.yaml"):
         site.append(file)
     assert list(site.folder().misplaced()) == [(site.path / "ovens.py", site.path / "shared/ovens.py")]
+
+
+def test_a_scheduled_run_that_a_deployment_interrupts_is_named(site):
+    def warnings(pid=7):
+        copy = ServiceDescription("camera", "b", "running", pid=pid, schedule="@daily")
+        return list(watch.interrupted_runs(site.plan(), health(copy)))
+
+    entries = SERVICES.replace("nodes: [b]", "nodes: [b], schedule: '@daily'")
+    (site.path / "shared/cluster.yaml").write_text(entries)
+    site.deploy()
+    site.append("shared/camera.py")
+    assert warnings() == []
+    (site.path / "shared/cluster.yaml").write_text(entries.replace("camera.py", "camera.py -v"))
+    assert "run of camera on b" in warnings()[0]
+    site.deploy()
+    site.append("b/node.yaml", "limits: {clients: 5}")
+    assert "run of camera on b" in warnings()[0]
+    assert warnings(pid=None) == []
+
+
+@pytest.mark.parametrize("file", ["shared/ovens.py", "a/requirements.txt"])
+@pytest.mark.parametrize(("nodes", "stopped"), [("[a]", ()), ("all", ("ovens",))])
+def test_an_app_that_is_scheduled_on_one_node_is_checked_but_keeps_its_entry(site, file, nodes, stopped):
+    entries = SERVICES.replace("nodes: all", f"nodes: {nodes}, schedule: '@daily'")
+    (site.path / "shared/cluster.yaml").write_text(entries)
+    assert site.deploy().stopped_apps == ("ovens",)
+    site.append(file, "numpy")
+    plan = site.plan()
+    assert plan.stopped_apps == stopped
+    assert "ovens" in plan.steps[0].services

@@ -85,7 +85,7 @@ def make_plan(nodes: Sequence[Node], contents: Contents, *, is_rollback: bool = 
         _check_keys(node, nodes, is_rollback=is_rollback)
         if not is_rollback:
             _check_upgrade(node)
-    apps = {app for node in nodes for app in _outdated_apps(node)}
+    apps = {app for node in nodes for app in _outdated_apps(node) if not _is_single_job(app, nodes)}
     restarting = {node.machine for node in nodes if node.is_running and _restart_reason(node)}
     rounds: dict[str, list[Step]] = {}
     # Nodes that are down or in doubt come first, so that the cluster is at its strongest when others restart.
@@ -199,6 +199,7 @@ def _changed_services(node: Node, stopped_apps: set[str]) -> tuple[str, ...]:
         for name, service in node.wanted.services.items()
         if name in due
         or service.key in node.changed_files
+        or (service.is_app and node.changes_environment)
         or not node.outlines
         or any(_is_edited(node, name, old) for old in node.outlines)
     )
@@ -209,6 +210,18 @@ def _outdated_apps(node: Node) -> Iterator[str]:
         for name, service in old.services.items():
             if service.is_app and (node.changes_environment or _is_edited(node, name, old)):
                 yield name
+
+
+def _is_single_job(name: str, nodes: Sequence[Node]) -> bool:
+    """Returns whether a service is and stays scheduled on one node, so that two versions never run together.
+
+    Such an app need not be stopped, which would make its node forget a failed, interrupted or due run.
+    """
+    outlines = [outline for node in nodes for outline in (node.wanted, *node.outlines)]
+    entries = [outline.services[name] for outline in outlines if name in outline.services]
+    hosts = {host for entry in entries for host in entry.nodes}
+    is_kept = any(name in node.wanted.services for node in nodes)
+    return is_kept and len(hosts) == 1 and all(entry.is_scheduled for entry in entries)
 
 
 def _check_identity(node: Node) -> None:

@@ -157,6 +157,8 @@ class Deployment:
     def _present(self, plan: Plan, before: watch.Health, risks: list[str]) -> None:
         for line in describe(plan):
             self._terminal.say(line)
+        for warning in watch.interrupted_runs(plan, before):
+            self._terminal.warn(warning)
         if plan.stopped_apps and not before.has_controller:
             risks.append(f"the cluster is down, so the state of {', '.join(plan.stopped_apps)} cannot be checked")
         if self._options.dry_run:

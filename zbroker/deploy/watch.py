@@ -100,6 +100,22 @@ def foreseen_outage(plan: Plan, now: Health) -> list[str]:
     return sorted({restart_risk(steps, now) for steps in plan.rounds} - {""})
 
 
+def interrupted_runs(plan: Plan, now: Health) -> Iterator[str]:
+    """Yields a warning for each scheduled run in progress that the plan would end."""
+    running = {(copy.name, copy.node) for copy in now.services if copy.schedule and copy.pid is not None}
+    for step in plan.steps:
+        node = step.node
+        for name, new in node.wanted.services.items():
+            is_edited = any(old.services.get(name, new).process != new.process for old in node.outlines)
+            if (name, node.name) not in running:
+                continue
+            warning = f"this deployment interrupts the scheduled run of {name} on {node.name}"
+            if name in plan.stopped_apps:
+                yield f"{warning}; to repeat the run, use `zbroker service restart {name}` afterwards"
+            elif step.restart or is_edited:
+                yield f"{warning}; the run starts again, or fails if catch_up is false"
+
+
 def restart_risk(steps: Sequence[Step], now: Health) -> str:
     """Returns why the cluster cannot lose the machine that the steps restart; empty if it can."""
     nodes = [step.node for step in steps if step.restart and step.node.is_running]
