@@ -245,8 +245,8 @@ def test_a_restored_topic_continues_its_archive(site, run, name, tmp_path):
 
 def test_after_an_old_image_the_records_show_where_the_log_diverged(site, run, name, tmp_path):
     raw = Archive(site.servers, run, name, tmp_path / "raw")
-    lean = Archive(site.servers, run, name, tmp_path / "lean")
-    options = {raw: (), lean: ("--no-raw", "--group", "lean")}
+    lean = Archive(site.servers, run, name, tmp_path / "lean", group="lean")
+    options = {raw: (), lean: ("--no-raw",)}
     raw.record(0, 5)
     site.take_image()
     for first in (5, 8):

@@ -36,7 +36,8 @@ def change_a_bit(path, name):
 
 
 class Archive:
-    def __init__(self, servers, run, topic, root):
+    def __init__(self, servers, run, topic, root, group=None):
+        self._group = group
         self.servers = servers
         self.topic = topic
         self.root = root
@@ -45,7 +46,8 @@ class Archive:
 
     @property
     def arguments(self):
-        return (f"topic:{self.topic}", f"parquet:{self.root}", "--group", self.topic, "--servers", self.servers)
+        group = self._group or self.topic
+        return (f"topic:{self.topic}", f"parquet:{self.root}", "--group", group, "--servers", self.servers)
 
     def send(self, *values, **options):
         encoded = [json.dumps(value).encode() if isinstance(value, dict) else value for value in values]

@@ -73,6 +73,14 @@ def is_archive(store: Store) -> bool:
     return marker is not None
 
 
+def check_archive(store: Store) -> None:
+    """Raises `ArchiveError` unless a store is the root of an archive."""
+    if not is_archive(store):
+        raise ArchiveError(
+            f"{store.location} holds no archive; name the folder that the bridge writes, or mount the share"
+        )
+
+
 def create_archive(store: Store) -> None:
     """Marks a store as the root of an archive."""
     store.make_folder("")

@@ -94,6 +94,14 @@ def count_misfits(connection: duckdb.DuckDBPyConnection, rows: Rows, layout: Lay
     return misfits
 
 
+def count_lost(connection: duckdb.DuckDBPyConnection, rows: Rows, lost: list[tuple[int, int, int]]) -> int:
+    """Returns how many rows are among the records of `TopicTable.lost`."""
+    places = f"(values {', '.join(map(str, lost))}) lost(part, generation, start)"
+    is_lost = "_partition = lost.part and _generation = lost.generation and _offset >= lost.start"
+    sql = f"select count(*) from ({rows.sql}) join {places} on {is_lost}"
+    return int(connection.execute(sql, rows.parameters).fetchall()[0][0])
+
+
 def count_records(connection: duckdb.DuckDBPyConnection, rows: Rows) -> tuple[int, int | None, int | None]:
     """Returns the number of rows, and their lowest and highest timestamp."""
     sql = f"select count(*), epoch_ms(min(_timestamp)), epoch_ms(max(_timestamp)) from ({rows.sql})"

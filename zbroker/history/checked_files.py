@@ -14,6 +14,7 @@ import fsspec
 
 from zbroker.history.archive import TopicFiles
 from zbroker.history.seal import Damaged, SealedReader
+from zbroker.history.store import ArchiveError
 
 _NEVER_CHANGED = datetime.fromtimestamp(0, UTC)
 
@@ -58,12 +59,19 @@ class _File:
         self.name = name
         self._path = folder.store.full_path(folder.path(name))
         self._is_verified = False
-        self.size = os.stat(self._path).st_size
+        try:
+            self.size = os.stat(self._path).st_size
+        except OSError as error:
+            raise self.read_error(error) from None
 
     def read_at(self, size: int, start: int) -> bytes:
         with open(self._path, "rb") as source:  # for each read, because DuckDB does not close all of its handles
             source.seek(start)
             return source.read(size)
+
+    def read_error(self, cause: OSError) -> ArchiveError:
+        path = self.folder.describe(self.name)
+        return ArchiveError(f"{path} was deleted, or its storage fails ({cause.strerror}); run the query again")
 
     def verify_once(self) -> None:
         if not self._is_verified:
@@ -95,6 +103,8 @@ class _Handle:
             data = reader.read(start, size)
         except Damaged as error:
             raise file.folder.damage_error(file.name, error) from None
+        except OSError as error:
+            raise file.read_error(error) from None
         end = start + len(data)
         self.seek(end)
         if not reader.is_sealed and end <= reader.data_size:

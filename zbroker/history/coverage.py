@@ -98,6 +98,17 @@ def cover(partition: int, files: Sequence[DataFile], generations: Sequence[Gener
     return Coverage(reads, gaps)
 
 
+def lost_by_topic(generations: Sequence[Generation], present: Generation | None) -> dict[int, int]:
+    """Returns, by generation, the offset from which a restore, a deletion or an old disk image took a topic's records.
+
+    Args:
+        present: None if the topic no longer has the partition.
+    """
+    if present is None:
+        return {one.number: 0 for one in generations}
+    return {one.number: _shared_end(one, generations, present) for one in generations if one.number < present.number}
+
+
 def deleted_behind(covered: int, log_start: int, reported: int | None = None) -> range:
     """Returns the offsets between the files' end and the log's start, without those before `reported`."""
     if reported is not None and covered < reported <= log_start:
@@ -140,13 +151,17 @@ def _shared_offsets(generation: Generation, generations: Sequence[Generation], l
     """Returns the offsets at which the log has a generation's records."""
     if log is None:
         return range(0)
-    in_log = log.generation.shared_ends
-    end = max(min(end, in_log.get(topic_id, 0)) for topic_id, end in generation.shared_ends.items())
-    for later in continued(generations, log.generation):
+    return _common(log.offsets, range(_shared_end(generation, generations, log.generation)))
+
+
+def _shared_end(generation: Generation, generations: Sequence[Generation], present: Generation) -> int:
+    """Returns the offset below which a generation's records belong to the present topic, even if they have expired."""
+    end = max(min(end, present.shared_ends.get(topic_id, 0)) for topic_id, end in generation.shared_ends.items())
+    for later in continued(generations, present):
         # An old disk image keeps the topic's id, and gives the offsets to other records.
         if later.number > generation.number and later.shared_ends == generation.shared_ends:
             end = min(end, later.first)
-    return _common(log.offsets, range(end))
+    return end
 
 
 def _common(one: range, other: range) -> range:

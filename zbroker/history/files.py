@@ -78,6 +78,7 @@ class Footer(msgspec.Struct, frozen=True):
         removed: the start and the end of the offsets within which compaction had removed records. None in older files.
         arrival: when the leader got the file's first record, in ms. None in older files.
         encoding: that of the topic's schema, or "json" without a schema. None in older files.
+        partitions: how many the topic had. None in older files.
     """
 
     positions: tuple[Position, ...]
@@ -87,6 +88,7 @@ class Footer(msgspec.Struct, frozen=True):
     removed: tuple[int, int] | None = None
     arrival: int | None = None
     encoding: str | None = None
+    partitions: int | None = None
 
 
 class _Envelope(msgspec.Struct):

@@ -29,6 +29,7 @@ class LivePartition(FileGaps):
         held: the offsets that open transactions held back when the query began. Reading ends at their start.
 
     Attributes:
+        generation: that of the records behind the files.
         reads: the offsets to read, each with their generation.
         gaps: those of all periods, as far as the log has been read.
         needs_versions: whether records that compaction has removed could change the answer.
@@ -55,6 +56,7 @@ class LivePartition(FileGaps):
         self._known_times: dict[Gap, tuple[int | None, int | None]] = {}
         self.needs_versions = not self._is_newest_only or self._first_later() < self._end
         log = self._find_log()
+        self.generation = log.generation
         generations = generations_of(folder, files, history.lineage) if folder and may_have_holes(files) else []
         self._in_log, self.gaps = cover(history.partition, files, generations, log)
         first = self._find_start()

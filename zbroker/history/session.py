@@ -20,19 +20,18 @@ from zbroker.errors import InvalidRequest, UnknownTopic, ZBrokerError
 from zbroker.formats.record_json import VALUE
 from zbroker.formats.zones import parse_zone
 from zbroker.history import basis
-from zbroker.history.archive import TopicArchive, archived_topics, is_archive, open_store
+from zbroker.history.archive import TopicArchive, archived_topics, check_archive, open_store
 from zbroker.history.catalog import Catalog, View
 from zbroker.history.checked_files import CheckedFiles
 from zbroker.history.columns import ColumnType
 from zbroker.history.conversion import NO_COLUMN, describe_misfits
 from zbroker.history.corrections import has_column
-from zbroker.history.coverage import Gap
 from zbroker.history.expressions import Expressions
 from zbroker.history.gaps import describe_gaps
 from zbroker.history.periods import asked_period, excludes_partition, period_of
 from zbroker.history.statement import Node, TablePath, literal, may_use, syntax_nodes, table_paths, uses_positions
 from zbroker.history.store import ArchiveError, Store
-from zbroker.history.topic_table import OnProgress, Selection, TableLoader, TopicTable, load_tables
+from zbroker.history.topic_table import OnProgress, Selection, TableLoader, TopicTable, describe_outage, load_tables
 from zbroker.history.views import select_records
 from zbroker.history.zone_names import set_time_zone
 from zbroker.topics import closest_names
@@ -41,7 +40,7 @@ MEMORY_BYTES = 512 << 20
 NAMES_SHOWN = 50
 
 _SHOW_TABLES = re.compile(r"\s*show\s+(all\s+)?tables\s*;?\s*", re.IGNORECASE)
-_ARCHIVE_ERROR = re.compile(r"\bArchiveError: (.*?; restore or remove it)", re.DOTALL)
+_ARCHIVE_ERROR = re.compile(r"\bArchiveError: (.*?; (?:restore or remove it|run the query again))", re.DOTALL)
 """DuckDB passes on only the text of an error in `CheckedFiles`."""
 
 
@@ -122,7 +121,7 @@ class QuerySession:
             for note in dict.fromkeys(self._catalog.notes(sql, parameters)):
                 self._note(note)
             for table in self._tables.values():
-                table.gaps = self._queried_gaps(table)
+                self._narrow_to_partitions(table)
                 self._report(table, sql)
         return result
 
@@ -186,12 +185,14 @@ class QuerySession:
     def _queried_rows(self, topic: str) -> basis.Rows:
         return basis.queried_rows(self._views[topic].rows, self._nodes, self._expressions)
 
-    def _queried_gaps(self, table: TopicTable) -> list[Gap]:
+    def _narrow_to_partitions(self, table: TopicTable) -> None:
+        """Forgets what is missing in partitions that the query excludes."""
         if table.compacted and not self._selection.all_versions:  # a key's newest value may be in any partition
-            return table.gaps
-        partitions = {gap.partition for gap in table.gaps}
+            return
+        partitions = {gap.partition for gap in table.gaps} | table.unanswered.keys()
         excluded = {number for number in partitions if excludes_partition(self._nodes, self._expressions, number)}
-        return [gap for gap in table.gaps if gap.partition not in excluded]
+        table.gaps = [gap for gap in table.gaps if gap.partition not in excluded]
+        table.unanswered = {number: cause for number, cause in table.unanswered.items() if number not in excluded}
 
     def _files_of(self, topic: str) -> TopicArchive | None:
         return None if self._store is None else TopicArchive(self._store, topic)
@@ -251,6 +252,14 @@ class QuerySession:
         layout = self._views[table.layout.topic].layout
         for note in (*table.notes, *describe_gaps(layout.topic, table.gaps)):
             self._note(note)
+        if table.unanswered:
+            places = _listed([f"{layout.topic}/{number}" for number in table.unanswered])
+            self._note(describe_outage(places, table.unanswered[min(table.unanswered)]))
+        if table.lost and (count := basis.count_lost(self.connection, self._queried_rows(layout.topic), table.lost)):
+            self._note(
+                f"the archive supplies {format_count(count, 'value')} that {layout.topic} lost when it was restored or "
+                "created again; for the topic's own values, query without the archive"
+            )
         is_by_position = uses_positions(self._nodes)
         uses_fields = is_by_position or any(may_use(sql, name) for name in basis.field_columns(layout))
         may_miss = uses_fields and has_column(layout, VALUE)
@@ -288,8 +297,7 @@ def _first_line(error: Exception) -> str:
 
 def _open_archive(location: str) -> Store:
     store = open_store(location)
-    if not is_archive(store):
-        raise ArchiveError(f"{location} holds no archive; name the folder that the bridge writes, or mount the share")
+    check_archive(store)
     return store
 
 

@@ -22,12 +22,12 @@ from zbroker.client.periods import EARLIEST, Period
 from zbroker.client.records import Record, TopicPartition
 from zbroker.errors import Diverged, OffsetOutOfRange, TopicChanged, ZBrokerError
 from zbroker.formats.times import now_ms
-from zbroker.history.archive import TopicArchive
+from zbroker.history.archive import TopicArchive, check_archive
 from zbroker.history.columns import ColumnType, Layout, declared_types
 from zbroker.history.continuation import generations_of
 from zbroker.history.conversion import Converter
 from zbroker.history.corrections import corrected_layout
-from zbroker.history.coverage import Gap, cover
+from zbroker.history.coverage import Gap, cover, lost_by_topic
 from zbroker.history.files import DataFile
 from zbroker.history.gaps import FileGaps
 from zbroker.history.live_files import LiveFiles
@@ -79,6 +79,9 @@ class TopicTable:
         corrections: those of the declared types that differ from the type of a column with misfits.
         notes: what the user has to know about missing records, apart from the gaps.
         gaps: those of the queried period.
+        lost: for a query of newest values, the archived records that the topic has lost, as partition, generation
+            and first offset.
+        unanswered: why the cluster did not answer, by partition.
         is_live: whether the cluster answered for all partitions.
         partitions: how many the topic has; without the cluster, as far as the files show.
     """
@@ -92,12 +95,19 @@ class TopicTable:
     corrections: dict[str, ColumnType] = field(default_factory=dict)
     notes: list[str] = field(default_factory=list)
     gaps: list[Gap] = field(default_factory=list)
+    lost: list[tuple[int, int, int]] = field(default_factory=list)
+    unanswered: dict[int, str] = field(default_factory=dict)
     is_live: bool = False
     partitions: int = 1
 
 
 class _ListingIsOld(Exception):
     """Retention has passed the end of the listed files. The archive may have more files by now."""
+
+
+def describe_outage(place: str, cause: str) -> str:
+    """Returns the note about a topic or about partitions that did not answer."""
+    return f"only the archive answers for {place}, so the newest records are missing: {cause}"
 
 
 def load_tables(client: BatchClient, loaders: list[TableLoader], where: Period) -> list[TopicTable]:
@@ -154,8 +164,10 @@ class TableLoader:
         try:
             self._topic = None if self._client is None else find_topic(self._client, self._name)
         except ZBrokerError as error:
-            self._fall_back(self._name, error)
-        self._partitions = {} if self._archive is None else self._archive.partitions()
+            self._fall_back(error)
+        if self._archive is not None:
+            self._partitions = self._archive.partitions()
+            check_archive(self._archive.store)  # a share that was lost just now looks like an archive without files
         return self._topic
 
     def load(self, ends: Ends, where: Period, *, is_last_attempt: bool) -> TopicTable:
@@ -163,14 +175,18 @@ class TableLoader:
         try:
             return self._load(self._topic, ends, where, is_last_attempt=is_last_attempt)
         except ZBrokerError as error:
-            self._fall_back(self._name, error)
+            self._fall_back(error)
             return self._load(None, ends, where, is_last_attempt=is_last_attempt)
 
-    def _fall_back(self, place: str, error: ZBrokerError) -> None:
-        """Notes that only the files answer. Raises the error unless it is an outage, and there is an archive."""
+    def _fall_back(self, error: ZBrokerError) -> None:
+        """Notes that only the files answer."""
+        self._check_outage(error)
+        self._notes.append(describe_outage(self._name, str(error)))
+
+    def _check_outage(self, error: ZBrokerError) -> None:
+        """Raises an error unless it is an outage, and there is an archive."""
         if self._archive is None or isinstance(error, _LOG_CHANGES) or not error.retriable:
             raise error
-        self._notes.append(f"only the archive answers for {place}, so the newest records are missing: {error}")
 
     def _load(self, topic: messages.Topic | None, ends: Ends, where: Period, *, is_last_attempt: bool) -> TopicTable:
         partitions = self._partitions
@@ -184,20 +200,21 @@ class TableLoader:
         else:
             table.partitions = len(topic.partitions)
             table.compacted = topic.settings["cleanup"] != "delete"
-            held = self._known_ends(topic, ends)
-            table.is_live = len(held) == len(topic.partitions)
+            held = self._known_ends(topic, ends, table)
+            table.is_live = not table.unanswered
             if self._is_whole_in_log(topic):
-                unanswered = set(range(len(topic.partitions))) - held.keys()
-                partitions = {number: found for number, found in partitions.items() if number in unanswered}
+                partitions = {number: found for number, found in partitions.items() if number in table.unanswered}
             logs = {number: self._open_log(topic, number, held[number], partitions.get(number, [])) for number in held}
             if not is_last_attempt and self._is_listing_old(logs):
                 raise _ListingIsOld
             self._read_log(topic, list(logs.values()), table)
         table.notes += self._notes
-        for found in partitions.values():
+        for number, found in partitions.items():
             assert self._archive is not None
             self._archive.check_no_overlap(found)
             table.archived += found
+            if table.compacted and not self._selection.all_versions:
+                table.lost += self._find_lost(found, logs.get(number), table.partitions)
         for number in sorted({*partitions, *logs}):
             table.gaps += self._find_gaps(partitions.get(number, []), logs.get(number), table, where)
         if self._archive is not None and self._selection.verify:
@@ -217,12 +234,13 @@ class TableLoader:
         selection = self._selection
         return topic.settings["cleanup"] == "compact" and not selection.all_versions and selection.until is None
 
-    def _known_ends(self, topic: messages.Topic, ends: Ends) -> dict[int, range]:
+    def _known_ends(self, topic: messages.Topic, ends: Ends, table: TopicTable) -> dict[int, range]:
         known = {}
         for partition in range(len(topic.partitions)):
             found = ends[TopicPartition(topic.name, partition)]
             if isinstance(found, ZBrokerError):
-                self._fall_back(f"{topic.name}/{partition}", found)
+                self._check_outage(found)
+                table.unanswered[partition] = str(found)
             else:
                 known[partition] = found
         return known
@@ -243,6 +261,17 @@ class TableLoader:
             for gap in log.gaps
         )
         return is_overtaken and self._archive is not None and self._archive.partitions() != self._partitions
+
+    def _find_lost(
+        self, files: list[DataFile], log: LivePartition | None, partitions: int
+    ) -> list[tuple[int, int, int]]:
+        """Returns a partition's part of `TopicTable.lost`."""
+        assert self._archive is not None
+        partition = files[0].partition
+        generations = generations_of(self._archive, files)
+        present = generations[-1] if log is None else log.generation
+        lost = lost_by_topic(generations, present if partition < partitions else None)
+        return [(partition, generation, first) for generation, first in lost.items()]
 
     def _find_gaps(
         self, files: list[DataFile], log: LivePartition | None, table: TopicTable, where: Period

@@ -61,7 +61,10 @@ class NextFile:
         removed = (max(reader.removed.start, self.first), reader.removed.stop)
         generations = continued(self.generations, latest)
         encoding = encoding_of(self.history.topic)
-        return Footer(positions, self.history.compacts, dict(misfits), generations, removed, reader.arrival, encoding)
+        partitions = len(self.history.topic.partitions)
+        return Footer(
+            positions, self.history.compacts, dict(misfits), generations, removed, reader.arrival, encoding, partitions
+        )
 
 
 class PartitionArchiver:
@@ -69,17 +72,21 @@ class PartitionArchiver:
 
     Args:
         start: `--from`, for a partition that has no file and no committed offset.
+        is_new_archive: whether this run has created the archive.
 
     Attributes:
         offset: the files have all records before it that they will ever have; None until the store was asked.
     """
 
-    def __init__(self, job: BridgeRun, admin: BatchClient, store: Store, tp: TopicPartition, start: Any) -> None:
+    def __init__(
+        self, job: BridgeRun, admin: BatchClient, store: Store, tp: TopicPartition, start: Any, *, is_new_archive: bool
+    ) -> None:
         self.offset: int | None = None
         self._job = job
         self._admin = admin
         self._tp = tp
         self._start = start
+        self._is_new_archive = is_new_archive
         self._archive = TopicArchive(store, tp.topic)
         self._topic_id = ""
         self._since = 0.0
@@ -135,16 +142,21 @@ class PartitionArchiver:
             self._since = began
         return True
 
-    def report_replaced(self, topic_id: str, waiting: range) -> None:
+    def report_lost(self, topic_id: str, waiting: range, *, is_replaced: bool) -> None:
         """Warns about the offsets that were waiting in an earlier topic of this name, unless they have survived."""
         topic, partition = self._tp
         found = self._archive.partitions().get(partition, [])
+        self._check_mounted()
         ends = [min(one.end, one.shared_ends.get(topic_id, 0)) for one in generations_of(self._archive, found)]
-        restored = Lineage(find_open_topic(self._admin, topic), partition).shared_ends.get(topic_id, 0)
-        if lost := deleted_behind(max(waiting.start, restored, *ends), waiting.stop):
-            self._job.dropped += len(lost)
+        if is_replaced:
+            ends.append(Lineage(find_open_topic(self._admin, topic), partition).shared_ends.get(topic_id, 0))
+        if lost := deleted_behind(max([waiting.start, *ends]), waiting.stop):
+            event = "deleted"
+            if is_replaced:  # until then, a restore may bring the records back
+                event = "replaced by a new topic"
+                self._job.dropped += len(lost)
             self._job.warn(
-                f"{topic} was replaced by a new topic, and at least offsets {lost.start} to {lost.stop - 1} of "
+                f"{topic} was {event}, and at least offsets {lost.start} to {lost.stop - 1} of "
                 f"{self._place} were not archived; run the bridge with --until-end before you delete a topic"
             )
 
@@ -185,13 +197,30 @@ class PartitionArchiver:
     def _first_offset(self, history: PartitionHistory) -> int:
         """Returns where the first file of a partition begins."""
         known = self._known_offset()
+        if known is None and self._is_newer_than_archive(history):
+            return 0
         if self._start in (None, "earliest"):
             return history.start if known is None else min(history.start, known)
         if known is not None:
             return known
         if isinstance(self._start, int):
             return min(max(self._start, history.start), history.end)
-        return self._admin.offsets(self._tp.topic, self._start, [self._tp.partition])[self._tp.partition]
+        first = self._admin.offsets(self._tp.topic, self._start, [self._tp.partition])[self._tp.partition]
+        if self._start == "latest" and first > history.start and not self._is_new_archive:
+            self._job.warn(
+                f"{self._place} is new to the archive, and --from latest leaves out its offsets {history.start} to "
+                f"{first - 1}; to archive them, run the bridge without --from before the partition has a file"
+            )
+        return first
+
+    def _is_newer_than_archive(self, history: PartitionHistory) -> bool:
+        """Returns whether the topic's oldest file was written before this partition was added or created again."""
+        oldest = min((found[0] for found in self._archive.partitions().values()), default=None)
+        if oldest is None:
+            return False
+        footer = self._archive.footer(oldest)
+        was_added = footer.partitions is not None and footer.partitions <= history.partition
+        return was_added or footer.positions[-1].topic_id not in history.lineage.shared_ends
 
     def _known_offset(self) -> int | None:
         """Returns how far this bridge or its group has dealt with the partition."""

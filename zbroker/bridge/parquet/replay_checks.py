@@ -7,7 +7,6 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.admin.log_ends import take_ends
 from zbroker.client.admin.partition_history import PartitionHistory, find_topic
-from zbroker.client.lineage import Lineage
 from zbroker.client.periods import Period, stamps_records
 from zbroker.errors import Forbidden, UnknownTopic, ZBrokerError
 from zbroker.history.archive import TopicFiles
@@ -31,15 +30,22 @@ def target_warnings(target: Topic, encodings: Collection[str]) -> Iterator[str]:
         )
 
 
+def spans_a_replacement(folder: TopicFiles, files: Sequence[DataFile]) -> bool:
+    """Returns whether files come from both before and after their topic was recreated, or lost its last records."""
+    runs = {(file.partition, file.generation): file for file in files}
+    if len(runs) > len({file.partition for file in files}):
+        return True
+    footers = map(folder.footer, runs.values())
+    ancestries = [set(footer.generations[-1].shared_ends) for footer in footers if footer.generations]
+    return bool(ancestries) and not set.intersection(*ancestries)
+
+
 def unarchived_warnings(
     client: BatchClient, name: str, folder: TopicFiles, partitions: Mapping[int, Sequence[DataFile]], period: Period
 ) -> Iterator[str]:
-    """Yields the warnings about a period's records behind the last files, if the cluster has the archived topic."""
-    archived_ids = {folder.footer(files[-1]).positions[-1].topic_id for files in partitions.values()}
+    """Yields the warnings about a period's records that the files lack, if the cluster has a topic of this name."""
     try:
         topic = find_topic(client, name)
-        if archived_ids.isdisjoint(Lineage(topic, 0).shared_ends):
-            return
         for (_, number), held in take_ends(client, [topic]).items():
             if isinstance(held, ZBrokerError):
                 raise held
@@ -48,7 +54,13 @@ def unarchived_warnings(
             log = LivePartition(client, history, held, folder, files, period=period, all_versions=True)
             lost = [gap for gap in log.gaps if gap.reason in ("not_archived", "open_transaction") or not files]
             yield from describe_gaps(name, log.of_period(lost, period))
-            if any(map(period.select, log.pieces(*log.reads[-1]))):
+            *in_holes, in_tail = (any(map(period.select, log.pieces(*read))) for read in log.reads)
+            if any(in_holes):
+                yield (
+                    f"the replay leaves out earlier records of {name}/{number} that are only in the topic; "
+                    f"a bridge from topic:{name} copies them"
+                )
+            if in_tail:
                 yield (
                     f"the replay leaves out records of {name}/{number} that are not archived yet; to include them, "
                     "run the archive's bridge with --until-end, and replay into an empty topic"

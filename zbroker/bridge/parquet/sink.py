@@ -8,8 +8,10 @@ backlog. What keeps two bridges from storing the same record is the archive's co
 from __future__ import annotations
 
 import contextlib
+from collections import deque
 from collections.abc import Iterator
 from functools import partial
+from math import inf
 from time import monotonic
 
 from zbroker import Consumer, TopicPartition
@@ -61,10 +63,11 @@ class ParquetSink:
         self._first_partitions: set[TopicPartition] = set()
         """The partitions that existed at the start. `--from` is not for later partitions."""
         self._owned: dict[TopicPartition, PartitionArchiver] = {}
-        self._committed: dict[TopicPartition, int] = {}
+        self._committed: dict[TopicPartition, int | None] = {}
         self._waiting: dict[TopicPartition, tuple[str, range]] = {}
         """The topic's id and the offsets without a file, at the last look. They outlast the topic's deletion."""
         self._look_at: dict[str, float] = {}
+        self._is_new_archive = False
 
     def run(self) -> None:
         """Archives until the end, or until the job is stopped."""
@@ -100,6 +103,7 @@ class ParquetSink:
                     "the share, or begin a new archive with a new --group"
                 )
         create_archive(self._store)
+        self._is_new_archive = True
 
     @contextlib.contextmanager
     def _waiting_for_store(self) -> Iterator[None]:
@@ -112,27 +116,63 @@ class ParquetSink:
 
     def _archiver(self, tp: TopicPartition) -> PartitionArchiver:
         start = self._job.settings.start if tp in self._first_partitions else None
-        return PartitionArchiver(self._job, self._admin, self._store, tp, start)
+        return PartitionArchiver(self._job, self._admin, self._store, tp, start, is_new_archive=self._is_new_archive)
 
     # With an end ---
 
     def _run_to_end(self) -> None:
         """Archives all partitions, also those of a running bridge, which writes its files only when they are due."""
         job = self._job
-        at = "latest" if job.settings.until is None else ("time", job.settings.until)
         job.unfinished = "the bridge was stopped before the end; the other records stay in their topic"
+        self._owned = {tp: self._archiver(tp) for tp in sorted(self._first_partitions)}
         ends: dict[TopicPartition, int] = {}
-        for topic in sorted({tp.topic for tp in self._first_partitions}):
-            offsets = job.persist(partial(self._admin.offsets, topic, at), "cluster")
-            ends |= {TopicPartition(topic, partition): end for partition, end in offsets.items()}
-        reached = {tp: self._archive_to(tp, end) for tp, end in ends.items()}
+        with contextlib.suppress(ZBrokerError):  # a partition without an end is asked again in its turn
+            for topic in sorted({tp.topic for tp in self._owned}):
+                ends |= self._find_ends(topic)
+        self._archive_in_turns(ends)
         job.unfinished = ""
-        if reached:
-            with contextlib.suppress(GroupNotEmpty):  # its members commit for themselves
-                job.persist(partial(self._admin.reset_group, self._group, reached, list(reached)), "cluster")
+        job.persist(self._reset_group, "cluster")
         if job.settings.until is not None:
             for tp, end in ends.items():
                 job.persist(partial(self._warn_of_late_records, tp, end), "cluster")
+
+    def _find_ends(self, topic: str, partitions: list[int] | None = None) -> dict[TopicPartition, int]:
+        until = self._job.settings.until
+        offsets = self._admin.offsets(topic, "latest" if until is None else ("time", until), partitions)
+        return {TopicPartition(topic, partition): end for partition, end in offsets.items()}
+
+    def _archive_in_turns(self, ends: dict[TopicPartition, int]) -> None:
+        """Archives each partition up to its end. A partition that has to wait does not hold up the others."""
+        job = self._job
+        waiting = deque(self._owned)
+        while waiting:
+            if job.stopping.is_set():
+                raise Stopped
+            tp = waiting[0]
+            try:
+                if tp not in ends:
+                    ends |= self._find_ends(tp.topic, [tp.partition])
+                with job.calling("sink"), self._waiting_for_store(), contextlib.suppress(*_LOG_CHANGES):
+                    if self._owned[tp].write_file(ends[tp]):
+                        waiting.popleft()
+            except (Away, ZBrokerError) as error:
+                waiting.rotate(-1)
+                job.wait_out(error)
+                # The warnings of retention and of `topic delete` need the group's lag while the bridge waits.
+                with contextlib.suppress(ZBrokerError):
+                    self._reset_group()
+            else:
+                job.waits.on_success("away")
+
+    def _reset_group(self) -> None:
+        """Sets the group's offsets to where the files have got."""
+        reached = {
+            tp: one.offset for tp, one in self._owned.items() if one.offset not in (None, self._committed.get(tp))
+        }
+        if reached:
+            with contextlib.suppress(GroupNotEmpty):  # its members commit for themselves
+                self._admin.reset_group(self._group, reached, list(reached))
+            self._committed |= reached
 
     def _warn_of_late_records(self, tp: TopicPartition, stop: int) -> None:
         topic = find_topic(self._admin, tp.topic)
@@ -149,19 +189,6 @@ class ParquetSink:
                 search.give_up("an open transaction holds them back")
                 return
             search.on_fetch(fetched.batches, fetched.next_offset, fetched.high_watermark)
-
-    def _archive_to(self, tp: TopicPartition, end: int) -> int:
-        archiver = self._archiver(tp)
-
-        def is_done() -> bool:
-            with self._job.calling("sink"), self._waiting_for_store(), contextlib.suppress(*_LOG_CHANGES):
-                return archiver.write_file(end)
-            return False
-
-        while not self._job.persist(is_done):
-            pass
-        assert archiver.offset is not None
-        return archiver.offset
 
     # As a member ---
 
@@ -209,7 +236,7 @@ class ParquetSink:
             self._job.warn(_REMOVED)
         except ZBrokerError as error:
             self._job.wait_out(error)
-        for topic in sorted({tp.topic for tp in self._owned}):
+        for topic in sorted({tp.topic for tp in (*self._owned, *self._waiting)}):
             if monotonic() < self._look_at.get(topic, 0.0):
                 continue
             began = monotonic()
@@ -231,12 +258,16 @@ class ParquetSink:
 
     def _look(self, topic: str, member: Consumer) -> None:
         """Writes the files of a topic that are due. A partition without a leader does not hold up the others."""
-        description = self._admin.describe_topic(topic)
+        try:
+            description = self._admin.describe_topic(topic)
+        except UnknownTopic:
+            if any(tp.topic == topic for tp in self._owned):
+                raise
+            self._report_lost(topic, None)
+            self._look_at[topic] = inf  # until the bridge gets a partition of that name again
+            return
+        self._report_lost(topic, description.id)
         limits = Limits.of(description.settings, self._job.settings.every)
-        for tp, (topic_id, waiting) in list(self._waiting.items()):
-            if tp.topic == topic and topic_id != description.id:
-                self._archiver(tp).report_replaced(topic_id, waiting)
-                del self._waiting[tp]
         is_behind = False
         for part in description.partitions:
             tp = TopicPartition(topic, part.partition)
@@ -251,6 +282,15 @@ class ParquetSink:
             self._commit(member, tp, archiver.offset)
             self._job.note_call_progress()
         self._look_at[topic] = monotonic() + (0.0 if is_behind else limits.look_s)
+
+    def _report_lost(self, topic: str, present_id: str | None) -> None:
+        """Warns about the records that waited in an earlier topic of this name. Without an id, there is no topic."""
+        for tp, (topic_id, waiting) in list(self._waiting.items()):
+            if tp.topic != topic or topic_id == present_id:
+                continue
+            self._archiver(tp).report_lost(topic_id, waiting, is_replaced=present_id is not None)
+            if present_id is not None:
+                del self._waiting[tp]
 
     def _commit(self, member: Consumer, tp: TopicPartition, offset: int | None) -> None:
         if offset is not None and self._committed.get(tp) != offset:

@@ -13,7 +13,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from zbroker.bridge.endpoint import BridgeError, BridgeRun
-from zbroker.bridge.parquet.replay_checks import MovedKeys, target_warnings, unarchived_warnings
+from zbroker.bridge.parquet.replay_checks import MovedKeys, spans_a_replacement, target_warnings, unarchived_warnings
 from zbroker.bridge.source import Source
 from zbroker.bridge.topic_writer import TopicWriter
 from zbroker.client.admin.batch_client import BatchClient
@@ -52,6 +52,7 @@ class ParquetSource(Source):
         # All files are checked first, so that a replay does not fail halfway.
         plan = [(file, groups) for file in self._files() if (groups := self._row_groups(file))]
         self._batches = self._read(plan)
+        self._spans_a_replacement = spans_a_replacement(self._folder, [file for file, _ in plan])
         if plan and self._topic == settings.sink.address:
             job.warn(
                 f"if {settings.sink} is archived to this folder or queried with it, the replayed records count twice; "
@@ -64,10 +65,16 @@ class ParquetSource(Source):
         warnings = list(target_warnings(target, self._encodings))
         with self._job.calling("source"):
             warnings += unarchived_warnings(admin, self._topic, self._folder, self._partitions, self._period)
+        is_table = target.settings["cleanup"] != "delete"
+        if is_table and self._spans_a_replacement:
+            warnings.append(
+                f"{self._topic} was restored or created again within the period, so {settings.sink} also gets the "
+                "keys and values that were lost then; to leave them out, replay with a later --from"
+            )
         for warning in warnings:
             self._job.warn(warning)
         merges_partitions = settings.partition is not None or max(self._partitions) >= len(target.partitions)
-        if merges_partitions and target.settings["cleanup"] != "delete":
+        if merges_partitions and is_table:
             self._moved_keys = MovedKeys()
 
     def open(self, writer: TopicWriter) -> None:
