@@ -23,6 +23,7 @@ from zbroker.bridge.topic_writer import TopicWriter, describe_for_writing
 from zbroker.bridge.zeromq.sinks import PubSink, PushSink, ReqSink
 from zbroker.bridge.zeromq.sources import PullSource, RepSource, SubSource
 from zbroker.client.admin.batch_client import BatchClient
+from zbroker.client.admin.partition_history import find_topic
 from zbroker.client.topic_patterns import is_pattern, matches
 from zbroker.errors import ClientClosed, UnknownGroup, UnknownTopic, ZBrokerError
 
@@ -177,7 +178,8 @@ def _check_source(settings: BridgeSettings, admin: BatchClient) -> list[str]:
     if is_pattern(name):
         topics = [topic.name for topic in admin.topics() if matches([name], topic.name)]
     else:
-        admin.offsets(name, partitions=[0])
+        with_leader = [part.partition for part in find_topic(admin, name).partitions if part.leader]
+        admin.offsets(name, partitions=with_leader[:1] or [0])
         topics = [name]
     if settings.group is not None:
         with contextlib.suppress(UnknownGroup):

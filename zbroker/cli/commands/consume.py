@@ -483,6 +483,8 @@ class ConsumeLoop:
             records, size, sizes = self._last_write
             if commit and records and sum(sizes) == size:
                 _commit_at_exit(consumer, {(one.topic, one.partition): one.offset + 1 for one in records})
+            if self._has_end:
+                print_error("the command was stopped before the end, so its output may lack records", kind="warning")
             raise
         if commit:
             consumer.commit()  # closing the consumer would not commit the last records
