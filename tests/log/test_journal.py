@@ -1,5 +1,6 @@
 """The journal below several logs, on a simulated disk."""
 
+import contextlib
 import errno
 
 import pytest
@@ -7,14 +8,15 @@ from log.journal_world import Node, run_history
 from support.seeds import seeds
 
 from zbroker.errors import DiskFull, LimitReached
-from zbroker.log import cut_off, execute, inventory, set_aside
+from zbroker.log import cut_off, execute, file_names, inventory, set_aside
 from zbroker.log.journal import frames, inspection, journal, retirement
 from zbroker.log.journal.journal import JournalSettings
-from zbroker.log.journal.requests import FlushSegments, WriteFrame
+from zbroker.log.journal.requests import FlushSegments, WriteFrame, remove_journal
 from zbroker.log.torn_writes import SECTOR
 from zbroker.log.unused_space import PAGE
 from zbroker.log.verifier import verify_folder
 from zbroker.log.write_requests import Truncate, delete_folder
+from zbroker.node.disk.files import RealFiles
 from zbroker.testing.simulator.disk import PowerLost
 
 SET_ASIDE = ["journal-damaged-1"]
@@ -276,14 +278,16 @@ def test_the_loss_of_the_last_frames_is_a_finding(loss):
     assert node.disk.list(f"{set_aside.FOLDER}/{SET_ASIDE[0]}") == [frames.NAME]
 
 
-def test_logs_wait_for_as_long_as_no_page_of_the_journal_is_readable():
+@pytest.mark.parametrize("errors_in_last_try", [0, 20])
+def test_logs_wait_for_as_long_as_no_page_of_the_journal_is_readable(errors_in_last_try):
     node = journaled()
     node.drop_unflushed()
     node.disk.fails_read = frames.PATH.__eq__
     node.start()
     node.wait(100)
-    node.disk.fails_read = None
-    node.wait(3)
+    errors = iter([True] * errors_in_last_try)
+    node.disk.fails_read = lambda path: path == frames.PATH and next(errors, False)
+    node.wait(6)
     node.check()
     assert_nothing_is_left(node)
 
@@ -359,6 +363,18 @@ def test_a_removal_that_was_interrupted_before_its_flush_is_finished():
     node.wait(3)
     node.check()
     assert_nothing_is_left(node)
+
+
+def test_a_removal_leaves_a_linked_folder_and_unknown_files(tmp_path):
+    elsewhere = tmp_path / "elsewhere"
+    elsewhere.mkdir()
+    (tmp_path / frames.FOLDER).symlink_to(elsewhere)
+    for name in ("frames", "frames.orig", "frames" + file_names.TEMPORARY, "damaged", "t-0.replayed"):
+        (elsewhere / name).write_bytes(b"old")
+    with contextlib.closing(RealFiles(tmp_path)) as files:
+        remove_journal(files)
+    left = {path.name: path.read_bytes() for path in elsewhere.iterdir()}
+    assert left == {"frames": frames.PLACEHOLDER, "frames.orig": b"old"}
 
 
 def test_a_torn_last_frame_is_kept_and_is_no_finding():

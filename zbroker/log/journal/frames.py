@@ -28,6 +28,10 @@ from zbroker.protocol.batch import crc32c
 FOLDER = "journal"
 NAME = "frames"
 PATH = f"{FOLDER}/{NAME}"
+DAMAGE_MARKER = f"{FOLDER}/damaged"
+"""Stands for the damage, also as a finding, until all logs are replayed and the journal can be set aside."""
+REPLAYED = ".replayed"
+"""The suffix of the marker that retires a log's entries."""
 PLACEHOLDER = b"no frames\n"
 """What is left of a removed journal. If the data folder is copied over an older copy, this replaces the old frames."""
 

@@ -11,8 +11,8 @@ from typing import ClassVar
 from zbroker.errors import LimitReached, ZBrokerError
 from zbroker.log import cut_off, file_names, inventory, os_errors, set_aside
 from zbroker.log.journal import frames
-from zbroker.log.journal.frames import FOLDER, NAME, PATH, Entry
-from zbroker.log.journal.requests import JournalRequest, flush_segments, remove_journal
+from zbroker.log.journal.frames import DAMAGE_MARKER, FOLDER, NAME, PATH, REPLAYED, Entry
+from zbroker.log.journal.requests import JournalRequest, flush_segments, remove_journal, side_files
 from zbroker.log.segment import DamagedRange, ScanCursor, read_leniently, scan_file
 from zbroker.log.segment_copies import SegmentPart, flush_names, log_name
 from zbroker.log.storage import (
@@ -26,9 +26,6 @@ from zbroker.log.storage import (
 )
 from zbroker.log.unused_space import PAGE
 from zbroker.protocol.batch import crc32c, read_header
-
-DAMAGE_MARKER = f"{FOLDER}/damaged"
-"""Stands for the damage, also as a finding, until all logs are replayed and the journal can be set aside."""
 
 
 class Replay(JournalRequest):
@@ -62,10 +59,14 @@ class Replay(JournalRequest):
     def _read(self, files: Files) -> frames.Contents:
         if not self.accepts_bad_frames:
             return frames.read(without_bad_blocks(files))
-        errors: list[OSError] = []
-        contents = frames.read(watch_reads(files, lambda _, error: errors.append(error)))
-        if errors and len(errors) > files.size(PATH) // PAGE:
-            raise read_failed(PATH, errors[0])  # no page is readable, so this is an outage, and not a bad block
+        contents, errors = _read_past_errors(files)
+        if not errors:
+            return contents
+        # A bad block fails each time. An outage fails all pages, unless it begins or ends during the reading.
+        again, errors_again = _read_past_errors(files)
+        is_repeatable = again == contents and len(errors_again) == len(errors)
+        if not is_repeatable or len(errors) > files.size(PATH) // PAGE:
+            raise read_failed(PATH, errors[0])
         return contents
 
     def _replay(self, files: Files) -> dict[str, ZBrokerError]:
@@ -96,11 +97,17 @@ class Replay(JournalRequest):
         return {}
 
 
+def _read_past_errors(files: Files) -> tuple[frames.Contents, list[OSError]]:
+    errors: list[OSError] = []
+    contents = frames.read(watch_reads(files, lambda _, error: errors.append(error)))
+    return contents, errors
+
+
 def _has_leftovers(files: Files) -> bool:
     """Returns whether a creation or a removal was interrupted, or an older copy of the data folder has left files."""
     if files.size(PATH) != len(frames.PLACEHOLDER):
         return FOLDER in files.list("")  # only the placeholder proves that the removal is flushed
-    return files.list(FOLDER) != [NAME] or inventory.is_listed(files, FOLDER)
+    return bool(side_files(files)) or inventory.is_listed(files, FOLDER)
 
 
 def unretired(files: Files, runs: list[Entry]) -> list[Entry]:
@@ -118,7 +125,7 @@ def by_segment(runs: list[Entry]) -> dict[str, list[Entry]]:
 
 
 def _marker_name(folder: str) -> str:
-    return f"{log_name(folder)}.replayed"
+    return log_name(folder) + REPLAYED
 
 
 def _mark_replayed(files: Files, folders: set[str], *, is_damaged: bool) -> dict[str, ZBrokerError]:

@@ -6,11 +6,12 @@ import contextlib
 from collections.abc import Callable
 
 from zbroker.log import durable_file, file_names, inventory, os_errors
-from zbroker.log.journal.frames import FOLDER, PATH, PLACEHOLDER, blank
+from zbroker.log.journal.frames import DAMAGE_MARKER, FOLDER, PATH, PLACEHOLDER, REPLAYED, blank
 from zbroker.log.storage import Files, Lane, StorageRequest
 from zbroker.log.write_requests import Write
 
 _FILL_STEP = 64 << 10
+_TEMPORARY = PATH + file_names.TEMPORARY
 
 
 class JournalRequest(StorageRequest, kw_only=True):
@@ -32,15 +33,14 @@ class CreateJournal(JournalRequest):
 
     def run(self, files: Files) -> None:
         """Raises `DiskFull` or `LimitReached` if there is no room for it."""
-        temporary = PATH + file_names.TEMPORARY
         with os_errors.raising_limits(PATH):
             try:
                 files.make_folder(FOLDER)
                 for position in range(0, self.size, _FILL_STEP):
-                    files.write(temporary, position, [blank(min(_FILL_STEP, self.size - position), self.size)])
-                files.flush(temporary)
+                    files.write(_TEMPORARY, position, [blank(min(_FILL_STEP, self.size - position), self.size)])
+                files.flush(_TEMPORARY)
                 self.raise_format()
-                files.rename(temporary, PATH)
+                files.rename(_TEMPORARY, PATH)
                 files.flush_folder(FOLDER)
                 files.flush_folder("")
                 inventory.add(files, FOLDER)
@@ -107,6 +107,12 @@ def flush_segments(files: Files, paths: list[str]) -> None:
             durable_file.flush_or_refuse(files, file_names.parent(path), path)
 
 
+def side_files(files: Files) -> list[str]:
+    """Returns the paths of a replay's markers, and of a journal whose creation was interrupted."""
+    paths = (f"{FOLDER}/{name}" for name in files.list(FOLDER))
+    return [path for path in paths if path in (DAMAGE_MARKER, _TEMPORARY) or path.endswith(REPLAYED)]
+
+
 def remove_journal(files: Files) -> None:
     """Removes the frames and a replay's markers for good, and leaves the placeholder if there is room."""
     durable_file.remove(files, inventory.entry_path(FOLDER))
@@ -115,7 +121,11 @@ def remove_journal(files: Files) -> None:
     durable_file.remove(files, PATH)
     with contextlib.suppress(FileNotFoundError):
         files.flush_folder(FOLDER)  # else a crash could bring back the frames without a replay's markers
-    files.remove_folder(FOLDER)
+        for path in side_files(files):
+            durable_file.remove(files, path)
+        files.flush_folder(FOLDER)  # else the markers could retire entries of the next journal
+    with contextlib.suppress(OSError):  # the folder may be a link or a mount point, or have an operator's files
+        files.remove_empty_folder(FOLDER)
     files.flush_folder("")
     with contextlib.suppress(OSError):
         files.make_folder(FOLDER)

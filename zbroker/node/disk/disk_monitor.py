@@ -8,7 +8,7 @@ import threading
 
 from zbroker.errors import DataFolderError
 from zbroker.log import file_names, set_aside
-from zbroker.log.journal import frames, replay
+from zbroker.log.journal import frames
 from zbroker.node.disk.data_folder import DataFolder
 
 INTERVAL_S = 2.0
@@ -54,7 +54,7 @@ class DiskMonitor:
             self.free = disk.f_bavail * disk.f_frsize
             aside = self._folder.path / set_aside.FOLDER
             copies = [*aside.glob(f"*/*{file_names.LOG}"), *aside.glob(f"*/{frames.NAME}")]
-            copies += self._folder.path.glob(replay.DAMAGE_MARKER)
+            copies += self._folder.path.glob(frames.DAMAGE_MARKER)
             self.set_aside = sorted({copy.parent.name for copy in copies})
             self._folder.fill_spares(self.producers)
         else:
