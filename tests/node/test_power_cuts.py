@@ -106,9 +106,19 @@ def test_records_that_are_only_in_the_journal_are_shown_and_its_damage_is_a_find
         (node.data / "topics" / frames.NAME).mkdir()  # only a file of this name is a journal
         assert shown_values(node.data / "topics") == sent
         (node.data / "topics" / frames.NAME).rmdir()
+        (topic,) = node.data.glob("topics/*")
+        (tmp_path / "link").symlink_to(topic)
+        assert shown_values(tmp_path / "link") == sent
+        assert shown_values(topic / "0" / "..") == sent
+        (node.data / "node.json").rename(node.data / "moved")
+        assert shown_values(topic) == sent
+        (node.data / "moved").rename(node.data / "node.json")
         with journal.open("r+b") as file:
             file.write(b"?")
         assert "is damaged or lost" in str(CliRunner().invoke(show, [str(node.data)]).exception)
+        (topic / "0").rename(disk.folder / "lost")
+        assert "is damaged or lost" in CliRunner().invoke(verify, [str(node.data)]).output
+        (disk.folder / "lost").rename(topic / "0")
         intact = shown_values(journal.parent)
         node.start()
         wait_for(lambda: "the damaged journal" in str(losses(node)), 30, "the finding")

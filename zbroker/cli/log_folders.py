@@ -1,6 +1,7 @@
 """Finds the logs at or below a path, without a node.
 
-A data folder is known by its `node.json`. Its metadata log has the topics' names, which their folders have not.
+A data folder is known by its `node.json` or its journal. Its metadata log has the topics' names, which their folders
+have not.
 """
 
 from __future__ import annotations
@@ -72,7 +73,7 @@ def find_logs(path: Path, *, may_be_none: bool = False) -> list[LogFolder]:
     if not path.exists():
         hint = " (a partition gets its folder with its first record)" if "topics" in path.parts else ""
         raise DataFolderError(f"there is no {path}{hint}; give a .log file, or a folder with logs")
-    whole = path.absolute()
+    whole = _absolute(path)
     names: dict[Path, dict[str, str]] = {}
     if whole.is_file():
         if not _is_segment(whole.name):
@@ -91,7 +92,7 @@ def find_journaled_logs(path: Path) -> list[LogFolder]:
     from zbroker.log import set_aside
     from zbroker.log.journal import frames, inspection
 
-    whole = path.absolute()
+    whole = _absolute(path)
     data = _data_folder(whole)
     aside = f"{frames.FOLDER}-*/{frames.NAME}"
     journals = [*whole.glob(frames.NAME), *whole.glob(aside), *whole.glob(f"{set_aside.FOLDER}/{aside}")]
@@ -131,14 +132,19 @@ def completed_by_journals(folders: Sequence[LogFolder]) -> Iterator[list[LogFold
         contents = frames.read(files)
         # A journal may look damaged while a node writes it, but then it has changed by the second reading.
         if contents.is_damaged and frames.read(files) == contents:
-            damaged.append(root)
+            damaged.append(
+                f"the journal in {root} is damaged or lost, so the logs may lack their newest records; put an intact "
+                f"{frames.PATH} back if you have it, start the node, and see docs/recovery.md"
+            )
         views[root] = inspection.as_replayed(files, inspection.missing_runs(files, contents.runs))
-    yield [folder._replace(view=views.get(folder.root)) for folder in folders]
+    try:
+        yield [folder._replace(view=views.get(folder.root)) for folder in folders]
+    except Exception:
+        for sentence in damaged:  # the journal may be the cause of the logs' damage
+            print_error(sentence, "warning")
+        raise
     if damaged:
-        raise DataFolderError(
-            f"the journal in {damaged[0]} is damaged or lost, so the logs may lack their newest records; put an intact "
-            f"{frames.PATH} back if you have it, start the node, and see docs/recovery.md"
-        )
+        raise DataFolderError(damaged[0])
 
 
 def _partition_folders(path: Path) -> Iterator[Path]:
@@ -164,10 +170,21 @@ def _listed_folders(path: Path) -> list[Path]:
     return [folder for folder in listed if folder.is_relative_to(path)]
 
 
+def _absolute(path: Path) -> Path:
+    """Returns the absolute path by which a data folder's journal and inventory know a log."""
+    whole = path.absolute()
+    if ".." not in whole.parts and _data_folder(whole) is not None:
+        return whole  # a link inside the data folder may lead to another disk
+    resolved = Path(os.path.realpath(path))
+    return whole if _data_folder(resolved) is None else resolved
+
+
 def _data_folder(folder: Path) -> Path | None:
     """Returns the data folder that a folder is, or is in."""
+    from zbroker.log.journal import frames
+
     above = [folder, *folder.parents][: LEVELS_UP + 1]
-    return next((each for each in above if (each / "node.json").is_file()), None)
+    return next((each for each in above if (each / "node.json").is_file() or os.path.isfile(each / frames.PATH)), None)
 
 
 def _is_segment(name: str) -> bool:
