@@ -8,13 +8,13 @@ import pytest
 from zbroker import Record, TopicPartition
 from zbroker.client.records import GroupSummary
 from zbroker.errors import UnknownTopic
-from zbroker.notify import shared_ledger
+from zbroker.notify import alarm_starts, shared_ledger
 from zbroker.notify.alarm_groups import AlarmGroups, moved_by_reset
 from zbroker.notify.alarm_starts import RECREATED, AlarmStarts
 from zbroker.notify.messages import RecordDigest, list_records
-from zbroker.notify.problems import Problem, ProblemId
+from zbroker.notify.problems import Problem, ProblemId, observe_topic
 from zbroker.notify.reports import report
-from zbroker.notify.tracker import News
+from zbroker.notify.tracker import News, ProblemTracker
 
 
 @pytest.mark.parametrize(
@@ -39,12 +39,41 @@ def test_records_are_skipped_only_in_a_topic_that_is_older_than_the_option(first
     context.admin.describe_group.return_value.offsets = []
     context.admin.describe_topic.return_value = Mock(id="present", partitions=[Mock(start_offset=0, high_watermark=7)])
     context.admin.expired_offsets.return_value = set(expired)
+    context.admin.past_end.return_value = Mock(offset=7, is_measured=True)
     consumer = Mock(committed=dict)
     starts = AlarmStarts(context, "people")
     starts.prepare(["alarms"])
     assert list(starts.seek(consumer, "people.1", [TopicPartition("alarms", 0)])) == expired
     assert [call.args for call in consumer.seek.call_args_list] == seeks
     assert [call.args for call in consumer.commit.call_args_list] == [({("alarms", 0): 7},)] * len(seeks)
+
+
+@pytest.mark.parametrize(
+    ("is_measured", "delay_s", "by_time", "start"),
+    [(True, 0, 9, 4), (True, 0, 1, 4), (False, 0, 2, 2), (False, 0, 9, 4), (True, 5, 2, 2)],
+)
+def test_the_history_ends_where_readers_ended_at_the_start(is_measured, delay_s, by_time, start, monkeypatch):
+    clock = Mock(time=lambda: 1000.0)
+    clock.monotonic.return_value = 10.0
+    monkeypatch.setattr(alarm_starts, "time", clock)
+    monkeypatch.setattr(AlarmStarts, "_first_id", lambda *_: "id")
+
+    def past_end(_topic, _partition, ago_s):
+        assert ago_s == 60
+        clock.monotonic.return_value += delay_s
+        return Mock(offset=4, is_measured=is_measured)
+
+    admin = Mock(past_end=past_end, expired_offsets=lambda _: set())
+    admin.describe_group.return_value.offsets = []
+    admin.describe_topic.return_value = Mock(id="id", partitions=[Mock(high_watermark=9), Mock(high_watermark=None)])
+    admin.offsets.return_value = {0: by_time}
+    starts = AlarmStarts(Mock(admin=admin), "people")
+    clock.monotonic.return_value += 60
+    starts.prepare(["alarms"])
+    consumer = Mock(committed=dict)
+    starts.seek(consumer, "people.1", [TopicPartition("alarms", 1), TopicPartition("alarms", 0)])
+    assert [call.args[1:] for call in consumer.seek.call_args_list] == [(1, ("time", 940_000)), (0, start)]
+    consumer.commit.assert_called_once_with({("alarms", 0): start})
 
 
 @pytest.mark.parametrize(("log_start", "resets"), [(5, 0), (2, 1)])
@@ -97,3 +126,20 @@ def test_a_topic_that_was_created_again_gets_one_notice(is_created_late, monkeyp
     assert notices("old", is_missing=is_created_late) == {}
     assert notices("new") == {places[0]: RECREATED}
     assert notices("new", places[:1]) == {}
+
+
+def test_a_topic_stays_unreadable_until_every_copy_may_read_it():
+    refused = ProblemTracker(1, ())
+    allowed = ProblemTracker(1, ())
+    ledger = {}
+    told = []
+    for now in range(90):
+        for tracker in (refused, allowed):
+            refusal = "forbidden" if tracker is refused and now < 60 else ""
+            tracker.observe(observe_topic("alarms", refusal), now, datetime(2026, 3, 2, tzinfo=UTC))
+            tracker.merge(ledger)
+            told += [(news.kind, now < 60) for news in tracker.news()]
+            tracker.on_delivered(tracker.news())
+            ledger = dict(tracker.ledger)
+            tracker.on_saved()
+    assert told == [("began", True), ("ended", False)]

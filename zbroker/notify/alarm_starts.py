@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import time
 from collections.abc import Collection, Iterable
+from typing import Literal
 
 from zbroker import Admin, Consumer, TopicPartition
 from zbroker.client.records import GroupOffset, TopicDescription
@@ -14,32 +15,29 @@ from zbroker.notify.shared_ledger import FirstTopicIds, ledger_topic
 
 Offsets = dict[tuple[str, int], int]
 
+ANSWER_MAX_S = 1.0
+"""The most by which a slow request may move the end of a history."""
 EXPIRED = "the group's offsets have expired, so alarms may be missing"
 RECREATED = "the topic was deleted and created again, so alarms may be missing"
 
 
 class AlarmStarts:
-    """Skips only a topic's *history*: the records from before the named group was first used for the topic."""
+    """Skips only a topic's *history*: what could be read before the named group was first used for the topic."""
 
     def __init__(self, context: Context, group: str) -> None:
         self._context = context
         self._group = group
         self._histories: dict[str, TopicDescription | None] = {}
-        """Each topic at this copy's start; None if it has no history to skip."""
-        self._forbidden_since_ms: dict[str, int] = {}
-        """For topics whose end could not be seen at this copy's start."""
+        """Each topic when this copy first saw it; None if it has no history to skip."""
+        self._started_at = time.monotonic()
         self._original_ids: dict[str, str] = {}
         """The first real id that any copy has seen of each topic."""
 
     def prepare(self, allowed: Collection[str]) -> None:
-        """Finds the end of each topic's history, unless that is known already."""
-        for topic in self._context.settings.topics:
-            if topic in self._histories:
-                continue
-            if topic in allowed:
+        """Finds out whether each topic has a history, unless that is known already."""
+        for topic in allowed:
+            if topic not in self._histories:
                 self._histories[topic] = self._find_history(topic)
-            else:
-                self._forbidden_since_ms.setdefault(topic, int(time.time() * 1000))
 
     def _find_history(self, topic: str) -> TopicDescription | None:
         present = self._describe(topic)
@@ -105,14 +103,13 @@ class AlarmStarts:
             if start is None:
                 if history is None or history.id != present.id or number >= len(history.partitions):
                     continue  # all its records are new
-                start = history.partitions[number].high_watermark
-                if since_ms := self._forbidden_since_ms.get(topic):
-                    start = self._context.admin.offsets(topic, ("time", since_ms), [number])[number]
-                if start is not None:
-                    history_ends[topic, number] = start
-            if start is None:
-                consumer.seek(topic, number, "latest")
-            elif start != present.partitions[number].start_offset:  # the reader reports deleted records
+                if present.partitions[number].high_watermark is None:
+                    # Waiting for a leader here would hold up the other partitions.
+                    consumer.seek(topic, number, self._start_time())
+                    continue
+                start = self._history_end(topic, number)
+                history_ends[topic, number] = start
+            if start != present.partitions[number].start_offset:  # the reader reports deleted records
                 consumer.seek(topic, number, start)
         # This cannot wait for a delivery: a restart would take the undelivered records for history.
         if history_ends:
@@ -120,6 +117,21 @@ class AlarmStarts:
                 consumer.commit(history_ends)
             except ZBrokerError as error:
                 self._context.warn(f"a restart before the first delivery may skip records: {error}")
+
+    def _history_end(self, topic: str, partition: int) -> int:
+        """Returns the first offset that could not be read at this copy's start. It precedes open transactions."""
+        admin = self._context.admin
+        asked_at = time.monotonic()
+        past = admin.past_end(topic, partition, asked_at - self._started_at)
+        if past.is_measured and time.monotonic() - asked_at < ANSWER_MAX_S:
+            return past.offset
+        # The answer may be too late: the leader has started since, or has counted back from a delayed request.
+        return min(past.offset, admin.offsets(topic, self._start_time(), [partition])[partition])
+
+    def _start_time(self) -> tuple[Literal["time"], int]:
+        """Returns this copy's start by the present wall clock, which may have been set since."""
+        age_s = time.monotonic() - self._started_at
+        return "time", max(0, int((time.time() - age_s) * 1000))
 
     def _describe(self, topic: str) -> TopicDescription | None:
         with contextlib.suppress(UnknownTopic):

@@ -37,7 +37,7 @@ URL_CODES = (UNDELIVERED, BAD_URL)
 """Problems whose subject is a URL's id."""
 WATCHED_CODES = (SILENT, UNREADABLE, *URL_CODES)
 """Problems that only a copy with the option or the URL can see."""
-LOCAL_CODES = (UNREACHABLE, UNDELIVERED)
+LOCAL_CODES = (UNREACHABLE, UNDELIVERED, UNREADABLE)
 """Problems that a copy may have while another copy does not."""
 UNAVAILABLE = ProblemId("unavailable")
 """No node answers, or there is no majority. An outage that is each in turn is one problem."""

@@ -221,6 +221,11 @@ class BatchClient(Admin):
                 errors |= {topic: forbidden(user, "read", topic) for topic in refused}
         return errors
 
+    def past_end(self, topic: str, partition: int, ago_s: float) -> messages.ListOffsetsReply:
+        """Returns where a partition's readable records ended some time ago, by its leader's monotonic clock."""
+        request = messages.ListOffsets(topic=topic, partition=partition, ago=max(1, int(ago_s * 1_000_000)))
+        return self._run(ask(request, messages.ListOffsetsReply, TopicPartition(topic, partition)))
+
     def expired_offsets(self, group: str) -> set[tuple[str, int]]:
         """Returns the partitions in which a group's offset has expired, and has not been set since."""
         request = messages.FetchOffsets(group=group, partitions=[])
