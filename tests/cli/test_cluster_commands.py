@@ -538,3 +538,9 @@ def test_a_dead_node_does_not_hold_the_status_up(cluster: ScriptedCluster) -> No
     text = run(cluster, "cluster", "status").stdout
     assert time.monotonic() - began < 4.5  # one server has 5 s to answer what matters
     assert table(text, "node")["node3"][3] == "?"
+
+
+@pytest.mark.parametrize(("can_lose", "is_hidden"), [(None, True), (0, False)])
+def test_the_status_says_that_a_user_gets_no_findings(can_lose: int | None, is_hidden: bool) -> None:
+    found = ClusterDescription("id", "lab", "node1", 1, (), can_lose=can_lose)
+    assert any("require an administrator's key" in line for line in status_lines(found)) == is_hidden

@@ -208,15 +208,19 @@ def _cluster_facts(found: ClusterDescription) -> list[tuple[str, str]]:
     if machines < len(nodes):
         up += f", on {format_count(machines, 'machine')}"
     can_lose = ""
+    findings = ""
     if found.can_lose is not None:
         number = format_count(found.can_lose, "more machine") if found.can_lose else "no machine"
         can_lose = f"{number}: {found.limited_by}"
+    elif found.controller and not found.findings:
+        findings = "unknown: they require an administrator's key"
     facts = [
         ("cluster", f"{found.name} ({found.id})"),
         ("controller", found.controller or "none"),
         ("nodes", f"{up}; down: {', '.join(down)}" if down else up),
         ("voters", ", ".join(node.name for node in nodes if node.voter)),
         ("can lose", can_lose),
+        ("findings", findings),
         ("feature level", _feature_level(found)),
         ("topics", f"{found.topics:,}"),
         ("under-replicated", _count_partitions(found, lambda part: part.under_replicated) or "0 partitions"),
