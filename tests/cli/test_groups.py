@@ -80,6 +80,14 @@ def test_a_group_that_is_too_far_behind_is_said_with_what_to_do() -> None:
     assert describe_lag(found, 5000).startswith("has an unknown lag in t/7")
 
 
+def test_a_lag_that_cannot_be_seen_fails_the_check() -> None:
+    assert "may not read" in describe_lag(msgspec.structs.replace(described((5, 0, 0)), hides_offsets=True), 9)
+    assert "neither offsets nor members" in describe_lag(described(), 9)
+    hanging = msgspec.structs.replace(described(), members=("one",), offsets=(GroupOffset("t", 0, None, 5, None),))
+    assert "not committed any offset" in describe_lag(hanging, 4)
+    assert describe_lag(hanging, 5) == ""
+
+
 @pytest.mark.slow
 def test_a_group_from_its_first_record_to_its_deletion(tmp_path: Path) -> None:
     with running_node(tmp_path / "node") as node:

@@ -143,6 +143,8 @@ def test_lists_have_only_the_names_on_which_the_user_has_a_right(lab: Lab) -> No
     with Admin(key=key) as admin, Consumer(lab.servers, secret, own, group=own, key=lab.key) as member:
         wait_for(lambda: member.poll(0.05) or member.assignment(), PATIENCE)
         assert [one.name for one in admin.topics()] == [one.name for one in admin.groups()] == [own]
+        assert admin.describe_group(own).hides_offsets
+        assert not lab.admin.describe_group(own).hides_offsets
         assert secret not in repr([admin.describe_group(own), client.ask(m.FetchOffsets(group=own)), admin.cluster()])
     assert client.ask(m.Metadata(topics=[secret, "missing"])).topics == [
         m.Topic(name=name, error="forbidden") for name in (secret, "missing")

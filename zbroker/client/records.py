@@ -327,6 +327,8 @@ class GroupDescription(msgspec.Struct, frozen=True):
     members: tuple[MemberDescription, ...]
     offsets: tuple[GroupOffset, ...]
     """All partitions with a committed offset or an owner, sorted by topic and partition number."""
+    hides_offsets: bool = False
+    """Whether the group also has offsets in topics that the user may not read."""
 
     @property
     def lag(self) -> int:

@@ -723,6 +723,9 @@ class DescribeGroupReply(Message, tag_field="op", tag="describe_group"):
     classic_generation: Annotated[
         ClassicGeneration | None, Meta(description="as its gateway has last named it, for the next gateway")
     ] = None
+    hides_offsets: Annotated[bool, Meta(description="offsets in topics that the user may not read are left out")] = (
+        False
+    )
 
 
 class GroupListing(msgspec.Struct, omit_defaults=True, kw_only=True):

@@ -324,7 +324,8 @@ class Authorizer:
                     )
                     for one in reply.members
                 ]  # fmt: skip
-                return replace(reply, members=members, offsets=readable(reply.offsets))
+                offsets = readable(reply.offsets)
+                return replace(reply, members=members, offsets=offsets, hides_offsets=len(offsets) < len(reply.offsets))
             case messages.WorkReply(held_back=messages.QueueCursor(topic=held)) if not may(user, "read", held):
                 return replace(reply, held_back=None)  # such a reply has no jobs
             case messages.WorkReply() | messages.ListJobsReply():

@@ -113,7 +113,7 @@ def describe(admin: Admin, name: str, watch: float | None, max_lag: int | None, 
             time.sleep(SAMPLE_PAUSE_S)
             found = admin.describe_group(name)
         _print_group(found, estimate_catch_up(before, found))
-    if max_lag is not None and (why := describe_lag(found, max_lag) or _describe_unreported_app(admin, found)):
+    if max_lag is not None and (why := _describe_unreported_app(admin, found) or describe_lag(found, max_lag)):
         raise click.ClickException(f"group {name} {why}")
 
 
@@ -143,6 +143,13 @@ def describe_lag(found: GroupDescription, max_lag: int) -> str:
         first, others = unknown[0], len(unknown) - 1
         more = f" and {others} more" if others else ""
         return f"has an unknown lag in {first.topic}/{first.partition}{more}: no leader answers"
+    if found.hides_offsets:
+        return "has an unknown lag in topics that you may not read: use a key with `--read` on all of its topics"
+    if all(one.offset is None for one in found.offsets):
+        if not found.members:
+            return "has an unknown lag: it has neither offsets nor members, so start its workers"
+        if sum(one.high_watermark or 0 for one in found.offsets) > max_lag:
+            return "has an unknown lag: its members have not committed any offset"
     return ""
 
 
@@ -150,7 +157,7 @@ def _describe_unreported_app(admin: Admin, found: GroupDescription) -> str:
     """Says that the lag is unknown if the group belongs to a stream app that has not reported its positions."""
     from zbroker.topics import app_registry
 
-    if any(one.offset is not None for one in found.offsets):
+    if found.hides_offsets or any(one.offset is not None for one in found.offsets):
         return ""
     if all(topic.name != app_registry(found.name) for topic in admin.topics()):
         return ""
@@ -170,11 +177,15 @@ def _print_group(found: GroupDescription, estimates: dict[tuple[str, int], Catch
     short = slice(-8, None) if found.assignor == "classic" else slice(8)  # Kafka's ids begin with the client's name
     members = format_count(len(found.members), "member")
     behind = f"{format_count(found.lag, 'record')} behind{_describe_pace(found.lag, estimates)}"
+    if found.hides_offsets:
+        behind = "unknown: you may not read all of its topics"
+    elif all(one.offset is None for one in found.offsets):
+        behind = "nothing committed yet" if found.offsets else "nothing read yet"
     facts = [
         ("group", found.name),
         ("state", f"{found.state}, {members}, epoch {found.epoch}, {found.assignor}"),
         ("coordinator", found.coordinator),
-        ("in all", behind if found.offsets else "nothing read yet"),
+        ("in all", behind),
     ]
     if cause := _held_back_by(found):
         facts.append(("held back", f"by {cause}"))

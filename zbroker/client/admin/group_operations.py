@@ -97,7 +97,7 @@ def group_description(
         )  # fmt: skip
     return GroupDescription(
         name, coordinator, reply.state, reply.group_epoch, reply.assignor, reply.rebalances,
-        tuple(_member(member) for member in reply.members), tuple(offsets),
+        tuple(_member(member) for member in reply.members), tuple(offsets), reply.hides_offsets,
     )  # fmt: skip
 
 
