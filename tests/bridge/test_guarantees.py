@@ -1,4 +1,4 @@
-"""Each row of the table in docs/bridges.md: the other side is slow or away, the leader is killed, the bridge is killed.
+"""Each row of the table in `bridge --help`: the other side is slow or away, the leader is killed, the bridge is killed.
 
 A bridge that is to be killed has a short `--timeout`, after which its group gives its partitions to the next one.
 """
