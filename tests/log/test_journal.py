@@ -169,6 +169,21 @@ def test_a_journal_that_cannot_be_overwritten_is_given_up(operation):
     node.check()
 
 
+@pytest.mark.parametrize("removes", [True, False])
+def test_a_journal_that_is_deleted_or_emptied_in_use_is_given_up(removes):
+    node = journaled()
+    if removes:
+        node.disk.remove_folder(frames.FOLDER)
+    else:
+        node.disk.truncate(frames.PATH, 0)
+    node.write_to_all()
+    assert [member.log.flushed_offset for member in node.members] == [6] * 4
+    node.drop_unflushed()
+    node.start()
+    node.check()
+    assert not node.disk.list(set_aside.FOLDER)
+
+
 def test_nothing_is_retired_while_another_flush_may_have_taken_the_error():
     node = journaled()
     node.members[0].append(size=journal.WRITE_MAX)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Callable
 
+from zbroker.errors import LimitReached
 from zbroker.log import durable_file, file_names, inventory, os_errors
 from zbroker.log.journal.frames import DAMAGE_MARKER, FOLDER, PATH, PLACEHOLDER, REPLAYED, blank
 from zbroker.log.storage import Files, Lane, StorageRequest
@@ -64,8 +65,13 @@ class WriteFrame(JournalRequest):
     retires: bool
 
     def run(self, files: Files) -> None:
-        """Raises `DiskFull` or `LimitReached` for a limit: a copy-on-write file system needs room to overwrite."""
+        """Raises `DiskFull` or `LimitReached` if the journal has to be given up.
+
+        A copy-on-write file system needs room to overwrite. A deleted file would take the frame without an error.
+        """
         with os_errors.raising_limits(PATH):
+            if files.size(PATH) < self.position + len(self.frame):
+                raise LimitReached(f"{PATH} was deleted or shortened, so the node flushes each segment instead")
             files.write(PATH, self.position, [self.frame])
             files.flush(PATH)
 
