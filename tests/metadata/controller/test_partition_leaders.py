@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 from metadata.states import apply, compare_equal_logs, nodes, register, registration, set_isr, shown, topic
 
-from zbroker.errors import InvalidRequest, NotLeader, StaleEpoch, ZBrokerError
+from zbroker.errors import InvalidRequest, InvalidSetting, NotLeader, StaleEpoch, ZBrokerError
 from zbroker.metadata import rollback_protection
 from zbroker.metadata.controller import (
     log_comparison,
@@ -39,6 +39,18 @@ def partition_of(replicas: str, leader: str | None, isr: str, *, fsync: FsyncPol
     topic(state, replicas, fsync=fsync)
     set_isr(state, leader, isr)
     return state
+
+
+@pytest.mark.parametrize("fsync", ["interval", "never"])
+def test_fsync_becomes_always_only_while_each_partition_has_a_leader(fsync: FsyncPolicy) -> None:
+    state = partition_of("ab", "a", "ab", fsync=fsync)
+    request = AlterTopic(name="t", topic_id="t", settings={"fsync": "always"})
+    apply(state, partition_leaders.fence_node(state, "a", "gone"))
+    assert topic_alteration.alter_topic(state, request)
+    apply(state, partition_leaders.fence_node(state, "b", "gone"))
+    with pytest.raises(InvalidSetting, match="partition 0 of 't' has no leader"):
+        topic_alteration.alter_topic(state, request)
+    assert topic_alteration.alter_topic(state, AlterTopic(name="t", topic_id="t", settings={"retention": "3d"}))
 
 
 # A node's end ---

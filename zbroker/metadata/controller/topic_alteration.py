@@ -40,6 +40,7 @@ def alter_topic(state: ClusterState, request: AlterTopic) -> list[MetadataRecord
     settings = topics.altered_settings(
         intended, topics.parse_settings(request.settings), defaults, nodes=len(state.nodes)
     )
+    _check_fsync_change(topic, settings)
     configs = altered_configs(topic.kafka_configs, request.kafka_configs, intended, settings)
     records = change_schema(state, topic, request)
     if settings != intended or (request.restored and topic.restoring):
@@ -47,6 +48,23 @@ def alter_topic(state: ClusterState, request: AlterTopic) -> list[MetadataRecord
     if configs != topic.kafka_configs:
         records.append(KafkaConfigsChanged(topic.topic_id, configs))
     return records
+
+
+def _check_fsync_change(topic: TopicState, settings: TopicSettings) -> None:
+    """Refuses a change to `fsync: always` while a partition has no leader.
+
+    A replica that returns from a crash is judged by the present setting, so its log would pass for complete.
+    """
+    if settings.fsync != "always" or topic.settings.fsync == "always":
+        return
+    for number, partition in enumerate(topic.partitions):
+        if partition.leader is None:
+            raise InvalidSetting(
+                f"fsync cannot become always while partition {number} of {topic.name!r} has no leader, because a loss "
+                "of its unflushed records would go unnoticed; start the nodes that `zbroker cluster status` names, and "
+                "try again",
+                setting="fsync",
+            )
 
 
 def change_topic(
