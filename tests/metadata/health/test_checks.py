@@ -67,6 +67,26 @@ def test_a_node_is_down_until_it_is_registered_again() -> None:
     assert found(state) == []
 
 
+def test_a_node_that_is_down_names_the_topics_below_min_insync_and_the_way_out() -> None:
+    state = cluster()
+    for name, replicas in (("pair", "ab"), ("triple", "abc"), ("elsewhere", "ac"), ("__groups", "ab")):
+        topic(state, replicas, name=name)
+        state.topics[name].settings = msgspec.structs.replace(state.topics[name].settings, min_insync=2)
+    apply(state, partition_leaders.fence_node(state, "b", "gone"))
+    (finding,) = found(state)
+    assert "Fewer than min_insync replicas of pair are up" in finding.sentence
+    assert finding.sentence.endswith("`zbroker topic alter TOPIC --set min_insync=1`")
+    state.topics["pair"].settings = msgspec.structs.replace(state.topics["pair"].settings, min_insync=1)
+    assert found(state)[0].sentence.endswith("Start it")
+
+
+def test_no_node_is_said_to_copy_a_partition_without_a_leader() -> None:
+    state = cluster()
+    topic(state, "ab")
+    set_isr(state, None, "a")
+    assert [finding.code for finding in found(state)] == ["no_leader"]
+
+
 def test_files_that_differ_are_named_with_their_keys_and_nodes() -> None:
     state = ClusterState()
     for name, file in (

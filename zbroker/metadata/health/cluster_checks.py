@@ -82,13 +82,32 @@ def nodes_down(facts: ClusterFacts) -> Iterator[Problem]:
         if reason == "stalled":
             yield Problem(node, f"{sentence}. The node comes back by itself once its disk works")
         elif node in state.voters or topics_on(state, node):
-            yield Problem(node, f"{sentence}. Start it")
+            yield Problem(node, f"{sentence}. Start it{_below_min_insync(state, node)}")
         else:
             yield Problem(
                 node,
                 f"{sentence}. It has no replicas and is not a voter: start it, or remove it for good",
                 f"zbroker cluster forget-node {node}",
             )
+
+
+def _below_min_insync(state: ClusterState, node: str) -> str:
+    """Returns the sentences about topics that have a leader, but too few replicas up without this node; or nothing."""
+    names = {
+        topic.name
+        for topic in state.topics.values()
+        for part in topic.partitions
+        if part.leader is not None and len(part.isr) < topic.settings.min_insync
+        if node in part.replicas and sum(map(state.is_up, part.replicas)) < topic.settings.min_insync
+    }
+    own = sorted(name for name in names if not is_internal(name))
+    if not own:
+        return ""
+    more = f" and {len(own) - MAX_NAMES_SHOWN:,} more" if len(own) > MAX_NAMES_SHOWN else ""
+    return (
+        f". Fewer than min_insync replicas of {', '.join(own[:MAX_NAMES_SHOWN])}{more} are up, so producers wait, and "
+        "readers may wait too. To continue with fewer copies, run `zbroker topic alter TOPIC --set min_insync=1`"
+    )
 
 
 def voters_on_other_disks(facts: ClusterFacts) -> Iterator[Problem]:
@@ -141,12 +160,12 @@ def partitions_without_leader(facts: ClusterFacts) -> Iterator[Problem]:
 
 
 def not_in_sync(facts: ClusterFacts) -> Iterator[Problem]:
-    """Nodes that are up, but out of sync with some of their partitions."""
+    """Nodes that are up, but out of sync with some of their partitions. Without a leader, nothing is copied."""
     state = facts.state
     behind: Counter[str] = Counter()
     for topic in state.topics.values():
         for part in topic.partitions:
-            if part.target is None and len(part.isr) < len(part.replicas):
+            if part.leader is not None and part.target is None and len(part.isr) < len(part.replicas):
                 behind.update(node for node in part.replicas if node not in part.isr)
     for node, number in sorted(behind.items()):
         if state.is_up(node):
