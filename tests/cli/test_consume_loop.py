@@ -172,15 +172,21 @@ class Member(Consumer):
         self.commits.append(offsets)
 
 
-def interrupt(member: Member) -> list[dict[tuple[str, int], int]]:
+def interrupt(member: Member, *, has_end: bool = False) -> list[dict[tuple[str, int], int]]:
     """What a member commits that writes its records until a signal comes."""
     follower = ConsumeLoop(
         lambda records: b"".join((one.value or b"") + b"\n" for one in records),
-        None, check_servers=lambda: None, idle_timeout=9, has_end=False, topics=["t"],
+        None, check_servers=lambda: None, idle_timeout=9, has_end=has_end, topics=["t"],
     )  # fmt: skip
     with pytest.raises(KeyboardInterrupt):
         follower.run(member, commit=True)  # type: ignore[arg-type]
     return member.commits
+
+
+@pytest.mark.parametrize("has_end", [False, True])
+def test_a_signal_before_the_end_causes_a_warning(has_end: bool, capsys: pytest.CaptureFixture[str]) -> None:
+    interrupt(Member(), has_end=has_end)
+    assert ("stopped before the end" in capsys.readouterr().err) == has_end
 
 
 @pytest.mark.parametrize(("written", "commits"), [(b"0\n1\n", [{("t", 0): 2}]), (b"0\n", []), (b"", [])])

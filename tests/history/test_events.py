@@ -3,14 +3,18 @@
 from __future__ import annotations
 
 import shutil
+from unittest.mock import Mock
 
 import pytest
+from msgspec.structs import replace
 from support.archives import archived, data_files
 from support.bridges import wait_for_position
 from support.patience import PATIENCE
 
 from zbroker import Producer, ServersUnreachable
 from zbroker.backup import backup, restore
+from zbroker.bridge import run as bridge_run
+from zbroker.client.admin.batch_client import BatchClient
 from zbroker.history import session, topic_table
 from zbroker.history.store import ArchiveError
 from zbroker.testing.nodes import wait_for
@@ -66,8 +70,43 @@ def test_an_added_partition_is_archived_from_its_start(archive, topic, admin, ru
     admin.alter_topic(topic, partitions=2)
     archive.record(1, 4, partition=1)
     admin.delete_records(topic, 1, 1)
+    assert f"lacks 1 offset of {topic}/1" in notes(archive)[0]
     assert "2 messages, 1 dropped" in run(*archive.arguments, "--until-end", "--from", "latest")[1]
     assert sorted(archived(archive.folder)) == [0, 2, 3]
+    assert f"lacks 1 offset of {topic}/1" in notes(archive)[0]
+    min(data_files(archive.folder)).unlink()
+    assert notes(archive) == ()
+
+
+@pytest.mark.parametrize("was_archived", [False, True])
+def test_lost_last_records_are_noted_after_their_topic_is_replaced(was_archived, archive, topic, admin, run):
+    archive.record(0, 1)
+    archive.catch_up()
+    archive.record(1, 3)
+    if was_archived:
+        archive.catch_up()
+        data_files(archive.folder)[-1].unlink()
+    else:
+        admin.delete_records(topic, 0, 3)
+        run(*archive.arguments, "--until-end")
+    admin.delete_topic(topic)
+    admin.create_topic(topic, 1)
+    [note] = notes(archive)
+    assert f"lacks 2 offsets of {topic}/0, the first at 1" in note
+    archive.record(3, 4)
+    archive.catch_up()
+    assert notes(archive) == (note,)
+
+
+def test_a_bridge_starts_without_a_leader_of_partition_0(archive, name, admin, monkeypatch):
+    admin.create_topic(name, 2)
+    archive.record(0, 1, partition=1)
+    topic = bridge_run.find_topic(admin, name)
+    partitions = [replace(topic.partitions[0], leader=None), topic.partitions[1]]
+    monkeypatch.setattr(bridge_run, "find_topic", lambda *_: replace(topic, partitions=partitions))
+    client = Mock(BatchClient)
+    assert bridge_run._check_source(Mock(source=Mock(address=name)), client) == [name]
+    client.offsets.assert_called_once_with(name, partitions=[1])
 
 
 def test_only_the_first_run_skips_records_without_a_warning(archive, topic, admin, run):
@@ -132,3 +171,15 @@ def test_a_bridge_reports_what_waited_in_a_deleted_topic(archive, topic, admin, 
     wait_for_position(admin, topic, 0)
     admin.delete_topic(topic)
     running.wait_to_say(f"was deleted, and at least offsets 0 to 2 of {topic}/0 were not archived")
+
+
+@pytest.mark.long
+def test_a_query_notes_what_a_bridge_saw_in_a_deleted_topic(archive, topic, admin, bridge, run):
+    archive.record(0, 1)
+    run(*archive.arguments, "--until-end", "--group", f"{topic}_first")
+    archive.record(1, 3)
+    running = bridge(*archive.arguments).ready()
+    wait_for_position(admin, topic, 1)
+    admin.delete_topic(topic)
+    running.wait_to_say("were not archived")
+    assert "lacks 2 offsets" in notes(archive)[-1]

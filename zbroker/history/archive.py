@@ -5,6 +5,7 @@
     ROOT/__zbroker/topics/TOPIC/columns/N     version N of the topic's layout
     ROOT/__zbroker/topics/TOPIC/claims/P-N    the draft that is file N of partition P
     ROOT/__zbroker/topics/TOPIC/drafts/       files on their way
+    ROOT/__zbroker/topics/TOPIC/lost/P-N-END  the offsets between file N of partition P and END were never archived
 
 A file is added in three steps: its draft is written and flushed, its number is claimed by a conditional write, and the
 draft is renamed. Of all bridges that continue the same file, one wins the claim, however long another was frozen.
@@ -145,6 +146,10 @@ class TopicFiles:
         """Returns what a file says about itself."""
         return self._read_footer(file.name, Footer)
 
+    def known_end(self, last: DataFile) -> int:
+        """Returns the offset that the generation of a partition's last file is known to have reached."""
+        return last.end
+
     def check_no_overlap(self, found: Sequence[DataFile]) -> None:
         """Raises `ArchiveError` if two of a partition's files have the same records.
 
@@ -226,15 +231,25 @@ class TopicArchive(TopicFiles):
         A claim has neither draft nor file if somebody has deleted the file. Its records are then archived again.
         """
         found = list(listed)
-        for number in itertools.count(found[-1].number + 1 if found else 1):
-            path = self._claim_path(partition, number)
-            stored = self.store.get(path)
-            if stored is None:
-                break
-            claim = files.decode(stored, Claim, f"{self.store.location}/{path}")
+        number = found[-1].number + 1 if found else 1
+        for claim in self._claims_from(partition, number):
             if self._finish(claim) and (file := files.parse_name(claim.name)):
                 found.append(file)
+            number += 1
         return found, number
+
+    def known_end(self, last: DataFile) -> int:
+        """Returns the end of a partition's last file, or of the deleted files and lost records that followed it."""
+        claimed = [files.parse_name(claim.name) for claim in self._claims_from(last.partition, last.number + 1)]
+        ends = [file.end for file in (last, *claimed) if file and file.generation == last.generation]
+        marks = [name.rpartition("-") for name in self.store.names(f"{self._own}/lost")]
+        ends += [int(end) for file, _, end in marks if file == f"{last.partition}-{last.number}" and end.isdecimal()]
+        return max(ends)
+
+    def mark_lost(self, last: DataFile, end: int) -> None:
+        """Stores that records followed a partition's last file. No claim is used: another bridge may have read them."""
+        self.store.make_folder(f"{self._own}/lost")
+        self.store.set_once(f"{self._own}/lost/{last.partition}-{last.number}-{end}", files.encode({}))
 
     def add_columns(self, types: Mapping[str, ColumnType], *, raw: bool = False) -> Layout:
         """Gives fields columns unless they have columns, and returns the layout."""
@@ -315,6 +330,14 @@ class TopicArchive(TopicFiles):
             number = rest.partition("-")[0]
             if partition == str(file.partition) and number.isdecimal() and int(number) <= file.number:
                 self.store.delete(self._draft_path(draft))
+
+    def _claims_from(self, partition: int, first: int) -> Iterator[Claim]:
+        for number in itertools.count(first):
+            path = self._claim_path(partition, number)
+            stored = self.store.get(path)
+            if stored is None:
+                return
+            yield files.decode(stored, Claim, f"{self.store.location}/{path}")
 
     def _claim_path(self, partition: int, number: int) -> str:
         return f"{self._own}/claims/{partition}-{number}"

@@ -16,6 +16,7 @@ from zbroker.history.basis import Rows, field_columns, queried_rows
 from zbroker.history.columns import ColumnType, Layout
 from zbroker.history.corrections import NUMBER, has_column
 from zbroker.history.expressions import Expressions, column_of
+from zbroker.history.joins import query_of_topic
 from zbroker.history.pitfalls import Pitfalls
 from zbroker.history.statement import Node, TablePath, identifier, may_use, rename_table, syntax_nodes
 from zbroker.history.views import create_view
@@ -80,15 +81,16 @@ class Catalog:
         for table, layout in layouts.items():
             # A sum or a mean shows its NaN, and is spared the scan.
             if doubles := pitfalls.compared_doubles(table, layout):
-                rows = queried_rows(f"from {table}", nodes, expressions)
+                rows = queried_rows(f"from {table}", query_of_topic(nodes, layout.topic), expressions)
                 yield from self._nan_notes(layout, rows, doubles, expressions)
         if any(node.get("show_type") == "DESCRIBE" for node in nodes):
             for layout in layouts.values():
                 if has_column(layout, VALUE) and not has_column(layout, NUMBER):
                     yield f"a query of {layout.topic} can also name {NUMBER}, which is {VALUE} as a double"
         for path in self._with_number:
-            rows = queried_rows(f"from {_name(path)}", nodes, expressions)
-            yield from self._number_notes(self._views[path].layout, rows, sql)
+            layout = self._views[path].layout
+            rows = queried_rows(f"from {_name(path)}", query_of_topic(nodes, layout.topic), expressions)
+            yield from self._number_notes(layout, rows, sql)
 
     def _count(self, rows: Rows, conditions: Iterable[str]) -> tuple[int, ...]:
         counts = ", ".join(f"count_if({condition})" for condition in conditions)

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import itertools
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import pyarrow as pa
+from msgspec.structs import replace
 
 from zbroker.client.admin.partition_history import PartitionHistory
 from zbroker.client.lineage import NO_END, Lineage
@@ -51,6 +52,35 @@ def generations_of(folder: TopicFiles, files: Sequence[DataFile], lineage: Linea
             first = 0 if is_new or not recorded else found[0].first
             recorded[number] = Generation(number, first, found[-1].end, {topic_id: NO_END})
     return [recorded[number] for number in sorted(recorded)]
+
+
+def generations_before(
+    present: int | None, folder: TopicFiles, files: Sequence[DataFile], lineage: Lineage | None = None
+) -> list[Generation]:
+    """Returns `generations_of`, with the offsets behind the last file if no log continues that file.
+
+    Args:
+        present: the log's generation; None without a log.
+    """
+    generations = generations_of(folder, files, lineage)
+    if files and files[-1].generation != present:
+        generations[-1] = replace(generations[-1], end=folder.known_end(files[-1]))
+    return generations
+
+
+def is_newer_than_archive(
+    folder: TopicFiles, partitions: Mapping[int, Sequence[DataFile]], partition: int, lineage: Lineage | None
+) -> bool:
+    """Returns whether a topic's oldest file was written before a partition was added or created again."""
+    oldest = min((found[0] for found in partitions.values()), default=None)
+    if oldest is None or oldest.partition == partition:
+        return False
+    footer = folder.footer(oldest)
+    if footer.partitions is not None and footer.partitions <= partition:
+        return True
+    if lineage is None or partition in partitions:
+        return False
+    return footer.positions[-1].topic_id not in lineage.shared_ends
 
 
 class ArchiveEnd:

@@ -61,12 +61,9 @@ def continued(generations: Sequence[Generation], latest: Generation) -> tuple[Ge
 
 def may_have_holes(files: Sequence[DataFile]) -> bool:
     """Returns False if the names alone show that the files lack no offset before their end."""
-    if files and (len(files) != files[-1].number or files[0].first):
+    if files and (len(files) != files[-1].number or files[0].first or files[-1].generation > 1):
         return True
-    return any(
-        after.first != (before.end if before.generation == after.generation else 0)
-        for before, after in itertools.pairwise(files)
-    )
+    return any(after.first != before.end for before, after in itertools.pairwise(files))
 
 
 def cover(partition: int, files: Sequence[DataFile], generations: Sequence[Generation], log: Log | None) -> Coverage:

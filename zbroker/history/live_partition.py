@@ -15,7 +15,7 @@ from zbroker.client.positions import find_resumption
 from zbroker.client.records import Record
 from zbroker.errors import DataDamaged, OffsetOutOfRange
 from zbroker.history.archive import TopicFiles
-from zbroker.history.continuation import ArchiveEnd, Continuation, generations_of
+from zbroker.history.continuation import ArchiveEnd, Continuation, generations_before
 from zbroker.history.coverage import Gap, Log, cover, may_have_holes
 from zbroker.history.files import DataFile
 from zbroker.history.gaps import FileGaps
@@ -57,7 +57,10 @@ class LivePartition(FileGaps):
         self.needs_versions = not self._is_newest_only or self._first_later() < self._end
         log = self._find_log()
         self.generation = log.generation
-        generations = generations_of(folder, files, history.lineage) if folder and may_have_holes(files) else []
+        present = log.generation.number
+        generations = []
+        if folder and files and (may_have_holes(files) or files[-1].generation != present):
+            generations = generations_before(present, folder, files, history.lineage)
         self._in_log, self.gaps = cover(history.partition, files, generations, log)
         first = self._find_start()
         stop = self._find_stop()

@@ -7,12 +7,13 @@ from __future__ import annotations
 
 import copy
 import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 from zbroker.formats.record_json import VALUE
 from zbroker.history.columns import Layout
 from zbroker.history.corrections import NUMBER, has_column, number_in
 from zbroker.history.expressions import Expressions, arguments_of, column_of, function_of
+from zbroker.history.joins import names_of_others
 from zbroker.history.statement import Node, nodes_in
 
 SAMPLE_VALUES = 200
@@ -39,6 +40,8 @@ class Pitfalls:
         self._nodes = nodes
         self._expressions = expressions
         self._views = views
+        topics = [layout.topic for layout in views.values()]
+        self._others = {topic: names_of_others(nodes, topic, topics) for topic in topics}
         selected = [one for node in nodes for one in node.get("select_list", ())]
         self._aliases = {one["alias"].casefold(): one for one in selected if one["alias"]}
 
@@ -51,11 +54,21 @@ class Pitfalls:
         """Returns a view's doubles whose order decides something without a test for NaN: columns, and casts of text."""
         found = []
         for node in self._nodes:
-            operands = [self._expanded(one) for one in self._operands(node, view, layout)]
+            operands = [self._expanded(one) for one in self._own_parts(self._operands(node, view, layout), layout)]
             doubles = [part for part in nodes_in(operands) if self._may_be_nan(part, view, layout)]
-            tested = self._tested_for_nan(node) if doubles else set()
+            tested = self._tested_for_nan(node, layout) if doubles else set()
             found += [part for part in doubles if tested.isdisjoint({"*", *_columns_in(part)})]
         return found
+
+    def _own_parts(self, operands: Iterable[Node], layout: Layout) -> Iterator[Node]:
+        """Yields expressions without the terms that come from other topics, as `b.v` in `a.w - b.v`."""
+        for operand in operands:
+            if not any(self._is_of_other_topic(node, layout) for node in filter(column_of, nodes_in(operand))):
+                yield operand
+            elif function_of(operand):
+                yield from self._own_parts(arguments_of(operand), layout)
+            elif not self._is_of_other_topic(operand, layout):
+                yield operand
 
     def _may_be_nan(self, part: Node, view: str, layout: Layout) -> bool:
         if column_of(part) in _columns_of_type(layout, "double"):
@@ -74,10 +87,10 @@ class Pitfalls:
             if operand["class"] == "STAR":
                 sql = f"select list(column_name) from (describe select {self._expressions.text(operand)} from {view})"
                 yield from map(_column, self._expressions.value(sql, operand) or ())
-            else:
+            elif not self._is_of_other_topic(operand, layout):
                 yield operand
 
-    def _tested_for_nan(self, comparison: Node) -> set[str]:
+    def _tested_for_nan(self, comparison: Node, layout: Layout) -> set[str]:
         """Returns the columns that are tested for NaN, apart from tests that only fill another column of the result."""
         tests = [node for node in self._nodes if function_of(node) in ("isnan", "isfinite")]
         for node in self._nodes if tests else ():
@@ -87,7 +100,7 @@ class Pitfalls:
                 unnamed = [one for one in selected if one["alias"].casefold() not in named]
                 others = list(nodes_in([one for one in unnamed if comparison not in nodes_in(one)]))
                 tests = [test for test in tests if not any(test is other for other in others)]
-        parts = nodes_in([self._expanded(test) for test in tests])
+        parts = nodes_in([self._expanded(test) for test in tests if not self._is_of_other_topic(test, layout)])
         tested = {"*" if part.get("class") == "STAR" else column_of(part) for part in parts}
         return tested | {NUMBER, VALUE} if tested & {NUMBER, VALUE} else tested
 
@@ -97,17 +110,17 @@ class Pitfalls:
                 continue
             sides = [node[name] for name in ("left", "right", "input", "lower", "upper") if name in node]
             limits = [side for side in sides if side["class"] in ("CONSTANT", "PARAMETER")]
-            values = map(self._expressions.constant, limits)
-            separators = {found[1] for one in values if isinstance(one, str) and (found := _TIME.match(one))}
-            for operand in (self._expanded(side) for side in sides if separators and side not in limits):
-                for cell in self._samples(operand, "VARCHAR", "text", "json"):
-                    if (found := _TIME.match(cell)) and separators != {found[1]}:
-                        text = self._expressions.text(operand)
-                        yield (
-                            f"{text} is text, so it is compared letter by letter with a time in another format; "
-                            f"write {text}::timestamptz"
-                        )
-                        break
+            separators = _time_separators(map(self._expressions.constant, limits))
+            operands = [side for side in sides if side not in limits]
+            if not separators and len(operands) < 2:
+                continue
+            for operand in operands:
+                own = _time_separators(self._samples(operand, "VARCHAR", "text", "json"))
+                if own and separators and len(own | separators) > 1:
+                    text = self._expressions.text(operand)
+                    remedy = f"write {text}::timestamptz" if limits else "cast both to timestamptz"
+                    yield f"{text} is text, so it is compared letter by letter with a time in another format; {remedy}"
+                separators |= own
 
     def _whole_texts(self) -> Iterator[str]:
         compared = [[node["left"], node["right"]] for node in self._nodes if node.get("type") in _EQUALITIES]
@@ -115,16 +128,20 @@ class Pitfalls:
             operands = arguments_of(node) if function_of(node) in ("||", "concat") else []
             if node.get("class") == "CAST" and node.get("type_expr", {}).get("type_name", "").lower() in _TEXTS:
                 operands = [node["child"]]
-            for operand in filter(column_of, map(self._expanded, operands)):
-                cells = self._samples(operand, "DOUBLE", "double")
+            for written in operands:
+                operand = self._expanded(written)
+                cells = self._samples(written, "DOUBLE", "double") if column_of(operand) else []
                 if cells and all(cell.endswith(".0") for cell in cells):
                     text = self._expressions.text(operand)
                     yield f"{text} is a double, so it is compared as a text such as '{cells[0]}'; write {text}::bigint"
 
-    def _samples(self, operand: Node, kind: str, *column_types: str) -> list[str]:
+    def _samples(self, written: Node, kind: str, *column_types: str) -> list[str]:
         """Returns an expression's first values as text, if it has the SQL type `kind` and uses `column_types`."""
+        operand = self._expanded(written)
         cells: list[str] = []
         for view, layout in self._views.items():
+            if self._is_of_other_topic(written, layout):
+                continue
             if _columns_in(operand) & _columns_of_type(layout, *column_types) and self._type(operand, view) == kind:
                 sql = f"select list(cell) from ({self._sample(operand, view)})"
                 cells += self._expressions.value(sql, operand) or []
@@ -141,22 +158,14 @@ class Pitfalls:
                 # Keys are names, so any order suits a list of keys.
                 suspects = texts | ({"_misfits"} if "modifiers" in node else {"_misfits", "_key"})
                 for written in self._operands(node, view, layout):
-                    if self._is_of_other_topic(written, layout):
-                        continue
                     operand = self._expanded(written)
                     if not suspects.isdisjoint(map(column_of, nodes_in(operand))):
                         yield from self._text_order(operand, view, layout)
 
     def _is_of_other_topic(self, operand: Node, layout: Layout) -> bool:
         """Returns whether each column of an expression has the name or alias of another topic before it."""
-        others = {other.topic.casefold() for other in self._views.values() if other.topic != layout.topic}
-        for column in filter(column_of, nodes_in(operand)):
-            name = ".".join(column["column_names"][:-1]).casefold()
-            aliased = [node for node in self._nodes if name and node.get("alias", "").casefold() == name]
-            tables = [".".join(node.get("qualified_name", {}).get("path", ())).casefold() for node in aliased]
-            if not others.issuperset(tables or [name]):
-                return False
-        return True
+        tables = {".".join(column["column_names"][:-1]).casefold() for column in filter(column_of, nodes_in(operand))}
+        return bool(tables) and tables <= self._others[layout.topic]
 
     def _text_order(self, operand: Node, view: str, layout: Layout) -> Iterator[str]:
         if self._type(operand, view) not in ("VARCHAR", "JSON"):
@@ -218,6 +227,11 @@ class Pitfalls:
                 node.clear()
                 node.update(self._expanded(meant, expanding | {name}))
         return expanded
+
+
+def _time_separators(values: Iterable[object]) -> set[str]:
+    """Returns the characters between date and time, for those values that are times as text."""
+    return {found[1] for value in values if isinstance(value, str) and (found := _TIME.match(value))}
 
 
 def _columns_of_type(layout: Layout, *types: str) -> set[str]:

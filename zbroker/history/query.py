@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 from zbroker._util.extras import missing_extra
 from zbroker.client.admin.batch_client import BatchClient
-from zbroker.client.python_values import from_pandas
+from zbroker.client.python_values import from_pandas, to_python
 from zbroker.errors import InvalidRequest
 from zbroker.formats.times import now_ms, parse_time
 from zbroker.formats.zones import parse_zone
@@ -102,7 +102,7 @@ def query(
     )
     try:
         with BatchClient(servers, timeout, key=key) as client:
-            result = session.run(client, sql, parameters)
+            result = session.run(client, sql, _plain_parameters(parameters))
         if on_basis is not None:
             on_basis(session.find_basis())
     except BaseException:
@@ -115,6 +115,23 @@ def check_extra() -> None:
     """Raises `InvalidRequest` if a library is missing."""
     if not all(map(importlib.util.find_spec, ("duckdb", "fsspec", "pyarrow"))):
         raise InvalidRequest(missing_extra("a query", "query"))
+
+
+def _plain_parameters(parameters: object) -> list[Any] | dict[str, Any] | None:
+    """Returns the parameters as Python's own values, because DuckDB refuses most of NumPy's numbers."""
+    if parameters is None:
+        return None
+    if isinstance(parameters, Mapping):
+        return {name: _plain_value(value) for name, value in parameters.items()}
+    if not isinstance(parameters, Iterable):
+        raise InvalidRequest(f"parameters is a list or a dict; for one placeholder, pass [{parameters!r}]")
+    return list(map(_plain_value, parameters))
+
+
+def _plain_value(value: object) -> Any:
+    if isinstance(value, tuple):
+        return tuple(map(_plain_value, value))
+    return list(map(_plain_value, value)) if isinstance(value, list) else to_python(value)
 
 
 def _timestamp(name: str, moment: object, time_zone: str | None) -> int | None:

@@ -28,8 +28,18 @@ from zbroker.history.conversion import NO_COLUMN, describe_misfits
 from zbroker.history.corrections import has_column
 from zbroker.history.expressions import Expressions
 from zbroker.history.gaps import describe_gaps
+from zbroker.history.joins import join_notes, names_of_others, query_of_topic
 from zbroker.history.periods import asked_period, excludes_partition, period_of
-from zbroker.history.statement import Node, TablePath, literal, may_use, syntax_nodes, table_paths, uses_positions
+from zbroker.history.statement import (
+    Node,
+    TablePath,
+    literal,
+    may_use,
+    syntax_nodes,
+    table_paths,
+    uses_positions,
+    without_columns_of,
+)
 from zbroker.history.store import ArchiveError, Store
 from zbroker.history.topic_table import OnProgress, Selection, TableLoader, TopicTable, describe_outage, load_tables
 from zbroker.history.views import select_records
@@ -111,18 +121,21 @@ class QuerySession:
             self._expressions = Expressions(self.connection, parameters)
             self._nodes = syntax_nodes(self.connection, sql)
             period = period_of(self._nodes, self._expressions, is_fetched_now=is_fetched_now)
-            asked = asked_period(self._nodes, self._expressions)
             names = list(dict.fromkeys(filter(None, paths.values())))
-            loaders = [self._loader(topic, client, live, archived) for topic in names]
+            asked = [asked_period(query_of_topic(self._nodes, name), self._expressions) for name in names]
+            loaders = [self._loader(topic, client, live) for topic in names]
             self._tables = dict(zip(names, load_tables(client, loaders, asked), strict=True))
             rows = {name: self._select(table, period) for name, table in self._tables.items()}
             with self._explaining_names([path for path, topic in paths.items() if topic is None], topics):
                 result = self._bind(sql, parameters, {path: topic for path, topic in paths.items() if topic}, rows)
             for note in dict.fromkeys(self._catalog.notes(sql, parameters)):
                 self._note(note)
-            for table in self._tables.values():
+            self._report_joins()
+            for name, table in self._tables.items():
+                if self._store is not None and name not in archived and not table.is_whole_in_log:
+                    self._note(f"the archive has no files of {name}, so only the cluster answers")
                 self._narrow_to_partitions(table)
-                self._report(table, sql)
+                self._report(table, without_columns_of(sql, names_of_others(self._nodes, name, names)))
         return result
 
     def find_basis(self) -> basis.Basis:
@@ -168,13 +181,11 @@ class QuerySession:
             self._note(f"only the archive answers, so the newest records are missing: {error}")
             return None
 
-    def _loader(self, topic: str, client: BatchClient, live: list[str] | None, archived: list[str]) -> TableLoader:
+    def _loader(self, topic: str, client: BatchClient, live: list[str] | None) -> TableLoader:
         files = self._files_of(topic)
         is_live = live is not None and topic in live
         if live is not None and not is_live:
             self._note(f"only the archive answers for {topic}, which the cluster lacks or this user may not read")
-        if files is not None and topic not in archived:
-            self._note(f"the archive has no files of {topic}, so only the cluster answers")
         folder = Path(tempfile.mkdtemp(dir=self._folder))
         return TableLoader(topic, client if is_live else None, files, self._selection, folder, self._on_progress)
 
@@ -183,7 +194,7 @@ class QuerySession:
         return select_records(self.connection, self._checked_files, table, files, self._selection, period)
 
     def _queried_rows(self, topic: str) -> basis.Rows:
-        return basis.queried_rows(self._views[topic].rows, self._nodes, self._expressions)
+        return basis.queried_rows(self._views[topic].rows, query_of_topic(self._nodes, topic), self._expressions)
 
     def _narrow_to_partitions(self, table: TopicTable) -> None:
         """Forgets what is missing in partitions that the query excludes."""
@@ -247,6 +258,12 @@ class QuerySession:
         if not is_corrected and not table.misfits and not any(file.has_misfits for file in table.archived):
             return Counter()
         return basis.count_misfits(self.connection, self._queried_rows(table.layout.topic), table.layout)
+
+    def _report_joins(self) -> None:
+        selection = self._selection
+        newest_only = [name for name, table in self._tables.items() if table.compacted and not selection.all_versions]
+        for note in join_notes(self._nodes, self._tables, newest_only, has_start=selection.since is not None):
+            self._note(note)
 
     def _report(self, table: TopicTable, sql: str) -> None:
         layout = self._views[table.layout.topic].layout

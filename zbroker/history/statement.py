@@ -90,6 +90,21 @@ def rename_table(sql: str, old: TablePath, new: TablePath) -> str:
     return _NAME.sub(renamed, sql)
 
 
+def without_columns_of(sql: str, tables: Collection[str]) -> str:
+    """Returns a query's text without the columns that it takes from some tables, for `may_use`.
+
+    >>> without_columns_of("select a.v, B.v, b.*, a.b.c", {"b"})
+    'select a.v, ?, ?, a.b.c'
+    """
+
+    def replaced(found: re.Match[str]) -> str:
+        parts = [part.strip('"').casefold() for part in re.findall(_PART, found[1] or "")]
+        table = parts if found[2] else parts[:-1]
+        return "?" if ".".join(table) in tables else found[0]
+
+    return re.sub(rf"(?:{_NAME.pattern})(\.\*)?", replaced, sql)
+
+
 def may_use(sql: str, column: str) -> bool:
     """Returns whether a query names a column, or may get it without its name.
 

@@ -24,7 +24,7 @@ from zbroker.errors import Diverged, OffsetOutOfRange, TopicChanged, ZBrokerErro
 from zbroker.formats.times import now_ms
 from zbroker.history.archive import TopicArchive, check_archive
 from zbroker.history.columns import ColumnType, Layout, declared_types
-from zbroker.history.continuation import generations_of
+from zbroker.history.continuation import generations_before, generations_of, is_newer_than_archive
 from zbroker.history.conversion import Converter
 from zbroker.history.corrections import corrected_layout
 from zbroker.history.coverage import Gap, cover, lost_by_topic
@@ -83,6 +83,7 @@ class TopicTable:
             and first offset.
         unanswered: why the cluster did not answer, by partition.
         is_live: whether the cluster answered for all partitions.
+        is_whole_in_log: whether the answer needs no archive.
         partitions: how many the topic has; without the cluster, as far as the files show.
     """
 
@@ -98,6 +99,7 @@ class TopicTable:
     lost: list[tuple[int, int, int]] = field(default_factory=list)
     unanswered: dict[int, str] = field(default_factory=dict)
     is_live: bool = False
+    is_whole_in_log: bool = False
     partitions: int = 1
 
 
@@ -110,18 +112,19 @@ def describe_outage(place: str, cause: str) -> str:
     return f"only the archive answers for {place}, so the newest records are missing: {cause}"
 
 
-def load_tables(client: BatchClient, loaders: list[TableLoader], where: Period) -> list[TopicTable]:
+def load_tables(client: BatchClient, loaders: list[TableLoader], periods: list[Period]) -> list[TopicTable]:
     """Returns the tables of a query's topics as of one moment.
 
     Args:
-        where: the timestamps that the query's `where` clause may select.
+        periods: for each loader, the timestamps that the query's `where` clause may select.
     """
 
     def load(*, is_last_attempt: bool) -> list[TopicTable]:
         # Files that were listed after the ends were taken could have later records.
         topics = [loader.prepare() for loader in loaders]
         ends = take_ends(client, [topic for topic in topics if topic is not None])
-        return [loader.load(ends, where, is_last_attempt=is_last_attempt) for loader in loaders]
+        pairs = zip(loaders, periods, strict=True)
+        return [loader.load(ends, where, is_last_attempt=is_last_attempt) for loader, where in pairs]
 
     for _ in range(ATTEMPTS - 1):
         with contextlib.suppress(_ListingIsOld, *_LOG_CHANGES):
@@ -202,7 +205,8 @@ class TableLoader:
             table.compacted = topic.settings["cleanup"] != "delete"
             held = self._known_ends(topic, ends, table)
             table.is_live = not table.unanswered
-            if self._is_whole_in_log(topic):
+            table.is_whole_in_log = self._is_whole_in_log(topic)
+            if table.is_whole_in_log:
                 partitions = {number: found for number, found in partitions.items() if number in table.unanswered}
             logs = {number: self._open_log(topic, number, held[number], partitions.get(number, [])) for number in held}
             if not is_last_attempt and self._is_listing_old(logs):
@@ -281,7 +285,7 @@ class TableLoader:
         finder = log or FileGaps(self._archive, files)
         if log is None:
             assert self._archive is not None
-            gaps = cover(files[0].partition, files, generations_of(self._archive, files), None).gaps
+            gaps = cover(files[0].partition, files, generations_before(None, self._archive, files), None).gaps
             needs_versions = selection.all_versions or selection.until is not None
         else:
             gaps = log.gaps
@@ -291,10 +295,18 @@ class TableLoader:
         period = selection.period
         if table.compacted and not selection.all_versions:
             return finder.of_period(gaps, period)
+        gaps = [gap._replace(reason="no_file") if self._is_missed_start(gap, log) else gap for gap in gaps]
         asked = Period(max(where.since, period.since), min(where.until, period.until))
         if period.since == EARLIEST and log is not None and is_retained(log.history.topic, asked, now_ms()):
             gaps = [gap for gap in gaps if gap.reason != "expired"]
         return finder.of_period(gaps, asked)
+
+    def _is_missed_start(self, gap: Gap, log: LivePartition | None) -> bool:
+        """Returns whether a gap is the start of a partition that the archive should have had from its first record."""
+        if gap.reason != "expired" or self._archive is None:
+            return False
+        lineage = None if log is None else log.history.lineage
+        return is_newer_than_archive(self._archive, self._partitions, gap.partition, lineage)
 
     def _read_log(self, topic: messages.Topic, logs: list[LivePartition], table: TopicTable) -> None:
         histories = [log.history for log in logs]

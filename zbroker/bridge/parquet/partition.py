@@ -27,7 +27,14 @@ from zbroker.formats.times import now_ms
 from zbroker.history import files
 from zbroker.history.archive import TopicArchive, is_archive
 from zbroker.history.columns import RAW_COLUMNS, Layout, declared_types
-from zbroker.history.continuation import ArchiveEnd, Continuation, generations_of, positions_after
+from zbroker.history.continuation import (
+    ArchiveEnd,
+    Continuation,
+    generations_before,
+    generations_of,
+    is_newer_than_archive,
+    positions_after,
+)
 from zbroker.history.conversion import Converter, describe_misfits
 from zbroker.history.coverage import continued, deleted_behind
 from zbroker.history.file_writer import Spool
@@ -151,6 +158,7 @@ class PartitionArchiver:
         if is_replaced:
             ends.append(Lineage(find_open_topic(self._admin, topic), partition).shared_ends.get(topic_id, 0))
         if lost := deleted_behind(max([waiting.start, *ends]), waiting.stop):
+            self._mark_lost(found, topic_id, lost.stop)
             event = "deleted"
             if is_replaced:  # until then, a restore may bring the records back
                 event = "replaced by a new topic"
@@ -184,9 +192,9 @@ class PartitionArchiver:
             offset = 0 if found else self._first_offset(history)
         first = max(offset, continuation.covered)
         if first < history.start:
-            self._report_deleted(first, history.start)
+            self._report_deleted(found, first, history.start)
         self.offset = max(first, history.start)
-        generations = generations_of(archive, found, history.lineage)
+        generations = generations_before(continuation.generation, archive, found, history.lineage)
         return NextFile(history, continuation, number, max(offset, history.start), self.offset, generations)
 
     def _check_mounted(self) -> None:
@@ -197,7 +205,8 @@ class PartitionArchiver:
     def _first_offset(self, history: PartitionHistory) -> int:
         """Returns where the first file of a partition begins."""
         known = self._known_offset()
-        if known is None and self._is_newer_than_archive(history):
+        archive = self._archive
+        if known is None and is_newer_than_archive(archive, archive.partitions(), history.partition, history.lineage):
             return 0
         if self._start in (None, "earliest"):
             return history.start if known is None else min(history.start, known)
@@ -213,15 +222,6 @@ class PartitionArchiver:
             )
         return first
 
-    def _is_newer_than_archive(self, history: PartitionHistory) -> bool:
-        """Returns whether the topic's oldest file was written before this partition was added or created again."""
-        oldest = min((found[0] for found in self._archive.partitions().values()), default=None)
-        if oldest is None:
-            return False
-        footer = self._archive.footer(oldest)
-        was_added = footer.partitions is not None and footer.partitions <= history.partition
-        return was_added or footer.positions[-1].topic_id not in history.lineage.shared_ends
-
     def _known_offset(self) -> int | None:
         """Returns how far this bridge or its group has dealt with the partition."""
         return self._committed_offset() if self.offset is None else self.offset
@@ -234,10 +234,18 @@ class PartitionArchiver:
                     return one.offset
         return None
 
-    def _report_deleted(self, first: int, start: int) -> None:
+    def _report_deleted(self, found: list[DataFile], first: int, start: int) -> None:
         """Reports the records between the files and the log, but not those that were reported before."""
         if deleted := deleted_behind(first, start, self._known_offset()):
             report_deleted(self._job, *self._tp, deleted.start, deleted.stop)
+            self._mark_lost(found, self._topic_id, deleted.stop)
+
+    def _mark_lost(self, found: list[DataFile], topic_id: str, end: int) -> None:
+        """Keeps a loss known to queries, even if the topic is deleted before the partition gets another file."""
+        # A full store is a likely cause of the loss, and must not delay or repeat the bridge's own warning.
+        with contextlib.suppress(OSError):
+            if found and self._archive.footer(found[-1]).positions[-1].topic_id == topic_id:
+                self._archive.mark_lost(found[-1], end)
 
     def _age_of_backlog(self, planned: NextFile) -> float:
         """Returns for how many seconds records have waited, so that a bridge which restarts often still writes."""
