@@ -328,3 +328,20 @@ def test_req_reports_the_refusal_of_a_rep_bridge(servers, topic, bridge, program
     assert sink.wait() == 1
     assert f"ERROR too_large to offset 0 of {topic}/0" in sink.said
     assert "1 dropped" in sink.said
+
+
+def test_last_values_forget_a_deleted_topic_and_warn_of_conflicts(servers, admin, name, bridge, program):
+    for suffix in "ab":
+        admin.create_topic(name + suffix, partitions=1)
+        fill(servers, name + suffix, [b"1", b"1"], [suffix.encode(), b"shared"], timestamp=5)
+    sink = bridge(f"topic:{name}*", f"pub:{(address := tcp())}", "--bind", "--last-values").ready()
+    assert "may replace a newer last value" in sink.said
+    admin.delete_topic(name + "a")
+    subscriber = program(zmq.SUB, connect=address)
+
+    def has_forgotten():
+        subscriber.subscribe(b"a")
+        subscriber.subscribe(b"b")
+        return not list(iter(subscriber.recv_multipart, [b"b", b"1"]))
+
+    wait_for(has_forgotten, PATIENCE)

@@ -206,5 +206,7 @@ def test_upsert_keeps_the_newest_record_of_a_key_in_several_partitions(servers, 
     for partition, key in enumerate([b"deleted0", b"deleted1"]):  # either partition may be read first
         fill(servers, topic, [b"1"], [key], partition=partition, timestamp=now - 1)
         fill(servers, topic, [None], [key], partition=1 - partition, timestamp=now)
-    assert "changes no row" in load("--upsert")[1]
+    said = load("--upsert")[1]
+    assert "changes no row" in said
+    assert f"offset 2 of {topic}/1 may replace a newer row" in said
     assert dict(query(url, f"select _key, _value from {topic}")) == {"moved": 2, "revived": 2, "same": 1, "future": 1}

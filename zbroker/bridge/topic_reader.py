@@ -146,6 +146,8 @@ class TopicReader:
         self._sink = sink
         self._delivered = None if sink.keeps_positions else DeliveredPositions(job, admin)
         self._offsets_before_poll: dict[TopicPartition, int] = {}
+        self._read_partitions: set[TopicPartition] = set(start) if isinstance(start, dict) else set()
+        self._compare_at = monotonic() + CHECK_AFTER_S  # a new consumer has no positions yet
         self._pace = None if settings.speed is None else Pace(settings.speed)
         self._backlog: list[Record] = []
         self._polled_at = 0.0
@@ -254,6 +256,7 @@ class TopicReader:
     def _poll(self, timeout: float) -> None:
         if self._delivered is not None:
             self._offsets_before_poll = self._consumer.position()
+            self._notice_deleted_topics()
         records = poll_readable(self._job, self._consumer, timeout)
         self._backlog += records  # not in one statement: a callback within the poll replaces the backlog
         self._polled_at = monotonic()
@@ -263,6 +266,13 @@ class TopicReader:
         # Not before their next records: a seek drops the epoch by which the consumer would raise `Diverged`.
         if records and self._unverified and (doubted := self._unverified & self._backlog_starts().keys()):
             self._place_again(sorted(doubted))
+
+    def _notice_deleted_topics(self) -> None:
+        """Tells the sink if partitions are gone, since a pattern loses a deleted topic without an error."""
+        self._read_partitions.update(self._offsets_before_poll)
+        if len(self._read_partitions) > len(self._offsets_before_poll) and monotonic() >= self._compare_at:
+            self._read_partitions = set(self._offsets_before_poll)
+            self._sink.on_source_rewritten()
 
     def _write(self, count: int) -> None:
         backlog = self._backlog

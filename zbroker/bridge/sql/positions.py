@@ -24,6 +24,7 @@ from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.admin.partition_history import PartitionHistory
 from zbroker.client.lineage import Lineage
 from zbroker.client.positions import Position, furthest, position_after
+from zbroker.protocol.messages import Topic
 
 POSITIONS = sa.Table(
     "zbroker_positions",
@@ -46,6 +47,7 @@ class Positions:
 
     Attributes:
         exist: whether the database had any position for the table when `load` last looked.
+        topics: by name, as `starts` has last found them.
     """
 
     def __init__(self, job: BridgeRun, admin: BatchClient) -> None:
@@ -62,7 +64,10 @@ class Positions:
         """The positions that the last `move` has written."""
         self._overtaken: list[tuple[str, int, str]] = []
         """The positions that it has deleted."""
+        self._topic_names: dict[str, str] = {}
+        """Of the loaded positions, by topic id."""
         self.exist = False
+        self.topics: dict[str, Topic] = {}
 
     def create(self, connection: sa.Connection) -> None:
         """Creates the table of positions, or adds what the table of an older version lacks."""
@@ -92,9 +97,12 @@ class Positions:
         self._stored_name = _stored_name(connection, table)
         columns = POSITIONS.c
         fingerprint = columns.fingerprint if self._has_fingerprints else sa.null()
-        query = sa.select(columns.topic_id, columns.partition_number, columns.next_offset, fingerprint)
-        rows = connection.execute(query.where(columns.table_name == self._stored_name))
-        self._loaded = {(topic_id, number): _decode(topic_id, offset, text) for topic_id, number, offset, text in rows}
+        query = sa.select(columns.topic_id, columns.partition_number, columns.next_offset, fingerprint, columns.topic)
+        rows = connection.execute(query.where(columns.table_name == self._stored_name)).all()
+        self._topic_names = {row.topic_id: row.topic for row in rows}
+        self._loaded = {
+            (topic_id, number): _decode(topic_id, offset, text) for topic_id, number, offset, text, _ in rows
+        }
         self.exist = bool(self._loaded)
 
     def starts(self, partitions: Sequence[TopicPartition]) -> dict[TopicPartition, int | Literal["earliest"]]:
@@ -103,6 +111,7 @@ class Positions:
         A table without a position gets all records, even from a group that has filled another table before.
         """
         topics = {name: find_open_topic(self._admin, name) for name in sorted({tp.topic for tp in partitions})}
+        self.topics |= topics
         starts: dict[TopicPartition, int | Literal["earliest"]] = {}
         for tp in partitions:
             lineage = self._lineages[tp] = Lineage(topics[tp.topic], tp.partition)
@@ -116,6 +125,16 @@ class Positions:
             elif self._job.settings.start in (None, "earliest"):
                 starts[tp] = "earliest"
         return starts
+
+    def next_offset(self, tp: TopicPartition) -> int | None:
+        """Returns the table's position in a partition that `starts` was asked for, if it has a position."""
+        stored = self._stored[tp]
+        return furthest(stored, self._lineages[tp]).offset if stored else None
+
+    def is_recreated(self, tp: TopicPartition) -> bool:
+        """Returns whether the loaded positions under a topic's name all belong to unrelated, earlier topics."""
+        topic_ids = {topic_id for topic_id, name in self._topic_names.items() if name == tp.topic}
+        return bool(topic_ids) and topic_ids.isdisjoint(self._lineages[tp].shared_ends)
 
     def move(self, connection: sa.Connection, records: Sequence[Record]) -> None:
         """Moves the positions past the records, or raises `PositionsMoved` if another bridge was faster."""

@@ -23,12 +23,14 @@ from sqlalchemy import exc
 
 from zbroker import Record, TopicPartition
 from zbroker.bridge.endpoint import TICK_S, Away, BridgeError, BridgeRun, PositionsMoved, Sink
+from zbroker.bridge.newest import CONFLICT_WARNING_S, describe_conflict
 from zbroker.bridge.sql.database import Database, Locked, Refused, Unsuitable, may_pass, reason_of
 from zbroker.bridge.sql.errors import Place, SqlMisfits, describe, place_of
 from zbroker.bridge.sql.filled import FilledColumns
 from zbroker.bridge.sql.layout import rules_of
 from zbroker.bridge.sql.positions import POSITIONS, Positions
 from zbroker.bridge.sql.rows import KEY, PARTITION, TIMESTAMP, TOPIC, Column, Columns, Misfit, Row
+from zbroker.bridge.sql.stale_rows import StaleRows
 from zbroker.bridge.sql.table import Table
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.admin.partition_history import find_topic
@@ -81,6 +83,7 @@ class SqlSink(Sink):
         self._database = Database(job)
         self._table = Table(job.settings.table, self._database.dialect)
         self._positions = Positions(job, admin)
+        self._stale_rows = StaleRows(job, admin, self._positions)
         self._filled = FilledColumns(job, self._table)
         self._errors: SqlMisfits | None = None
         self._columns: Columns | None = None
@@ -123,7 +126,10 @@ class SqlSink(Sink):
                 f"there is no table {self._table.name!r}, but a position for it, so it gets only later records; "
                 f"to get all, stop the bridge, drop the table and delete its rows in {POSITIONS.name}",
             )
-        return self._positions.starts(partitions)
+        starts = self._positions.starts(partitions)
+        if self._key:
+            self._stale_rows.check_starts(partitions)
+        return starts
 
     def on_source_rewritten(self) -> None:
         self._table.tombstones.clear()
@@ -131,6 +137,8 @@ class SqlSink(Sink):
     def write(self, records: Sequence[Record]) -> int:
         if self._errors is not None and not self._errors.wait(TICK_S):
             return 0
+        if self._key:
+            self._stale_rows.check_progress(records)
         if monotonic() >= self._read_at + COLUMNS_KEPT_S:
             self._columns = None
         self._schema_of.cache_clear()  # these records may be the first of a new encoding
@@ -300,15 +308,11 @@ class SqlSink(Sink):
         # A tombstone has no fields, so it deletes all rows of its key.
         tombstone_key = [KEY, *(name for name in self._key if name in (TOPIC, PARTITION))]
         filled = self._filled.add(connection, rows)
-        outdated = self._table.upsert(
+        conflicts = self._table.upsert(
             connection, rows, columns.names_of(self._key), columns.names_of(tombstone_key), filled, columns.origin()
         )
-        if outdated:
-            warning = (
-                f"{describe(place_of(outdated[0].record))} changes no row, since its key has a later timestamp in "
-                "another partition or topic; unless the bridge is catching up, check the producers' clocks"
-            )
-            self._job.warn_seldom("outdated", warning, VALUE_WARNING_S)
+        for age, row in conflicts.items():
+            self._job.warn_seldom(age.name, describe_conflict(row.record, age, "row"), CONFLICT_WARNING_S)
 
     def _is_on_trial(self, batch: Batch) -> bool:
         """Returns whether a refusal of this transaction would be blamed on its only row."""

@@ -15,7 +15,7 @@ from typing import Any
 import sqlalchemy as sa
 
 from zbroker.bridge.endpoint import BridgeError
-from zbroker.bridge.newest import Tombstones, newer_times
+from zbroker.bridge.newest import Age, Tombstones, older_and_newer_times
 from zbroker.bridge.sql.database import Refused
 from zbroker.bridge.sql.layout import Layout, read_layout
 from zbroker.bridge.sql.positions import POSITIONS
@@ -32,8 +32,6 @@ TYPES: dict[Kind, sa.types.TypeEngine[Any]] = {
 }
 FILLED_NAME = "zbroker_columns"
 KEYS_AT_ONCE = 100
-_OLDER = 0
-_NEWER = 1
 _PLACEHOLDERS = {"qmark": "?", "format": "%s", "pyformat": "%s", "numeric_dollar": "${}"}
 
 
@@ -147,92 +145,114 @@ class Table:
         tombstone_key: Sequence[str],
         filled: Collection[str],
         origin: Sequence[str],
-    ) -> list[Row]:
+    ) -> dict[Age, Row]:
         """Updates the rows with the same `key` in place, and adds the others. It needs no unique index.
 
-        Returns the rows that were left out because their key has a newer record; see `zbroker.bridge.newest`.
+        Returns an example row for each age but `OLDER` that a stored value had; see `zbroker.bridge.newest`.
 
         Args:
             tombstone_key: the columns by which a tombstone finds the rows that it deletes.
             filled: the columns that get their default if a row lacks them.
             origin: see `Columns.origin`.
         """
-        outdated: list[Row] = []
+        conflicts: dict[Age, Row] = {}
+
+        def replacing(candidates: Sequence[Row], ages: Sequence[Age | None]) -> list[Row]:
+            for age in {Age.UNKNOWN, Age.NEWER}.intersection(ages):
+                conflicts.setdefault(age, candidates[ages.index(age)])
+            return [row for row, age in zip(candidates, ages, strict=True) if age in (Age.OLDER, Age.UNKNOWN)]
+
         for _, of_partition in itertools.groupby(rows, lambda row: (row.record.topic, row.record.partition)):
-            ordered: list[Row] = []
-            for row in of_partition:
-                if self.tombstones.admit(_key_of(row, tombstone_key), row.record):
-                    ordered.append(row)
-                else:
-                    outdated.append(row)
+            ordered = list(of_partition)
+            tombstone_ages = [self.tombstones.compare(_key_of(row, tombstone_key), row.record) for row in ordered]
+            ordered = replacing(ordered, tombstone_ages)
             if set(tombstone_key) <= set(key):  # else an update can change which tombstone deletes a row
                 ordered = _tombstones_first(ordered, tombstone_key)
             for are_tombstones, run in itertools.groupby(ordered, _is_tombstone):
                 if are_tombstones:
-                    outdated += self._delete(connection, list(run), tombstone_key, origin)
+                    tombstones = list(run)
+                    ages = self._stored_ages(connection, tombstones, tombstone_key, origin)
+                    self._delete(connection, replacing(tombstones, ages), tombstone_key, origin)
                     continue
                 latest = list({_key_of(row, key): row for row in run}.values())
-                by_age = self._by_stored_age(connection, latest, key, origin)
-                self._update(connection, by_age[_OLDER], key, filled)
-                self.insert(connection, by_age[None])
-                outdated += by_age[_NEWER]
-        return outdated
+                ages = self._stored_ages(connection, latest, key, origin)
+                self._update(connection, replacing(latest, ages), key, filled)
+                self.insert(connection, [row for row, age in zip(latest, ages, strict=True) if age is None])
+        return conflicts
 
     def _delete(
         self, connection: sa.Connection, rows: Sequence[Row], key: Sequence[str], origin: Sequence[str]
-    ) -> list[Row]:
-        """Deletes the rows of tombstones, and returns the tombstones whose rows are newer and stay."""
+    ) -> None:
+        """Deletes the rows of tombstones, except newer rows."""
+        if not rows:
+            return
         marks = self._placeholders()
-        condition = f"{self._age(origin, marks)} = {_OLDER} AND {self._match(key, marks)}"
+        condition = f"{self._age(origin, marks, by_time=True)} < {Age.NEWER} AND {self._match(key, marks)}"
         statement = f"DELETE FROM {self._sql_name} WHERE {condition}"
-        connection.exec_driver_sql(statement, self._age_parameters(rows, origin, key))
-        remaining = self._by_stored_age(connection, rows, key, origin)
-        if self._layout.has_policies and remaining[_OLDER]:
+        connection.exec_driver_sql(statement, self._age_parameters(rows, origin, key, by_time=True))
+        if self._layout.has_policies and set(self._stored_ages(connection, rows, key, origin)) - {Age.NEWER, None}:
             raise Refused("a row-level security policy keeps the bridge from deleting its row")
-        return remaining[_NEWER]
 
-    def _by_stored_age(
+    def _stored_ages(
         self, connection: sa.Connection, rows: Sequence[Row], key: Sequence[str], origin: Sequence[str]
-    ) -> dict[int | None, list[Row]]:
-        """Groups rows by whether the table's row of their key is older, newer or missing (None).
+    ) -> list[Age | None]:
+        """Returns for each row the age of the table's row with its key, or None if there is no such row.
 
-        Only the database knows which keys are equal.
+        Only the database knows which keys are equal. Comparing times is slow, and most keys stay in their partition.
         """
-        grouped: dict[int | None, list[Row]] = {_OLDER: [], _NEWER: [], None: []}
-        for at in range(0, len(rows), KEYS_AT_ONCE):
-            part = rows[at : at + KEYS_AT_ONCE]
-            marks = self._placeholders()
-            tests = ", ".join(
-                f"(SELECT min({self._age(origin, marks)}) FROM {self._sql_name} WHERE {self._match(key, marks)})"
-                for _ in part
-            )
-            parameters = tuple(itertools.chain(*self._age_parameters(part, origin, key)))
-            for row, age in zip(part, connection.exec_driver_sql(f"SELECT {tests}", parameters).one(), strict=True):
-                grouped[age].append(row)
-        return grouped
 
-    def _age(self, origin: Sequence[str], marks: Iterator[str]) -> str:
-        """Returns the SQL that says whether a stored row is older or newer than a record."""
+        def ask(asked: Sequence[Row], *, by_time: bool) -> Iterator[Age | None]:
+            for at in range(0, len(asked), KEYS_AT_ONCE):
+                part = self._age_parameters(asked[at : at + KEYS_AT_ONCE], origin, key, by_time=by_time)
+                if at == 0 or len(part) < KEYS_AT_ONCE:
+                    query = self._age_query(len(part), origin, key, by_time=by_time)
+                found = connection.exec_driver_sql(query, tuple(itertools.chain(*part))).one()
+                yield from (None if age is None else Age(age) for age in found)
+
+        ages = list(ask(rows, by_time=False))
+        moved = [at for at, age in enumerate(ages) if age is Age.UNKNOWN]
+        for at, age in zip(moved, ask([rows[at] for at in moved], by_time=True), strict=True):
+            ages[at] = age
+        return ages
+
+    def _age_query(self, count: int, origin: Sequence[str], key: Sequence[str], *, by_time: bool) -> str:
+        marks = self._placeholders()
+        tests = (
+            f"(SELECT min({self._age(origin, marks, by_time=by_time)}) FROM {self._sql_name} "
+            f"WHERE {self._match(key, marks)})"
+            for _ in range(count)
+        )
+        return f"SELECT {', '.join(tests)}"
+
+    def _age(self, origin: Sequence[str], marks: Iterator[str], *, by_time: bool) -> str:
+        """Returns the SQL for a stored row's `Age`. Without `by_time`, it is unknown if the partitions differ."""
         if not origin:
-            return str(_OLDER)
-        time = self._quote(origin[0])
-        is_newer = f"{time} >= {next(marks)} AND {time} < {next(marks)} AND NOT ({self._match(origin[1:], marks)})"
-        return f"CASE WHEN {is_newer} THEN {_NEWER} ELSE {_OLDER} END"
+            return f"{Age.OLDER}"
+        has_moved = f"NOT ({self._match(origin[1:], marks)})"
+        moved_age = f"{Age.UNKNOWN}"
+        if by_time:
+            time = self._quote(origin[0])
+            is_older, is_newer = (f"{time} >= {next(marks)} AND {time} < {next(marks)}" for _ in range(2))
+            moved_age = f"CASE WHEN {is_older} THEN {Age.OLDER} WHEN {is_newer} THEN {Age.NEWER} ELSE {Age.UNKNOWN} END"
+        return f"CASE WHEN {has_moved} THEN {moved_age} ELSE {Age.OLDER} END"
 
-    def _age_parameters(self, rows: Sequence[Row], origin: Sequence[str], key: Sequence[str]) -> list[tuple[Any, ...]]:
+    def _age_parameters(
+        self, rows: Sequence[Row], origin: Sequence[str], key: Sequence[str], *, by_time: bool
+    ) -> list[tuple[Any, ...]]:
         """Returns each row's parameters for `_age`, followed by those of its key."""
-        others = self._parameters(rows, [*origin[1:], *key])
-        if not origin:
-            return others
+        if not (origin and by_time):
+            return self._parameters(rows, [*origin[1:], *key])
         kind = self.columns[origin[0]].kind
         adapt = self._adapter(kind)
 
-        def cell(timestamp: int) -> Any:
-            value = EPOCH + timedelta(milliseconds=timestamp) if kind == "time" else timestamp
-            return value if adapt is None else adapt(value)
+        def bounds(row: Row) -> Iterator[Any]:
+            older, newer = older_and_newer_times(row.record)
+            for timestamp in (older.start, older.stop, newer.start, newer.stop):
+                value = EPOCH + timedelta(milliseconds=timestamp) if kind == "time" else timestamp
+                yield value if adapt is None else adapt(value)
 
-        periods = (newer_times(row.record) for row in rows)
-        return [(cell(times.start), cell(times.stop), *rest) for times, rest in zip(periods, others, strict=True)]
+        parts = zip(self._parameters(rows, origin[1:]), map(bounds, rows), self._parameters(rows, key), strict=True)
+        return [(*partition, *times, *values) for partition, times, values in parts]
 
     def _update(
         self, connection: sa.Connection, rows: Sequence[Row], key: Sequence[str], filled: Collection[str]

@@ -11,7 +11,7 @@ import zmq
 from zbroker import Record, TopicPartition
 from zbroker._util.zmq_calls import NOBLOCK, POLLIN, poll, send
 from zbroker.bridge.endpoint import TICK_S, BridgeRun, Sink
-from zbroker.bridge.newest import Tombstones, is_outdated
+from zbroker.bridge.newest import CONFLICT_WARNING_S, Age, Tombstones, age_of, describe_conflict
 from zbroker.bridge.topic_reader import read_to_end
 from zbroker.bridge.zeromq.sockets import BridgeSocket, frames_of
 from zbroker.errors import ERRORS_BY_CODE
@@ -99,7 +99,7 @@ class PubSink(PushSink):
         """Reads the last values from the source, and returns the positions behind them."""
         self._last_values = {}
         self._tombstones.clear()
-        ends = read_to_end(self._job, self._remember)
+        ends = read_to_end(self._job, lambda records: self._remember(records, is_live=False))
         self._owed = {key: None for key in self._owed if key in self._last_values}
         self._is_stale = False
         return ends
@@ -107,10 +107,16 @@ class PubSink(PushSink):
     def on_source_rewritten(self) -> None:
         self._is_stale = self._job.settings.last_values
 
-    def _remember(self, records: Sequence[Record]) -> None:
+    def _remember(self, records: Sequence[Record], *, is_live: bool = True) -> None:
         """Keeps the last value of each key."""
         for record in records:
-            if is_outdated(record, self._last_values.get(record.key)) or not self._tombstones.admit(record.key, record):
+            age = age_of(self._last_values.get(record.key), record)
+            if age is not Age.NEWER:
+                age = max(age, self._tombstones.compare(record.key, record))
+            # Records without a key take turns between partitions, and old records are read in any order.
+            if record.key is not None and (age is Age.UNKNOWN or (age is Age.NEWER and is_live)):
+                self._job.warn_seldom(age.name, describe_conflict(record, age, "last value"), CONFLICT_WARNING_S)
+            if age is Age.NEWER:
                 continue
             if record.value is None:
                 self._last_values.pop(record.key, None)
