@@ -79,7 +79,7 @@ def test_expired_offsets_are_forgotten_with_their_topic_or_group():
     wait(harness, 7 * DAY)
     harness.set_topics(topics({"a": 1}))
     wait(harness, 0)
-    assert {key.topic_id for key in harness.coordinator.state.expired["g"]} == {"id-a"}
+    assert {key.topic_id for key in harness.coordinator.state.expired["g"]} == {"id-a", ""}
     harness.commit("", -1, ("a", 0, 9))
     harness.coordinator.delete(0, DeleteGroup(group="g"))
     assert harness.coordinator.state.expired == {}
@@ -119,3 +119,18 @@ def test_the_group_of_a_stream_app_lasts_as_long_as_the_app():
     assert wait(harness, 1000 * DAY) == ["g"]
     harness.set_topics(topics({"a": 1}))
     assert wait(harness, 0) == []
+
+
+def test_every_coordinator_knows_that_a_group_had_offsets_in_a_deleted_topic():
+    harness = unused_group(a=1)
+
+    def has_deleted_offsets():
+        return expiry.has_deleted_offsets(harness.coordinator.state, "g", harness.coordinator.targets.catalog)
+
+    assert not has_deleted_offsets()
+    harness.set_topics(topics({}))
+    for _ in range(3):
+        harness.take_over()
+        assert has_deleted_offsets()
+        wait(harness, 7 * DAY)
+    assert expired(harness) == {}

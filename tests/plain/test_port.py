@@ -394,3 +394,14 @@ def test_tokens_outlive_the_node_and_have_each_records_epoch(connect, tmp_path):
             assert values == [expected]
             epochs.append(parse_token(cursor, Cursor).places[0][3])
         assert 0 == epochs[0] < epochs[1]
+
+
+def test_a_stopped_group_warns_if_it_skips_records_of_a_recreated_topic(ann, admin, topic):
+    for start in ("earliest", "latest"):
+        admin.reset_group(topic + start, "latest", topics=[topic])
+    admin.delete_topic(topic)
+    admin.create_topic(topic, partitions=1)
+    ann.token("produce", ann.token("ticket", topic), "a", "1")
+    assert ann.ask("fetch", ann.token("consume", topic, f"group={topic}earliest", "from=earliest"))[0] == b"ok"
+    reply = ann.ask("fetch", ann.token("consume", topic, f"group={topic}latest"))
+    assert (reply[0], reply[2]) == (b"warning", b"offsets_expired")

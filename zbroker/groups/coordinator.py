@@ -421,6 +421,7 @@ class GroupCoordinator:
         found = offsets.fetch(group, request.partitions, self.targets.catalog)
         expired = expiry.expired_partitions(self.state, request.group, self.targets.catalog)
         reply = FetchOffsetsReply(offsets=found, expired=expired)
+        reply.has_deleted_offsets = expiry.has_deleted_offsets(self.state, request.group, self.targets.catalog)
         if group is not None and group.pending:
             if request.partitions is None:
                 reply.pending = pending_offsets.partitions_of(group, self.targets.catalog)
@@ -521,7 +522,9 @@ class GroupCoordinator:
         if self.result.refusal is not None:
             return
         catalog, result = self.targets.catalog, self.result
-        for record in list(expiry.of_deleted_topics(self.state, catalog)):
+        deletions = list(expiry.of_deleted_topics(self.state, catalog))
+        remembered = expiry.remember_deleted(deletions, run_time) if self.remembers_expiry else []
+        for record in [*remembered, *deletions]:
             result.write(record)
         for unused_for, group in expiry.unused_groups(self.state, catalog, run_time, retention.shortest):
             lifetime = expiry.lifetime(group, catalog, retention, is_remembered=self.remembers_expiry)

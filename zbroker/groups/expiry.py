@@ -6,12 +6,15 @@ keeps its records longest, within the cluster's bounds. The group of a stream ap
 
 Each expired offset leaves an `ExpiredRecord`, so that the next consumer can tell an expired group from a new group. The
 record stays until the partition is committed again, its topic is deleted, or newer ones push it out.
+
+Offsets that are deleted with their topic leave a single such record for the group, without a topic id. It names no
+topic, since a coordinator that takes over after the deletion does not know the name. Older versions delete the record.
 """
 
 from __future__ import annotations
 
 import heapq
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
 from zbroker.groups.description import group_by_topic
@@ -87,6 +90,14 @@ def expired_partitions(state: GroupsState, group: str, catalog: TopicCatalog) ->
     return group_by_topic(((key.topic_id, key.partition) for key in keys if key.topic_id in catalog.by_id), catalog)
 
 
+def has_deleted_offsets(state: GroupsState, group: str, catalog: TopicCatalog) -> bool:
+    """Returns whether a group has ever had offsets in a topic that is gone."""
+    topic_ids = {key.topic_id for key in state.expired.get(group, {})}
+    if group in state.groups:
+        topic_ids.update(state.groups[group].offsets)
+    return not topic_ids <= catalog.by_id.keys()
+
+
 def of_deleted_topics(state: GroupsState, catalog: TopicCatalog) -> Iterator[Record]:
     """Yields the records that delete the offsets, expired or not, in topics that are gone."""
     for group in state.groups.values():
@@ -94,7 +105,13 @@ def of_deleted_topics(state: GroupsState, catalog: TopicCatalog) -> Iterator[Rec
             if topic_id not in catalog.by_id:
                 yield from (OffsetRecord(OffsetKey(group.name, topic_id, number), None) for number in positions)
     for keys in state.expired.values():
-        yield from (ExpiredRecord(key, None) for key in keys if key.topic_id not in catalog.by_id)
+        yield from (ExpiredRecord(key, None) for key in keys if key.topic_id and key.topic_id not in catalog.by_id)
+
+
+def remember_deleted(deletions: Iterable[Record], run_time: int) -> list[ExpiredRecord]:
+    """Returns the records which say that groups have lost offsets with a topic."""
+    groups = sorted({record.key.group for record in deletions})
+    return [ExpiredRecord(OffsetKey(group, "", 0), run_time) for group in groups]
 
 
 def beyond_limit(state: GroupsState) -> list[ExpiredRecord]:

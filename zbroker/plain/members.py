@@ -8,7 +8,7 @@ import secrets
 from zbroker.client.added_partitions import format_first_added, parse_first_added
 from zbroker.client.admin.operations import Kind, ask
 from zbroker.client.admin.requests import GroupCoordinator
-from zbroker.client.expired_offsets import describe_expiry
+from zbroker.client.expired_offsets import describe_deletion, describe_expiry
 from zbroker.client.network.request_size import split_list
 from zbroker.errors import (
     MemberFenced,
@@ -150,15 +150,14 @@ class Membership:
         cursor = self._cursor
         cursor.places = {number: place for number, place in cursor.places.items() if number in assigned}
         added = assigned - cursor.places.keys()
-        if added and (expired := await self._locate(added)):
+        if added and (sentence := await self._locate(added)):
             # No commit yet: it would hide the expiry from a repeated request.
-            sentence = describe_expiry(self._member.group, cursor.topic, expired)
             return warning(format_token(cursor), "offsets_expired", sentence)
         await self._commit()
         return [b"ok", format_token(cursor)]
 
-    async def _locate(self, added: set[int]) -> list[int]:
-        """Finds the places of new partitions. Returns the partitions whose offsets have expired."""
+    async def _locate(self, added: set[int]) -> str:
+        """Finds the places of new partitions. Returns a warning if the group has lost their offsets."""
         cursor = self._cursor
         reply = await self.committed(sorted({0, *added}))
         for one in reply.offsets:
@@ -168,9 +167,22 @@ class Membership:
                 del self._member.starts[first_added:]
             if one.partition in added and one.offset >= 0:
                 cursor.places[one.partition] = place_of(Position(one.offset, epoch=one.leader_epoch))
-        await for_each(sorted(added - cursor.places.keys()), self._begin)
+        new = sorted(added - cursor.places.keys())
+        await for_each(new, self._begin)
         expired = {number for one in reply.expired if one.topic_id == cursor.topic_id for number in one.partitions}
-        return sorted(expired & added)
+        if expired & added:
+            return describe_expiry(self._member.group, cursor.topic, sorted(expired & added))
+        if reply.has_deleted_offsets and await self._skips_records(new):
+            return describe_deletion(self._member.group, cursor.topic)
+        return ""
+
+    async def _skips_records(self, numbers: list[int]) -> bool:
+        """Returns whether any of these partitions has records before its place."""
+        for number in numbers:
+            offset, *_ = self._cursor.places[number]
+            if offset and offset > await Reader(self._client, self._topic, number).offset_of("earliest"):
+                return True
+        return False
 
     async def _begin(self, number: int) -> None:
         if number < len(self._member.starts):

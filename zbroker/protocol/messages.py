@@ -692,6 +692,9 @@ class FetchOffsetsReply(Message, tag_field="op", tag="fetch_offsets"):
         list[TopicPartitions],
         Meta(description="all partitions, named or not, where the group's offset has expired and none was set since"),
     ] = []
+    has_deleted_offsets: Annotated[
+        bool, Meta(description="the group had offsets in some topic that was deleted, so it is not a new group")
+    ] = False
 
 
 class DescribeGroup(Message, tag_field="op", tag="describe_group"):

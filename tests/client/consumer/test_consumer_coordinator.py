@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from client.consumer.member_harness import HERE, THERE, MemberHarness, announced_owned, topic_id, tp
 from support.patience import PATIENCE
 
+from zbroker import TopicPartition
+from zbroker.client.consumer.group_starts import GroupStarts
 from zbroker.client.consumer.offset_committer import OffsetAndEpoch, OffsetCommit
 from zbroker.client.logger import log
 from zbroker.errors import (
@@ -1160,3 +1163,14 @@ def test_a_topic_that_is_created_again_does_not_keep_its_higher_partition_count(
     member.answer(FetchOffsets, FetchOffsetsReply(offsets=[GroupOffset(topic_id=topic_id(), topic="t", offset=5)]))
     committing(member, p0=6)
     assert member.asked(CommitOffsets).offsets[0].metadata == "plain: whole from partition 2"
+
+
+@pytest.mark.parametrize("was_deleted", [False, True])
+def test_skipped_records_cause_a_warning_if_the_groups_topic_was_deleted(caplog, was_deleted) -> None:
+    fetcher = Mock(start_position=lambda _: "latest", settings=Mock(starts={}, until_end=False))
+    starts = GroupStarts("g", fetcher)
+    starts.on_offsets(FetchOffsetsReply(has_deleted_offsets=was_deleted))
+    assert starts.choose(TopicPartition("t", 0), "id") == "latest"
+    starts.on_start_found(TopicPartition("t", 0), 3)
+    assert log.flush(10)
+    assert ("no offset in t/0" in caplog.text) == was_deleted

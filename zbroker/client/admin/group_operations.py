@@ -196,7 +196,7 @@ def _select_partitions(
         wanted = [TopicPartition(*tp) for tp in to]
     names = dict.fromkeys(one if isinstance(one, str) else one[0] for one in wanted)
     if not names:
-        raise InvalidRequest("the group has committed nothing: name the topics to set offsets in")
+        raise InvalidRequest("the group has committed nothing that you may read: name the topics to set offsets in")
     reply = yield from metadata(list(names))
     for refused in reply.topics:
         if refused.error == Forbidden.code:

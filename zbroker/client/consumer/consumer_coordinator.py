@@ -263,7 +263,7 @@ class ConsumerCoordinator:
         found: dict[TopicPartition, messages.GroupOffset] = {}
         if isinstance(outcome, messages.FetchOffsetsReply):
             found = {TopicPartition(one.topic, one.partition): one for one in outcome.offsets}
-            self._starts.on_offsets(outcome.offsets)
+            self._starts.on_offsets(outcome)
             if not has_all:
                 self._warn_of_expired(outcome, assigned)
         elif not isinstance(outcome, UnknownGroup):

@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-
 from zbroker._util.text import command_line
 from zbroker.client.added_partitions import format_first_added, parse_first_added
 from zbroker.client.consumer.consumer_settings import StartPosition
 from zbroker.client.consumer.fetcher import Fetcher
 from zbroker.client.logger import log
 from zbroker.client.records import TopicPartition
-from zbroker.protocol.messages import GroupOffset
+from zbroker.protocol.messages import FetchOffsetsReply
 
 
 class GroupStarts:
@@ -21,7 +19,7 @@ class GroupStarts:
         self._fetcher = fetcher
         self._first_added: dict[str, int] = {}
         """By topic id."""
-        self._has_offsets = False
+        self._has_read = False
         self._unexpected: set[TopicPartition] = set()
         """Partitions that begin at their end, although the application may expect their records."""
 
@@ -29,11 +27,12 @@ class GroupStarts:
         """Returns whether a partition's start depends on the group's offsets in other partitions."""
         return self._fetcher.start_position(tp) == "latest" and tp not in self._fetcher.settings.starts
 
-    def on_offsets(self, offsets: Iterable[GroupOffset]) -> None:
+    def on_offsets(self, reply: FetchOffsetsReply) -> None:
         """Takes note of committed offsets."""
-        for one in offsets:
+        self._has_read |= reply.has_deleted_offsets
+        for one in reply.offsets:
             # Partition 0 has the metadata. Without its offset, the first members may still be starting.
-            self._has_offsets |= one.partition == 0 and one.offset >= 0
+            self._has_read |= one.partition == 0 and one.offset >= 0
             if (first_added := parse_first_added(one.metadata)) is not None:
                 self._first_added[one.topic_id] = first_added
 
@@ -43,7 +42,7 @@ class GroupStarts:
             return self._fetcher.start_position(tp)
         if topic_id in self._first_added:
             return "earliest" if tp.partition >= self._first_added[topic_id] else "latest"
-        if self._has_offsets or self._fetcher.settings.until_end:
+        if self._has_read or self._fetcher.settings.until_end:
             self._unexpected.add(tp)
         return "latest"
 
