@@ -130,6 +130,6 @@ def test_a_group_from_its_first_record_to_its_deletion(tmp_path: Path) -> None:
             for change in (("reset", "invoices", "--to", "0"), ("delete", "invoices")):
                 assert "members" in wrong(node, "group", *change)
         well(node, "group", "delete", "invoices", "--topic", "sales")
-        assert "has checked nothing" in run(node, "group", "describe", "invoices", "--max-lag", "0").stderr
+        assert "neither offsets nor members" in run(node, "group", "describe", "invoices", "--max-lag", "0").stderr
         well(node, "group", "delete", "invoices")
         assert well(node, "group", "list") == ""

@@ -29,7 +29,6 @@ from zbroker.cli.terminal import (
     can_ask,
     confirm,
     on_terminal,
-    print_error,
     print_info,
     print_json,
     print_json_line,
@@ -116,12 +115,6 @@ def describe(admin: Admin, name: str, watch: float | None, max_lag: int | None, 
         _print_group(found, estimate_catch_up(before, found))
     if max_lag is not None and (why := _describe_unreported_app(admin, found) or describe_lag(found, max_lag)):
         raise click.ClickException(f"group {name} {why}")
-    if max_lag is not None and not found.offsets:
-        print_error(
-            f"--max-lag has checked nothing, because group {name} has no offsets in topics that you may read; start "
-            "its workers, or check your rights",
-            kind="warning",
-        )
 
 
 def _watch_group(admin: Admin, found: GroupDescription, pause: float, as_json: bool) -> None:
