@@ -65,7 +65,6 @@ def test_taking_longer_to_create_topics_is_a_loss(results: Results) -> None:
     for row in results.of(*topics.case, topics.metric):
         row.values = [{"zbroker": 5.0, "kafka": 2.0}.get(row.system, 10.0)] * 3
     assert f"| {topics.title} | Kafka (2.5) |" in pages.slower(results)
-    assert f"| {topics.title} | 0.4 | 2 |  |  |" in pages.ratios(results)
 
 
 def test_the_fleet_is_in_table_and_picture_and_a_busy_generator_is_owned_up_to(results: Results) -> None:

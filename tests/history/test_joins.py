@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import duckdb
-import numpy as np
 import pytest
 from support.bridges import fill
 
@@ -74,6 +73,7 @@ def test_a_join_notes_that_its_period_has_expired(archive, topic, admin):
 
 
 def test_parameters_can_be_numpy_values(archive):
+    np = pytest.importorskip("numpy")
     assert archive.query("select ?, ?", [np.int64(3), [np.float32(0.5)]], archive="") == [(3, [0.5])]
     with pytest.raises(InvalidRequest, match=r"pass \[3\]"):
         archive.query("select ?", 3, archive="")

@@ -74,7 +74,8 @@ def finished(kind, seed, shape, live, monkeypatch):
             test.finish()
         report = f"seed {seed}: {' '.join(pipeline.steps)}; {partitions}; {sizes}"
         yield pipeline, test, report
-        assert test.warnings == [], report
+        # Random windows need not nest.
+        assert [text for text in test.warnings if "begins or ends inside the earlier" not in text] == [], report
 
 
 @pytest.mark.slow
