@@ -13,6 +13,7 @@ The CPU time and memory of `zbroker web`: `python -m bench web`.
 The rates and costs of the plain port: `python -m bench plain`.
 Archives in Parquet, and queries: `python -m bench history`.
 What a node writes to its disk in a day: `python -m bench wear`.
+Many topics on a slow card: `python -m bench card`.
 """
 
 from __future__ import annotations

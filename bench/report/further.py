@@ -9,6 +9,7 @@ from bench.report.figures import RUNS_MIN, TITLES, with_spread
 from bench.streams.trial import ENGINES
 
 METRICS = {
+    "card": ("first records s", "p50 ms", "p99 ms"),
     "gateway": ("produce: records/s", "fetch: records/s"),
     "keys": ("records/s", "p50 ms", "p99 ms"),
     "transactions": ("commits/s",),
