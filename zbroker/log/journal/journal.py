@@ -128,6 +128,12 @@ class Journal:
         elif not isinstance(request, Write):
             self._submit_unless_held(request)
         elif request.flush and _may_get_entry(request):
+            is_busy = self._own_flushes or self._waiting or self._staging or self._is_writing
+            if not is_busy and self._settings.own_flushes:  # the fast path for a lone record
+                self._own_flushes.add(request)
+                self._retirement.running.add(request)
+                self._storage.submit(request)
+                return
             self._waiting.append(request)
             if self.state != "ready" or len(self._own_flushes) < max(self._settings.own_flushes, 1):
                 self._start_writes()
@@ -233,17 +239,18 @@ class Journal:
             self._retirement.running.discard(request)
             if completion.error is not None:
                 self._check_error(completion)
-            if request in self._staging:
+            if request in self._own_flushes:
+                has_flushed = True
+                self._own_flushes.remove(request)
+                done.append(completion)
+            elif request in self._staging:
                 done += self._on_staged(completion)
             elif isinstance(request, JournalRequest):
                 has_flushed = True
                 done += self._on_own_request(completion)
             else:
                 done.append(completion)
-                if request in self._own_flushes:
-                    has_flushed = True
-                    self._own_flushes.remove(request)
-                elif self.state == "replaying":
+                if self.state == "replaying":
                     self._gate.on_done(request)
         if self._waiting and (has_flushed or not self._own_flushes):
             self._start_writes()
