@@ -4,6 +4,7 @@ The world knows each log's batches by itself. After every start, a log has to ha
 flushed, and no batch that it had called truncated.
 """
 
+import errno
 import random
 from collections import Counter
 
@@ -13,9 +14,37 @@ from msgspec.structs import replace
 from zbroker.log import AppendFailed, Log, LogFailed, LogOpened, set_aside
 from zbroker.log.events import LogTruncated
 from zbroker.log.journal.journal import Journal, JournalSettings
+from zbroker.log.journal.requests import JournalRequest
 from zbroker.testing.simulator.disk import PowerLost, SimulatedDisk, SimulatedStorage
 
 ALWAYS = JournalSettings(256 << 10, own_flushes=0)
+
+
+class Storage(SimulatedStorage):
+    """Lets a log's flush of a segment fail again after a failure, as `RealFiles` does while the file is open.
+
+    The journal's flushes succeed all the same, because they may come long after the file was closed.
+    """
+
+    def __init__(self, disk, *arguments):
+        super().__init__(disk, *arguments)
+        self._errors = {}
+        self._flush_once = disk.flush
+        disk.flush = self._flush
+
+    def _flush(self, path):
+        if path in self._errors and not isinstance(self.running, JournalRequest):
+            raise self._errors[path]
+        try:
+            self._flush_once(path)
+        except OSError as error:
+            if path.endswith(".log") and error.errno == errno.EIO:
+                self._errors[path] = error
+            raise
+
+    def discard(self):
+        super().discard()
+        self._errors.clear()
 
 
 class Member(World):
@@ -68,7 +97,7 @@ class Node:
     def __init__(self, seed=0, logs=4, settings=ALWAYS, *, shuffles=False, segment_sizes=(1 << 20,)):
         self.rng = random.Random(seed)
         self.disk = SimulatedDisk(self.rng)
-        self.storage = SimulatedStorage(self.disk, self.rng if shuffles else None, self._deliver)
+        self.storage = Storage(self.disk, self.rng if shuffles else None, self._deliver)
         self.settings = settings
         self.segment_sizes = segment_sizes
         self.members = [Member(self, number) for number in range(logs)]
