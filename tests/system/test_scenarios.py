@@ -246,3 +246,21 @@ def test_leaderships_go_back_one_after_the_other() -> None:
     assert gained[-1] == 1
     scenario.cluster.run(2.0)
     assert led() == wanted
+
+
+def test_a_stopping_leader_that_is_deposed_does_not_take_its_epoch_for_the_newest() -> None:
+    """It would tell a reader of the next epoch that the cluster has lost its records."""
+    scenario = Scenario()
+    scenario.takes()
+    machine = scenario.leader
+    partition = machine.broker.replica_manager.find(scenario.topic_id, 0)
+    partition.state = "stopping"  # as while it waits for its last records
+    partition._close_when_idle = lambda: None
+    machine.freeze()
+    scenario.another_leads(machine)
+    machine.thaw()
+    scenario.cluster.run(2)
+    doubts = []
+    partition.when_epoch_confirmed(doubts.append)
+    scenario.cluster.run_until(lambda: doubts, 5, "the controller answers")
+    assert getattr(doubts[0], "code", None) == "not_leader"

@@ -209,6 +209,7 @@ class Partition:
         self.number = number
         self.name = f"partition {number} of topic {topic!r}"
         self.cluster_clock = cluster_clock
+        self._newest_epoch = -1
         self._when_caught_up = when_caught_up
         self.clock = clock
         self.allowance = allowance
@@ -292,6 +293,7 @@ class Partition:
         """The newest metadata of the partition."""
         self.wake(now)
         self.version = version
+        self._newest_epoch = leader_and_isr.epoch
         if self.state == "open":
             self.replica.apply_leadership(leader_and_isr, now)
             self._on_replica_changed()
@@ -431,7 +433,7 @@ class Partition:
             return
 
         def on_caught_up(_: ZBrokerError | None) -> None:
-            on_confirmed(None if self.leader is leader else self.not_leader_error())
+            on_confirmed(None if self._still_leads(leader) else self.not_leader_error())
 
         def on_isr_confirmed(error: ZBrokerError | None) -> None:
             if error is None and leader.elr and timeout > READ_INDEX_MS:
@@ -463,9 +465,13 @@ class Partition:
         leader = self.leader
 
         def on_caught_up(error: ZBrokerError | None) -> None:
-            on_confirmed(error if self.leader is leader else self.not_leader_error())
+            on_confirmed(error if self._still_leads(leader) else self.not_leader_error())
 
         self._when_caught_up(on_caught_up, self.now)
+
+    def _still_leads(self, leader: Leader | None) -> bool:
+        # A stopping partition takes no new role, so its leadership outlasts the epoch.
+        return leader is not None and self.leader is leader and leader.epoch >= self._newest_epoch
 
     def refuse_as_leader(self, respond: Respond, error: ZBrokerError) -> None:
         """Refuses a request for good, because of what the log has not got."""
