@@ -37,6 +37,7 @@ from simulation.transaction_workload import TRANSACTION_TOPICS, TransactionWorkl
 from zbroker.broker.partitions.partition import partition_folder
 from zbroker.errors import DataDamaged, ZBrokerError
 from zbroker.log.journal.journal import JournalSettings
+from zbroker.metadata.controller.log_comparison import OPENING_WAIT_MS
 from zbroker.protocol import messages
 from zbroker.testing.simulator.clients import (
     LatestConsumer,
@@ -385,6 +386,8 @@ class Simulation:
         if self.transactions is not None:
             self.transactions.stop_changes()
         until = cluster.now + HEAL_SECONDS
+        if "bad_block" in self.profile.weights:  # bad blocks outlast the healing, and an election may wait for them
+            until += OPENING_WAIT_MS / 1000
         self._wait_until(
             lambda: all(list(map(self._is_whole, cluster.machines.values()))),
             until,

@@ -182,6 +182,9 @@ class PendingFetch:
             high_watermark=partition.high_watermark, log_start_offset=log.start_offset,
             tombstones_removed_below=log.cleaner.state.tombstones_removed_below,
         )  # fmt: skip
+        if following > reply.high_watermark:
+            # The record before may still be truncated, and a reader with its epoch would then seem to prove a loss.
+            reply.last_fetched_epoch = self._request.last_fetched_epoch
         if log.producers.transactions:
             _set_stable_end(partition, reply)
         reply.compacted_below = min(log.cleaner.state.compacted_below, reply.high_watermark)
