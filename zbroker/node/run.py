@@ -114,7 +114,7 @@ def run_node(
         file_system = FileSystemFlush(config.data)
         stack.callback(file_system.close)
         files = RealFiles(str(config.data), allowance.files, folder.reserve, file_system)
-        storage = ThreadedStorage(files, shares_flushes=file_system.is_trusted)
+        storage = ThreadedStorage(files, file_system=file_system)
         stack.callback(storage.close)
         broker = Broker(
             _broker_settings(config, folder, key),

@@ -16,6 +16,7 @@ WAIT_S = 0.25
 WAIT_A_FILE_S = 0.02
 WAIT_MAX_S = 2.0
 """How long `syncfs` is waited for. It writes other programs' files, too, and these may be large."""
+ROOM_MIN = 16 << 20
 KERNEL_MIN = (5, 17)
 """Older kernels hide some errors from `syncfs`."""
 FILE_SYSTEMS = ("ext4", "xfs", "btrfs", "f2fs")
@@ -40,6 +41,14 @@ class FileSystemFlush:
         fd = self._fd
         self._fd = -1  # an overdue flush must not use another file with this number
         os.close(fd)
+
+    def has_room(self) -> bool:
+        """Returns whether the file system has room for many small files."""
+        try:
+            disk = os.fstatvfs(self._fd)
+        except OSError:
+            return False
+        return disk.f_bavail * disk.f_frsize >= ROOM_MIN
 
     def flush(self, paths: Sequence[str]) -> bool:
         """Returns True if these files and folders are on disk now, and False if the caller has to flush each."""

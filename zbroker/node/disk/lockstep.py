@@ -24,10 +24,17 @@ WORKING_MAX = 16
 
 
 class Runner:
-    """A thread that runs the waiting requests in groups, and passes each group's completions to `complete`."""
+    """A thread that runs the waiting requests in groups, and passes each group's completions to `complete`.
 
-    def __init__(self, files: Files, complete: Callable[[list[Completion]], None]) -> None:
+    Each request of a group has a temporary file at the same time, and a full disk has too few spare files for that. So
+    the requests run one after the other unless `has_room` returns True.
+    """
+
+    def __init__(
+        self, files: Files, complete: Callable[[list[Completion]], None], has_room: Callable[[], bool]
+    ) -> None:
         self._files = files
+        self._has_room = has_room
         self._complete = complete
         self._waiting: list[list[StorageRequest]] = [[], [], []]
         """The requests by their `_rank`."""
@@ -51,7 +58,11 @@ class Runner:
 
     def _run(self) -> None:
         while group := self._next_group():
-            run_in_lockstep(self._files, group, self._complete)
+            if self._has_room():
+                run_in_lockstep(self._files, group, self._complete)
+            else:
+                for request in group:
+                    self._complete([execute(self._files, request)])
 
     def _next_group(self) -> list[StorageRequest]:
         with self._changed:

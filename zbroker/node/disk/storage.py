@@ -30,6 +30,7 @@ from queue import SimpleQueue
 from zbroker.log import file_names
 from zbroker.log.storage import Completion, Files, Lane, StorageRequest, execute
 from zbroker.node.disk import lockstep
+from zbroker.node.disk.file_system_flush import FileSystemFlush
 from zbroker.protocol.batch import Buffer
 
 THREADS: dict[Lane, int] = {"write": 2, "flush": 2, "read": 2, "compaction": 1, "metadata": 1}
@@ -53,17 +54,17 @@ class ThreadedStorage:
     """Runs disk requests, and collects their completions. Only the reactor's thread may call it."""
 
     def __init__(
-        self, files: Files, clock: Callable[[], float] = time.monotonic, *, shares_flushes: bool = False
+        self, files: Files, clock: Callable[[], float] = time.monotonic, *, file_system: FileSystemFlush | None = None
     ) -> None:
         """
         Args:
             files: the files that the requests work on.
             clock: returns seconds; measures the quick requests.
-            shares_flushes: the file system can flush many files at once. Without that, `lockstep` gains nothing.
+            file_system: flushes many files at once. Unless it is trusted, `lockstep` gains nothing.
         """
         self._files = files
         self._clock = clock
-        self._shares_flushes = shares_flushes
+        self._shares_flushes = file_system is not None and file_system.is_trusted
         self._inline: deque[StorageRequest] = deque()
         self._written_now: set[str] = set()
         """The logs that have written at once in this turn."""
@@ -81,7 +82,7 @@ class ThreadedStorage:
         self._threads: dict[Lane, list[threading.Thread]] = {lane: [] for lane in THREADS}
         self._sharing: set[StorageRequest] = set()
         """The requests under way that can share their flushes."""
-        self._lockstep = lockstep.Runner(files, self._complete)
+        self._lockstep = lockstep.Runner(files, self._complete, lambda: bool(file_system and file_system.has_room()))
         for lane, count in THREADS.items():
             for _ in range(count):
                 self._start_thread(lane)
