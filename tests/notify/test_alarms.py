@@ -7,7 +7,7 @@ import pytest
 
 from zbroker import Record, TopicPartition
 from zbroker.client.records import GroupSummary
-from zbroker.errors import UnknownTopic
+from zbroker.errors import Forbidden, UnknownTopic
 from zbroker.notify import alarm_starts, shared_ledger
 from zbroker.notify.alarm_groups import AlarmGroups, moved_by_reset
 from zbroker.notify.alarm_starts import RECREATED, AlarmStarts
@@ -34,6 +34,7 @@ def test_only_a_reset_forward_skips_records(own, named, followed, moved):
 )
 def test_records_are_skipped_only_in_a_topic_that_is_older_than_the_option(first_id, expired, seeks, monkeypatch):
     monkeypatch.setattr(AlarmStarts, "_first_id", lambda *_: first_id)
+    monkeypatch.setattr(AlarmStarts, "_load_earlier_start", Mock())
     context = Mock()
     context.settings.topics = ["alarms"]
     context.admin.describe_group.return_value.offsets = []
@@ -57,6 +58,7 @@ def test_the_history_ends_where_readers_ended_at_the_start(is_measured, delay_s,
     clock.monotonic.return_value = 10.0
     monkeypatch.setattr(alarm_starts, "time", clock)
     monkeypatch.setattr(AlarmStarts, "_first_id", lambda *_: "id")
+    monkeypatch.setattr(AlarmStarts, "_load_earlier_start", Mock())
 
     def past_end(_topic, _partition, ago_s):
         assert ago_s == 60
@@ -74,6 +76,18 @@ def test_the_history_ends_where_readers_ended_at_the_start(is_measured, delay_s,
     starts.seek(consumer, "people.1", [TopicPartition("alarms", 1), TopicPartition("alarms", 0)])
     assert [call.args[1:] for call in consumer.seek.call_args_list] == [(1, ("time", 940_000)), (0, start)]
     consumer.commit.assert_called_once_with({("alarms", 0): start})
+
+
+def test_a_start_that_cannot_be_saved_gets_one_warning_and_is_saved_later(monkeypatch):
+    table = Mock()
+    table.get.side_effect = [Forbidden("no"), Forbidden("no"), None]
+    monkeypatch.setattr(shared_ledger, "KeyValueTable", Mock(return_value=table))
+    context = Mock(cluster_id="c")
+    starts = AlarmStarts(context, "people")
+    for _ in range(4):
+        starts.save_start(["alarms"])
+    context.warn.assert_called_once_with("a restart before alarms can be read may skip its records: no")
+    table.put.assert_called_once()
 
 
 @pytest.mark.parametrize(("log_start", "resets"), [(5, 0), (2, 1)])

@@ -55,6 +55,7 @@ class AlarmGroups:
     def group_of(self, sender: Sender, topics: Sequence[str]) -> tuple[str, Sequence[Sender]]:
         """Returns the group for a sender's reader, and the senders that the reader serves."""
         with self._mutex:
+            self.starts.save_start(self.topics.refusals)
             self.starts.prepare(topics)
             if self._uses_own_groups is None:
                 self._uses_own_groups = self._prepare_own_groups()

@@ -11,7 +11,7 @@ from zbroker import Admin, Consumer, TopicPartition
 from zbroker.client.records import GroupOffset, TopicDescription
 from zbroker.errors import UnknownGroup, UnknownTopic, ZBrokerError
 from zbroker.notify.context import Context
-from zbroker.notify.shared_ledger import FirstTopicIds, ledger_topic
+from zbroker.notify.shared_ledger import FirstTopicIds, RefusedStart, ledger_topic
 
 Offsets = dict[tuple[str, int], int]
 
@@ -32,6 +32,31 @@ class AlarmStarts:
         self._started_at = time.monotonic()
         self._original_ids: dict[str, str] = {}
         """The first real id that any copy has seen of each topic."""
+        self._earlier_starts: dict[str, int | None] = {}
+        """For each topic, the start time in ms of an earlier copy that was forbidden to read it."""
+        self._warned: set[str] = set()
+
+    def save_start(self, forbidden: Iterable[str]) -> None:
+        """Saves this copy's start time for topics in which it may not commit an offset."""
+        for topic in set(forbidden) - self._earlier_starts.keys() - self._histories.keys():
+            try:
+                with self._refused_start(topic) as row:
+                    self._earlier_starts[topic] = row.note(self._start_ms())
+            except ZBrokerError as error:
+                if topic not in self._warned:
+                    self._context.warn(f"a restart before {topic} can be read may skip its records: {error}")
+                self._warned.add(topic)
+
+    def _load_earlier_start(self, topic: str) -> None:
+        if topic not in self._earlier_starts:
+            with self._refused_start(topic) as row:
+                self._earlier_starts[topic] = row.read()
+
+    def _refused_start(self, topic: str) -> contextlib.closing[RefusedStart]:
+        return contextlib.closing(RefusedStart(self._context, self._table(), f"refused/{self._group}/{topic}"))
+
+    def _table(self) -> str:
+        return ledger_topic(self._context.cluster_id or self._context.admin.cluster().id)
 
     def prepare(self, allowed: Collection[str]) -> None:
         """Finds out whether each topic has a history, unless that is known already."""
@@ -47,6 +72,8 @@ class AlarmStarts:
         first_id = present_id
         try:
             first_id = self._first_id(topic, present_id)
+            if not was_read:
+                self._load_earlier_start(topic)
         except ZBrokerError as error:
             if not was_read:
                 self._context.warn(f"records that {topic} got while no copy ran may be skipped: {error}")
@@ -58,8 +85,7 @@ class AlarmStarts:
         return present
 
     def _first_id(self, topic: str, present_id: str) -> str:
-        table = ledger_topic(self._context.cluster_id or self._context.admin.cluster().id)
-        with contextlib.closing(FirstTopicIds(self._context, table, f"topic/{self._group}/{topic}")) as row:
+        with contextlib.closing(FirstTopicIds(self._context, self._table(), f"topic/{self._group}/{topic}")) as row:
             ids = row.note(present_id)
         self._original_ids[topic] = ids[-1]
         return ids[0]
@@ -105,7 +131,7 @@ class AlarmStarts:
                     continue  # all its records are new
                 if present.partitions[number].high_watermark is None:
                     # Waiting for a leader here would hold up the other partitions.
-                    consumer.seek(topic, number, self._start_time())
+                    consumer.seek(topic, number, self._first_start_time(topic))
                     continue
                 start = self._history_end(topic, number)
                 history_ends[topic, number] = start
@@ -119,19 +145,26 @@ class AlarmStarts:
                 self._context.warn(f"a restart before the first delivery may skip records: {error}")
 
     def _history_end(self, topic: str, partition: int) -> int:
-        """Returns the first offset that could not be read at this copy's start. It precedes open transactions."""
+        """Returns the first offset that could not be read at the first start. It precedes open transactions."""
         admin = self._context.admin
         asked_at = time.monotonic()
         past = admin.past_end(topic, partition, asked_at - self._started_at)
-        if past.is_measured and time.monotonic() - asked_at < ANSWER_MAX_S:
+        is_first_copy = self._earlier_starts.get(topic) is None
+        if is_first_copy and past.is_measured and time.monotonic() - asked_at < ANSWER_MAX_S:
             return past.offset
-        # The answer may be too late: the leader has started since, or has counted back from a delayed request.
-        return min(past.offset, admin.offsets(topic, self._start_time(), [partition])[partition])
+        # The answer may be too late: this copy or the leader has started since, or the request was delayed.
+        return min(past.offset, admin.offsets(topic, self._first_start_time(topic), [partition])[partition])
 
-    def _start_time(self) -> tuple[Literal["time"], int]:
+    def _first_start_time(self, topic: str) -> tuple[Literal["time"], int]:
+        """Returns the start of the first copy that tried to read the topic."""
+        start_ms = self._start_ms()
+        earlier_ms = self._earlier_starts.get(topic)
+        return "time", start_ms if earlier_ms is None else min(start_ms, earlier_ms)
+
+    def _start_ms(self) -> int:
         """Returns this copy's start by the present wall clock, which may have been set since."""
         age_s = time.monotonic() - self._started_at
-        return "time", max(0, int((time.time() - age_s) * 1000))
+        return max(0, int((time.time() - age_s) * 1000))
 
     def _describe(self, topic: str) -> TopicDescription | None:
         with contextlib.suppress(UnknownTopic):

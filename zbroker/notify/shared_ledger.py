@@ -127,3 +127,18 @@ class FirstTopicIds(_Row):
             saved.append(topic_id)
             self._put(saved)
         return saved
+
+
+class RefusedStart(_Row):
+    """The row of a `--topic` option that a copy was forbidden to read: the start time of the first such copy."""
+
+    def read(self) -> int | None:
+        """Returns the time in milliseconds since the epoch, or None if no copy was refused."""
+        return min(self._get(list[int]), default=None)
+
+    def note(self, time_ms: int) -> int | None:
+        """Returns the saved time. If there is none, saves `time_ms` and returns None."""
+        saved = self.read()
+        if saved is None:
+            self._put([time_ms])
+        return saved
