@@ -17,6 +17,7 @@ WAIT_A_FILE_S = 0.02
 WAIT_MAX_S = 2.0
 """How long `syncfs` is waited for. It writes other programs' files, too, and these may be large."""
 ROOM_MIN = 16 << 20
+"""The free bytes that saving many small files at once requires. A full disk has only a few spare files."""
 KERNEL_MIN = (5, 17)
 """Older kernels hide some errors from `syncfs`."""
 FILE_SYSTEMS = ("ext4", "xfs", "btrfs", "f2fs")

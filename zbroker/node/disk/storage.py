@@ -64,7 +64,7 @@ class ThreadedStorage:
         """
         self._files = files
         self._clock = clock
-        self._shares_flushes = file_system is not None and file_system.is_trusted
+        self._file_system = file_system
         self._inline: deque[StorageRequest] = deque()
         self._written_now: set[str] = set()
         """The logs that have written at once in this turn."""
@@ -92,7 +92,8 @@ class ThreadedStorage:
         if request.may_run_inline:
             self._inline.append(request)
             return
-        if self._shares_flushes and request.shares_flushes and request.lane != "metadata":
+        has_syncfs = self._file_system is not None and self._file_system.is_trusted
+        if has_syncfs and request.shares_flushes and request.lane != "metadata":
             self._sharing.add(request)
             if len(self._sharing) > LOCKSTEP_FROM:
                 self._on_threads += 1
