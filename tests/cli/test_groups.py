@@ -11,7 +11,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from zbroker import Consumer, GroupDescription, GroupOffset, Producer
+from zbroker import Admin, Consumer, GroupDescription, GroupOffset, Producer
 from zbroker.cli.commands.group import describe_lag
 from zbroker.client.catch_up import CatchUpEstimate, estimate_catch_up
 from zbroker.testing.nodes import NodeProcess, running_node, wait_for
@@ -86,6 +86,24 @@ def test_a_lag_that_cannot_be_seen_fails_the_check() -> None:
     hanging = msgspec.structs.replace(described(), members=("one",), offsets=(GroupOffset("t", 0, None, 5, None),))
     assert "not committed any offset" in describe_lag(hanging, 4)
     assert describe_lag(hanging, 5) == ""
+
+
+@pytest.mark.slow
+def test_a_stopped_group_is_behind_by_deleted_records_and_by_added_partitions(tmp_path: Path) -> None:
+    with running_node(tmp_path / "node") as node, Admin(node.servers) as admin, Producer(node.servers) as producer:
+        admin.create_topic("t", 2)
+        producer.send("t", b"read", partition=1).result()
+        well(node, "consume", "t", "--group", "g", "--from", "earliest", "--until-end")
+        well(node, "topic", "alter", "t", "--partitions", "3")
+        for partition in (0, 1, 1, 2, 2):
+            producer.send("t", b"unread", partition=partition).result()
+        admin.delete_records("t", 1, 3)
+        admin.delete_records("t", 2, 1)
+        assert [(one.lag, one.deleted) for one in admin.describe_group("g").offsets] == [(1, 0), (0, 2), (1, 1)]
+        assert "3 records that the group had not committed" in well(node, "group", "describe", "g", "--max-lag", "5")
+        done = run(node, "group", "describe", "g", "--max-lag", "4")
+        assert done.returncode == 1
+        assert "is 5 records behind, more than 4 (3 already deleted)" in done.stderr
 
 
 @pytest.mark.slow

@@ -1,7 +1,7 @@
 """Which partitions were added after a group began to read a topic. Pure.
 
 All records of such a partition are new to the group, even if no member was running when they arrived. So members that
-start at "latest" keep the topic's original partition count in the metadata of the offset of partition 0.
+start at "earliest" or "latest" keep the topic's original partition count in the metadata of the offset of partition 0.
 """
 
 from __future__ import annotations

@@ -309,6 +309,8 @@ class GroupOffset(msgspec.Struct, frozen=True):
     note: str = ""
     held_back_at: int | None = None
     """The first offset of the partition's oldest open transaction. None if no transaction is open."""
+    deleted: int = 0
+    """The number of records that were deleted before the group committed them. `lag` does not count them."""
 
 
 class GroupDescription(msgspec.Struct, frozen=True):
@@ -334,6 +336,11 @@ class GroupDescription(msgspec.Struct, frozen=True):
     def lag(self) -> int:
         """The total lag of the partitions whose lag is known."""
         return sum(one.lag or 0 for one in self.offsets)
+
+    @property
+    def deleted(self) -> int:
+        """The number of records, in all partitions, that were deleted before the group committed them."""
+        return sum(one.deleted for one in self.offsets)
 
 
 class QueueDescription(msgspec.Struct, frozen=True):

@@ -134,8 +134,11 @@ def _watch_group(admin: Admin, found: GroupDescription, pause: float, as_json: b
 def describe_lag(found: GroupDescription, max_lag: int) -> str:
     """Says why a group fails `--max-lag`, as the end of a sentence. Empty if the group passes."""
     unknown = [one for one in found.offsets if one.offset is not None and one.lag is None]
-    if found.lag > max_lag:
-        why = f"is {format_count(found.lag, 'record')} behind, more than {max_lag:,}"
+    behind = found.lag + found.deleted  # or a short retention would hide dead workers
+    if behind > max_lag:
+        why = f"is {format_count(behind, 'record')} behind, more than {max_lag:,}"
+        if found.deleted:
+            why += f" ({found.deleted:,} already deleted)"
         if not found.members:
             return f"{why}: it has no members, so start its workers"
         return f"{why}: it is held back by {cause}" if (cause := _held_back_by(found)) else why
@@ -187,6 +190,8 @@ def _print_group(found: GroupDescription, estimates: dict[tuple[str, int], Catch
         ("coordinator", found.coordinator),
         ("in all", behind),
     ]
+    if found.deleted:
+        facts.append(("deleted", f"{format_count(found.deleted, 'record')} that the group had not committed"))
     if cause := _held_back_by(found):
         facts.append(("held back", f"by {cause}"))
     for line in align_facts(facts):

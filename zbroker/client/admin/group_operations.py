@@ -86,13 +86,16 @@ def group_description(
         part = partitions.get(place)
         start, high_watermark = (None, None) if part is None else (part.start_offset, part.high_watermark)
         lag = None
+        deleted = 0
         if high_watermark is not None and (offset is not None or place in added):
             lag = max(0, high_watermark - max(offset or 0, start or 0))
+            deleted = max(0, (start or 0) - (offset or 0))
         offsets.append(
             GroupOffset(
                 *place, offset, high_watermark, lag, member=owners.get(place),
                 time=None if one is None or one.commit_time < 0 else one.commit_time,
                 note="" if one is None else one.metadata, held_back_at=None if part is None else part.held_back_at,
+                deleted=deleted,
             )
         )  # fmt: skip
     return GroupDescription(

@@ -64,6 +64,6 @@ class GroupStarts:
         if tp.partition != 0:
             return ""
         first_added = self._first_added.get(topic_id)
-        if first_added is None and self._fetcher.settings.start == "latest":
+        if first_added is None and self._fetcher.settings.start in ("earliest", "latest"):
             first_added = self._fetcher.first_partition_count(tp.topic)
         return "" if first_added is None else format_first_added(first_added)
