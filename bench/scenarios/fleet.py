@@ -46,7 +46,7 @@ TOPIC_EACH = {
     REPLICATED_TOPICS: "three nodes, fsync always",
 }
 """Further clusters for a fleet in which each device has its own topic."""
-NAMES = (*CLUSTERS, *VARIANTS, FLUSHED_TOPICS)
+NAMES = (*CLUSTERS, *VARIANTS, FLUSHED_TOPICS, REPLICATED_TOPICS)
 """The cases that are published."""
 
 
