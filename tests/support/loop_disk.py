@@ -48,4 +48,8 @@ class LoopDisk:
 
     def switch_on(self):
         subprocess.run(["umount", self.folder], check=True)
+        # Other tests' `ip netns exec` copies all mounts, and a copy keeps the stopped file system alive.
+        # Removing the mount point unmounts it in every namespace.
+        self.folder.rmdir()
+        self.folder.mkdir()
         self._mount()
