@@ -188,6 +188,11 @@ REPORTS_LOST_WRITES = Outcome(
     says="has lost acknowledged records",
 )
 EXPIRED = "the offsets of group .* have expired.*`zbroker group reset"
+STARTS_AT_EARLIEST = Outcome(
+    'The group\'s offsets and the oldest records have expired. The part starts at `"earliest"`.',
+    lost=(Round.EARLY,),
+    says=EXPIRED,
+)
 
 
 class Writer(Part):
@@ -271,11 +276,7 @@ class Relay(Reader):
             says="has lost (commits|its last transactions)|OUT_OF_ORDER_SEQUENCE_NUMBER",
             remedy=Part.restart_only,
         ),
-        Event.AWAY_60_DAYS: Outcome(
-            'The group\'s offsets and the oldest records have expired. The part starts at `"earliest"`.',
-            lost=(Round.EARLY,),
-            says=EXPIRED,
-        ),
+        Event.AWAY_60_DAYS: STARTS_AT_EARLIEST,
     }
 
     def rights(self):
