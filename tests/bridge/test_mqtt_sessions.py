@@ -9,6 +9,7 @@ import subprocess
 import sys
 import threading
 from pathlib import Path
+from unittest.mock import Mock
 
 import paho.mqtt.client as paho
 import pytest
@@ -17,8 +18,10 @@ from support.bridges import Mosquitto, count, numbers, values
 from support.patience import PATIENCE
 
 from zbroker import Admin
+from zbroker.bridge.mqtt.source import has_records
+from zbroker.errors import RequestTimedOut
 from zbroker.security.keys import cluster_key
-from zbroker.testing.nodes import free_ports, running_node, wait_for
+from zbroker.testing.nodes import ClusterProcesses, free_ports, running_node, wait_for
 
 GUIDE = (Path(__file__).parents[2] / "docs" / "bridges.md").read_text()
 GUIDES_SETTINGS = re.search(r"```\n(max_queued_messages.*?)```", GUIDE, re.DOTALL)[1].splitlines()
@@ -76,6 +79,24 @@ def test_a_lost_session_is_reported(admin, topic, bridge, tmp_path):
         broker.stop()
         broker.start()
         bridge(*command).wait_to_say("has no session for this bridge")
+
+
+@pytest.mark.parametrize(("answer", "expected"), [({1: 5}, True), ({1: 0}, False), (RequestTimedOut("no"), None)])
+def test_a_partition_without_a_leader_is_not_taken_for_empty(answer, expected):
+    admin = Mock()
+    admin.describe_topic.return_value.partitions = [Mock(partition=0, end_offset=0), Mock(partition=1, end_offset=None)]
+    admin.offsets.side_effect = [answer]
+    assert has_records(admin, "t") is expected
+
+
+@pytest.mark.long
+@pytest.mark.processes
+def test_a_missing_session_is_reported_while_the_topic_has_no_leader(bridge, tmp_path):
+    with Mosquitto(tmp_path) as broker, ClusterProcesses(tmp_path / "cluster") as cluster:
+        cluster.admin.create_topic("t", 1, 1)
+        cluster.stop(wait_for(lambda: cluster.leader_of("t"), PATIENCE))
+        source = bridge(f"{broker.url}/plant/#", "topic:t", "--servers", cluster.servers, "--timeout", "3s")
+        source.wait_to_say("has no session for this bridge, although topic:t may have records")
 
 
 def test_two_bridges_with_one_session_say_so_and_go_on(servers, topic, bridge, tmp_path):

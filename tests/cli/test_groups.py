@@ -86,6 +86,8 @@ def test_a_lag_that_cannot_be_seen_fails_the_check() -> None:
     hanging = msgspec.structs.replace(described(), members=("one",), offsets=(GroupOffset("t", 0, None, 5, None),))
     assert "not committed any offset" in describe_lag(hanging, 4)
     assert describe_lag(hanging, 5) == ""
+    offline = msgspec.structs.replace(hanging, offsets=(GroupOffset("t", 0, None, None, None),))
+    assert "no leader answers" in describe_lag(offline, 5)
 
 
 @pytest.mark.slow

@@ -158,6 +158,18 @@ def test_a_voter_is_replaced_and_voters_change(tmp_path: Path) -> None:
         cluster.wait_until_healed()
 
 
+@pytest.mark.long
+def test_consume_says_if_no_leader_can_tell_whether_a_period_has_expired(tmp_path: Path) -> None:
+    with ClusterProcesses(tmp_path) as cluster:
+        cluster.admin.create_topic("t", 2, 1, retention="1h")
+        cluster.wait_until_healed()
+        with Producer(cluster.servers) as producer:
+            producer.send("t", b"reachable", partition=1)
+        cluster.stop(cluster.leader_of("t", 0))
+        said = well(cluster, "consume", "t", "--from", "-2h", "--max", "1")
+        assert "it is not known whether the start of the period has expired" in said
+
+
 def test_all_replicas_are_equal_when_all_have_stopped(tmp_path: Path) -> None:
     """Through a kill, a frozen leader and a restart of all."""
     with ClusterProcesses(tmp_path) as cluster:

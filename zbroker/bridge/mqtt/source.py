@@ -28,7 +28,7 @@ from zbroker.bridge.settings import parse_mqtt
 from zbroker.bridge.source import Source
 from zbroker.bridge.topic_writer import TopicWriter, is_refusal
 from zbroker.client.admin.partition_history import find_topic
-from zbroker.errors import WaitTimedOut, is_schema_refusal
+from zbroker.errors import WaitTimedOut, ZBrokerError, is_schema_refusal
 
 STAND_IN_AFTER_S = 1.0
 """A cluster that runs answers sooner, and then no stand-in is needed."""
@@ -56,6 +56,20 @@ def _origin_of(message: MQTTMessage) -> Origin:
     if message.retain:
         return "retained"
     return "session" if message.qos else "unkept"
+
+
+def has_records(admin: Admin, topic: str) -> bool | None:
+    """Returns whether a topic has ever had records, or None if a leader does not answer in time."""
+    partitions = admin.describe_topic(topic).partitions
+    if any(part.end_offset for part in partitions):
+        return True
+    unknown = [part.partition for part in partitions if part.end_offset is None]
+    if not unknown:
+        return False
+    try:
+        return any(admin.offsets(topic, "latest", unknown).values())  # this waits for an election
+    except ZBrokerError:
+        return None
 
 
 def _subscribe(connection: Connection, topic_filter: str, *, wants_retained: bool) -> list[ReasonCode]:
@@ -161,7 +175,7 @@ class MqttSource(Source):
         self._spares = Spares()
         self._names: list[str] = []
         """The client ids under which the session is looked for. If it is not found, it begins under the last id."""
-        self._topic_has_records = False
+        self._topic_has_records: bool | None = None
         self._connection: Connection | None = None
         self._had_session: bool | None = None
         """What the broker said at the first connection."""
@@ -181,7 +195,7 @@ class MqttSource(Source):
     def ask_cluster(self, admin: Admin) -> None:
         topic = self._job.settings.sink.address
         cluster = admin.cluster()
-        self._topic_has_records = any(part.end_offset for part in admin.describe_topic(topic).partitions)
+        self._topic_has_records = has_records(admin, topic)
         # A cluster that had other topics before a restore keeps its own origin, and only the topic knows its first.
         origins = [ancestor.origin for ancestor in find_topic(admin, topic).ancestors]
         origin = next(filter(None, origins), cluster.origin)
@@ -252,9 +266,10 @@ class MqttSource(Source):
             self._job.warn(
                 f"{settings.source} has forgotten the bridge's session, and with it the messages that were waiting"
             )
-        elif self._had_session is None and self._topic_has_records:
+        elif self._had_session is None and self._topic_has_records is not False:
+            has = "has" if self._topic_has_records else "may have"
             self._job.warn(
-                f"{settings.source} has no session for this bridge, although {settings.sink} has records; if the "
+                f"{settings.source} has no session for this bridge, although {settings.sink} {has} records; if the "
                 "bridge has run before, the messages since then are lost. See the broker's settings in docs/bridges.md"
             )
 

@@ -408,8 +408,9 @@ def _warn_of_expiry(
     period = Period.between(start, ("time", until))
     topic_of = cache(partial(find_topic, admin))
     shortened = [place for place, part in partitions.items() if part.start_offset]
+    unknown = [place for place, part in partitions.items() if part.start_offset is None]
     try:
-        for name, number in shortened:
+        for name, number in shortened + unknown:
             if note := run_operation(admin, partial(find_expiry_note, topic_of(name), number, period, now_ms())):
                 print_error(note, kind="warning")
     except ZBrokerError as error:  # the consumer outlasts an outage

@@ -133,7 +133,7 @@ def _watch_group(admin: Admin, found: GroupDescription, pause: float, as_json: b
 
 def describe_lag(found: GroupDescription, max_lag: int) -> str:
     """Says why a group fails `--max-lag`, as the end of a sentence. Empty if the group passes."""
-    unknown = [one for one in found.offsets if one.offset is not None and one.lag is None]
+    unknown = [one for one in found.offsets if one.high_watermark is None]
     behind = found.lag + found.deleted  # or a short retention would hide dead workers
     if behind > max_lag:
         why = f"is {format_count(behind, 'record')} behind, more than {max_lag:,}"
