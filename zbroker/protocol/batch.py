@@ -94,6 +94,7 @@ _PRODUCER_ZONE = struct.Struct("<4sBxHIIIqqqqi")
 _STAMP = struct.Struct("<qqqiHxx")
 _CRC = struct.Struct("<I")
 _END = struct.Struct("<II")
+_ATTRIBUTES = slice(6, 8)
 CRC_AT, STAMP_AT, HEADER_CRC_AT, FLUSH_MARK_AT = 56, 60, 92, 96
 _NO_HEADER = bytes(HEADER_SIZE)
 _SHORT_ARRAY = 0x90
@@ -550,6 +551,17 @@ def decode_records(
 def decode_payload_records(chunk: Buffer, at: int, header: BatchHeader) -> list[PayloadRecord | None]:
     """The same records as `PayloadRecord`s, which is faster. Raises as `decode_records` does."""
     return _decode_checked(_decode_payload_records, chunk, at, header, MAX_UNCOMPRESSED)
+
+
+def has_plain_records(batch: Buffer) -> bool:
+    """Returns whether a batch has no attributes and its payload decodes as it is. Does not validate the header."""
+    if batch[_ATTRIBUTES] != b"\0\0":
+        return False
+    try:
+        _decode_payload_records(batch[HEADER_SIZE:])
+    except DECODE_ERRORS:
+        return False
+    return True
 
 
 def decompress_payload(chunk: Buffer, at: int, header: BatchHeader, *, max_length: int = MAX_UNCOMPRESSED) -> Buffer:

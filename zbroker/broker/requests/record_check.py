@@ -8,9 +8,18 @@ from zbroker.broker.backlog import ITEM_US, Job
 from zbroker.broker.partitions.partition import Partition
 from zbroker.broker.requests.produce_handler import is_in_log, unpacking_cost
 from zbroker.errors import InvalidRecord, MessageTooLarge
-from zbroker.protocol.batch import HEADER_SIZE, read_header, validate_batch
+from zbroker.protocol.batch import HEADER_SIZE, has_plain_records, read_header, validate_batch
 from zbroker.protocol.compacted_batch import CHUNK_BYTES, CHUNK_RECORDS, iter_keys
 from zbroker.protocol.frames import Frame
+
+
+def is_plainly_readable(batch: Frame) -> bool:
+    """Returns True for a usual small batch, whose append costs less than `check_records` would.
+
+    The append validates the header. False refuses nothing: `check_records` decides then.
+    """
+    # A record takes at least one byte.
+    return len(batch) <= CHUNK_RECORDS and has_plain_records(batch)
 
 
 def is_checked_at_once(batch: Frame) -> bool:

@@ -46,7 +46,7 @@ from zbroker.broker.requests.produce_handler import (
     unpacking_cost,
 )
 from zbroker.broker.requests.queue_changes import QueueChanges
-from zbroker.broker.requests.record_check import check_records, is_checked_at_once
+from zbroker.broker.requests.record_check import check_records, is_checked_at_once, is_plainly_readable
 from zbroker.broker.requests.schema_gate import SchemaGate, check_replaceable
 from zbroker.broker.requests.throttled import ThrottledFetch, add_work, add_write, as_slowed
 from zbroker.broker.requests.transactional_produce import describe_producers, produce_in_transaction
@@ -478,7 +478,7 @@ class RequestHandler:
         needs_steps = (
             request.replaces or to.client in self._backlog.jobs or (intake.needs_keys and has_many_keys(batch))
         )
-        if not needs_steps and to.client not in self._clients.own:
+        if not needs_steps and to.client not in self._clients.own and not is_plainly_readable(batch):
             needs_steps = not is_checked_at_once(batch)
             if not needs_steps:
                 for _ in check_records(partition, batch, self._batch_limit(request, partition)):
