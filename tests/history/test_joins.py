@@ -72,6 +72,25 @@ def test_a_join_notes_that_its_period_has_expired(archive, topic, admin):
     assert "have expired" in found[0].notes[0]
 
 
+def test_a_join_notes_that_the_matches_of_its_period_have_expired(archive, topic, admin, servers):
+    archive.record(0, 2)
+    admin.delete_records(topic, 0, 1)
+    admin.create_topic(f"{topic}_b")
+    fill(servers, f"{topic}_b", [b'{"v": 2}'])
+
+    def expired(rest):
+        found = []
+        archive.query(f'select 1 from "{topic}_b" b {rest}', archive="", on_basis=found.append)
+        return [note for note in found[0].notes if f"{topic}/0; offsets 0 to 0 have expired" in note]
+
+    for join in ("join", "left join", "asof join"):
+        assert len(expired(f"{join} T a using (_timestamp) where b._timestamp > '2020-01-01'")) == 1
+    assert not expired("join T a using (_timestamp)")
+    assert not expired("join T a using (_timestamp) where b._timestamp > now()")
+    assert not expired("join T a on true where b._timestamp > '2020-01-01' and a._timestamp > now()")
+    assert not expired("where b._timestamp > '2020-01-01' union all select 1 from T a")
+
+
 def test_parameters_can_be_numpy_values(archive):
     np = pytest.importorskip("numpy")
     assert archive.query("select ?, ?", [np.int64(3), [np.float32(0.5)]], archive="") == [(3, [0.5])]

@@ -30,6 +30,7 @@ from zbroker.history.corrections import corrected_layout
 from zbroker.history.coverage import Gap, cover, lost_by_topic
 from zbroker.history.files import DataFile
 from zbroker.history.gaps import FileGaps
+from zbroker.history.joins import AskedPeriods
 from zbroker.history.live_files import LiveFiles
 from zbroker.history.live_partition import LivePartition
 from zbroker.history.log_reader import PIECE_BYTES, LogReader
@@ -112,7 +113,7 @@ def describe_outage(place: str, cause: str) -> str:
     return f"only the archive answers for {place}, so the newest records are missing: {cause}"
 
 
-def load_tables(client: BatchClient, loaders: list[TableLoader], periods: list[Period]) -> list[TopicTable]:
+def load_tables(client: BatchClient, loaders: list[TableLoader], periods: list[AskedPeriods]) -> list[TopicTable]:
     """Returns the tables of a query's topics as of one moment.
 
     Args:
@@ -173,7 +174,7 @@ class TableLoader:
             check_archive(self._archive.store)  # a share that was lost just now looks like an archive without files
         return self._topic
 
-    def load(self, ends: Ends, where: Period, *, is_last_attempt: bool) -> TopicTable:
+    def load(self, ends: Ends, where: AskedPeriods, *, is_last_attempt: bool) -> TopicTable:
         """Returns the topic's table, with the files that `prepare` has listed."""
         try:
             return self._load(self._topic, ends, where, is_last_attempt=is_last_attempt)
@@ -191,7 +192,9 @@ class TableLoader:
         if self._archive is None or isinstance(error, _LOG_CHANGES) or not error.retriable:
             raise error
 
-    def _load(self, topic: messages.Topic | None, ends: Ends, where: Period, *, is_last_attempt: bool) -> TopicTable:
+    def _load(
+        self, topic: messages.Topic | None, ends: Ends, where: AskedPeriods, *, is_last_attempt: bool
+    ) -> TopicTable:
         partitions = self._partitions
         table = TopicTable(self._archived_layout(has_files=bool(partitions)))
         stored = [file for found in partitions.values() for file in found]
@@ -278,7 +281,7 @@ class TableLoader:
         return [(partition, generation, first) for generation, first in lost.items()]
 
     def _find_gaps(
-        self, files: list[DataFile], log: LivePartition | None, table: TopicTable, where: Period
+        self, files: list[DataFile], log: LivePartition | None, table: TopicTable, where: AskedPeriods
     ) -> list[Gap]:
         """Returns a partition's gaps in the queried period."""
         selection = self._selection
@@ -296,10 +299,17 @@ class TableLoader:
         if table.compacted and not selection.all_versions:
             return finder.of_period(gaps, period)
         gaps = [gap._replace(reason="no_file") if self._is_missed_start(gap, log) else gap for gap in gaps]
-        asked = Period(max(where.since, period.since), min(where.until, period.until))
-        if period.since == EARLIEST and log is not None and is_retained(log.history.topic, asked, now_ms()):
-            gaps = [gap for gap in gaps if gap.reason != "expired"]
-        return finder.of_period(gaps, asked)
+
+        def select(candidates: list[Gap], limit: Period) -> list[Gap]:
+            asked = Period(max(limit.since, period.since), min(limit.until, period.until))
+            if period.since == EARLIEST and log is not None and is_retained(log.history.topic, asked, now_ms()):
+                candidates = [gap for gap in candidates if gap.reason != "expired"]
+            return finder.of_period(candidates, asked)
+
+        found = select(gaps, where.own)
+        for partner in where.partners:
+            found += select([gap for gap in gaps if gap.reason == "expired" and gap not in found], partner)
+        return found
 
     def _is_missed_start(self, gap: Gap, log: LivePartition | None) -> bool:
         """Returns whether a gap is the start of a partition that the archive should have had from its first record."""
