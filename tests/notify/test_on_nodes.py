@@ -94,7 +94,7 @@ def admin(node, key):
 @pytest.fixture
 def send(node, key):
     with Producer(node.servers, key=key) as producer:
-        yield lambda topic, key, value: producer.send(topic, value, key).result()
+        yield lambda topic, key, value, **options: producer.send(topic, value, key, **options).result()
 
 
 def titles(inbox):
@@ -336,11 +336,12 @@ def test_a_restart_before_the_right_is_granted_skips_no_alarm(tmp_path, node, ad
     words = [inbox.url, "--topic", "doors", "--group", "people", "--after", "1s"]
     copy = start(node.servers, *words, key=tmp_path / "ada.key")
     wait_until_told(inbox, "cannot read topic doors")
+    send("doors", b"hatch", b"from a slow clock", timestamp=1_700_000_000_000)
     send("doors", b"gate", b"left open")
     copy.stop()
     admin.allow("ada", read="doors")
     start(node.servers, *words, key=tmp_path / "ada.key")
-    wait_until_told(inbox, "left open")
+    wait_until_told(inbox, "from a slow clock", "left open")
     assert "history" not in bodies(inbox)
 
 

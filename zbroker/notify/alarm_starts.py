@@ -41,7 +41,7 @@ class AlarmStarts:
         for topic in set(forbidden) - self._earlier_starts.keys() - self._histories.keys():
             try:
                 with self._refused_start(topic) as row:
-                    self._earlier_starts[topic] = row.note(self._start_ms())
+                    self._earlier_starts[topic] = row.note(_wall_clock_ms(self._since_first_start_s(topic)))
             except ZBrokerError as error:
                 if topic not in self._warned:
                     self._context.warn(f"a restart before {topic} can be read may skip its records: {error}")
@@ -148,28 +148,31 @@ class AlarmStarts:
         """Returns the first offset that could not be read at the first start. It precedes open transactions."""
         admin = self._context.admin
         asked_at = time.monotonic()
-        past = admin.past_end(topic, partition, asked_at - self._started_at)
+        past = admin.past_end(topic, partition, self._since_first_start_s(topic))
         is_first_copy = self._earlier_starts.get(topic) is None
         if is_first_copy and past.is_measured and time.monotonic() - asked_at < ANSWER_MAX_S:
             return past.offset
-        # The answer may be too late: this copy or the leader has started since, or the request was delayed.
+        # The answer may be too late: a clock was set or the leader has started since, or the request was delayed.
         return min(past.offset, admin.offsets(topic, self._first_start_time(topic), [partition])[partition])
 
     def _first_start_time(self, topic: str) -> tuple[Literal["time"], int]:
         """Returns the start of the first copy that tried to read the topic."""
-        start_ms = self._start_ms()
-        earlier_ms = self._earlier_starts.get(topic)
-        return "time", start_ms if earlier_ms is None else min(start_ms, earlier_ms)
+        return "time", _wall_clock_ms(self._since_first_start_s(topic))
 
-    def _start_ms(self) -> int:
-        """Returns this copy's start by the present wall clock, which may have been set since."""
-        age_s = time.monotonic() - self._started_at
-        return max(0, int((time.time() - age_s) * 1000))
+    def _since_first_start_s(self, topic: str) -> float:
+        own_s = time.monotonic() - self._started_at
+        earlier_ms = self._earlier_starts.get(topic)
+        return own_s if earlier_ms is None else max(own_s, time.time() - earlier_ms / 1000)
 
     def _describe(self, topic: str) -> TopicDescription | None:
         with contextlib.suppress(UnknownTopic):
             return self._context.admin.describe_topic(topic)
         return None
+
+
+def _wall_clock_ms(ago_s: float) -> int:
+    """Returns a past moment by the present wall clock, which may have been set since."""
+    return max(0, int((time.time() - ago_s) * 1000))
 
 
 def committed_offsets(admin: Admin, group: str) -> Offsets:
