@@ -3,6 +3,7 @@
 import errno
 import os
 import threading
+from unittest.mock import Mock
 
 import pytest
 
@@ -10,7 +11,8 @@ from zbroker.log import StorageRequest
 from zbroker.node.disk import file_system_flush
 from zbroker.node.disk.file_system_flush import FileSystemFlush
 from zbroker.node.disk.files import RealFiles
-from zbroker.node.disk.lockstep import run_in_lockstep
+from zbroker.node.disk.lockstep import Runner, run_in_lockstep
+from zbroker.node.disk.storage import LOCKSTEP_FROM, ThreadedStorage
 
 
 class Steps(StorageRequest):
@@ -125,6 +127,20 @@ def test_syncfs_is_never_believed_again_after_an_error(flush, monkeypatch):
         patch.setattr(file_system_flush, "syncfs", lambda _: os.close(-1))
         assert not flush()
     assert not flush()
+
+
+def test_requests_no_longer_wait_for_each_other_once_syncfs_is_not_trusted(monkeypatch):
+    monkeypatch.setattr(Steps, "shares_flushes", True)
+    monkeypatch.setattr(Runner, "submit", Mock())
+    file_system = Mock(is_trusted=True)
+    storage = ThreadedStorage(CountingFiles(shares=True), file_system=file_system)
+    *before, after = (Steps(owner=str(number), lane="flush", count=0) for number in range(LOCKSTEP_FROM + 2))
+    for request in before:
+        storage.submit(request)
+    file_system.is_trusted = False
+    storage.submit(after)
+    storage.close()
+    Runner.submit.assert_called_once_with(before[-1])
 
 
 def test_a_syncfs_that_takes_long_is_not_waited_for(flush, monkeypatch):
