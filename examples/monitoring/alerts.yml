@@ -90,6 +90,12 @@ groups:
       # The node that reports a lag changes with the partition's leader. These series do not.
       - record: zbroker:group_lag:records
         expr: max by (job, group, topic, partition) (zbroker_group_lag)
+      # Deleted records count too, or a short retention would hide a group that has stopped.
+      - record: zbroker:group_uncommitted:records
+        expr: |
+          max by (job, group, topic, partition) (
+            (zbroker_group_lag + zbroker_group_deleted_records) or zbroker_group_lag
+          )
       - record: zbroker:partition_end:records
         expr: max by (job, topic, partition) (zbroker_partition_high_watermark)
 
@@ -98,7 +104,7 @@ groups:
       - alert: ZbrokerGroupBehind
         expr: |
           count by (job, group, topic) (
-            zbroker:group_lag:records
+            zbroker:group_uncommitted:records
               > on (job, topic, partition) group_left ()
             clamp_min(zbroker:partition_end:records - zbroker:partition_end:records offset 15m, 0)
           )

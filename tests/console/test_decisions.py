@@ -112,6 +112,12 @@ def test_a_group_says_when_its_lag_will_be_gone() -> None:
     assert look(100, 2000) == look(100, 2000) == {"rate": 50, "seconds_left": 18}
 
 
+def test_a_group_without_a_lag_shows_the_records_that_it_has_missed():
+    offsets = (GroupOffset("t", 0, 3, 10, 0, deleted=7),)
+    [group] = GroupsView().describe([GroupDescription("g", "node1", "empty", 1, "sticky", 1, (), offsets)], "g")
+    assert (group["lag"], group["deleted"], group["offsets"][0]["deleted"]) == (0, 7, 7)
+
+
 def test_visits_are_limited_and_end_when_idle() -> None:
     visits = Visits(print)
     assert visits.token != Visits(print).token

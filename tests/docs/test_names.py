@@ -69,7 +69,7 @@ def exposition() -> bytes:
     of_all["partitions"] = (metrics.PartitionMetrics(**{**sample, "topic": "t"}),)
     of_all["audit_events"] = {"refused": 1}
     of_all |= {"rates": (("u", 1024),), "slowed": (("u", "write", 1.0),)}
-    of_all["lags"] = (GroupLag(group="g", topic="t", partition=0, lag=1),)
+    of_all["lags"] = (GroupLag(group="g", topic="t", partition=0, lag=1, deleted=1),)
     of_all["queues"] = (QueueReport(queue_id="id", name="q", jobs={"dead": 1}, outcomes={"ack": 1}),)
     service = ServiceCopy(name="s", state="running", pid=1, last_success=1, bridges={"s": 1})
     of_all["services"] = (service,)

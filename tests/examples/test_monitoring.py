@@ -172,6 +172,16 @@ def test_alerts_on_the_series_of_a_healthy_cluster(seen, tmp_path, case):
     firing(tmp_path, seen.healthy, *CASES[case])
 
 
+def test_a_short_retention_does_not_hide_a_group_that_has_stopped(tmp_path):
+    place = 'job="zbroker",topic="ovens",partition="0"'
+    more = [
+        (f"zbroker_partition_high_watermark{{{place}}}", "0+100x40"),
+        (f'zbroker_group_lag{{{place},group="alarms"}}', "0 100+0x39"),
+        (f'zbroker_group_deleted_records{{{place},group="alarms"}}', "_ _ 100+100x38"),
+    ]
+    firing(tmp_path, [], {19: "", 22: "GroupBehind"}, more=more)
+
+
 def test_a_dead_node_is_critical_after_two_minutes(seen, tmp_path):
     firing(tmp_path, seen.degraded, {1: "", 3: "Unhealthy NodeUnreachable"})
 

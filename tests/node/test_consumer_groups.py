@@ -14,6 +14,7 @@ from typing import Any
 import pytest
 from support.rawclient import RawClient
 
+from zbroker import Admin
 from zbroker.protocol.messages import (
     CommitOffsets,
     DescribeGroup,
@@ -218,6 +219,12 @@ def test_the_metrics_tell_of_groups(shared: NodeProcess, topic: str) -> None:
     assert found["zbroker_group_members"] >= 1
     assert found["zbroker_group_rebalances_total"] >= 1
     assert found["zbroker_group_commits_total"] >= 1
+    deleted = lag.replace("group_lag", "group_deleted_records")
+    assert deleted not in found
+    with Admin(shared.servers) as admin:
+        admin.delete_records(topic, 0, 5)
+    wait_for(lambda: metrics().get(lag) == 1.0, 5, "the lag of the one kept record")
+    assert metrics()[deleted] == 3.0
     member.close()
 
 

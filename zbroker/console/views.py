@@ -208,7 +208,8 @@ class GroupsView:
         found: dict[str, Any] = {
             "name": group.name, "state": group.state, "coordinator": group.coordinator,
             "member_count": len(group.members), "topics": sorted({position.topic for position in group.offsets}),
-            "lag": None if unknown or group.hides_offsets else group.lag, "pace": total if paces else None,
+            "lag": None if unknown or group.hides_offsets else group.lag, "deleted": group.deleted,
+            "pace": total if paces else None,
         }  # fmt: skip
         if details:
             found["members"] = group.members

@@ -27,6 +27,7 @@ from zbroker.groups.records import TOPIC
 from zbroker.groups.topic_catalog import CatalogTopic, TopicCatalog
 from zbroker.groups.validation import check_group
 from zbroker.metadata.quorum import MetadataQuorum
+from zbroker.protocol.lag import lag_and_deleted
 from zbroker.protocol.messages import (
     CommitOffsets,
     FetchOffsets,
@@ -48,6 +49,7 @@ class GroupLag(NamedTuple):
     topic: str
     partition: int
     lag: int
+    deleted: int
 
 
 class GroupService(CoordinatorService[GroupShard]):
@@ -266,8 +268,9 @@ class GroupService(CoordinatorService[GroupShard]):
                     for number, position in positions.items() if partitions else ():
                         partition = partitions.get(number)
                         if partition is not None and partition.serves:
-                            lag = max(0, partition.high_watermark - max(position.offset, partition.log.start_offset))
-                            found.append(GroupLag(group.name, partition.topic, number, lag))
+                            start = partition.log.start_offset
+                            lag, deleted = lag_and_deleted(position.offset, start, partition.high_watermark)
+                            found.append(GroupLag(group.name, partition.topic, number, lag, deleted))
                     if len(found) >= LAGS_MAX:
                         return found
         return found

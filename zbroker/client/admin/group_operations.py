@@ -36,6 +36,7 @@ from zbroker.errors import (
     error_from_code,
 )
 from zbroker.protocol import messages
+from zbroker.protocol.lag import lag_and_deleted
 from zbroker.security.rights import forbidden
 from zbroker.topics import GROUPS_TOPIC
 
@@ -88,8 +89,7 @@ def group_description(
         lag = None
         deleted = 0
         if high_watermark is not None and (offset is not None or place in added):
-            lag = max(0, high_watermark - max(offset or 0, start or 0))
-            deleted = max(0, (start or 0) - (offset or 0))
+            lag, deleted = lag_and_deleted(offset or 0, start or 0, high_watermark)
         offsets.append(
             GroupOffset(
                 *place, offset, high_watermark, lag, member=owners.get(place),

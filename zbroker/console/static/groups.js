@@ -12,7 +12,8 @@ const shortId = ({ id, instance, client }) => (id.startsWith(`${instance || clie
 const memberName = (member) => member.instance || member.client || shortId(member);
 const GroupState = ({ group }) => html`<${Badge} tone="dot ${STATES[group.state][0]}">${STATES[group.state][1]}<//>`;
 
-function catchUp({ lag, pace }) {
+function catchUp({ lag, deleted, pace }) {
+  if (Number(deleted)) return `missed ${count(deleted, "deleted record")}`;
   if (lag === "0") return "now";
   if (lag == null) return "–";
   if (!pace) return "measuring…";

@@ -131,6 +131,11 @@ LABELLED_METRICS: dict[str, tuple[str, tuple[str, ...], Callable[[NodeMetrics], 
         ("group", "topic", "partition"),
         lambda node: ((lag.group, lag.topic, lag.partition, lag.lag) for lag in node.lags),
     ),
+    "group_deleted_records": (
+        "records that were deleted before the group committed them, which the lag leaves out; absent if there are none",
+        ("group", "topic", "partition"),
+        lambda node: ((lag.group, lag.topic, lag.partition, lag.deleted) for lag in node.lags if lag.deleted),
+    ),
     "queue_jobs": (
         "jobs in each state, of the queues that this node coordinates",
         ("queue", "state"),
