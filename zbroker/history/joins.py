@@ -55,7 +55,8 @@ def query_of_topic(nodes: list[Node], topic: str) -> list[Node]:
 
 def _is_filtered(table: Node, source: Node) -> bool:
     """Returns whether a table is in a `from` clause, at a place where rows that `where` rejects have no effect."""
-    if source.get("join_type") not in ("INNER", "LEFT") or source["ref_type"] not in ("REGULAR", "CROSS", "ASOF"):
+    filters_left = source.get("join_type") in ("INNER", "LEFT", "SEMI", "ANTI")
+    if not filters_left or source["ref_type"] not in ("REGULAR", "CROSS", "ASOF"):
         return source is table
     is_symmetric = source["join_type"] == "INNER" and source["ref_type"] != "ASOF"
     return _is_filtered(table, source["left"]) or (is_symmetric and _is_filtered(table, source["right"]))
