@@ -206,3 +206,10 @@ def test_a_signal_within_the_next_poll(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(consume.terminal, "write", lambda data, sizes: sizes.append(len(data)))
     assert interrupt(Member(2)) == [{("t", 0): 2}]
     assert interrupt(Member()) == []
+
+
+def test_a_signal_in_a_quiet_topic_does_not_move_the_group_back(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The consumer may have committed past a transaction's marker since."""
+    monkeypatch.setattr(consume.terminal, "write", lambda data, sizes: sizes.append(len(data)))
+    assert interrupt(Member(2, 0)) == []
+    assert interrupt(Member(2, 0, 3)) == [{("t", 0): 3}]

@@ -498,6 +498,8 @@ class ConsumeLoop:
                 self.write(records)
                 quiet_since = time.monotonic()
                 continue
+            # The consumer commits these records itself now. Their offsets could undo its commit past a gap.
+            self._last_write = ((), 0, [])
             if consumer.ended or terminal.is_reader_gone():
                 return
             if self._waiting:
