@@ -151,6 +151,11 @@ def app_registry(app: str) -> str:
     return f"{APP_TOPIC_PREFIX}{app}.pipelines"
 
 
+def is_repartition_topic(name: str) -> bool:
+    """Returns whether a topic carries records between the stages of a stream app."""
+    return name.startswith(APP_TOPIC_PREFIX) and name.endswith(".repartition")
+
+
 def matches_pattern(name: str, pattern: str) -> bool:
     """Whether a name fits a pattern in which `*` stands for any characters, none among them. Takes linear time.
 

@@ -14,6 +14,7 @@ import pytest
 from zbroker import Admin, Consumer, GroupDescription, GroupOffset, Producer
 from zbroker.cli.commands.group import describe_lag
 from zbroker.client.catch_up import CatchUpEstimate, estimate_catch_up
+from zbroker.protocol.lag import lag_and_deleted
 from zbroker.testing.nodes import NodeProcess, running_node, wait_for
 
 
@@ -88,6 +89,11 @@ def test_a_lag_that_cannot_be_seen_fails_the_check() -> None:
     assert describe_lag(hanging, 5) == ""
     offline = msgspec.structs.replace(hanging, offsets=(GroupOffset("t", 0, None, None, None),))
     assert "no leader answers" in describe_lag(offline, 5)
+
+
+def test_a_stream_app_does_not_miss_the_records_that_it_deletes_itself() -> None:
+    assert lag_and_deleted("_streams.shop.sums.key1.repartition", 10, 40, 45) == (5, 0)
+    assert lag_and_deleted("sales.repartition", 10, 40, 45) == (5, 30)
 
 
 @pytest.mark.slow

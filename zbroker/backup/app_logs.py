@@ -15,6 +15,7 @@ from zbroker.streams.task.commit_log import IDENTITY, PROGRESS
 from zbroker.streams.task.progress import Progress, StateFormat
 from zbroker.streams.topology import internal_topic, is_app_topic
 from zbroker.streams.worker.registry import REGISTRY
+from zbroker.topics import is_repartition_topic
 
 READ_BYTES, BATCH_BYTES = 1 << 20, 256 << 10
 UNREADABLE = (AppFailed, InvalidApp, InvalidRecord, *DECODE_ERRORS)
@@ -30,7 +31,7 @@ def app_of(topic: str) -> str:
     if not is_app_topic(topic):
         return ""
     app = topic.split(".")[1]
-    return app if is_registry(topic) or is_commit_log(topic) or topic.endswith(".repartition") else ""
+    return app if is_registry(topic) or is_commit_log(topic) or is_repartition_topic(topic) else ""
 
 
 def is_registry(topic: str) -> bool:

@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+from zbroker.topics import is_repartition_topic
 
-def lag_and_deleted(offset: int, log_start: int, high_watermark: int) -> tuple[int, int]:
+
+def lag_and_deleted(topic: str, offset: int, log_start: int, high_watermark: int) -> tuple[int, int]:
     """Returns how many records from `offset` on can still be read, and how many have been deleted."""
     first_kept = max(offset, log_start)
-    return max(0, high_watermark - first_kept), first_kept - offset
+    # A stream app deletes what it has processed, and reports its position only seconds later.
+    deleted = 0 if is_repartition_topic(topic) else first_kept - offset
+    return max(0, high_watermark - first_kept), deleted

@@ -269,7 +269,8 @@ class GroupService(CoordinatorService[GroupShard]):
                         partition = partitions.get(number)
                         if partition is not None and partition.serves:
                             start = partition.log.start_offset
-                            lag, deleted = lag_and_deleted(position.offset, start, partition.high_watermark)
+                            end = partition.high_watermark
+                            lag, deleted = lag_and_deleted(partition.topic, position.offset, start, end)
                             found.append(GroupLag(group.name, partition.topic, number, lag, deleted))
                     if len(found) >= LAGS_MAX:
                         return found

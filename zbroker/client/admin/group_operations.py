@@ -89,7 +89,7 @@ def group_description(
         lag = None
         deleted = 0
         if high_watermark is not None and (offset is not None or place in added):
-            lag, deleted = lag_and_deleted(offset or 0, start or 0, high_watermark)
+            lag, deleted = lag_and_deleted(place.topic, offset or 0, start or 0, high_watermark)
         offsets.append(
             GroupOffset(
                 *place, offset, high_watermark, lag, member=owners.get(place),
