@@ -44,7 +44,7 @@ ON_THE_SOURCE = {
 }
 
 NOT_OURS = {
-    "CHANGELOG.md": "EventSource gitignore OOMPolicy redirect Type",
+    "CHANGELOG.md": "EventSource gitignore OOMPolicy redirect Type ZbrokerGroupBehind",
     "README.md": "ask EventSource",
     "plain.md": "TIMESTAMP",
     "CONTRIBUTING.md": "mypy smoke timed tox",
@@ -87,7 +87,7 @@ NOT_OURS = {
     "test-suite.md": "flink quix",
     "transactions.md": "tx",
     "tutorial.md": "EventSource",
-    "upgrading.md": "f7217dc starts",
+    "upgrading.md": "cd9b651b f7217dc starts",
     "web.md": "Accept credentials ETag EventSource Expect Host innerHTML Link NaN textContent withCredentials",
     "windows.md": "celsius datetime",
 }
