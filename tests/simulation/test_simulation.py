@@ -46,7 +46,7 @@ def test_every_check_is_made_and_every_outcome_is_met() -> None:
     """A check that never runs finds nothing."""
     checks: dict[str, int] = {}
     outcomes: dict[str, int] = {}
-    for seed in range(5):
+    for seed in range(16):  # only about one seed in five truncates a replica
         result = simulate(seed, "mixed", nodes=3, queues=False)
         for name, count in result.checks.items():
             checks[name] = checks.get(name, 0) + count
