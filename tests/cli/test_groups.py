@@ -112,6 +112,7 @@ def test_a_stopped_group_is_behind_by_deleted_records_and_by_added_partitions(tm
         done = run(node, "group", "describe", "g", "--max-lag", "4")
         assert done.returncode == 1
         assert "is 5 records behind, more than 4 (3 already deleted)" in done.stderr
+        assert "missed 2" in done.stdout
 
 
 @pytest.mark.slow

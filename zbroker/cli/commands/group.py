@@ -225,7 +225,7 @@ def _print_group(found: GroupDescription, estimates: dict[tuple[str, int], Catch
                     format_known(one.high_watermark),
                     format_known(one.lag),
                     "-" if estimate is None else format_record_rate(estimate.rate),
-                    _format_catch_up(one.lag, estimate),
+                    f"missed {one.deleted:,}" if one.deleted else _format_catch_up(one.lag, estimate),
                 ]
             )
         columns = ["topic", "partition", "member", "offset", "end", "lag", "rate", "up to date"]
