@@ -83,12 +83,14 @@ def test_a_join_notes_that_the_matches_of_its_period_have_expired(archive, topic
         archive.query(f'select 1 from "{topic}_b" b {rest}', archive="", on_basis=found.append)
         return [note for note in found[0].notes if f"{topic}/0; offsets 0 to 0 have expired" in note]
 
-    for join in ("join", "left join", "asof join", "semi join", "anti join"):
+    for join in ("join", "left join", "asof join", "semi join", "anti join", "full join"):
         assert len(expired(f"{join} T a using (_timestamp) where b._timestamp > '2020-01-01'")) == 1
+    assert expired("join T a on a._timestamp = b._timestamp and b._timestamp > '2020-01-01'")
+    assert expired("where _timestamp > '2020-01-01' except select 1 from T")
+    assert expired("join T a using (_timestamp) where b._timestamp < '2020-01-01'")
     assert not expired("join T a using (_timestamp)")
     assert not expired("join T a using (_timestamp) where b._timestamp > now()")
     assert not expired("join T a on true where b._timestamp > '2020-01-01' and a._timestamp > now()")
-    assert not expired("where b._timestamp > '2020-01-01' union all select 1 from T a")
 
 
 def test_parameters_can_be_numpy_values(archive):

@@ -3,30 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from typing import NamedTuple
 
-from zbroker.client.periods import ALWAYS, EARLIEST, Period
 from zbroker.history.expressions import CLOCK_NAMES, column_of
 from zbroker.history.statement import Node, nodes_in
-
-
-class AskedPeriods(NamedTuple):
-    """The times for which a query needs a topic's records."""
-
-    own: Period
-    """What the topic's own conditions select."""
-    partners: Sequence[Period]
-    """The periods of the joined topics, if `own` has no start. Their rows' matches may have expired."""
-
-
-def with_partners(nodes: Sequence[Node], periods: Sequence[Period]) -> list[AskedPeriods]:
-    """Adds its partners' periods to the period of each topic of a query."""
-    limited = [period for period in periods if period != ALWAYS] if _is_joined(nodes) else []
-    return [AskedPeriods(own, limited if own.since == EARLIEST else []) for own in periods]
-
-
-def _is_joined(nodes: Sequence[Node]) -> bool:
-    return any(node.get("type") == "JOIN" or node.get("class") == "SUBQUERY" for node in nodes)
 
 
 def names_of_others(nodes: Sequence[Node], topic: str, topics: Collection[str]) -> set[str]:
@@ -84,7 +63,7 @@ def join_notes(
     """
     definitions = _definitions(nodes)
     searched = _tables_in([node["right"] for node in nodes if node.get("ref_type") == "ASOF"], definitions)
-    is_joined = _is_joined(nodes)
+    is_joined = any(node.get("type") == "JOIN" or node.get("class") == "SUBQUERY" for node in nodes)
     # With a period in `where`, the start is taken for a margin that the user has chosen.
     has_margin = "_timestamp" in map(column_of, nodes_in([node.get("where_clause") for node in nodes]))
     for topic in topics:

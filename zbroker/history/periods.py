@@ -10,6 +10,7 @@ import copy
 import re
 from collections.abc import Iterator, Sequence
 from datetime import date
+from typing import NamedTuple
 
 from zbroker.client.periods import EARLIEST, LATEST, Period
 from zbroker.history.expressions import CLOCK_NAMES, Expressions, column_of, reads_clock
@@ -24,6 +25,15 @@ _TIME = re.compile(r"(\d{4}-\d\d-\d\d)([ T][0-2]\d:\d\d(:\d\d(\.\d+)?)?(Z|[+-][0
 _TIME_TYPES = ("date", "timestamp", "timestamptz")
 _LEFT_IS_LATER = ("COMPARE_EQUAL", "COMPARE_GREATERTHAN", "COMPARE_GREATERTHANOREQUALTO")
 _LEFT_IS_EARLIER = ("COMPARE_EQUAL", "COMPARE_LESSTHAN", "COMPARE_LESSTHANOREQUALTO")
+
+
+class AskedPeriods(NamedTuple):
+    """The times for which a query needs a topic's records."""
+
+    own: Period
+    """What the topic's own conditions are known to select."""
+    mentioned: Sequence[Period]
+    """The query's `mentioned_periods`. A join may look for matches in these periods."""
 
 
 def period_of(nodes: Sequence[Node], expressions: Expressions | None = None, *, is_fetched_now: bool = False) -> range:
@@ -48,16 +58,32 @@ def period_of(nodes: Sequence[Node], expressions: Expressions | None = None, *, 
 
 def asked_period(nodes: Sequence[Node], expressions: Expressions) -> Period:
     """Returns the period that a query's `where` clause selects now, without the margin for skipping files."""
-    since = EARLIEST
-    until = LATEST
-    for earlier, later, is_strict in _ordered_pairs([] if _hides_clock(nodes) else _conditions(nodes)):
+    limits = list(_limits([] if _hides_clock(nodes) else _conditions(nodes), expressions))
+    since = max((limit.since for limit in limits), default=EARLIEST)
+    until = min((limit.until for limit in limits), default=LATEST)
+    return Period(since, until)
+
+
+def mentioned_periods(nodes: Sequence[Node], expressions: Expressions) -> list[Period]:
+    """Returns a period for each limit that a `where` or `on` clause sets on any table's `_timestamp`."""
+    if _hides_clock(nodes):
+        return []
+    clauses = [copy.deepcopy(node[part]) for node in nodes for part in ("where_clause", "condition") if node.get(part)]
+    for node in nodes_in(clauses):
+        if column_of(node) == "_timestamp":
+            del node["column_names"][:-1]
+    return list(_limits(clauses, expressions))
+
+
+def _limits(conditions: Sequence[Node], expressions: Expressions) -> Iterator[Period]:
+    """Yields a period with one open end for each comparison of `_timestamp` with a constant."""
+    for earlier, later, is_strict in _ordered_pairs(conditions):
         if _is_timestamp(later) and (equal := _equal_times(later, earlier, expressions)):
-            since = max(since, equal.stop if is_strict else equal.start)
+            yield Period(equal.stop if is_strict else equal.start, LATEST)
         if _is_timestamp(earlier) and (equal := _equal_times(earlier, later, expressions)):
             # A date is less than its own noon.
             is_excluded = is_strict and expressions.time(later) == equal.start
-            until = min(until, equal.start if is_excluded else equal.stop)
-    return Period(since, until)
+            yield Period(EARLIEST, equal.start if is_excluded else equal.stop)
 
 
 def _equal_times(timestamp: Node, limit: Node, expressions: Expressions) -> range | None:

@@ -28,8 +28,8 @@ from zbroker.history.conversion import NO_COLUMN, describe_misfits
 from zbroker.history.corrections import has_column
 from zbroker.history.expressions import Expressions
 from zbroker.history.gaps import describe_gaps
-from zbroker.history.joins import join_notes, names_of_others, query_of_topic, with_partners
-from zbroker.history.periods import asked_period, excludes_partition, period_of
+from zbroker.history.joins import join_notes, names_of_others, query_of_topic
+from zbroker.history.periods import AskedPeriods, asked_period, excludes_partition, mentioned_periods, period_of
 from zbroker.history.statement import (
     Node,
     TablePath,
@@ -123,7 +123,8 @@ class QuerySession:
             period = period_of(self._nodes, self._expressions, is_fetched_now=is_fetched_now)
             names = list(dict.fromkeys(filter(None, paths.values())))
             own = [asked_period(query_of_topic(self._nodes, name), self._expressions) for name in names]
-            asked = with_partners(self._nodes, own)
+            mentioned = mentioned_periods(self._nodes, self._expressions)
+            asked = [AskedPeriods(selected, mentioned) for selected in own]
             loaders = [self._loader(topic, client, live) for topic in names]
             self._tables = dict(zip(names, load_tables(client, loaders, asked), strict=True))
             rows = {name: self._select(table, period) for name, table in self._tables.items()}

@@ -30,10 +30,10 @@ from zbroker.history.corrections import corrected_layout
 from zbroker.history.coverage import Gap, cover, lost_by_topic
 from zbroker.history.files import DataFile
 from zbroker.history.gaps import FileGaps
-from zbroker.history.joins import AskedPeriods
 from zbroker.history.live_files import LiveFiles
 from zbroker.history.live_partition import LivePartition
 from zbroker.history.log_reader import PIECE_BYTES, LogReader
+from zbroker.history.periods import AskedPeriods
 from zbroker.history.store import ArchiveError
 from zbroker.protocol import messages
 
@@ -307,8 +307,9 @@ class TableLoader:
             return finder.of_period(candidates, asked)
 
         found = select(gaps, where.own)
-        for partner in where.partners:
-            found += select([gap for gap in gaps if gap.reason == "expired" and gap not in found], partner)
+        if where.own.since == EARLIEST:
+            for limit in where.mentioned:
+                found += select([gap for gap in gaps if gap.reason == "expired" and gap not in found], limit)
         return found
 
     def _is_missed_start(self, gap: Gap, log: LivePartition | None) -> bool:
