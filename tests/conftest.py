@@ -17,6 +17,7 @@ from support import needs
 from support.patience import PATIENCE
 from support.seeds import mark_repeated_seeds
 from support.transitions import check_transitions
+from support.watchdog import Watchdog
 
 from zbroker.client.logger import log
 from zbroker.testing.nodes import NodeProcess, running_node, set_test_key
@@ -57,6 +58,7 @@ def pytest_configure(config: pytest.Config) -> None:
     folder = tempfile.TemporaryDirectory(prefix="zbroker-keys-")
     config.add_cleanup(folder.cleanup)
     set_test_key(Path(folder.name, "cluster.key") if config.getoption("keys") else None)
+    config.pluginmanager.register(Watchdog(grace=PATIENCE))
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
