@@ -12,9 +12,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from support.patience import PATIENCE
 from support.rawclient import RawClient
 
-from zbroker import Admin
+from zbroker import Admin, Consumer, Producer
 from zbroker.protocol.messages import (
     CommitOffsets,
     DescribeGroup,
@@ -199,6 +200,24 @@ def test_a_thousand_heartbeats_are_held_and_one_client_s_other_requests_are_take
     first.close()
 
 
+def metrics_of(node):
+    with urllib.request.urlopen(f"http://127.0.0.1:{node.http_port}/metrics") as page:
+        lines = page.read().decode().splitlines()
+    return {line.rpartition(" ")[0]: float(line.rpartition(" ")[2]) for line in lines if line[0] != "#"}
+
+
+def test_the_metrics_have_a_stopped_groups_lag_in_an_added_partition(shared, topic):
+    with Admin(shared.servers) as admin:
+        with Consumer(shared.servers, topic, group=topic, start="earliest", until_end=True) as consumer:
+            assert list(consumer) == []
+        admin.alter_topic(topic, partitions=5)
+        with Producer(shared.servers) as producer:
+            producer.send_many(topic, [b"a", b"b", b"c"], partition=4).result(PATIENCE)
+        assert admin.describe_group(topic).lag == 3
+    lag = f'zbroker_group_lag{{group="{topic}",partition="4",topic="{topic}"}}'
+    wait_for(lambda: metrics_of(shared).get(lag) == 3, PATIENCE, "the lag in the added partition")
+
+
 def test_the_metrics_tell_of_groups(shared: NodeProcess, topic: str) -> None:
     member = BareMember(shared.servers, topic, "m1", topic)
     settle(member, partitions=4)
@@ -208,9 +227,7 @@ def test_the_metrics_tell_of_groups(shared: NodeProcess, topic: str) -> None:
 
     def metrics() -> dict[str, float]:
         member.beat(owned=False)
-        with urllib.request.urlopen(f"http://127.0.0.1:{shared.http_port}/metrics") as page:
-            lines = page.read().decode().splitlines()
-        return {line.rpartition(" ")[0]: float(line.rpartition(" ")[2]) for line in lines if line[0] != "#"}
+        return metrics_of(shared)
 
     lag = f'zbroker_group_lag{{group="{topic}",partition="0",topic="{topic}"}}'
     wait_for(lambda: metrics().get(lag) == 4.0, 5, "the lag of four records")

@@ -5,7 +5,6 @@ from __future__ import annotations
 import random
 import secrets
 
-from zbroker.client.added_partitions import format_first_added, parse_first_added
 from zbroker.client.admin.operations import Kind, ask
 from zbroker.client.admin.requests import GroupCoordinator
 from zbroker.client.expired_offsets import describe_deletion, describe_expiry
@@ -25,6 +24,7 @@ from zbroker.plain.reads import Reader, place_of
 from zbroker.plain.replies import Frames, warning
 from zbroker.plain.tokens import Cursor, Member, format_token
 from zbroker.protocol import messages
+from zbroker.protocol.added_partitions import format_first_added, parse_first_added
 from zbroker.serving.partitions import for_each
 from zbroker.serving.positions import Position
 from zbroker.topics import PARTITIONS_MAX

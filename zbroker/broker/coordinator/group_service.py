@@ -5,7 +5,7 @@ Owns what coordinators know of topics. Never decides anything about a group.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from typing import NamedTuple
 
@@ -23,10 +23,11 @@ from zbroker.errors import NotReady, UnknownPartition, UnknownTopic, ZBrokerErro
 from zbroker.groups import offsets, pending_offsets
 from zbroker.groups.coordinator import GroupRequest
 from zbroker.groups.expiry import OffsetsRetention
-from zbroker.groups.records import TOPIC
+from zbroker.groups.records import TOPIC, OffsetValue
 from zbroker.groups.topic_catalog import CatalogTopic, TopicCatalog
 from zbroker.groups.validation import check_group
 from zbroker.metadata.quorum import MetadataQuorum
+from zbroker.protocol.added_partitions import parse_first_added
 from zbroker.protocol.lag import lag_and_deleted
 from zbroker.protocol.messages import (
     CommitOffsets,
@@ -265,13 +266,21 @@ class GroupService(CoordinatorService[GroupShard]):
             for group in shard.state.groups.values():
                 for topic_id, positions in group.offsets.items():
                     partitions = self._replica_manager.partitions.get(topic_id, {})
-                    for number, position in positions.items() if partitions else ():
-                        partition = partitions.get(number)
-                        if partition is not None and partition.serves:
+                    for number, partition in partitions.items():
+                        offset = _resume_offset(positions, number)
+                        if offset is not None and partition.serves:
                             start = partition.log.start_offset
                             end = partition.high_watermark
-                            lag, deleted = lag_and_deleted(partition.topic, position.offset, start, end)
+                            lag, deleted = lag_and_deleted(partition.topic, offset, start, end)
                             found.append(GroupLag(group.name, partition.topic, number, lag, deleted))
                     if len(found) >= LAGS_MAX:
                         return found
         return found
+
+
+def _resume_offset(positions: Mapping[int, OffsetValue], partition: int) -> int | None:
+    """Returns where a group continues in a partition, given its offsets in the topic; None if that is not known."""
+    if partition in positions:
+        return positions[partition].offset
+    first_added = parse_first_added(positions[0].metadata) if 0 in positions else None
+    return 0 if first_added is not None and partition >= first_added else None

@@ -10,7 +10,6 @@ from contextlib import suppress
 from typing import Literal
 
 from zbroker._util.text import command_line
-from zbroker.client.added_partitions import format_first_added, parse_first_added
 from zbroker.client.admin.operations import Operation, ask, describe_topic, expect_reply, find_topic, metadata
 from zbroker.client.admin.requests import AdminRequest, GroupCoordinator
 from zbroker.client.network.request_size import split_partitions
@@ -36,6 +35,7 @@ from zbroker.errors import (
     error_from_code,
 )
 from zbroker.protocol import messages
+from zbroker.protocol.added_partitions import format_first_added, parse_first_added
 from zbroker.protocol.lag import lag_and_deleted
 from zbroker.security.rights import forbidden
 from zbroker.topics import GROUPS_TOPIC

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from zbroker._util.text import command_line
-from zbroker.client.added_partitions import format_first_added, parse_first_added
 from zbroker.client.consumer.consumer_settings import StartPosition
 from zbroker.client.consumer.fetcher import Fetcher
 from zbroker.client.logger import log
 from zbroker.client.records import TopicPartition
+from zbroker.protocol.added_partitions import format_first_added, parse_first_added
 from zbroker.protocol.messages import FetchOffsetsReply
 
 
