@@ -88,6 +88,8 @@ def test_a_join_notes_that_the_matches_of_its_period_have_expired(archive, topic
     assert expired("join T a on a._timestamp = b._timestamp and b._timestamp > '2020-01-01'")
     assert expired("where _timestamp > '2020-01-01' except select 1 from T")
     assert expired("join T a using (_timestamp) where b._timestamp < '2020-01-01'")
+    assert expired("join T a using (_timestamp) where b.v = 7 or (b.v = 2 and b._timestamp > '2020-01-01')")
+    assert not expired("join T a using (_timestamp) where b.v = 7 or b._timestamp > now()")
     assert not expired("join T a using (_timestamp)")
     assert not expired("join T a using (_timestamp) where b._timestamp > now()")
     assert not expired("join T a on true where b._timestamp > '2020-01-01' and a._timestamp > now()")

@@ -72,7 +72,16 @@ def mentioned_periods(nodes: Sequence[Node], expressions: Expressions) -> list[P
     for node in nodes_in(clauses):
         if column_of(node) == "_timestamp":
             del node["column_names"][:-1]
-    return list(_limits(clauses, expressions))
+    return list(_limits(list(_operands(clauses)), expressions))
+
+
+def _operands(conditions: Sequence[Node]) -> Iterator[Node]:
+    """Yields the conditions that `and` and `or` combine, at any depth."""
+    for condition in conditions:
+        if condition.get("type") in ("CONJUNCTION_AND", "CONJUNCTION_OR"):
+            yield from _operands(condition["children"])
+        else:
+            yield condition
 
 
 def _limits(conditions: Sequence[Node], expressions: Expressions) -> Iterator[Period]:
