@@ -87,7 +87,7 @@ NOT_OURS = {
     "test-suite.md": "flink quix",
     "transactions.md": "tx",
     "tutorial.md": "EventSource",
-    "upgrading.md": "cd9b651b f7217dc starts",
+    "upgrading.md": "starts",
     "web.md": "Accept credentials ETag EventSource Expect Host innerHTML Link NaN textContent withCredentials",
     "windows.md": "celsius datetime",
 }
@@ -97,6 +97,7 @@ NOT_PROSE = re.compile(r"^ *```.*?^ *```|<!-- (?:generated|measured):.*?<!-- end
 SPAN = re.compile(r"`([^`]+)`")
 NAME = re.compile(r"[@.]?((?:\w+\.)*[A-Za-z_]\w*)(?:$|\(|\[|=|:(?: |$)|\{)")
 INNER = re.compile(r"(?<![\w.])(\w+)=|\[\"(\w+)\"\]")
+COMMIT = re.compile(r"(?=.*\d)[0-9a-f]{7,8}$")
 FILE = re.compile(r".*\.(?:py|md|ya?ml|json|js|key|pem|toml|cfg|ini|held|sh|txt)$")
 
 
@@ -110,7 +111,7 @@ def names_in(span: str, whole: frozenset[str]) -> set[str]:
     A dotted name that is not among the `whole` ones is checked part by part.
     """
     found = NAME.match(span)
-    if not found or FILE.match(span):
+    if not found or FILE.match(span) or COMMIT.match(span):
         return set()
     names = {found[1]} if found[1] in whole else set(found[1].split("."))
     names |= {keyword or key for keyword, key in INNER.findall(span)}
