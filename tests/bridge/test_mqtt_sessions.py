@@ -14,7 +14,7 @@ from unittest.mock import Mock
 import paho.mqtt.client as paho
 import pytest
 import trustme
-from support.bridges import Mosquitto, count, numbers, values
+from support.bridges import Mosquitto, count, numbers, run_mqtt_until, values
 from support.patience import PATIENCE
 
 from zbroker import Admin
@@ -38,7 +38,7 @@ def leave_session_of_version_0_4(broker, cluster_id, topic, topic_filter):
     client.on_subscribe = lambda *answer: answers.append(answer)
     client.connect("127.0.0.1", broker.port)
     client.subscribe(topic_filter, qos=1)
-    wait_for(lambda: client.loop(0.1) or answers, PATIENCE)
+    run_mqtt_until(client, lambda: answers)
     client.disconnect()
 
 

@@ -12,7 +12,7 @@ import paho.mqtt.client as paho
 import pytest
 from released.programs import depot
 from released.releases import FOURTH, HERE, THIRD
-from support.bridges import BridgeProcess, Mosquitto, numbers, query, stored, values
+from support.bridges import BridgeProcess, Mosquitto, numbers, query, run_mqtt_until, stored, values
 from support.patience import PATIENCE
 
 from zbroker import Admin, Conflict, Consumer, KeyValueTable, Producer, QueueWorker
@@ -170,5 +170,5 @@ def leave_session(broker, client_id):
     client.on_subscribe = lambda *_: subscribed.append(True)
     client.connect("127.0.0.1", broker.port)
     client.subscribe("depot/#", qos=1)
-    wait_for(lambda: client.loop(0.1) == 0 and subscribed, PATIENCE, "the subscription")
+    run_mqtt_until(client, lambda: subscribed)
     client.disconnect()

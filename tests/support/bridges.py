@@ -10,7 +10,6 @@ import socket
 import subprocess
 import sys
 import tempfile
-import time
 from pathlib import Path
 
 import paho.mqtt.client as paho
@@ -19,6 +18,7 @@ import sqlalchemy as sa
 from support.patience import PATIENCE
 from support.tools import missing
 from zbroker import Consumer, Producer
+from zbroker._util.readiness import wait_until_ready
 from zbroker.testing.nodes import free_ports, wait_for
 
 
@@ -98,6 +98,16 @@ def _listens(port):
         return probe.connect_ex(("127.0.0.1", port)) == 0
 
 
+def run_mqtt_until(client, condition):
+    """Runs a paho client until a condition holds. paho's own `loop` fails on descriptors from 1,024 on."""
+    while not condition():
+        sockets = [client.socket()]
+        readable, writable = wait_until_ready(sockets, sockets if client.want_write() else [], PATIENCE)
+        assert readable or writable, "the MQTT broker does not answer"
+        status = client.loop_read() if readable else client.loop_write()
+        assert status == paho.MQTT_ERR_SUCCESS, paho.error_string(status)
+
+
 class Mosquitto:
     """A broker with an unlimited queue, which keeps its sessions over an orderly restart."""
 
@@ -139,12 +149,9 @@ class Mosquitto:
         client = paho.Client(paho.CallbackAPIVersion.VERSION2)
         client.connect("127.0.0.1", self.port)
         # With the broker's answer unread, closing would reset the connection, and lose messages of QoS 0.
-        wait_for(lambda: client.loop(0.1) or client.is_connected(), PATIENCE, "the broker's answer")
+        run_mqtt_until(client, client.is_connected)
         sent = [client.publish(topic, payload, qos=qos, **options) for payload in payloads]
-        deadline = time.monotonic() + PATIENCE
-        while not sent[-1].is_published():
-            assert time.monotonic() < deadline
-            client.loop(0.1)
+        run_mqtt_until(client, sent[-1].is_published)
         client.disconnect()
 
     def subscribe(self, topic):
