@@ -24,12 +24,17 @@ class Release:
         self.commit, self.folder = commit, folder
         self.variables = {"PYTHONPATH": f"{folder}{os.pathsep}{HERE / 'programs'}", "PYTHONSAFEPATH": "1"}
         """What makes a Python import this zbroker, in whatever folder it runs."""
+        if not (folder / "zbroker").exists():
+            self._extract()
+        assert self.python("-c", "import zbroker; print(zbroker.__file__)").stdout.startswith(str(folder))
+
+    def _extract(self) -> None:
+        commit = self.commit
         paths = ["zbroker", "examples", ":(exclude,glob)**/target/**"]
         archive = subprocess.run([need("git"), "archive", commit, *paths], cwd=HERE.parents[1], capture_output=True)
         if archive.returncode:
             missing(f"commit {commit} is not here; a shallow clone needs `git fetch --unshallow`")
-        subprocess.run([need("tar"), "-x"], cwd=folder, input=archive.stdout, check=True)
-        assert self.python("-c", "import zbroker; print(zbroker.__file__)").stdout.startswith(str(folder))
+        subprocess.run([need("tar"), "-x"], cwd=self.folder, input=archive.stdout, check=True)
 
     def python(self, *arguments: object, given: str = "") -> subprocess.CompletedProcess[str]:
         """Runs Python with this release until it ends, which it must do without an error."""
