@@ -73,7 +73,7 @@ def arbitrary_value(rng):
 
 @pytest.mark.parametrize("seed", seeds(4))
 @pytest.mark.parametrize("mode", ["new table", "flatten", "own table", "upsert"])
-@pytest.mark.long_cases("*-1")
+@pytest.mark.long_cases("*-1", "sqlite-flatten-*", "sqlite-own*", "postgres-new*", "postgres-upsert-*")
 def test_every_record_ends_up_as_a_row_or_in_the_error_topic(mode, seed, servers, topic, errors, url, load):
     rng = random.Random(f"{mode} {seed}")
     values = [arbitrary_value(rng) for _ in range(120)]

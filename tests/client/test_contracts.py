@@ -251,6 +251,7 @@ def test_values_keys_and_headers_of_every_kind(topic: NodeProcess) -> None:
 
 @pytest.mark.parametrize("kinds", [("plain",), ("plain", "varied"), ("keyed",), ("plain", "keyed", "rare", "listed")])
 @pytest.mark.parametrize("compression", ["none", "lz4"])
+@pytest.mark.long_cases("lz4-kinds[012]")
 def test_thousands_of_records_of_several_kinds(topic: NodeProcess, kinds: tuple[str, ...], compression: Any) -> None:
     rng = random.Random(1)
     expected, deliveries = [], []

@@ -64,6 +64,7 @@ def setting(servers, tmp_path, monkeypatch, number):
 
 
 @pytest.mark.parametrize("number", SEEDS)
+@pytest.mark.long_cases("1")
 def test_each_answer_is_right_or_says_what_is_missing(setting, number):
     plant = setting.plant
     unreadable = write(setting, Random(number))

@@ -344,6 +344,7 @@ CHECKS = (
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(2, first=1000))
 @pytest.mark.parametrize("profile", ["mixed", "dark"])
+@pytest.mark.long_cases("dark-*")
 def test_transactions_keep_their_promises_whatever_happens(profile: str, seed: int) -> None:
     result = simulate(seed, profile, transactions=True)
     again = f"PYTHONPATH=tests python -m simulation --transactions --profile {profile} --replay {seed}"

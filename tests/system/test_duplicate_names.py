@@ -17,6 +17,7 @@ def codes(machine: Machine) -> list[str]:
 
 @pytest.mark.parametrize("name", ["n1", "n2", "n3", "n4"])
 @pytest.mark.slow
+@pytest.mark.long_cases("n3")
 def test_a_twin_ends_and_nobody_else_notices(name: str) -> None:
     scenario = Scenario(nodes=4, replicas=3, min_insync=2)
     epoch = scenario.state.epoch

@@ -298,6 +298,7 @@ def interrupt_at(line: int) -> Callable[..., Any]:
 
 @pytest.mark.parametrize("at_once", [None, 1, 3])
 @pytest.mark.slow
+@pytest.mark.long_cases("1")
 def test_ctrl_c_anywhere_loses_nothing_and_doubles_nothing(broker: FakeBroker, at_once: int | None) -> None:
     """In an iteration, and in polls that take so many records at once."""
     fill(broker, 2, 2)

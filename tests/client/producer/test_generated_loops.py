@@ -181,6 +181,7 @@ class Group:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(4))
+@pytest.mark.long_cases("1")
 def test_a_generated_loop_has_each_result_once(node, seed):
     group = Group(*node, seed)
     group.write_input()
