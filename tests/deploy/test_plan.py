@@ -475,6 +475,14 @@ def test_a_module_restarts_every_service_that_imports_it(site, code):
     assert actions(site.plan())[1] == {"b": ("ovens", "camera")}
 
 
+@pytest.mark.parametrize("command", ["python3 tool", "python3 -m tool"])
+def test_a_deployment_counts_every_file_that_the_node_compares(site, command):
+    (site.path / "shared/cluster.yaml").write_text(SERVICES.replace("python3 camera.py", command))
+    site.append("shared/tool/__main__.py", "import lib.limits")
+    program = site.deploy().steps[1].node.wanted.services["camera"].program
+    assert program == {"tool/__main__.py", "lib/limits.py"}
+
+
 def test_a_disabled_unit_is_enabled_without_a_restart(site):
     site.found["b"].is_enabled = False
     assert actions(site.plan()) == [{"b": ()}]

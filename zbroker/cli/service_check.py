@@ -5,6 +5,7 @@ from __future__ import annotations
 import ast
 import contextlib
 import io
+import itertools
 import os
 import re
 import shutil
@@ -66,11 +67,7 @@ def check_services(config: Config) -> list[str]:
 
 def check_app_state(config: Config, name: str) -> None:
     """Runs a service's `app run` with `--check`, in the service's folder and environment. Raises `ConfigError`."""
-    apps = {
-        service.name: service
-        for service in config.services
-        if config.node in service.nodes and service.is_zbroker and service.words[:2] == ("app", "run")
-    }
+    apps = {each.name: each for each in config.services if config.node in each.nodes and each.needs.is_app}
     if name not in apps:
         raise ConfigError(
             f"--app: {config.node} has no service {name!r} with `zbroker: app run`; it has: {', '.join(apps) or 'none'}"
@@ -209,11 +206,12 @@ def _parse(service: ServiceConfig, config: Config) -> None:
             _check_port(ctx.params["listen"], config)
         elif program := ctx.params.get("command"):  # of `work` and `table lock`
             check_program(program[0])
-        elif service.words[0] == "bridge":
+        elif name == "bridge":
             _check_bridges(service, ctx)
-        elif service.words[:2] == ("app", "run"):
-            _check_app(ctx.params["target"])
-        elif service.words[0] == "notify":
+        elif service.needs.is_app:  # importing the app would run its code
+            for file in itertools.filterfalse(os.path.isfile, references.of_service(service).files):
+                raise ConfigError(f"there is no file {Path(file).absolute()}")
+        elif name == "notify":
             _check_notify(ctx.params)
 
 
@@ -238,13 +236,6 @@ def _check_notify(options: Mapping[str, Any]) -> None:
         options["heartbeat"],
         test=options["test"],
     )
-
-
-def _check_app(target: str) -> None:
-    """Looks for the app's file. Importing the app would run its code."""
-    module = target.partition(":")[0]
-    if module.endswith(".py") and not Path(module).is_file():
-        raise ConfigError(f"there is no file {Path(module).absolute()}")
 
 
 def _check_server(command: ServerCommand, ctx: click.Context) -> None:

@@ -41,6 +41,26 @@ _TYPOGRAPHIC_QUOTES = tuple("\u2018\u201a\u201c\u201e\u00ab")
 _NODES_EXPECTED = "all, or a list of node names"
 
 
+class Needs(msgspec.Struct, frozen=True):
+    """What a service's command needs from its node and from a deployment."""
+
+    runs_own_code: bool = False  # which may open any file
+    is_app: bool = False  # two versions must not run together
+    rereads_program: bool = False  # an edit needs no restart
+    reports: bool = False  # it tells its node what it moves and waits for
+    is_notifier: bool = False
+
+
+COMMANDS = {
+    "": Needs(runs_own_code=True),  # an entry with `command:`
+    "app run": Needs(runs_own_code=True, is_app=True),
+    "work": Needs(runs_own_code=True, rereads_program=True),
+    "table lock": Needs(runs_own_code=True),
+    "bridge": Needs(reports=True),
+    "notify": Needs(reports=True, is_notifier=True),
+}
+
+
 class ServiceConfig(msgspec.Struct, frozen=True, kw_only=True):
     """One service."""
 
@@ -68,6 +88,12 @@ class ServiceConfig(msgspec.Struct, frozen=True, kw_only=True):
     """The YAML file that has the entry."""
     locations: Mapping[str, str] = {}
     """`file:line:column` of each key's value."""
+
+    @property
+    def needs(self) -> Needs:
+        """The row of `COMMANDS` for the first words after `zbroker`."""
+        words = self.words if self.is_zbroker else ("",)
+        return COMMANDS.get(" ".join(words[:2])) or COMMANDS.get(words[0], Needs())
 
     @property
     def process(self) -> tuple[object, ...]:

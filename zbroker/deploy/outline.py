@@ -18,13 +18,13 @@ from zbroker.config.services import ServiceConfig
 from zbroker.deploy.model import Contents, DeployError, Files, digest_of
 from zbroker.deploy.requirements import REQUIREMENTS
 from zbroker.errors import ConfigError
-from zbroker.node.services import references
+from zbroker.node.services import fingerprints, references
 from zbroker.security.keys import KeyFile, parse_key
 from zbroker.units import Address
 
 _CONFIGS = ("node.yaml", "cluster.yaml")
 _TEXT_SIZE_MAX = 1 << 20
-_FOLDER = re.compile(r"""["'](?:\./)?([\w -]+)/?(?=["'])|(?<![\w-])([\w-]+)/[*{$]""")
+_FOLDER = re.compile(r"""["'](?:\./)?([\w -]+)/?(?=["'])|(?<![\w-])([\w-]+)/[*{$]""")  # "recipes", recipes/*.csv
 _EXTRAS = {
     "mqtt": r"\bmqtts?://",
     "sql": r"\bsql:\w",
@@ -85,9 +85,9 @@ def read_outline(node: str, files: Files, contents: Contents) -> Outline:
     """Returns the meaning of a node's files. Raises `DeployError` if the node could not start with them."""
     with tempfile.TemporaryDirectory() as temporary:
         folder = Path(temporary, HOME.lstrip("/"), node)
-        folder.mkdir(parents=True)
-        for name in files.keys() & _CONFIGS:
-            (folder / name).write_bytes(contents[files[name].digest])
+        for name, file in files.items():
+            (folder / name).parent.mkdir(parents=True, exist_ok=True)
+            (folder / name).write_bytes(contents[file.digest][: _TEXT_SIZE_MAX + 1])
         try:
             return _Reader(temporary, node, files, contents).outline(config.load(folder / "node.yaml"))
         except ConfigError as error:
@@ -121,34 +121,14 @@ def _pairs(section: yaml.Node) -> list[tuple[yaml.Node, yaml.Node]]:
     return section.value if isinstance(section, yaml.MappingNode) else []
 
 
-def referenced(service: ServiceConfig, files: Files, contents: Contents) -> frozenset[str]:
-    """Returns the files that a service names or imports, directly or through other files.
-
-    A needless restart does less harm than a missed restart. So a name counts in every folder, and data files count too.
-    """
-    found: set[str] = set()
-    waiting = [(_command(service), references.of_service(service))]
-    while waiting:
-        text, named = waiting.pop()
-        modules = {part for module in named.modules for part in module.split(".")}
-        modules |= {PurePosixPath(path).name for path in named.files}  # Python also runs a folder
-        for path in files.keys() - found - set(_CONFIGS):
-            file = PurePosixPath(path)
-            is_imported = file.suffix == ".py" and not modules.isdisjoint(file.with_suffix("").parts)
-            is_named = file.name in text and re.search(rf"(?<![\w.-]){re.escape(file.name)}(?![\w-])", text)
-            if is_imported or is_named or f"./{file.parts[0]}" in text.split():
-                found.add(path)
-                if file.suffix != ".key":
-                    content = contents[files[path].digest][:_TEXT_SIZE_MAX]
-                    code = _code(content)
-                    waiting.append((code, references.of_script(path, content) or references.of_shell(code)))
-    return frozenset(found)
+def _is_named(file: PurePosixPath, text: str) -> bool:
+    has_name = file.name in text and re.search(rf"(?<![\w.-]){re.escape(file.name)}(?![\w-])", text)
+    return bool(has_name) or f"./{file.parts[0]}" in text.split()
 
 
 def _code(content: bytes) -> str:
     """Returns a file's text without docstrings and comment lines, which often mention unrelated files."""
-    text = content[:_TEXT_SIZE_MAX].decode(errors="replace")
-    return re.sub(r'^[ \t]*(#.*|"""[\s\S]*?""")', "", text, flags=re.M)
+    return re.sub(r'(?m)^[ \t]*(#.*|"""[\s\S]*?""")', "", content[:_TEXT_SIZE_MAX].decode(errors="replace"))
 
 
 class _Reader:
@@ -168,12 +148,13 @@ class _Reader:
                 "lacks all keys and env files, so copy those from the folder that was deployed last"
             )
         tls = [self._path(loaded.kafka.tls_cert), self._path(loaded.kafka.tls_key)] if loaded.kafka else []
-        programs = {each.name: referenced(each, self._files, self._contents) for each in loaded.services}
+        programs = {each.name: self._program(each) for each in loaded.services}
         claimed = {*_CONFIGS, REQUIREMENTS, *tls}.union(*programs.values())
         claimed |= {self._path(path) for each in loaded.services for path in (each.key, each.env_file)}
         unclaimed = {path for path in self._files.keys() - claimed if not path.endswith((".key", ".md"))}
         here = [each for each in loaded.services if loaded.node in each.nodes]
-        extras = {extra for each in here for extra in self._extras(each, programs[each.name])}
+        texts = [self._text(each, programs[each.name]) for each in here]
+        extras = {extra for extra, sign in _EXTRAS.items() for text in texts if re.search(sign, text)}
         settings = msgspec.structs.replace(loaded, services=(), warning="")
         return Outline(
             node=loaded.node,
@@ -185,12 +166,30 @@ class _Reader:
             cluster_nodes=frozenset(each.name for each in loaded.cluster.nodes),
         )
 
+    def _program(self, service: ServiceConfig) -> frozenset[str]:
+        """Returns the files that a node counts as a service's program, and the files that these name.
+
+        A needless restart does less harm than a missed restart. So a name counts in every folder, also a data file's.
+        """
+        home, paths = Path(self._root + self._home), self._files.keys() - set(_CONFIGS)
+        folders = sorted({str(home / parent) for path in paths for parent in Path(path).parents})
+        entry = references.of_service(service)._replace(folders=folders)
+        found = {os.path.normpath(file) for file in entry.files if not os.path.isabs(file)}
+        while True:
+            searched = fingerprints.program_files(home, entry._replace(files=sorted(found)))
+            found = paths & found.union(self._path(os.path.normpath(path)) for path, _ in searched)
+            text = self._text(service, found)
+            if not (named := {path for path in paths - found if _is_named(PurePosixPath(path), text)}):
+                return frozenset(found)
+            found |= named
+
     def _service(self, service: ServiceConfig, program: frozenset[str], unclaimed: set[str]) -> Service:
         program -= {self._path(service.key)}
         inputs = program | {self._path(service.env_file)}
-        if not service.is_zbroker or service.words[0] in ("app", "work", "table"):
-            inputs |= unclaimed  # nobody knows which files the user's own code opens
-        inputs |= self._in_named_folders(service, program)
+        if service.needs.runs_own_code:
+            inputs |= unclaimed
+        folders = {quoted or listed for quoted, listed in _FOLDER.findall(self._text(service, program))}
+        inputs |= {path for path in self._files if not folders.isdisjoint(path.split("/")[:-1])}
         key = self._key(service.key)
         return Service(
             process=self._digest(service.process),
@@ -199,22 +198,14 @@ class _Reader:
             key=self._path(service.key),
             trusted=key.cluster if key else None,
             nodes=service.nodes,
-            is_app=service.is_zbroker and service.words[:2] == ("app", "run"),
+            is_app=service.needs.is_app,
             is_scheduled=bool(service.schedule),
             stop_timeout_s=service.stop_timeout / 1000,
         )
 
-    def _in_named_folders(self, service: ServiceConfig, program: Iterable[str]) -> set[str]:
-        """Returns the files in folders that a service names as a whole, as in `"recipes"` or `recipes/*.csv`."""
-        folders = {quoted or listed for quoted, listed in _FOLDER.findall(self._text(service, program))}
-        return {path for path in self._files if not folders.isdisjoint(path.split("/")[:-1])}
-
     def _text(self, service: ServiceConfig, program: Iterable[str]) -> str:
-        return "\n".join([_command(service), *(_code(self._contents[self._files[path].digest]) for path in program)])
-
-    def _extras(self, service: ServiceConfig, program: Iterable[str]) -> list[str]:
-        text = self._text(service, program)
-        return [extra for extra, sign in _EXTRAS.items() if re.search(sign, text)]
+        command = " ".join([*["zbroker"] * service.is_zbroker, *service.words, *dict(service.env).values()])
+        return "\n".join([command, *(_code(self._contents[self._files[path].digest]) for path in program)])
 
     def _key(self, path: Path | None) -> KeyFile | None:
         file = self._files.get(self._path(path))
@@ -228,8 +219,3 @@ class _Reader:
 
     def _digest(self, value: object) -> str:
         return digest_of(repr(value).replace(self._root, ""))
-
-
-def _command(service: ServiceConfig) -> str:
-    words = ["zbroker"] if service.is_zbroker else []
-    return " ".join([*words, *service.words, *(value for _, value in service.env)])

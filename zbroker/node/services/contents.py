@@ -27,7 +27,7 @@ def is_outdated(service: ServiceConfig, at_start: Mapping[str, str], now: Mappin
     if service.schedule:
         return False
     parts = at_start.keys() & now.keys()
-    if service.is_zbroker and service.words[0] == "work":  # it starts its program again for each job
+    if service.needs.rereads_program:
         parts &= {"env_file"}
     return any(at_start[part] != now[part] for part in parts)
 

@@ -48,7 +48,7 @@ def fingerprints(name: str, folder: str, named: References, env_file: str) -> di
     parts = {}
     with contextlib.suppress(OSError, ValueError):
         digests: dict[str, list[str]] = {PROGRAM: []}
-        for file in _program(Path(folder), named):
+        for _, file in program_files(Path(folder), named):
             digests[PROGRAM].append("binary" if file.processor else file.digest)
             if file.processor:
                 digests.setdefault(f"{PROGRAM} {file.processor}", []).append(file.digest)
@@ -77,7 +77,7 @@ def _blind(salt: str, secret: bytes) -> str:
     return hashlib.pbkdf2_hmac("sha256", secret, salt.encode(), SECRET_ROUNDS, SECRET_BYTES).hex()
 
 
-def _program(folder: Path, entry: References) -> Iterator[_File]:
+def program_files(folder: Path, entry: References) -> Iterator[tuple[Path, _File]]:
     """Yields the files that an entry names, and the modules and programs beside them that they import or start."""
     folders = [folder / name for name in entry.folders]
     waiting = [_as_program(folder / file) for file in entry.files]
@@ -89,7 +89,7 @@ def _program(folder: Path, entry: References) -> Iterator[_File]:
             continue
         seen.add(real)
         file = _look_at(path)
-        yield file
+        yield path, file
         if file.named:
             folders += [base / name for name in file.named.folders for base in (folder, path.parent)]
             waiting += _find(file.named, folder, path.parent, list(dict.fromkeys([root, *folders])))

@@ -25,9 +25,7 @@ STATE_FOLDER = "app-state"
 
 def command(service: ServiceConfig) -> list[str]:
     """Returns the program and its arguments."""
-    if service.is_zbroker:
-        return [*ZBROKER, *service.words]
-    return list(service.words)
+    return [*ZBROKER, *service.words] if service.is_zbroker else list(service.words)
 
 
 def node_environment(config: Config) -> dict[str, str]:
@@ -51,7 +49,7 @@ def environment(service: ServiceConfig, shared: Mapping[str, str]) -> dict[str, 
     variables["PWD"] = str(service.folder)
     variables["ZBROKER_KEY"] = str(service.key or "")
     variables[NAME_VARIABLE] = service.name
-    if service.is_zbroker and service.words[0] in ("bridge", "notify"):
+    if service.needs.reports:
         variables[REPORTS_VARIABLE] = "1"
     if service.env_file is not None:
         variables |= read_env_file(service.env_file)
@@ -60,8 +58,7 @@ def environment(service: ServiceConfig, shared: Mapping[str, str]) -> dict[str, 
 
 def needed_files(service: ServiceConfig) -> list[Path]:
     """Returns the paths of a service's key, variables, program and scripts, as far as its entry shows them."""
-    keys = [] if service.key is None else [service.key]
-    return [*keys, *_code_files(service)]
+    return [*filter(None, [service.key]), *_code_files(service)]
 
 
 def writable_by_others(services: Iterable[ServiceConfig]) -> list[Path]:
@@ -72,11 +69,10 @@ def writable_by_others(services: Iterable[ServiceConfig]) -> list[Path]:
 
 
 def _code_files(service: ServiceConfig) -> list[Path]:
-    files = [] if service.env_file is None else [service.env_file]
     values = [word.partition("=")[2] if word.startswith("--") else word for word in service.words]
-    scripts = [value for value in values if value.endswith((*references.SCRIPTS, ".yaml", ".yml"))]
-    scripts += filter(None, [references.script_of(references.own_command(service))])
-    return files + [service.folder / word for word in (service.words[0], *scripts)]
+    settings = [value for value in values if value.endswith((".yaml", ".yml"))]
+    files = (service.env_file, service.words[0], *references.of_service(service).files, *settings)
+    return [service.folder / file for file in files if file]
 
 
 def _is_writable_by_others(file: Path) -> bool:

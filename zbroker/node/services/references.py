@@ -56,7 +56,7 @@ def of_service(service: ServiceConfig) -> References:
         words = list(itertools.takewhile("--".__ne__, service.words))
         files += [word.removeprefix("--config=") for word in words if word.startswith("--config=")]
         files += [word for option, word in itertools.pairwise(words) if option == "--config"]
-        if words[:2] == ["app", "run"]:
+        if service.needs.is_app:
             targets = [word.partition(":")[0] for word in words[2:]]
             files += [target for target in targets if target.endswith(".py")]
             modules += [target for target in targets if target not in files]

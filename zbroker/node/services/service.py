@@ -141,8 +141,7 @@ class Service:
             copy.last_exit = str(last_exit)
             copy.last_status = last_exit.status
             copy.last_exit_ago = _to_ms(now - last_exit.at)
-        is_notifier = config.is_zbroker and config.words[0] == "notify"
-        if not is_notifier:  # a quiet URL is good news, and must not raise the alert for idle bridges
+        if not config.needs.is_notifier:  # a quiet URL is good news, and must not raise the alert for idle bridges
             for bridge, moved_at in self._output.bridges.copy().items():
                 copy.bridges[bridge] = None if moved_at is None else _to_ms(now - moved_at)
         for bridge, wait in self._output.waits().items():
