@@ -37,3 +37,38 @@ def test_a_small_disk_is_said_to_fill_within_seconds() -> None:
 )
 def test_what_is_no_concern_is_not_said(rates: list[tuple[int, int]]) -> None:
     assert after(100 * GB, rates).full_in is None
+
+
+def alarms(free: int, rates: list[tuple[int, int]]) -> list[int]:
+    """Returns the seconds in which such a disk is said to fill."""
+    room, second, seen = DiskSpace(), 0, []
+    for seconds, rate in rates:
+        for _ in range(0, seconds, 2):
+            second += 2
+            free -= 2 * rate
+            room.record(free, second * 1000)
+            seen += [second] * (room.full_in is not None)
+    return seen
+
+
+@pytest.mark.parametrize(
+    "rates",
+    [
+        [(6, 0), (2, 80 * 10**6), (600, 0)],
+        [(300, 10**4), (2, 400 * 10**6), (600, 10**4)],
+        [(300, 0), (100, 14 * 10**5), (600, 0)],
+        [(300, 0), (2, 100 * 10**6), (300, 0), (2, 100 * 10**6), (600, 0)],
+    ],
+    ids=["a file", "a large file among records", "an installation", "two installations"],
+)
+def test_a_step_is_never_taken_for_growth(rates: list[tuple[int, int]]) -> None:
+    assert alarms(2 * GB, rates) == []
+
+
+def test_a_disk_that_fills_in_ten_minutes_is_reported_within_the_first_and_until_that_stops() -> None:
+    assert alarms(600 * 10**6, [(600, 0), (580, 10**6)]) == list(range(656, 1181, 2))
+    assert alarms(600 * 10**6, [(600, 0), (120, 10**6), (600, 0)])[-1] < 720 + 60
+
+
+def test_growth_in_regular_steps_is_sustained() -> None:
+    assert after(GB, [(2, 10 * 10**6), (58, 0)] * 20).full_in is not None
