@@ -22,7 +22,7 @@ pytestmark = pytest.mark.slow
 NEEDS: dict[str, list[type[Any]]] = {
     "known": [m.Hello, m.Status, m.Metadata, m.FindCoordinator, m.InitProducerId, m.ListGroups, m.ListTransactions],
     "read": [m.Fetch, m.ListOffsets, m.Stats, m.DescribeProducers],
-    "write": [m.Produce, m.ProduceIf],
+    "write": [m.Produce, m.ProduceIf, m.ReportOutcomes],
     "manage": [
         m.CreateTopic,
         m.AlterTopic,

@@ -220,3 +220,11 @@ def test_a_node_that_has_never_joined_a_cluster_lets_its_services_run():
     host = machine.broker.services.host = Host(machine.process, [], set(), lambda _name: None)
     cluster.run(JOIN_MS / 1000 + 1)
     assert host.stopped == ()
+
+
+def test_a_node_that_is_cut_off_does_not_say_that_the_others_services_run_nowhere(plant):
+    plant.cluster.isolate("n1")
+    plant.cluster.run(LEASE_MS / 1000 + 8)
+    assert plant.copies() == ["a", "b", "c"]
+    assert plant.findings("no_controller")
+    assert plant.findings("service_not_running") == {}

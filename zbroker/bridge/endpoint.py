@@ -56,6 +56,7 @@ class BridgeRun:
         is_ready: whether the bridge may hold messages, and so needs time to stop.
         messages: how many have reached the sink.
         dropped: how many never will.
+        set_aside: how many have gone to `--errors-to`. `last_error` says why the last one has.
         unfinished: what was still on its way when the bridge ended; empty if nothing was.
         diverged_at: by source partition, the offset from which its leader epochs say that it was rewritten. It is kept
             until the sink has got a record of the new history.
@@ -72,6 +73,8 @@ class BridgeRun:
         self.is_ready = False
         self.messages = 0
         self.dropped = 0
+        self.set_aside = 0
+        self.last_error = ""
         self.unfinished = ""
         self.diverged_at: dict[tuple[str, int], int] = {}
         self.skipped: set[tuple[TopicPartition, range]] = set()
@@ -136,6 +139,12 @@ class BridgeRun:
         """Counts a message that cannot be delivered."""
         self.dropped += 1
         self.warn_seldom("drop", f"dropped a message ({self.dropped} so far): {reason}", DROP_REPORT_S)
+
+    def note_set_aside(self, count: int, what: str, reason: str) -> None:
+        """Counts messages that go to `--errors-to`. `what` names one of them, and `reason` says why it goes there."""
+        self.last_error = reason
+        self.set_aside += count
+        self.warn_seldom("misfit", f"{what} went to {self.settings.errors_to!r}: {reason}")
 
     def wait_out(self, error: Away | ZBrokerError, subject: str = "away") -> None:
         """Pauses after an error that may pass, and raises any other. `subject` is as for `warn_seldom`."""

@@ -6,6 +6,7 @@ import contextlib
 import importlib.util
 import itertools
 import threading
+from collections.abc import Iterator
 from concurrent.futures import Future, wait
 from typing import Any
 
@@ -19,13 +20,15 @@ from zbroker.bridge.shared_group import watching_group
 from zbroker.bridge.source import Source
 from zbroker.bridge.source_watch import watching_source
 from zbroker.bridge.topic_reader import TopicReader, wait_for_sink
-from zbroker.bridge.topic_writer import TopicWriter, describe_for_writing
+from zbroker.bridge.topic_writer import NAME_MAX, TopicWriter, describe_for_writing, sink_cluster
 from zbroker.bridge.zeromq.sinks import PubSink, PushSink, ReqSink
 from zbroker.bridge.zeromq.sources import PullSource, RepSource, SubSource
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.admin.partition_history import find_topic
+from zbroker.client.outcomes import OutcomeReports, Totals, reporting_outcomes
 from zbroker.client.topic_patterns import is_pattern, matches
 from zbroker.errors import ClientClosed, UnknownGroup, UnknownTopic, ZBrokerError
+from zbroker.protocol.messages import PartOutcomes
 
 LIBRARIES = {"mqtt": "paho", "parquet": "pyarrow", "sql": "sqlalchemy"}
 """The kinds of end that need the extra of the same name, and what that installs."""
@@ -41,12 +44,34 @@ def check_extras(settings: BridgeSettings) -> None:
 def run_bridge(job: BridgeRun) -> None:
     """Runs a bridge to its end, or until the job is stopped. Raises if it cannot go on."""
     settings = job.settings
-    with BatchClient(settings.servers, settings.timeout, key=settings.key) as admin, contextlib.suppress(Stopped):
+    with (
+        BatchClient(settings.servers, settings.timeout, key=settings.key) as admin,
+        _reporting(job),
+        contextlib.suppress(Stopped),
+    ):
         if settings.source.kind == "topic":
             with watching_source(job, admin):
                 _run_out_of_topics(job, admin)
         else:
             _run_into_topic(job, admin)
+
+
+@contextlib.contextmanager
+def _reporting(job: BridgeRun) -> Iterator[None]:
+    """Tells the nodes how many messages go to `--errors-to`, for the finding `bridge_failing`."""
+    settings = job.settings
+    if (topic := settings.errors_to) is None:
+        yield
+        return
+    name = (job.name or settings.group or f"to {settings.sink}")[:NAME_MAX]
+
+    def count() -> Totals:
+        failed = job.set_aside
+        return {(topic, name): PartOutcomes(name, taken=job.messages + failed, malformed=failed, error=job.last_error)}
+
+    servers, key = sink_cluster(settings)
+    with BatchClient(servers, settings.timeout, key=key) as client, reporting_outcomes(client, OutcomeReports(), count):
+        yield
 
 
 def _run_into_topic(job: BridgeRun, admin: BatchClient) -> None:

@@ -14,6 +14,7 @@ from zbroker.bridge.early_buffer import EarlyBuffer
 from zbroker.bridge.endpoint import TICK_S, BridgeError, BridgeRun, Stopped
 from zbroker.bridge.error_topic import ErrorTopic, Message
 from zbroker.bridge.refused_messages import RefusedMessages
+from zbroker.bridge.settings import BridgeSettings
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.producer.delivery import OnDelivery
 from zbroker.client.producer.producer import BUFFER_BYTES, TIMEOUT_MAX
@@ -27,6 +28,7 @@ from zbroker.errors import (
     ZBrokerError,
     is_schema_refusal,
 )
+from zbroker.security.keys import find_key
 from zbroker.units import parse_size
 
 CLIENT_ID = "zbroker-bridge"
@@ -58,6 +60,13 @@ def open_producer(
         max_block=TICK_S,
         client_id=f"{CLIENT_ID} {name[:NAME_MAX]}".rstrip(),
     )
+
+
+def sink_cluster(settings: BridgeSettings) -> tuple[str | None, str | None]:
+    """Returns the servers and the key of the cluster to which a bridge writes. It has the topic of `--errors-to`."""
+    key_file = find_key(settings.to_key) if settings.to_key else None
+    servers = settings.to_servers or (key_file and key_file.servers) or settings.servers
+    return servers, settings.key if settings.to_key is None else settings.to_key
 
 
 def describe_for_writing(admin: BatchClient, name: str) -> TopicDescription:

@@ -154,6 +154,8 @@ class ClusterDescription(msgspec.Struct, frozen=True):
     """The feature level that the cluster uses. Every node must support this level. None if no node answered."""
     origin: str = ""
     """The id of the original cluster, if this cluster was restored from a backup. Otherwise equal to `id`."""
+    has_unhealthy_finding: bool = False
+    """Whether a finding is unhealthy. Every user is told this, although only administrators get the `findings`."""
 
 
 class PartitionDescription(msgspec.Struct, frozen=True):

@@ -271,6 +271,9 @@ class MetadataReply(Message, tag_field="op", tag="metadata"):
     origin: Annotated[
         str, Meta(description="the id of the first cluster that it continues; empty if it was never restored")
     ] = ""
+    has_unhealthy_finding: Annotated[
+        bool, Meta(description="where findings were asked for: one is unhealthy, even if the user may not see it")
+    ] = False
 
 
 # Producing ---
@@ -1405,6 +1408,37 @@ class ServiceCopy(msgspec.Struct, omit_defaults=True, kw_only=True):
         return self.stop or self.state
 
 
+OUTCOME_ERROR_MAX = 400
+OUTCOME_PARTS_MAX = 25
+"""So many parts fit into the smallest frame."""
+
+
+class PartOutcomes(msgspec.Struct, omit_defaults=True, frozen=True):
+    """What a pipeline or a bridge has done with its records in one process, since its last report."""
+
+    name: Annotated[str, Meta(description="of the pipeline or the bridge", max_length=255)] = ""
+    taken: Annotated[Uint, Meta(description="input records, including those that have failed")] = 0
+    malformed: Annotated[Uint, Meta(description="records that were set aside for not fitting a type or a sink")] = 0
+    raised: Annotated[Uint, Meta(description="records and results that were set aside after another exception")] = 0
+    retried: Annotated[Uint, Meta(description="records that it has been given again")] = 0
+    is_typed: Annotated[bool, Meta(description="its functions get only records that fit a type")] = False
+    error: Annotated[str, Meta(description="why a record was set aside", max_length=OUTCOME_ERROR_MAX)] = ""
+
+
+class ReportOutcomes(Message, tag_field="op", tag="report_outcomes"):
+    """Tells a node how pipelines or a bridge fare, for its findings. Each node is told, at least every 10 seconds."""
+
+    topic: Annotated[TopicName, Meta(description="where they set records aside")] = ""
+    app: Annotated[str, Meta(description="needs the right on its group; empty for a bridge", max_length=255)] = ""
+    program: Annotated[Id, Meta(description="a hash of the app's source files")] = ""
+    is_first: Annotated[bool, Meta(description="a worker has started: the app's other programs are past")] = False
+    parts: Annotated[list[PartOutcomes], Meta(description="their counts", max_length=OUTCOME_PARTS_MAX)] = []
+
+
+class ReportOutcomesReply(Message, tag_field="op", tag="report_outcomes"):
+    """The node has the counts, in its memory."""
+
+
 class DescribeServices(Message, tag_field="op", tag="describe_services"):
     """Asks a node for the state of its services."""
 
@@ -1557,7 +1591,7 @@ Request = (
     | DescribeGroup | ListGroups | DeleteGroup | DescribeUsers | AlterUsers
     | ProduceIf | DeclareQueue | DeleteQueue | Work | DescribeQueue | ListJobs | AlterJobs
     | AddToTransaction | EndTransaction | ListTransactions | DescribeTransaction | AbortTransaction | DescribeProducers
-    | DescribeServices | RestartService | StopService | StartService
+    | DescribeServices | RestartService | StopService | StartService | ReportOutcomes
 )  # fmt: skip
 Reply = (
     HelloReply | MetadataReply | InitProducerIdReply | ProduceReply | RestoreRecordsReply
@@ -1571,5 +1605,5 @@ Reply = (
     | ProduceIfReply | DeclareQueueReply | DeleteQueueReply | WorkReply | DescribeQueueReply | ListJobsReply
     | AlterJobsReply | AddToTransactionReply | EndTransactionReply | ListTransactionsReply | DescribeTransactionReply
     | AbortTransactionReply | DescribeProducersReply | DescribeServicesReply | RestartServiceReply
-    | StopServiceReply | StartServiceReply | ErrorReply
+    | StopServiceReply | StartServiceReply | ReportOutcomesReply | ErrorReply
 )  # fmt: skip

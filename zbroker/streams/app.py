@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from datetime import datetime
 from functools import cache, partial
 from pathlib import Path
-from typing import Any, Literal, TypeVar, get_args
+from typing import Any, Literal, TypeVar, get_args, get_origin
 
 import msgspec
 
@@ -171,6 +171,7 @@ class App:
                 read_time,
                 time_field=field_name(time),
                 value_type=f"{_name_of(value_type)} from {_name_of(deserializer)}",
+                is_typed=(get_origin(value_type) or value_type) not in (Any, object, dict, list, str, bytes),
                 encoding=encoding_of(decode, deserializer),
             ),
         )

@@ -45,6 +45,8 @@ class Source(msgspec.Struct, frozen=True, eq=False):
     """The names of the type and the deserializer, to tell that the program has changed them."""
     encoding: str | None = None
     """`"json"` or `"msgpack"`, if `decode` assumes that encoding."""
+    is_typed: bool = False
+    """Whether `decode` checks a value's fields."""
 
 
 class Step(msgspec.Struct, frozen=True, eq=False):

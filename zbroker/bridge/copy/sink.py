@@ -28,7 +28,7 @@ from zbroker.bridge.copy.misfits import CopyMisfits
 from zbroker.bridge.copy.positions import CopyPosition
 from zbroker.bridge.endpoint import TICK_S, Away, BridgeError, BridgeRun, PositionsMoved, Sink
 from zbroker.bridge.resuming import find_open_topic
-from zbroker.bridge.topic_writer import describe_for_writing, open_producer, open_refused_messages
+from zbroker.bridge.topic_writer import describe_for_writing, open_producer, open_refused_messages, sink_cluster
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.admin.partition_history import PartitionHistory, find_topic
 from zbroker.client.lineage import Lineage
@@ -50,7 +50,6 @@ from zbroker.errors import (
     is_schema_refusal,
 )
 from zbroker.protocol import messages
-from zbroker.security.keys import find_key
 from zbroker.topics import TopicSettings, parse_setting
 
 COPIED_SETTINGS = ("cleanup", "max_batch")
@@ -76,11 +75,9 @@ class TopicSink(Sink):
 
     def __init__(self, job: BridgeRun, source: BatchClient) -> None:
         settings = job.settings
-        key_file = find_key(settings.to_key) if settings.to_key else None
         self._job = job
         self._source = source
-        self._servers = settings.to_servers or (key_file and key_file.servers) or settings.servers
-        self._key = settings.key if settings.to_key is None else settings.to_key
+        self._servers, self._key = sink_cluster(settings)
         self._admin = BatchClient(self._servers, settings.timeout, key=self._key)
         self._late_attempts = LateAttempts()
         self._open_producer()

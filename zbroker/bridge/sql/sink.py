@@ -333,7 +333,7 @@ class SqlSink(Sink):
         self._errors.forget(places)
         for place in places:
             self._refused.pop(place, None)
-        job.warn_seldom("misfit", f"{describe(places[0])} went to {job.settings.errors_to!r}: {batch.misfits[0][1]}")
+        job.note_set_aside(len(places), describe(places[0]), batch.misfits[0][1])
 
 
 def _listed(columns: dict[str, Column]) -> str:

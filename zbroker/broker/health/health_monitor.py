@@ -14,6 +14,7 @@ import msgspec
 from zbroker.broker.cluster.peer_connections import PeerConnections
 from zbroker.broker.health.disk_space import DiskSpace
 from zbroker.broker.health.disk_stalls import DiskStallDetector
+from zbroker.broker.health.failing_parts import FailingParts
 from zbroker.broker.health.limit_usage import LimitUsage
 from zbroker.broker.health.peer_clocks import PeerClocks
 from zbroker.broker.health.readiness import Readiness
@@ -85,6 +86,7 @@ class HealthMonitor:
         self.limit_usage = LimitUsage(settings.session_timeout)
         self.schema_violations = SchemaViolations()
         self.peer_clocks = PeerClocks()
+        self.failing_parts = FailingParts()
         self._settings = settings
         self._quorum = quorum
         self._peers = peers
@@ -111,7 +113,7 @@ class HealthMonitor:
         if not self.facts.waiting_for:  # else its metadata may be of the past
             controller = self._readiness.live_controller()
             starts = tuple((name, peer.incarnation) for name, peer in heard.items())
-            seen = (self._quorum.applied_offset, controller, starts)
+            seen = (self._quorum.applied_offset, controller, starts, self.facts.is_deployed)
             if seen != self._checked_at:  # a look at all partitions is for when something has changed
                 self._checked_at = seen
                 self._check_cluster(controller, handshakes)
@@ -178,7 +180,7 @@ class HealthMonitor:
         quorum = self._quorum
         facts = ClusterFacts(
             quorum.cluster_state, controller, self._settings.voters, handshakes,
-            quorum.voter_set.missing(list(handshakes)), self._readiness.quorum_loss_advice(),
+            quorum.voter_set.missing(list(handshakes)), self._readiness.quorum_loss_advice(), self.facts.is_deployed,
         )  # fmt: skip
         self._cluster_findings = run_checks(CLUSTER_CHECKS, facts)
         self._peers.topic_count = sum(not is_internal(each.name) for each in quorum.cluster_state.topics.values())

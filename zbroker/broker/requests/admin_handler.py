@@ -148,6 +148,12 @@ class AdminHandler:
         )  # fmt: skip
         self._reply(to, reply)
 
+    def report_outcomes(self, to: RequestContext, request: messages.ReportOutcomes, now: int, _wall: int) -> None:
+        """Takes the counts of pipelines or of a bridge. A topic that does not exist has no records to tell of."""
+        if request.topic in self._quorum.cluster_state.topic_ids:
+            self._health.failing_parts.add(request, now)
+        self._reply(to, messages.ReportOutcomesReply())
+
     def status(self, to: RequestContext, request: messages.Status, now: int, _wall: int) -> None:
         """Says how this node is."""
         replica_manager = self._replica_manager
@@ -253,8 +259,10 @@ class AdminHandler:
             reply.user, reply.cluster_keys = user.name, list(self._settings.cluster_keys)
         if request.topics is None and not request.include_findings:
             reply.settings = {f"topics.{name}": value for name, value in (state.topic_defaults or {}).items()}
+        findings = self._health.findings() if request.include_findings else []
+        reply.has_unhealthy_finding = any(finding.unhealthy for finding in findings)
         if request.include_findings and user.admin:  # findings name topics
-            reply.findings = self._health.findings()
+            reply.findings = findings
             reply.can_lose, reply.limited_by = self._health.tolerance()
             if own := state.nodes.get(self._settings.node):
                 reply.settings = own.cluster_settings

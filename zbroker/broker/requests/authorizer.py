@@ -194,6 +194,8 @@ class Authorizer:
             raise forbidden(user.name, "group", transactional_id)
         if isinstance(request, messages.AddToTransaction):
             self._check_additions(user, request)
+        if isinstance(request, messages.ReportOutcomes) and request.app and not may(user, "group", request.app):
+            raise forbidden(user.name, "group", request.app)
         if need == "known" or hasattr(request, "transactional_id"):
             return
         if need == "admin":

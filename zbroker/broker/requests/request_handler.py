@@ -213,6 +213,7 @@ class RequestHandler:
             messages.Status: Api("known", admin.status),
             messages.Metadata: Api("known", admin.metadata),
             messages.Stats: Api("read", admin.stats),
+            messages.ReportOutcomes: Api("write", admin.report_outcomes),
             messages.DescribeServices: Api("admin", services.describe),
             messages.RestartService: Api("admin", services.restart),
             # Changes of the cluster, which the controller decides ---

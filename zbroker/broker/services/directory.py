@@ -336,12 +336,14 @@ class ServiceDirectory:
         if self.host is None:
             return ServiceFacts()
         state = self._quorum.cluster_state
-        live = {self._settings.node, *self._peers.alive()}
+        heard = {self._settings.node, *self._peers.alive()}
+        live = set(heard)
         if has_controller:
             live.update(filter(state.is_up, state.nodes))
         stopped = {}
         if self._is_up(self._settings.node):  # or else it knows too little of the others
-            stopped = {service.name: service for service in self._running_nowhere(live)}
+            unseen = self._unseen(heard, has_controller=has_controller)
+            stopped = {each.name: each for each in self._running_nowhere(live) if unseen.isdisjoint(each.nodes)}
         self._nowhere_since = {name: self._nowhere_since.get(name, now) for name in stopped}
         failing = self.host.failing()
         failing_names = {failure.name for failure in failing}
@@ -356,7 +358,17 @@ class ServiceDirectory:
             outdated={node: report.outdated for node, report in reports.items()},
             wrong_file=self.host.wrong_file(),
             available=[node for node in sorted(live) if node not in state.drained],
+            stopped_by_owner=self._stops or (),
         )
+
+    def _unseen(self, heard: set[str], *, has_controller: bool) -> set[str]:
+        """Returns the nodes that may run services without this node's knowing.
+
+        Only a controller can say that a node is down. Without one, it may be this node that is cut off.
+        """
+        state = self._quorum.cluster_state
+        unheard = state.nodes.keys() - heard
+        return set(filter(state.is_up, unheard)) if has_controller else unheard
 
     def _declared(self, live: Collection[str]) -> Iterator[DeclaredService]:
         """Yields all entries. The cluster's file of a node that is down may be out of date, so it does not count."""

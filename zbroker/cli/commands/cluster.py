@@ -44,6 +44,7 @@ WAIT_PAUSE_S = 0.3
 PARTITIONS_MAX = 50
 """Unhealthy partitions that are listed. The others are only counted."""
 
+_HIDDEN_PROBLEM = "the cluster has a problem; run this command with an administrator's key to see which"
 _NUMBERS = ("clients", "leads", "keeps", "size", "free", "level")
 
 
@@ -83,8 +84,8 @@ def status(admin: Admin, watch: float | None, wait: float | None, as_json: bool)
 
     It shows how to fix each problem, and how many more machines the cluster can lose.
 
-    The exit status is 0 if the cluster is healthy: all nodes are up and answer, all replicas are in sync, and all
-    voters of the configuration vote. Otherwise it is 1.
+    The exit status is 0 if the cluster is healthy: all nodes are up and answer, all replicas are in sync, and no
+    finding is unhealthy. Otherwise it is 1. It is the same for every user, but only administrators see the findings.
     """
     check_exclusive(watch=watch, wait=wait)
     found = admin.cluster() if wait is None else _wait_until_well(admin, wait)
@@ -177,6 +178,8 @@ def _summary_lines(found: ClusterDescription) -> Iterator[str]:
     """The problems, each with the command that solves it, and what holds of the cluster as a whole."""
     problems = [(finding.sentence, finding.command) for finding in found.findings]
     problems += [(sentence, "") for sentence in unreachable_nodes(found).values()]
+    if found.has_unhealthy_finding and not found.findings:
+        problems.append((_HIDDEN_PROBLEM, ""))
     for sentence, command in problems:
         yield f"{click.style('!', fg='red', bold=True)} {escape_text(sentence)}"
         if command:
@@ -196,7 +199,9 @@ def unhealthy_reasons(found: ClusterDescription) -> list[str]:
     if found.controller is None:
         reasons.append("there is no controller")
     short = _count_partitions(found, lambda part: part.under_replicated or part.leader is None)
-    return [*reasons, f"{short} not in sync"] if short else reasons
+    if short:
+        reasons.append(f"{short} not in sync")
+    return reasons or ([_HIDDEN_PROBLEM] if found.has_unhealthy_finding else [])
 
 
 def _cluster_facts(found: ClusterDescription) -> list[tuple[str, str]]:

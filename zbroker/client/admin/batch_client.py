@@ -7,6 +7,7 @@ The header and the payload of each batch that is read are checked, and no record
 from __future__ import annotations
 
 import contextlib
+import copy
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import NamedTuple
@@ -21,6 +22,7 @@ from zbroker.client.admin.operations import (
     encode_settings,
     metadata,
     new_request_id,
+    optional_request,
 )
 from zbroker.client.admin.requests import AdminRequest, AdminRequests, GroupCoordinator, QueueCoordinator, Target
 from zbroker.client.admin.right_probes import PROBE_PASSED, manage_probe, read_probes, refused_topics, write_probe
@@ -180,6 +182,10 @@ class BatchClient(Admin):
         """Stops a service as `stop_service` does, even if no node's file has its entry yet."""
         self._run(service_operations.restore_stop(name, self._timeout))
 
+    def report_outcomes(self, reports: Sequence[messages.ReportOutcomes]) -> None:
+        """Sends reports to each node that is up, once. A node that is slow, or too old for them, goes without."""
+        self._run(_tell_all_nodes(reports))
+
     def users_version(self) -> int:
         """Returns how many requests have changed the cluster's users."""
         return self._run(ask(messages.DescribeUsers(), messages.DescribeUsersReply)).version
@@ -337,6 +343,11 @@ def submit(
     received: list[Body] = []
     request = AdminRequest(message, target, body=body, on_body=received.append)
     requests.submit(request, lambda outcome: on_reply(outcome, received[0]), timeout, now)
+
+
+def _tell_all_nodes(requests: Sequence[messages.Request]) -> Operation[None]:
+    nodes = (yield from metadata([])).nodes
+    yield [optional_request(copy.copy(request), node) for node in nodes if node.alive for request in requests]
 
 
 def read_batches(

@@ -266,6 +266,7 @@ def cluster_description(reply: messages.MetadataReply, statuses: Mapping[str, Re
         findings=tuple(Finding(**msgspec.structs.asdict(each)) for each in reply.findings),
         topics=sum(not is_internal(topic.name) for topic in reply.topics), feature_level=max(levels, default=None),
         origin=reply.origin or reply.cluster_id,
+        has_unhealthy_finding=reply.has_unhealthy_finding or any(each.unhealthy for each in reply.findings),
     )  # fmt: skip
 
 

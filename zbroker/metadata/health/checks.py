@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
+from zbroker.metadata.health.app_checks import app_failing, app_not_running, bridge_failing
 from zbroker.metadata.health.cluster_checks import (
     ClusterFacts,
     files_differ,
@@ -135,6 +136,15 @@ NODE_CHECKS = (
     Check("queue_lost_jobs", False, "in the last day, a queue found records of its jobs gone", queue_lost_jobs),
     Check("limit_used_up", False, "users have nearly or wholly used up a limit that they share", limit_used_up),
     Check("clocks_differ", False, "two nodes' clocks differ by more than a minute", clocks_differ),
+    Check(
+        "app_failing",
+        True,
+        "a pipeline of a stream app sets most records aside, or its functions keep raising",
+        app_failing,
+        quotes_data=True,
+    ),
+    Check("app_not_running", True, "an interrupted deployment has left a stream app stopped", app_not_running),
+    Check("bridge_failing", True, "a bridge sets most records aside", bridge_failing, quotes_data=True),
     Check("app_drops_late", False, "a stream app keeps dropping records as late", app_drops_late),
     Check("long_transaction", False, "a transaction has held readers back for 10 s or more", long_transaction),
     Check(

@@ -15,7 +15,7 @@ from zbroker.metadata import cluster_settings
 from zbroker.metadata.controller.log_comparison import waiting_for
 from zbroker.metadata.controller.node_removal import topics_on
 from zbroker.metadata.controller.voters import missing_voters
-from zbroker.metadata.health.problem import Problem
+from zbroker.metadata.health.problem import DEPLOY, Problem
 from zbroker.metadata.state import ClusterState
 from zbroker.protocol.peer_messages import Handshake
 from zbroker.topics import is_internal
@@ -37,6 +37,7 @@ class ClusterFacts(NamedTuple):
         handshakes: the last handshake of each other node that answers now.
         unheard_voters: the voters that do not answer, if the others are too few to elect a controller.
         quorum_loss_advice: what to do in that case, and the command if there is one.
+        is_deployed: as in `NodeFacts`.
     """
 
     state: ClusterState
@@ -45,6 +46,7 @@ class ClusterFacts(NamedTuple):
     handshakes: Mapping[str, Handshake]
     unheard_voters: Collection[str] = ()
     quorum_loss_advice: tuple[str, str] = ("", "")
+    is_deployed: bool = False
 
 
 WHY_DOWN = {
@@ -187,10 +189,13 @@ def files_differ(facts: ClusterFacts) -> Iterator[Problem]:
         found.append(f"{key} is {', '.join(values)}")
     if found:
         more = f"; and {len(found) - MAX_KEYS_SHOWN} more" if len(found) > MAX_KEYS_SHOWN else ""
+        advice = "Make them the same, and restart the nodes whose file was changed"
+        if facts.is_deployed:
+            advice = "Deploy again, while all machines are up"
         yield Problem(
             "",
-            f"the nodes' files differ under `cluster:`: {'; '.join(found[:MAX_KEYS_SHOWN])}{more}. Make "
-            f"them the same, and restart the nodes whose file was changed{until}",
+            f"the nodes' files differ under `cluster:`: {'; '.join(found[:MAX_KEYS_SHOWN])}{more}. {advice}{until}",
+            DEPLOY if facts.is_deployed else "",
         )
 
 

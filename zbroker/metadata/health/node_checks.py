@@ -5,14 +5,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from itertools import groupby, islice
 from typing import NamedTuple
 
 import msgspec
 
 from zbroker.log import set_aside
-from zbroker.metadata.health.problem import Problem
+from zbroker.metadata.health.problem import DEPLOY, Problem
 from zbroker.metadata.health.queue_report import HeldPartition, QueueReport
 from zbroker.metadata.health.service_checks import ServiceFacts
 from zbroker.topics import is_internal
@@ -87,6 +87,16 @@ class TopicViolations(NamedTuple):
     writers: list[WriterViolations]
 
 
+class FailingPart(NamedTuple):
+    """A pipeline of an app, or a bridge without one, that sets records aside in a topic."""
+
+    app: str
+    name: str
+    topic: str
+    fails_mostly: bool
+    error: str
+
+
 class NodeFacts(msgspec.Struct, kw_only=True):
     """What a node knows about itself. The parts of the broker that learn these facts keep them up to date.
 
@@ -120,6 +130,9 @@ class NodeFacts(msgspec.Struct, kw_only=True):
         services: what is wrong with services.
         clock_leads: by how many ms each other node's clock is at least ahead of this node's clock.
         dropping_apps: the apps that keep reporting to this node that they drop late records.
+        failing_parts: the pipelines and bridges that do not do their job, sorted.
+        is_deployed: `zbroker cluster deploy` has installed the node, so its files are not edited on its machine.
+        apps_left_stopped: the services of apps that an interrupted deployment has taken out of the node's files.
     """
 
     node: str
@@ -150,6 +163,9 @@ class NodeFacts(msgspec.Struct, kw_only=True):
     services: ServiceFacts = ServiceFacts()
     clock_leads: dict[str, int] = {}
     dropping_apps: list[str] = []
+    failing_parts: list[FailingPart] = []
+    is_deployed: bool = False
+    apps_left_stopped: Sequence[str] = ()
 
 
 def not_serving(facts: NodeFacts) -> Iterator[Problem]:
@@ -244,11 +260,15 @@ def _topics(number: int) -> str:
 
 def never_there(facts: NodeFacts) -> Iterator[Problem]:
     """Nodes that were never started, or cannot be reached at the address in the files."""
+    advice = "start it, correct its address, or remove it from the file"
+    if facts.is_deployed:
+        advice = "start its machine, or correct or remove its entry in the plant's folder. Then deploy again"
     for node, found in sorted(facts.never_joined.items()):
         yield Problem(
             node,
-            f"{node} is listed in the file of {facts.node}, but is not in the cluster: start it, correct its address, "
-            "or remove it from the file" + (f" ({found})" if found else ""),
+            f"{node} is listed in the file of {facts.node}, but is not in the cluster: {advice}"
+            + (f" ({found})" if found else ""),
+            DEPLOY if facts.is_deployed else "",
         )
 
 
@@ -379,8 +399,9 @@ def wrong_address(facts: NodeFacts) -> Iterator[Problem]:
     """Addresses in the files that lead to another node than the named one."""
     for node, seekers in sorted(facts.misdirected.items()):
         who = ", ".join(sorted(seekers))
+        where = "the plant's folder, and deploy again" if facts.is_deployed else f"the file of {who}"
         yield Problem(
             node,
-            f"{who} looks for {node} at an address where {facts.node} is: correct the address of {node} "
-            f"in the file of {who}",
+            f"{who} looks for {node} at an address where {facts.node} is: correct the address of {node} in {where}",
+            DEPLOY if facts.is_deployed else "",
         )

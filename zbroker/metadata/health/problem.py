@@ -4,6 +4,9 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+DEPLOY = "zbroker cluster deploy FOLDER"
+"""The remedy for wrong files on nodes that were deployed, since the next deployment would undo an edit there."""
+
 
 class Problem(NamedTuple):
     """A problem that a health check has found.

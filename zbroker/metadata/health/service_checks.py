@@ -13,7 +13,7 @@ import msgspec
 
 from zbroker._util.service_reports import FAILING_WINDOW_S
 from zbroker._util.text import command_line
-from zbroker.metadata.health.problem import Problem
+from zbroker.metadata.health.problem import DEPLOY, Problem
 from zbroker.protocol.peer_messages import DeclaredService
 
 WAITING_MAX_S = 300
@@ -41,6 +41,7 @@ class ServiceFacts(msgspec.Struct, frozen=True):
         contents, outdated: these fields of each live node's `ServiceReport`.
         wrong_file: this node's file, if its last reload was refused.
         available: the live nodes that are not drained.
+        stopped_by_owner: the names of the services that an operator has stopped.
     """
 
     failing: Sequence[FailingService] = ()
@@ -52,11 +53,21 @@ class ServiceFacts(msgspec.Struct, frozen=True):
     available: Sequence[str] = ()
     contents: Mapping[str, Mapping[str, Mapping[str, str]]] = {}
     outdated: Mapping[str, Sequence[str]] = {}
+    stopped_by_owner: Sequence[str] = ()
 
 
 class _Facts(Protocol):
     node: str
     services: ServiceFacts
+    is_deployed: bool
+    apps_left_stopped: Sequence[str]
+
+
+def _with_advice(facts: _Facts, subject: str, what: str, by_hand: str, command: str = "") -> Problem:
+    """Returns a problem of the nodes' files. `by_hand` and `command` are for nodes that were not deployed."""
+    if facts.is_deployed:
+        return Problem(subject, f"{what}. Deploy again", DEPLOY)
+    return Problem(subject, f"{what}. {by_hand}", command)
 
 
 def service_failing(facts: _Facts) -> Iterator[Problem]:
@@ -98,32 +109,37 @@ def service_waiting(facts: _Facts) -> Iterator[Problem]:
 def service_not_running(facts: _Facts) -> Iterator[Problem]:
     """Yields the services that run nowhere."""
     for service in facts.services.stopped:
+        if service.name in facts.apps_left_stopped:
+            continue  # `app_not_running` names the cause
         nodes = ", ".join(service.nodes)
+        what = f"the service {service.name} runs nowhere"
         if not any(node in facts.services.available for node in service.nodes):
             why = f"its nodes ({nodes}) are down{' or drained' if service.one_of else ''}. Bring one of them back"
+            problem = Problem(service.name, f"{what}: {why}")
         elif service.one_of and any(service in facts.services.files.get(node, ()) for node in service.nodes):
             why = (
                 "no controller has chosen a node for it. That needs a majority of the voters, all of them upgraded "
                 "and answering promptly"
             )
+            problem = Problem(service.name, f"{what}: {why}")
         else:
-            why = f"the files of its nodes ({nodes}) do not have it. Copy the cluster's file there, and reload"
-        sentence = f"the service {service.name} runs nowhere: {why}"
-        yield Problem(service.name, sentence, is_warning=service.is_scheduled)
+            why = f"the files of its nodes ({nodes}) do not have it"
+            problem = _with_advice(facts, service.name, f"{what}: {why}", "Copy the cluster's file there, and reload")
+        yield problem._replace(is_warning=service.is_scheduled)
 
 
 def services_differ(facts: _Facts) -> Iterator[Problem]:
     """Yields the services that differ between the nodes or from their files, each with the first thing to correct."""
     services = facts.services
     for name in sorted({service.name for declared in services.files.values() for service in declared}):
-        if problem := _entries_differ(services, name) or _contents_differ(services, name) or _outdated(services, name):
+        if problem := _entries_differ(facts, name) or _contents_differ(facts, name) or _outdated(facts, name):
             yield problem
 
 
-def _entries_differ(facts: ServiceFacts, name: str) -> Problem | None:
+def _entries_differ(facts: _Facts, name: str) -> Problem | None:
     versions: dict[str, list[str]] = {}
     commands: dict[str, int] = {}
-    for node, services in facts.files.items():
+    for node, services in facts.services.files.items():
         version = "left out"
         for service in services:
             if service.name == name and service.is_shared:
@@ -134,36 +150,39 @@ def _entries_differ(facts: ServiceFacts, name: str) -> Problem | None:
     if len(versions) == 1:
         return None
     found = "; ".join(f"{version} on {' and '.join(nodes)}" for version, nodes in versions.items())
-    return Problem(
-        name, f"the nodes' files differ in the service {name}: {found}. Make them the same, and reload those nodes"
-    )
+    what = f"the nodes' files differ in the service {name}: {found}"
+    return _with_advice(facts, name, what, "Make them the same, and reload those nodes")
 
 
-def _contents_differ(facts: ServiceFacts, name: str) -> Problem | None:
+def _contents_differ(facts: _Facts, name: str) -> Problem | None:
     parts: dict[str, dict[str, list[str]]] = {}
-    for node, contents in facts.contents.items():
+    for node, contents in facts.services.contents.items():
         for part, fingerprint in contents.get(name, {}).items():
             parts.setdefault(part, {}).setdefault(fingerprint, []).append(node)
     for part, versions in sorted(parts.items()):
         if len(versions) > 1:
             found = "; another on ".join(" and ".join(nodes) for nodes in versions.values())
-            return Problem(
+            return _with_advice(
+                facts,
                 name,
                 f"the {part.partition(' ')[0]} of the service {name} differs between the nodes, or is missing on some: "
-                f"one version on {found}. Deploy the plant, or copy the files, reload and restart the service. If the "
-                "difference is intended, move the entry into each node's own file",
+                f"one version on {found}",
+                "Copy the files, reload and restart the service. If the difference is intended, move the entry into "
+                "each node's own file",
             )
     return None
 
 
-def _outdated(facts: ServiceFacts, name: str) -> Problem | None:
-    nodes = [node for node, names in facts.outdated.items() if name in names]
+def _outdated(facts: _Facts, name: str) -> Problem | None:
+    nodes = [node for node, names in facts.services.outdated.items() if name in names]
     if not nodes:
         return None
-    return Problem(
+    return _with_advice(
+        facts,
         name,
         f"the program or the env_file of the service {name} has changed since the service started on "
-        f"{' and '.join(nodes)}. Restart the service; if it is a stream app, stop it and start it",
+        f"{' and '.join(nodes)}",
+        "Restart the service; if it is a stream app, stop it and start it",
         command_line("service restart", name),
     )
 
@@ -171,9 +190,11 @@ def _outdated(facts: ServiceFacts, name: str) -> Problem | None:
 def services_not_reloaded(facts: _Facts) -> Iterator[Problem]:
     """Yields this node if its last reload was refused."""
     if facts.services.wrong_file:
-        yield Problem(
+        yield _with_advice(
+            facts,
             facts.node,
             f"the files of {facts.node} have a mistake, so its services run as before, and the node may not start "
-            "again. Correct the mistake on that machine, and reload",
+            "again",
+            "Correct the mistake on that machine, and reload",
             command_line("config check", facts.services.wrong_file),
         )

@@ -32,6 +32,11 @@ def describe_failure(origin: Origin, error: Exception) -> str:
     ).decode()
 
 
+def describe_error(origin: Origin, error: Exception) -> str:
+    """Returns an exception's type and cause, without the record."""
+    return f"{type(error).__name__}: {describe_cause(origin, error)}"
+
+
 def describe_cause(origin: Origin, error: Exception) -> str:
     """An exception's text, with what it leaves out."""
     text = str(error)
@@ -47,14 +52,14 @@ def describe_cause(origin: Origin, error: Exception) -> str:
         )
     if records := _combined(origin):
         text = f"the aggregate of {records} records of this key, from this one on, does not fit its window: {text}"
-    own = [frame for frame in traceback.extract_tb(error.__traceback__) if not _is_library(frame.filename)]
+    own = [frame for frame in traceback.extract_tb(error.__traceback__) if not is_library(frame.filename)]
     line = [f"in {frame.name}, {_FOLDERS.sub('', frame.filename)}, line {frame.lineno}" for frame in own[-1:]]
     return ", ".join(
         [text[:CAUSE_MAX], *(str(note)[:VALUE_MAX] for note in getattr(error, "__notes__", ())[-1:]), *line]
     )
 
 
-def _is_library(path: str) -> bool:
+def is_library(path: str) -> bool:
     """Returns whether a file belongs to Python or to a package, which may be installed outside the environment."""
     return path.startswith(_LIBRARIES) or _INSTALLED.search(path) is not None
 

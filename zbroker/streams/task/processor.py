@@ -23,13 +23,13 @@ from zbroker.streams.codec import Partial
 from zbroker.streams.events import END_OF_TIME, NO_TIME, Events, EventsFailed, Origin
 from zbroker.streams.operators.base import Halt, Job
 from zbroker.streams.state_store import Changes, StateStore
-from zbroker.streams.task.causes import describe_failure
+from zbroker.streams.task.causes import describe_error, describe_failure
 from zbroker.streams.task.clock_names import sender_name
 from zbroker.streams.task.input import NO_VALUE, Input
 from zbroker.streams.task.operator_tree import OperatorTree
 from zbroker.streams.task.outbox import Outputs
 from zbroker.streams.task.placement import Placement
-from zbroker.streams.task.progress import NO_GOAL, PartitionEnd, Progress, Rest, Skip, TaskSettings, failure
+from zbroker.streams.task.progress import NO_GOAL, Outcomes, PartitionEnd, Progress, Rest, Skip, TaskSettings, failure
 from zbroker.streams.task.scheduler import Host
 from zbroker.streams.task.sink import Sink
 from zbroker.streams.task.watermarks import Marker, Watermarks
@@ -86,7 +86,7 @@ class Processor:
 
     def __init__(
         self, stage: Stage, task: int, host: Host, settings: TaskSettings, *, progress: Progress, inputs: list[Input],
-        store: StateStore, sink: Sink, commit_bytes: int, placement: Placement, halt: Halt,
+        store: StateStore, sink: Sink, commit_bytes: int, placement: Placement, halt: Halt, outcomes: Outcomes,
     ) -> None:  # fmt: skip
         self.store, self.first_format = store, progress.first_format
         self._warned: set[str] = set()
@@ -119,6 +119,11 @@ class Processor:
         """The most records, and the most windows, of one transaction."""
         self._errors: dict[Origin, Exception] = {}
         self._set_aside: dict[Origin, Exception] = {}
+        self._malformed: set[Origin] = set()
+        """Those of `_set_aside` that could not be decoded."""
+        self._outcomes = outcomes
+        self._from_sources = 0
+        """The records that this attempt has taken from the application's topics."""
         self._attempts = 0
         self._ends_here = False
         self.last_late = ""
@@ -173,6 +178,7 @@ class Processor:
         self.store.rollback()
         self._sink.clear()
         self._set_aside.clear()
+        self._malformed.clear()
         self._idle_marker_at.clear()
         for source in self._inputs:
             source.rewind()
@@ -180,6 +186,7 @@ class Processor:
 
     def _attempt(self, *, reads: bool) -> Transaction | None:
         self._ends_here = False
+        self._from_sources = 0
         taken = self._read() if reads else 0
         record = self._last_origin
         closed, finished = self._advance(0 if taken == self._limit == 1 else min(self._limit, self._due.size))
@@ -215,6 +222,7 @@ class Processor:
         counts.state_keys, counts.state_bytes = counts.state_keys + keys, counts.state_bytes + size
         counts.processed += taken
         progress.operator_watermarks, progress.finished = self.tree.watermarks(), finished
+        self._count_outcomes()
         if self._set_aside:
             progress.skipped = [name for name in progress.skipped if name not in map(str, self._set_aside)]
             progress.error = describe_failure(*self._set_aside.popitem())
@@ -222,6 +230,17 @@ class Processor:
         self.clock_moved = False
         for source in self._inputs:
             source.accept()
+
+    def _count_outcomes(self) -> None:
+        outcomes = self._outcomes
+        raised = [origin for origin in self._set_aside if origin not in self._malformed]
+        if self._set_aside:
+            origin = raised[-1] if raised else next(reversed(self._set_aside))
+            outcomes.error = describe_error(origin, self._set_aside[origin])
+        outcomes.taken += self._from_sources
+        outcomes.malformed += len(self._malformed)
+        outcomes.raised += len(raised)
+        self._malformed.clear()
 
     # Records ---
 
@@ -242,6 +261,8 @@ class Processor:
             source, events = self._oldest(readable, min(self._slice.size, self._limit - taken))
             count = self._process(source, events)
             taken += count
+            if source.planned.source is not None:
+                self._from_sources += count
             before, now = now, clock()
             self._slice.measured(count, now - before)
             is_full = taken >= self._limit or self._sink.size > self._commit_bytes // 2
@@ -304,6 +325,8 @@ class Processor:
         if self.set_aside(origin, None, self._errors[origin]):
             source.take(1)
             self._ends_here = decoded
+            if not decoded:
+                self._malformed.add(origin)
             return 1
         self.error = self._failure(origin, self._errors[origin], Skip("input", source.name, source.offset + 1))
         self._ends_here = True

@@ -193,6 +193,16 @@ class Counts(msgspec.Struct, array_like=True):
     state_bytes: int = 0
 
 
+class Outcomes(msgspec.Struct):
+    """The records of one pipeline since its worker has started. The fields are those of `messages.PartOutcomes`."""
+
+    taken: int = 0
+    malformed: int = 0
+    raised: int = 0
+    retried: int = 0
+    error: str = ""
+
+
 class RateMeter:
     """Measures `Progress.rate` between commits that are at least a second apart."""
 

@@ -23,7 +23,7 @@ from zbroker.schemas.checker import checker_of
 from zbroker.schemas.encodings import check_encoding, contradicts
 from zbroker.streams.codec import Partial, new_packer, unpack
 from zbroker.streams.events import NO_TIME, Events, EventsFailed, Origin, apply
-from zbroker.streams.task.causes import describe_cause
+from zbroker.streams.task.causes import describe_error
 from zbroker.streams.task.outbox import Outputs
 from zbroker.streams.task.partition import max_batch
 from zbroker.streams.task.progress import FORMAT, Progress
@@ -128,7 +128,7 @@ class Sink:
             value = _unpacked(origin.value) if origin.packed and origin.value else origin.value
         if type(value) is Partial:  # it no longer has its records, and the error says so
             value = None
-        text = f"{type(error).__name__}: {describe_cause(origin, error)}"[:ERROR_TEXT_MAX].encode(errors="replace")
+        text = describe_error(origin, error)[:ERROR_TEXT_MAX].encode(errors="replace")
         headers, encoded = (*_place_headers(origin), ("zbroker.error", text)), _readable(value)
         room = max(0, min(self._limits[topic], DEAD_LETTER_MAX) - len(_encode((origin.key, headers))) - 2 * HEADER_SIZE)
         if encoded is not None and len(encoded) > room:

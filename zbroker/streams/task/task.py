@@ -43,6 +43,7 @@ from zbroker.streams.task.progress import (
     Goal,
     InputClock,
     Offsets,
+    Outcomes,
     Place,
     Position,
     Progress,
@@ -113,6 +114,7 @@ class Task:
         app: Sequence[Pipeline],
         halt: Halt,
         processed: ProcessedInputs,
+        outcomes: Outcomes,
     ) -> None:
         """`starts` says by topic id where a new task begins; other partitions begin at their first record."""
         self.stage, self.number = stage, number
@@ -138,6 +140,7 @@ class Task:
         """What has gone wrong beside the work."""
         self._halt = halt
         self._processed = processed
+        self._outcomes = outcomes
         self._table_writers = [TableWriter(self.scheduler, writer) for writer in table_writers(app, stage)]
         self._awaited_writer = "", inf
         self._fills_table = any(stage.pipeline in table_writers(app, other) for one in app for other in one.stages)
@@ -305,6 +308,7 @@ class Task:
             self.stage, self.number, self._host, self._settings, progress=progress, inputs=self.inputs,
             store=StateStore(state, self.memory // 2), commit_bytes=commit_bytes,
             sink=Sink(self.stage, self.number, outputs, progress), placement=self._placement, halt=self._halt,
+            outcomes=self._outcomes,
         )  # fmt: skip
         progress.stopped, progress.skip, progress.waiting = False, None, ""
         pipeline = self.stage.pipeline

@@ -12,7 +12,7 @@ from zbroker.streams.operators.base import Halt
 from zbroker.streams.task.commit_log import read_progress
 from zbroker.streams.task.partition import RemotePartition, partitions_of
 from zbroker.streams.task.processed_inputs import ProcessedInputs
-from zbroker.streams.task.progress import Goal, Offsets, TaskSettings
+from zbroker.streams.task.progress import Goal, Offsets, Outcomes, TaskSettings
 from zbroker.streams.task.scheduler import Host, Scheduler
 from zbroker.streams.task.task import WARN_INTERVAL, Task, goal_of
 from zbroker.streams.topology import Pipeline
@@ -31,6 +31,7 @@ class TaskManager:
     Attributes:
         error: the first failure of a task. All other tasks stop then.
         halt: for other threads, which set it before they have `stop` called.
+        outcomes: by the pipeline's name.
     """
 
     def __init__(
@@ -41,6 +42,7 @@ class TaskManager:
         self.error: AppFailed | None = None
         self.stopping = False
         self.halt = Halt()
+        self.outcomes = {pipeline.name: Outcomes() for pipeline in pipelines}
         self._pipelines, self._host, self._settings, self._starts = pipelines, host, settings, starts
         self._stages = {stage.commit_log: stage for pipeline in pipelines for stage in pipeline.stages}
         self._assigned: Collection[TaskId] = ()
@@ -96,8 +98,9 @@ class TaskManager:
             stage = self._stages[task_id[0]]
             starts = self._starts.get(stage.pipeline.name, {})
             self.tasks[task_id] = Task(
-                stage, task_id[1], self._host, self._settings, starts, self._pipelines, self.halt, self._processed
-            )
+                stage, task_id[1], self._host, self._settings, starts, self._pipelines, self.halt, self._processed,
+                self.outcomes[stage.pipeline.name],
+            )  # fmt: skip
         if self._scheduler.wake_at <= now:
             self._scheduler.step()
         for task_id, task in list(self.tasks.items()):

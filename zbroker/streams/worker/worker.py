@@ -13,12 +13,15 @@ import msgspec
 from zbroker._util.forks import exit_if_forked
 from zbroker.client.admin.batch_client import StreamsClient
 from zbroker.client.consumer.consumer import Consumer
+from zbroker.client.outcomes import OutcomeReports, Totals, reporting_outcomes
+from zbroker.protocol.messages import PartOutcomes
 from zbroker.streams.task.progress import TaskSettings
 from zbroker.streams.task.task_manager import TaskManager
 from zbroker.streams.topology import Pipeline
 from zbroker.streams.worker.host import ClusterHost, log
 from zbroker.streams.worker.lag_reporter import LagReporter
 from zbroker.streams.worker.membership import Membership
+from zbroker.streams.worker.program import program_digest
 from zbroker.streams.worker.registry import check_program, register
 from zbroker.streams.worker.stuck import StuckWatch
 from zbroker.units import Address
@@ -49,6 +52,19 @@ def check_start(pipelines: list[Pipeline], servers: str | None, key: str | None)
         check_program(ClusterHost(client), pipelines)
 
 
+def totals(pipelines: list[Pipeline], manager: TaskManager) -> Totals:
+    """Returns the counts of the pipelines that set records aside. Any other pipeline stops at its first failure."""
+    return {
+        (pipeline.on_error, pipeline.name): PartOutcomes(
+            name=pipeline.name,
+            is_typed=all(source.is_typed for source in pipeline.sources if not source.is_table),
+            **msgspec.structs.asdict(manager.outcomes[pipeline.name]),
+        )
+        for pipeline in pipelines
+        if pipeline.on_error
+    }
+
+
 class Worker:
     """Connects a `TaskManager` to the cluster. Making a worker checks the app, and creates its internal topics."""
 
@@ -68,6 +84,9 @@ class Worker:
             resources.callback(self._manager.close)
             self._lag_reporter = LagReporter(pipelines, host, self._manager)
             resources.callback(self._lag_reporter.close)
+            if any(pipeline.on_error for pipeline in pipelines):
+                reports = OutcomeReports(self._app, program_digest(pipelines))
+                resources.enter_context(reporting_outcomes(client, reports, partial(totals, pipelines, self._manager)))
             if settings.http is not None:
                 from zbroker.streams.worker.metrics import serve_metrics
 

@@ -1,0 +1,139 @@
+"""The findings for apps and bridges that do not do their job, in simulated time."""
+
+import pytest
+from simulation.scenario import Scenario
+
+from zbroker.broker.health import failing_parts
+from zbroker.broker.health.failing_parts import FailingParts
+from zbroker.client.outcomes import OutcomeReports
+from zbroker.metadata.health.checks import NODE_CHECKS, run_checks, without_data
+from zbroker.metadata.health.node_checks import FailingPart, NodeFacts
+from zbroker.metadata.health.service_checks import ServiceFacts
+from zbroker.protocol import messages as m
+from zbroker.protocol.peer_messages import DeclaredService
+
+
+def report(program="1", *, app="ovens", name="alarms", is_first=False, is_typed=True, **counts):
+    part = m.PartOutcomes(name, is_typed=is_typed, **counts)
+    return m.ReportOutcomes(topic="rejected", app=app, program=program, is_first=is_first, parts=[part])
+
+
+def failing_seconds(counts_at, seconds=200):
+    """Returns the seconds in which a part fails. `counts_at` gives the report of each second."""
+    parts = FailingParts()
+    seen = []
+    for second in range(seconds):
+        parts.add(report(**counts_at(second)), second * 1000)
+        if parts.failing(second * 1000):
+            seen.append(second)
+    return seen
+
+
+CASES = {
+    "all are malformed": (lambda s: {"taken": 5, "malformed": 5}, range(200)),
+    "all are malformed, and rare": (lambda s: {"taken": 1, "malformed": 1} if s % 10 == 0 else {}, range(40, 200)),
+    "a sender is wrong for a while": (lambda s: {"taken": 10, "malformed": 10 * (50 <= s < 100)}, range(55, 122)),
+    "one in ten is malformed": (lambda s: {"taken": 10, "malformed": 1}, []),
+    "a burst of malformed records": (lambda s: {"taken": 20, "malformed": 20 * (s == 50)}, []),
+    "four are malformed, and nothing else comes": (lambda s: {"taken": 1, "malformed": 1} if s < 4 else {}, []),
+    "a rare branch raises": (lambda s: {"taken": 1000, "raised": int(s in (10, 60, 90))}, range(90, 200)),
+    "two exceptions": (lambda s: {"taken": 1000, "raised": int(s in (10, 60))}, []),
+    "a few untyped records raise": (lambda s: {"taken": 9, "raised": int(s < 9), "is_typed": False}, []),
+    "untyped records keep raising": (lambda s: {"taken": 9, "raised": 1, "is_typed": False}, range(9, 200)),
+    "a retry succeeds": (lambda s: {"taken": 9, "raised": 3 * (s == 0), "retried": 3 * (s == 70)}, range(70)),
+    "a retry fails again": (
+        lambda s: {"taken": 9, "raised": {0: 4, 70: 3, 71: 1}.get(s, 0), "retried": {70: 3, 71: 1}.get(s, 0)},
+        range(200),
+    ),
+    "a restart": (lambda s: {"taken": 9, "raised": 3 * (s == 0), "is_first": s == 70}, range(200)),
+    "a correction": (lambda s: {"raised": 3 * (s == 0), "is_first": s == 70, "program": str(s >= 70)}, range(70)),
+}
+
+
+@pytest.mark.parametrize("case", CASES)
+def test_when_a_part_fails(case):
+    counts_at, expected = CASES[case]
+    assert failing_seconds(counts_at) == list(expected)
+
+
+def test_a_pipeline_is_counted_over_all_its_workers_and_apart_from_other_pipelines():
+    parts = FailingParts()
+    for now in range(0, 20_000, 1000):
+        parts.add(report(taken=9), now)
+        parts.add(report(taken=3, malformed=3), now + 1)
+        parts.add(report(name="averages", taken=3, malformed=3), now + 2)
+    assert [part.name for part in parts.failing(20_000)] == ["averages"]
+
+
+def test_a_failure_ends_when_the_app_is_stopped_or_has_not_failed_for_a_day():
+    parts = FailingParts()
+    parts.add(report(raised=3), 0)
+    parts.add(report(), failing_parts.QUIET_MS - 1)
+    assert parts.failing(failing_parts.QUIET_MS)
+    parts.add(report(), failing_parts.QUIET_MS)
+    assert not parts.failing(failing_parts.QUIET_MS)
+    parts.add(report(raised=3), failing_parts.QUIET_MS)
+    assert not parts.failing(failing_parts.QUIET_MS + failing_parts.UNHEARD_MS)
+
+
+def test_a_process_reports_what_is_new_and_seldom_that_nothing_is():
+    reports = OutcomeReports("ovens", "1")
+
+    def send(now, **counts):
+        totals = {("rejected", "alarms"): m.PartOutcomes("alarms", error="why", **counts)}
+        if due := reports.due(totals, now):
+            reports.on_sent(totals, now)
+        return [(one.is_first, part.taken, part.raised, part.error) for one in due for part in one.parts]
+
+    assert send(0, taken=5, raised=1) == [(True, 5, 1, "why")]
+    assert send(1, taken=7, raised=1) == [(False, 2, 0, "")]
+    assert send(2, taken=7, raised=1) == []
+    assert send(11, taken=7, raised=1) == [(False, 0, 0, "")]
+
+
+def test_a_report_makes_the_cluster_unhealthy_and_names_the_remedy():
+    site = Scenario(nodes=1)
+    site.admin.create_topic("rejected")
+    site.admin.call(report(taken=9, raised=3, error="AttributeError: secret"))
+    site.admin.call(report(app="", name="archive", taken=9, malformed=9, error="secret"))
+    site.cluster.run(2)
+    reply = site.admin.call(m.Metadata(include_findings=True))
+    assert [(one.code, one.subject, one.command, one.unhealthy) for one in reply.findings] == [
+        ("app_failing", "ovens", "zbroker app retry ovens", True),
+        ("bridge_failing", "archive", "", True),
+    ]
+    assert reply.has_unhealthy_finding
+    assert all("secret" in one.sentence and "secret" not in without_data(one).sentence for one in reply.findings)
+
+
+def test_an_app_that_a_deployment_has_left_stopped_is_one_finding_unless_its_owner_has_stopped_it():
+    services = ServiceFacts(stopped=[DeclaredService(name="ovens", nodes=["hall"])], stopped_by_owner=["kilns"])
+    facts = NodeFacts(node="hall", apps_left_stopped=["kilns", "ovens"], services=services)
+    found = run_checks(NODE_CHECKS, facts)
+    assert [(one.code, one.subject, one.unhealthy) for one in found] == [("app_not_running", "ovens", True)]
+
+
+@pytest.mark.parametrize("is_deployed", [True, False])
+def test_advice_fits_the_way_in_which_a_node_was_installed(is_deployed):
+    def service(name):
+        return DeclaredService(name=name, nodes=["store"], is_shared=True)
+
+    services = ServiceFacts(
+        stopped=[service("a")],
+        files={"hall": [service("a"), service("b"), service("c")], "store": [service("b"), service("c")]},
+        contents={"hall": {"b": {"program": "1"}}, "store": {"b": {"program": "2"}}},
+        outdated={"store": ["c"]},
+        wrong_file="node.yaml",
+        available=["hall", "store"],
+    )
+    facts = NodeFacts(
+        node="hall",
+        is_deployed=is_deployed,
+        services=services,
+        never_joined={"office": ""},
+        misdirected={"office": ["store"]},
+        failing_parts=[FailingPart("ovens", "alarms", "rejected", True, "why")],
+    )
+    sentences = [one.sentence.lower() for one in run_checks(NODE_CHECKS, facts)]
+    assert ["deploy again" in sentence for sentence in sentences] == [is_deployed] * 8
+    assert any("reload" in sentence for sentence in sentences) != is_deployed

@@ -1,0 +1,82 @@
+"""Tells all nodes how many records a pipeline or a bridge takes and sets aside. The nodes decide what is a finding."""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+from collections.abc import Callable, Iterator, Mapping
+from math import inf
+from time import monotonic
+
+from zbroker.client.admin.batch_client import BatchClient
+from zbroker.errors import ZBrokerError
+from zbroker.protocol.messages import OUTCOME_ERROR_MAX, OUTCOME_PARTS_MAX, PartOutcomes, ReportOutcomes
+
+INTERVAL_S = 1.0
+IDLE_INTERVAL_S = 10.0
+"""Nodes forget a part that they do not hear from."""
+
+Totals = Mapping[tuple[str, str], PartOutcomes]
+"""The counts since the process has started, by the topic for errors and the part's name."""
+
+
+class OutcomeReports:
+    """Turns a process's totals into reports of what is new. `app` and `program` are empty for a bridge."""
+
+    def __init__(self, app: str = "", program: str = "") -> None:
+        self._app = app
+        self._program = program
+        self._reported: Totals = {}
+        self._reported_at = -inf
+
+    def due(self, totals: Totals, now: float) -> list[ReportOutcomes]:
+        """Returns the reports that are due. Their counts are new until `on_sent` is called."""
+        if totals == self._reported and now < self._reported_at + IDLE_INTERVAL_S:
+            return []
+        parts: dict[str, list[PartOutcomes]] = {}
+        for (topic, name), total in totals.items():
+            parts.setdefault(topic, []).append(_since(self._reported.get((topic, name), PartOutcomes()), total))
+        return [
+            ReportOutcomes(
+                topic=topic, app=self._app, program=self._program, is_first=not self._reported,
+                parts=found[first : first + OUTCOME_PARTS_MAX],
+            )
+            for topic, found in parts.items()
+            for first in range(0, len(found), OUTCOME_PARTS_MAX)
+        ]  # fmt: skip
+
+    def on_sent(self, totals: Totals, now: float) -> None:
+        """Notes that the nodes were told of these totals."""
+        self._reported = totals
+        self._reported_at = now
+
+
+def _since(before: PartOutcomes, total: PartOutcomes) -> PartOutcomes:
+    malformed = total.malformed - before.malformed
+    raised = total.raised - before.raised
+    error = total.error[:OUTCOME_ERROR_MAX].encode(errors="replace").decode()
+    return PartOutcomes(
+        name=total.name, taken=total.taken - before.taken, malformed=malformed, raised=raised,
+        retried=total.retried - before.retried, is_typed=total.is_typed, error=error if malformed or raised else "",
+    )  # fmt: skip
+
+
+@contextlib.contextmanager
+def reporting_outcomes(client: BatchClient, reports: OutcomeReports, count: Callable[[], Totals]) -> Iterator[None]:
+    """Reports from a thread, so that a node that does not answer holds no record up. That thread calls `count`."""
+    ended = threading.Event()
+
+    def report() -> None:
+        while not ended.is_set():
+            totals = count()
+            if due := reports.due(totals, monotonic()):
+                with contextlib.suppress(ZBrokerError):  # the work itself tells of an outage
+                    client.report_outcomes(due)
+                    reports.on_sent(totals, monotonic())
+            ended.wait(INTERVAL_S)
+
+    threading.Thread(target=report, name="zbroker-outcomes", daemon=True).start()
+    try:
+        yield
+    finally:
+        ended.set()

@@ -1,0 +1,58 @@
+"""The checks for apps and bridges that do not do their job. `checks` has their table."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from itertools import groupby, islice
+
+from zbroker._util.text import command_line
+from zbroker.metadata.health.node_checks import FailingPart, NodeFacts
+from zbroker.metadata.health.problem import DEPLOY, Problem
+from zbroker.metadata.health.queue_checks import NAMED_MAX
+
+PIPELINES_NAMED = 3
+
+
+def app_failing(facts: NodeFacts) -> Iterator[Problem]:
+    """Yields each app with pipelines that set most records aside, or whose functions keep raising."""
+    apps = groupby((part for part in facts.failing_parts if part.app), lambda part: part.app)
+    for app, found in islice(apps, NAMED_MAX):
+        pipelines = list(found)
+        clauses = [f"its pipeline {part.name} {_describe(part)}" for part in pipelines[:PIPELINES_NAMED]]
+        if unnamed := pipelines[PIPELINES_NAMED:]:
+            clauses.append(f"{len(unnamed)} more of its pipelines fail")
+        start = "deploy again" if facts.is_deployed else "start the app again"
+        yield Problem(
+            app,
+            f"the app {app} does not do its job: {'; '.join(clauses)}. Correct the program and {start}, or correct "
+            "what else has caused the error. Then retry the records",
+            command_line("app retry", app),
+        )
+
+
+def bridge_failing(facts: NodeFacts) -> Iterator[Problem]:
+    """Yields the bridges that set most records aside."""
+    bridges = {part.name: part for part in facts.failing_parts if not part.app}
+    for name, part in islice(bridges.items(), NAMED_MAX):
+        yield Problem(
+            name,
+            f"the bridge {name} does not do its job: it {_describe(part)}. Correct the sender, or the sink's table or "
+            "schema. Then run the bridge's command once with --retry, which delivers those records",
+        )
+
+
+def _describe(part: FailingPart) -> str:
+    what = "sets most records aside" if part.fails_mostly else "keeps raising an exception, and sets the records aside"
+    return f"{what} in the topic {part.topic} ({part.error})"
+
+
+def app_not_running(facts: NodeFacts) -> Iterator[Problem]:
+    """Yields the services of apps that an interrupted deployment has left stopped, unless their owner stopped them."""
+    for name in facts.apps_left_stopped:
+        if name not in facts.services.stopped_by_owner:
+            yield Problem(
+                name,
+                f"a deployment has stopped the app of the service {name}, and was interrupted before it started the "
+                "app again. Deploy again, or add --rollback to return to the files from before",
+                DEPLOY,
+            )
