@@ -11,7 +11,7 @@ nodes:
   office: 192.168.1.13:5550
 
 services:
-  # Stands in for the ovens, and creates the topics. Remove it in a real plant.
+  # Stands in for the ovens. Remove it in a real plant.
   simulator:
     command: [python3, simulator.py, localhost, "1883"]
     key: cluster.key

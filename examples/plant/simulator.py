@@ -1,4 +1,4 @@
-"""Creates the plant's topics, and plays three ovens that publish to the MQTT broker at HOST PORT."""
+"""Plays three ovens that publish to the MQTT broker at HOST PORT."""
 
 import itertools
 import json
@@ -7,11 +7,6 @@ import sys
 import time
 
 from paho.mqtt.client import CallbackAPIVersion, Client
-
-import zbroker
-
-with zbroker.Admin(timeout=120) as admin:
-    admin.create_topics(["readings", "averages", "alarms", "rejected"], exist_ok=True)
 
 client = Client(CallbackAPIVersion.VERSION2)
 try:

@@ -4,6 +4,7 @@ import re
 
 import pytest
 from support.bridges import query, row_count
+from support.devices import device_writing
 from support.patience import PATIENCE
 from support.plant_machines import EXTRAS, MACHINES, OLD_RELEASE, fresh_plant
 from support.systemd import ROOT, debian_image, released, wheels
@@ -28,7 +29,7 @@ def commands(script):
 def install(plant, packages, *, is_old=False):
     describe, services, deploy, check, _ = plant.blocks(GUIDE)
     typed = describe + deploy + check
-    assert len(commands(typed)) <= 15
+    assert len(commands(describe + deploy)) <= 6
     assert not re.search(r"\b(ssh|scp|sudo)\b", typed)
     plant.run(describe)
     if is_old:  # that release knows neither reminders nor the plain port
@@ -36,11 +37,13 @@ def install(plant, packages, *, is_old=False):
         plant.run("sed -i 's/^plain:/# plain:/' plant/*/node.yaml")
     plant.append("cluster.yaml", services)
     plant.use_wheels(packages)
-    for line in deploy.splitlines():
-        plant.run(line)
+    output = plant.run(deploy)
+    assert output.count("sending a test message") == 1
+    assert "warning" not in output
+    export, publish, select = check.splitlines()
+    plant.run(export)
     plant.wait_for_subscription()
     wait_for(lambda: row_count(plant.postgres.url, "readings"), PATIENCE, "the table")
-    publish, select = check.splitlines()
     plant.run(publish)
     wait_for(lambda: query(plant.postgres.url, "select 1 from readings where celsius = 181.5"), PATIENCE, "the row")
     assert "181.5" in plant.run(select)
@@ -120,6 +123,81 @@ def kill_a_deployment(plant):
 def test_the_guide_leads_to_the_first_row(tmp_path, new_wheels):
     with fresh_plant(tmp_path) as plant:
         install(plant, new_wheels)
+        assert "Nothing to do" in plant.deploy()
+
+
+def add_a_device(plant):
+    with (plant.home / "plant/resources.yaml").open("a") as file:
+        file.write("  oven-7: {write: [readings]}\n")
+    assert "wrote plant/keys/oven-7.key" in plant.deploy()
+    assert not any(list((each.root / "var/lib/zbroker").rglob("oven-7.key")) for each in plant.machines.values())
+    return plant.home / "plant/keys/oven-7.key"
+
+
+def findings(plant):
+    with plant.admin() as admin:
+        return {each.code for each in admin.cluster().findings}
+
+
+def misspell_a_field(plant):
+    plant.edit("ovens.py", "reading.celsius <=", "reading.celcius <=")
+    output = plant.deploy(fails=True)
+    assert "does not do its job" in output
+    assert "--rollback" in output
+    if "is stopped on" in output:
+        wait_for(lambda: "app_not_running" in findings(plant), PATIENCE, "the finding about the stopped workers")
+    plant.deploy("--rollback")
+    plant.edit("ovens.py", "reading.celcius <=", "reading.celsius <=")
+    wait_for(lambda: not findings(plant) & {"app_failing", "app_not_running"}, PATIENCE, "the end of the findings")
+
+
+def change_the_python(plant):
+    plant.machines["store"].run("cd /opt/zbroker/envs/*/lib && mv python3.11 python3.10")
+    assert "install the packages again" in plant.deploy()
+
+
+def change_an_address(plant):
+    old = plant.machines["office"].address
+    plant.edit("cluster.yaml", old, plant.give_new_address("office"))
+    wait_for(lambda: "node_down" in findings(plant), PATIENCE, "the loss of the node")
+    assert re.findall(r"switching (\w+)", plant.deploy())[0] == "office"
+
+
+def test_deploying_again_puts_a_plant_right(tmp_path, new_wheels):
+    with fresh_plant(tmp_path) as plant:
+        install(plant, new_wheels)
+        with plant.sensors_writing():
+            misspell_a_field(plant)
+            edit_the_app(plant)
+            change_the_python(plant)
+            change_an_address(plant)
+        assert "Nothing to do" in plant.deploy()
+        plant.run("zbroker cluster status --wait")
+
+
+def test_two_commands_bring_a_plant_back_while_its_devices_write(tmp_path, new_wheels):
+    (steps,) = re.findall(r"```sh\n(zbroker cluster deploy.*?)```", (ROOT / "docs/backup.md").read_text(), re.DOTALL)
+    with fresh_plant(tmp_path) as plant:
+        install(plant, new_wheels)
+        key = add_a_device(plant)
+        with plant.admin() as admin:
+            users = admin.users()
+        with device_writing(None, key) as stored:
+            wait_for(lambda: stored, PATIENCE, "the device's first record")
+            records = {(each.partition, each.offset, bytes(each.value)) for each in plant.records("readings")}
+            plant.run("zbroker backup saved")
+            for name in MACHINES:
+                plant.put_new_machine(name)
+            deploy, restore = commands(steps.replace("/mnt/nas/plant", "saved"))
+            assert "zbroker restore DIR" in plant.run(deploy)
+            count = len(stored)
+            plant.run(restore)
+            wait_for(lambda: len(stored) > count, 3 * PATIENCE, "the device's return")
+        assert records < {(each.partition, each.offset, bytes(each.value)) for each in plant.records("readings")}
+        with plant.admin() as admin:
+            assert admin.users() == users
+        with plant.sensors_writing():
+            plant.assert_alarm_limit(240)
         assert "Nothing to do" in plant.deploy()
 
 

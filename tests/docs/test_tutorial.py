@@ -202,7 +202,7 @@ def test_the_plants_files_pass_the_check(tmp_path: Path) -> None:
         reader.run(plant_block("cluster init"))
         reader.type("zbroker dev --data data --keys")
         reader.type(f"export ZBROKER_KEY={tmp_path}/data/cluster.key")
-        reader.run(re.sub(r"(?m)^(zbroker cluster deploy|export) .*\n", "", plant_block("topic create")))
+        reader.run("zbroker apply plant/resources.yaml && mv plant/keys/* plant/shared/keys/")
         with (tmp_path / "plant/shared/cluster.yaml").open("a", encoding="utf-8") as file:
             file.write(plant_block("services:"))
         reader.run("cp -r plant/shared/. plant/office/ && zbroker config check plant/office/node.yaml")

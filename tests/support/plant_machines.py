@@ -96,6 +96,16 @@ class Plant:
         host_key = (machine.root / "etc/ssh/ssh_host_ed25519_key.pub").read_text()
         (self._ssh / f"{machine.address}.known").write_text(f"{machine.address} {host_key}")
 
+    def give_new_address(self, name):
+        """Changes a running machine's address, as a router might. Returns the new address."""
+        old = self._lan.addresses[name]
+        new = self._lan.addresses[name] = f"{old}0"
+        with self._lan.inside(name):
+            for action, address in (("delete", old), ("add", new)):
+                subprocess.run([need("ip"), "address", action, f"{address}/24", "dev", "lan"], check=True)
+        (self._ssh / f"{new}.known").write_text((self._ssh / f"{old}.known").read_text().replace(old, new))
+        return new
+
     def node_pids(self):
         """Returns the process id of each machine's node."""
         show = "systemctl show --value -p MainPID zbroker-"

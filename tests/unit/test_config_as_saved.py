@@ -8,7 +8,7 @@ import pytest
 from click.testing import CliRunner
 
 from zbroker import ConfigError, config
-from zbroker.cli.commands.user import _read_users
+from zbroker.deploy.resources.user_entries import read_users
 from zbroker.cli.root import cli
 from zbroker.config import yaml
 from zbroker.security.keys import cluster_key, read_key
@@ -40,7 +40,7 @@ def test_each_form_gives_the_result_of_the_clean_file(form, tmp_path):
         for name, text in files.items():
             (tmp_path / name).write_bytes(save(text) if form != "web page" or name != "key" else as_web_page(text))
         key = read_key(tmp_path / "key")
-        return config.load(tmp_path / "node.yaml"), _read_users(tmp_path / "users.yaml"), key.pair.public, key.servers
+        return config.load(tmp_path / "node.yaml"), read_users(config.yaml.read(tmp_path / "users.yaml")), key.pair.public, key.servers
 
     def as_web_page(text):
         return text.replace(" ", "\xa0").encode()

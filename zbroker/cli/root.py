@@ -42,6 +42,7 @@ COMMANDS = {
     "queue": "zbroker.cli.commands.queue:queue",
     "transaction": "zbroker.cli.commands.transaction:transaction",
     "app": "zbroker.cli.commands.app:app",
+    "apply": "zbroker.cli.commands.apply:apply",
     "cluster": "zbroker.cli.commands.cluster:cluster",
     "service": "zbroker.cli.commands.service:service",
     "console": "zbroker.cli.commands.console:console",

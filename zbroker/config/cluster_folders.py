@@ -18,6 +18,7 @@ import msgspec
 from zbroker import config
 from zbroker._util.plain_address import PLAIN_PORT
 from zbroker.config import addresses
+from zbroker.config.paths import HOME
 from zbroker.errors import ConfigError
 from zbroker.machines import LOCALHOST, first_voters, group_by_host, plain_host
 from zbroker.security.keys import KeyFile, cluster_key
@@ -28,8 +29,6 @@ KAFKA_PORT = 9092
 PORT_STEP = 10
 """The distance between the base ports of a machine's nodes. It leaves room for each node's HTTP port."""
 PORT_MAX = 65535
-HOME = "/var/lib/zbroker"
-"""Where the systemd unit expects a node's folder."""
 PROGRAM_FOLDERS = ("/opt/zbroker/.venv/bin", "/usr/local/bin", "/usr/bin")
 SHARED = "shared"
 """The folder with the files that `zbroker cluster deploy` gives to every node."""
@@ -37,6 +36,29 @@ COPIED_FILES = ("cluster.yaml", "cluster.key")
 """The shared files of which each node's folder has a copy."""
 COPIES_RECORD = ".deployed.json"
 """The hashes of the copies as zbroker wrote them, which tell an outdated copy from an edited copy."""
+RESOURCES = "resources.yaml"
+CLUSTER_ID = "cluster.id"
+"""The file that names the cluster which the folder was last applied to. Another cluster may be due for a restore."""
+
+_RESOURCES = """\
+# The cluster's topics, queues and users. `zbroker cluster deploy` applies this file before it starts the services.
+# No topic or queue is ever deleted this way. A section or a setting that you leave out stays as it is.
+
+# topics:
+#   readings: {partitions: 4, retention: 30d}
+#   orders: {schema: order.json}       # a JSON Schema beside this file
+#   alarms:                            # with the default settings
+
+# queues:
+#   tickets: {topics: [alarms], attempts: 3}
+
+# Each new user gets a key file. It goes where a service's `key` names it, such as shared/keys/sensors.key. Any other
+# key goes to keys/ beside this file, and stays off the nodes. Users that are not listed are removed, after a question.
+# users:
+#   sensors: {write: [readings]}
+#   averages: {app: [averages], read: [readings], write: [alarms]}
+#   oven-1: {write: [readings], rate: 100KiB/s}
+"""
 
 _GITIGNORE = f"""\
 # Secrets. Keep a copy of them in a safe place.
@@ -85,10 +107,10 @@ nodes:
 # services:
 #   sensors:                     # one copy in the cluster, which moves when its machine fails
 #     zbroker: bridge mqtt://mqtt.lan/plant/# topic:readings
-#     key: sensors.key           # from `zbroker user add`
+#     key: keys/sensors.key      # a deployment writes it for the user `sensors` of resources.yaml
 #   averages:
 #     zbroker: app run averages.py --wait-for-cluster
-#     key: averages.key
+#     key: keys/averages.key
 #     nodes: all                 # a copy on each node
 #   nightly:
 #     zbroker: backup /mnt/nas/zbroker
@@ -230,6 +252,7 @@ def write_folders(
     """
     _check(name, nodes)
     servers = ",".join(str(address) for _, address in nodes)
+    others = {".gitignore": _GITIGNORE, RESOURCES: _RESOURCES} | ({CLUSTER_ID: "unknown\n"} if key else {})
     key = msgspec.structs.replace(key or cluster_key(folder), servers=servers)
     lines = "".join(f"  {_scalar(node)}: {_scalar(str(address))}\n" for node, address in nodes)
     defaults = _defaults(nodes) if spread else _DEFAULTS
@@ -254,8 +277,9 @@ def write_folders(
             (folder / SHARED).mkdir(0o700)
             made.append(folder / SHARED)
             _write_shared(folder, [node for node, _ in nodes])
-        if not os.path.lexists(folder / ".gitignore"):
-            (folder / ".gitignore").write_text(_GITIGNORE, encoding="utf-8", newline="\n")
+        for file, text in others.items():
+            if not os.path.lexists(folder / file):
+                (folder / file).write_text(text, encoding="utf-8", newline="\n")
     except BaseException as error:
         for own in made:
             shutil.rmtree(own, ignore_errors=True)

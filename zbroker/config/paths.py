@@ -16,6 +16,11 @@ from zbroker._util.path_probe import unanswered
 from zbroker.config.yaml import YamlValue
 from zbroker.errors import ConfigError
 
+HOME = "/var/lib/zbroker"
+"""Where the systemd unit expects a node's folder."""
+DEPLOY_STATE = Path("/opt/zbroker/deploy")
+"""Where `zbroker cluster deploy` keeps its records on a machine."""
+
 _VARIABLE = re.compile(r"\$(?:\$|([A-Za-z_]\w*)|\{([A-Za-z_]\w*)\})", re.ASCII)
 
 

@@ -81,6 +81,14 @@ class YamlValue:
     def is_mapping(self) -> bool:
         return isinstance(self._node, yaml.MappingNode)
 
+    @property
+    def is_nothing(self) -> bool:
+        return self._kind == "null"
+
+    def as_yaml(self) -> str:
+        """Returns this value as a document of its own, with its scalars as they are written."""
+        return str(yaml.serialize(self._node))
+
     def describe(self) -> str:
         """What was found here, for an error.
 
@@ -186,7 +194,7 @@ class YamlValue:
         return tag.removeprefix(_TAGS) if tag.startswith(_TAGS) else tag
 
 
-def read(file: Path) -> YamlValue:
+def read(file: Path, *, may_be_empty: bool = False) -> YamlValue:
     """The one document in a YAML file.
 
     Raises:
@@ -198,10 +206,10 @@ def read(file: Path) -> YamlValue:
     except OSError as problem:
         reason = (problem.strerror or str(problem)).lower()
         raise ConfigError(f"{file}: cannot be read: {reason}", file=str(file)) from None
-    return parse(data, file)
+    return parse(data, file, may_be_empty=may_be_empty)
 
 
-def parse(data: bytes, file: Path) -> YamlValue:
+def parse(data: bytes, file: Path, *, may_be_empty: bool = False) -> YamlValue:
     """The one document in a YAML text; `file` is what errors call it. Raises as `read` does."""
     if len(data) > FILE_SIZE_MAX:
         raise _error(file, 0, 0, f"found more than {FILE_SIZE_MAX} bytes, expected a YAML file")
@@ -234,6 +242,8 @@ def parse(data: bytes, file: Path) -> YamlValue:
             "not YAML: found an escape that is not a character; put a value with backslashes in single quotes"
         )
         raise _error(file, mark.line, mark.column, problem_text) from None
+    if node is None and may_be_empty:
+        node = yaml.ScalarNode(f"{_TAGS}null", "", loader.get_mark(), loader.get_mark())
     if node is None:
         raise _error(file, 0, 0, "found an empty file, expected a mapping of keys to values")
     return YamlValue(file, node, text)

@@ -11,7 +11,7 @@ from pathlib import Path
 
 from zbroker._util.encodings import detect_encoding
 from zbroker.config import cluster_folders
-from zbroker.config.cluster_folders import COPIED_FILES, COPIES_RECORD, SHARED, unit_name
+from zbroker.config.cluster_folders import COPIED_FILES, COPIES_RECORD, RESOURCES, SHARED, unit_name
 from zbroker.deploy.differences import show_difference
 from zbroker.deploy.model import Contents, DeployError, File
 from zbroker.deploy.outline import read_nodes
@@ -95,15 +95,24 @@ class Folder:
         places = {Path(name).name.casefold(): self.path / name for name in names if not name.endswith(".md")}
         for entry in sorted(self.path.iterdir()):
             place = places.get(entry.name.casefold())
+            if entry.name == RESOURCES:
+                continue
             if place is None or entry.name in names or not (entry.exists() and place.exists()):
                 continue
             if not entry.samefile(place) and not filecmp.cmp(entry, place, shallow=False):
                 yield entry, place
 
+    def add(self, path: Path, content: bytes) -> None:
+        """Gives the nodes a file in `shared/` or in one node's folder, which `update_copies` writes."""
+        top, *parts = path.relative_to(self.path).parts
+        file = self._updates[path] = self._contents.add(content)
+        for node in self.nodes if top == SHARED else [top]:
+            self.files[node]["/".join(parts)] = file
+
     def update_copies(self) -> None:
-        """Makes the copies equal to the shared files, and writes the folders of new nodes."""
+        """Makes the copies equal to the shared files, and writes the added files and the folders of new nodes."""
         for path, file in self._updates.items():
-            path.parent.mkdir(0o700, exist_ok=True)
+            path.parent.mkdir(0o700, parents=True, exist_ok=True)
             draft = path.with_name(f".draft-{path.name}")
             draft.touch(0o600)
             draft.write_bytes(self._contents[file.digest])

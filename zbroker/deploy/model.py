@@ -3,13 +3,30 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
+from typing import Protocol
 
 import msgspec
 
 
 class DeployError(Exception):
     """A deployment cannot continue. The message may have several lines."""
+
+
+class Terminal(Protocol):
+    """The person who deploys."""
+
+    def say(self, text: str) -> None:
+        """Shows the plan or the progress."""
+
+    def warn(self, text: str) -> None:
+        """Shows a warning, once."""
+
+    def confirm(self, risks: Sequence[str]) -> None:
+        """Raises an exception unless the person accepts the risks."""
+
+    def ask_password(self, machine: str) -> str:
+        """Returns the password for sudo."""
 
 
 class File(msgspec.Struct, frozen=True):

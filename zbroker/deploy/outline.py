@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import contextlib
+import itertools
 import os
 import re
 import tempfile
@@ -13,8 +15,8 @@ import yaml
 
 from zbroker import config
 from zbroker._util.encodings import detect_encoding
-from zbroker.config.cluster_folders import HOME
-from zbroker.config.services import ServiceConfig
+from zbroker.config.paths import HOME
+from zbroker.config.services import ServiceConfig, read_env_file
 from zbroker.deploy.model import Contents, DeployError, Files, digest_of
 from zbroker.deploy.requirements import REQUIREMENTS
 from zbroker.errors import ConfigError
@@ -25,6 +27,7 @@ from zbroker.units import Address
 _CONFIGS = ("node.yaml", "cluster.yaml")
 _TEXT_SIZE_MAX = 1 << 20
 _FOLDER = re.compile(r"""["'](?:\./)?([\w -]+)/?(?=["'])|(?<![\w-])([\w-]+)/[*{$]""")  # "recipes", recipes/*.csv
+_URL = re.compile(r"[A-Za-z0-9]+://")
 _EXTRAS = {
     "mqtt": r"\bmqtts?://",
     "sql": r"\bsql:\w",
@@ -54,16 +57,23 @@ class Service(msgspec.Struct, frozen=True):
     key: str
     trusted: tuple[str, ...] | None
     """The cluster's public keys in the service's key file; None if that file is not deployed."""
+    user: str
+    """The user in the key file, or the user that a missing key file is named after."""
     nodes: tuple[str, ...]
     is_app: bool
     is_scheduled: bool
     stop_timeout_s: float
+    sets_aside: bool
+    """Whether it is a bridge with a topic for errors."""
+    urls: frozenset[str]
+    """Where it sends notifications, as far as the deployed files show."""
 
 
 class Outline(msgspec.Struct, frozen=True):
     """The meaning of one node's files."""
 
     node: str
+    address: Address
     data: str
     settings: str
     """A hash of everything that the node reads only when it starts, except its key."""
@@ -158,6 +168,7 @@ class _Reader:
         settings = msgspec.structs.replace(loaded, services=(), warning="")
         return Outline(
             node=loaded.node,
+            address=loaded.this_node.address,
             data=self._path(loaded.data),
             settings=self._digest((settings, [self._files.get(path) for path in tls])),
             key=key,
@@ -188,7 +199,8 @@ class _Reader:
         inputs = program | {self._path(service.env_file)}
         if service.needs.runs_own_code:
             inputs |= unclaimed
-        folders = {quoted or listed for quoted, listed in _FOLDER.findall(self._text(service, program))}
+        text = self._text(service, program)
+        folders = {quoted or listed for quoted, listed in _FOLDER.findall(text)}
         inputs |= {path for path in self._files if not folders.isdisjoint(path.split("/")[:-1])}
         key = self._key(service.key)
         return Service(
@@ -197,11 +209,24 @@ class _Reader:
             inputs=inputs,
             key=self._path(service.key),
             trusted=key.cluster if key else None,
+            user=key.user if key else PurePosixPath(self._path(service.key)).stem,
             nodes=service.nodes,
             is_app=service.needs.is_app,
             is_scheduled=bool(service.schedule),
             stop_timeout_s=service.stop_timeout / 1000,
+            sets_aside=service.needs.reports and bool(re.search("errors[-_]to", text)),
+            urls=self._urls(service) if service.needs.is_notifier else frozenset(),
         )
+
+    def _urls(self, service: ServiceConfig) -> frozenset[str]:
+        texts = [word for option, word in itertools.pairwise(service.words) if option != "--heartbeat"]
+        variables = {}
+        if service.env_file and self._path(service.env_file) in self._files:
+            with contextlib.suppress(ConfigError):  # the check on the machine names the line
+                variables = read_env_file(Path(self._root + self._home, self._path(service.env_file)))
+        variables |= dict(service.env)
+        texts = list(filter(_URL.match, texts)) or [variables.get("ZBROKER_NOTIFY", "").strip()]
+        return frozenset(url for text in texts for url in re.split(rf"[\s,]+(?={_URL.pattern})", text) if url)
 
     def _text(self, service: ServiceConfig, program: Iterable[str]) -> str:
         command = " ".join([*["zbroker"] * service.is_zbroker, *service.words, *dict(service.env).values()])

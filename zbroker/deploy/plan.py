@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 
 import msgspec
 
-from zbroker.config.cluster_folders import HOME, unit_name
+from zbroker._util.text import format_count
+from zbroker.config.cluster_folders import unit_name
+from zbroker.config.paths import HOME
 from zbroker.deploy.differences import show_difference
 from zbroker.deploy.model import Contents, DeployError, Files, Record, Release, differing
 from zbroker.deploy.outline import Outline
@@ -26,6 +28,8 @@ class Node(msgspec.Struct, frozen=True, kw_only=True):
     is_running: bool
     is_enabled: bool
     """Whether the node starts when its machine boots."""
+    is_broken: bool
+    """Whether its present environment cannot import zbroker, as after an upgrade of the system's Python."""
     record: Record
     files: Files
     """The files that are on the machine now. Like `unit`, they may differ from the record."""
@@ -47,6 +51,11 @@ class Node(msgspec.Struct, frozen=True, kw_only=True):
         """The files of which the node's processes may have read another version."""
         recorded = self.record.current.files if self.record.current else {}
         return differing(self.files, self.release.files) | differing(recorded, self.release.files)
+
+    @property
+    def has_moved(self) -> bool:
+        """Whether the node gets another address."""
+        return any(old.address != self.wanted.address for old in self.outlines)
 
     @property
     def changes_environment(self) -> bool:
@@ -71,6 +80,8 @@ class Plan(msgspec.Struct, frozen=True):
     """The steps of a round are made together, and watched before the next round begins."""
     stopped_apps: tuple[str, ...]
     questions: Sequence[str]
+    new_urls: Mapping[str, Sequence[str]] = {}
+    """The notification URLs that no node has yet, by the node that tests them."""
 
     @property
     def steps(self) -> list[Step]:
@@ -78,8 +89,14 @@ class Plan(msgspec.Struct, frozen=True):
         return [step for steps in self.rounds for step in steps]
 
 
-def make_plan(nodes: Sequence[Node], contents: Contents, *, is_rollback: bool = False) -> Plan:
-    """Returns the plan that gives the nodes their releases. Raises `DeployError` if that would do harm."""
+def make_plan(
+    nodes: Sequence[Node], contents: Contents, *, is_rollback: bool = False, live: Collection[str] | None = None
+) -> Plan:
+    """Returns the plan that gives the nodes their releases. Raises `DeployError` if that would do harm.
+
+    Args:
+        live: the nodes that the controller counts as up; None if there is no controller.
+    """
     for node in nodes:
         _check_identity(node)
         _check_keys(node, nodes, is_rollback=is_rollback)
@@ -87,20 +104,37 @@ def make_plan(nodes: Sequence[Node], contents: Contents, *, is_rollback: bool = 
             _check_upgrade(node)
     apps = {app for node in nodes for app in _outdated_apps(node) if not _is_single_job(app, nodes)}
     restarting = {node.machine for node in nodes if node.is_running and _restart_reason(node)}
+    running = [node for node in nodes if node.is_running]
+    serving = {node.machine for node in running if (not node.has_moved if live is None else node.name in live)}
     rounds: dict[str, list[Step]] = {}
+
+    def is_up(node: Node) -> bool:
+        return node.is_running and node.machine in serving
+
     # Nodes that are down or in doubt come first, so that the cluster is at its strongest when others restart.
-    for node in sorted(nodes, key=lambda node: (node.is_running, node.record.unconfirmed is None)):
+    for node in sorted(nodes, key=lambda node: (is_up(node), not node.is_broken, node.record.unconfirmed is None)):
         restart = _restart_reason(node)
         if not restart and node.machine in restarting:
             restart = "a machine's nodes restart together"
         services = _changed_services(node, apps)
         if restart or services or node.changed_files or node.record.unconfirmed is not None or not node.is_enabled:
             # Nodes that are down start together, because they may need each other for a majority.
-            rounds.setdefault(node.machine if node.is_running else "", []).append(Step(node, restart, services))
+            rounds.setdefault(node.machine if is_up(node) else "", []).append(Step(node, restart, services))
     questions = [question for node in nodes for question in _questions(node, contents)]
     if not is_rollback:
         questions += _removals(nodes)
-    return Plan(list(rounds.values()), tuple(sorted(apps)), questions)
+    new_urls = {} if is_rollback else _new_urls(nodes)
+    return Plan(list(rounds.values()), tuple(sorted(apps)), questions, new_urls)
+
+
+def _new_urls(nodes: Sequence[Node]) -> dict[str, list[str]]:
+    seen = {url for node in nodes for old in node.outlines for each in old.services.values() for url in each.urls}
+    new = {}
+    for node in nodes:
+        if urls := {url for service in node.wanted.services.values() for url in service.urls} - seen:
+            new[node.name] = sorted(urls)
+            seen |= urls
+    return new
 
 
 def choose_serial(records: Sequence[Record], source: str) -> int:
@@ -154,6 +188,10 @@ def describe(plan: Plan) -> Iterator[str]:
             yield f"  return to zbroker {new.version} ({new.code[:8]}) in {new.path}"
         elif node.changes_environment:
             yield f"  install zbroker {new.version} ({new.code[:8]}), extras: {', '.join(new.extras) or 'none'}"
+        elif node.is_broken:
+            yield "  install the packages again: they do not work with the machine's Python"
+        if urls := plan.new_urls.get(node.name):
+            yield f"  send a test message to {format_count(len(urls), 'new notification URL')}"
         if node.unit and not node.is_enabled:
             yield "  enable the unit: the node would not start after a reboot"
         if step.restart:
@@ -174,6 +212,10 @@ def _restart_reason(node: Node) -> str:
         return "it is not running"
     if current is None or node.changes_environment:
         return "its packages change"
+    if node.is_broken:
+        return "its packages are installed again"
+    if node.has_moved:
+        return "its address changes"
     if changes_key(node):
         return "its key changes"
     if {old.settings for old in node.outlines} != {node.wanted.settings}:
@@ -252,7 +294,7 @@ def _check_upgrade(node: Node) -> None:
     if node.record.current is None:
         return
     old, new = node.record.current.environment, node.release.environment
-    if old.code == new.code:
+    if old.code == new.code or (node.is_broken and not old.requirements):  # nothing is known of that version
         return
     if _version(new.version) < _version(old.version):
         raise downgrade_error(node.name, f"version {old.version}", f"version {new.version}")

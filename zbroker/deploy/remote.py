@@ -1,6 +1,7 @@
 """The script that runs as root on a machine, for the length of one ssh session.
 
 It reads requests as lines of JSON. Each request is safe to repeat, and is completed even if the connection breaks.
+An empty line only shows that the other end is still there.
 It uses only the standard library. Services control what is in a node's folder, so root never opens a path in there.
 """
 
@@ -34,7 +35,10 @@ STATE = Path("/opt/zbroker/deploy")
 CONTENTS = STATE / "contents"
 COMMAND = Path("/usr/local/bin/zbroker")
 LOCK = "/run/zbroker-deploy.lock"
-LOCK_WAIT_S = 20
+SILENCE_S = 40
+"""A session ends after this long without a byte, or a computer that has vanished would keep the lock for hours."""
+LOCK_WAIT_S = SILENCE_S + 5
+PIECE = 4096
 RELOAD_WAIT_S = 130
 CHECK_WAIT_S = 600
 PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
@@ -176,17 +180,26 @@ def _make_users_folder(folder: Path) -> None:
 # Looking ---
 
 
-def lock() -> None:
-    """Locks the machine until the session ends."""
+def try_lock() -> bool:
+    """Locks the machine until the session ends, unless another session has the lock."""
     descriptor = os.open(LOCK, os.O_CREAT | os.O_WRONLY, 0o600)
-
-    def try_lock() -> bool:
-        with contextlib.suppress(BlockingIOError):
-            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            return True
+    try:
+        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError:
+        os.close(descriptor)
         return False
+    return True
 
-    _wait(try_lock, LOCK_WAIT_S, "another deployment is running, or is completing its last step; try again later")
+
+def lock() -> None:
+    """Locks the machine. It waits for as long as the session of a lost computer can last."""
+    try:
+        _wait(try_lock, LOCK_WAIT_S, "another deployment is running, or is completing its last step; try again later")
+    except Failure as failure:
+        # The sessions of older versions do not end by themselves.
+        holders = re.findall(rf"FLOCK.* (\d+) \w+:\w+:{os.stat(LOCK).st_ino} ", Path("/proc/locks").read_text())
+        advice = f". If its computer is gone, run `sudo kill {holders[0]}` on the machine" if holders else ""
+        raise Failure(f"{failure}{advice}") from None
 
 
 def check_machine() -> list[str]:
@@ -227,11 +240,14 @@ def look(node: str, paths: list[str]) -> dict[str, Any]:
     unit = UNITS / _unit(node)
     named = re.search(r"path=(\S+/zbroker) ", _property(node, "ExecStart"))
     command = named[1] if named else shutil.which("zbroker", path=_variables(node).get("PATH", PATH))
+    environment = str(Path(command).resolve().parents[1]) if command else ""
+    used = record["current"]["environment"]["path"] if record.get("current") else environment
     return {
         "record": record,
         "files": _as_user(_hashes, HOME / node, paths) if (HOME / node).exists() else {},
         "unit": unit.read_text("utf-8") if unit.exists() else "",
-        "environment": str(Path(command).resolve().parents[1]) if command else "",
+        "environment": environment,
+        "is_broken": bool(used and unit.exists()) and not _is_installed(used),
         "is_running": is_running(node),
         "is_enabled": _is_enabled(node),
     }
@@ -271,7 +287,7 @@ def journal(node: str) -> str:
 
 
 def prepare(environment: str) -> bool:
-    """Creates the user and root's folders. Returns whether an environment is installed."""
+    """Creates the user and root's folders. Returns whether an environment is installed, and works."""
     try:
         pwd.getpwnam(USER)
     except KeyError:
@@ -282,7 +298,24 @@ def prepare(environment: str) -> bool:
         if status.st_uid != 0 or status.st_mode & 0o022:
             raise Failure(f"only root may write to {folder}; run `sudo chown root: {folder}; sudo chmod 755 {folder}`")
     CONTENTS.mkdir(0o700, exist_ok=True)
-    return Path(environment, "complete" if Path(environment).parent == ENVIRONMENTS else "bin/zbroker").exists()
+    return _is_installed(environment)
+
+
+def _is_installed(environment: str) -> bool:
+    """Returns whether an environment is complete and works. After a system upgrade, its Python may be another one."""
+    is_deployed = Path(environment).parent == ENVIRONMENTS
+    if not Path(environment, "complete" if is_deployed else "bin/zbroker").exists():
+        return False
+    python = f"{environment}/bin/python3" if is_deployed else shutil.which("python3", path=f"{environment}/bin:{PATH}")
+    words = (str(python), "-I", "-B", "-c", "import zbroker")
+    try:
+        if is_deployed:
+            _run(*words)
+        else:
+            _as_user(_run, *words)  # root runs no code that others may have written
+    except (Failure, OSError):
+        return False
+    return True
 
 
 def lacking(digests: list[str]) -> list[str]:
@@ -336,6 +369,17 @@ def check(node: str, files: dict[str, Any], environment: str, options: list[str]
 
     _make_users_folder(preview)
     return _as_user(run)
+
+
+def send_test(node: str, environment: str, urls: list[str]) -> None:
+    """Sends a test message to notification URLs. The URLs stay out of the process list."""
+    variables = _variables(node) | {"ZBROKER_NOTIFY": " ".join(urls)}
+
+    def run() -> None:
+        os.environ.update(variables)
+        _run(f"{environment}/bin/zbroker", "notify", "--test", timeout=CHECK_WAIT_S)
+
+    _as_user(run)
 
 
 def _link_others(folder: Path, preview: Path, deployed: set[Path]) -> None:
@@ -395,8 +439,19 @@ def _reload(node: str) -> None:
     )
 
 
+def _mark_stopped(node: str, apps: list[str]) -> None:
+    """Tells a node which apps are stopped. The file is locked until the session ends, and only then is that a fault."""
+    file = STATE / f"{node}.stopped"
+    if apps:
+        _write(file, "\n".join(apps).encode(), 0o644)
+        fcntl.flock(os.open(file, os.O_RDONLY), fcntl.LOCK_SH)
+    else:
+        file.unlink(missing_ok=True)
+
+
 def set_stopped_apps(node: str, files: dict[str, Any], apps: list[str], seconds: float) -> None:
     """Reloads a node with files that lack the given apps, and waits until the apps' processes have ended."""
+    _mark_stopped(node, apps)
     remember(node, {"stopped_apps": apps})
     _put(node, files)
     if is_running(node):
@@ -434,6 +489,7 @@ def switch(releases: dict[str, Any], restarted: list[str], services: dict[str, l
         if node not in restarted:
             _reload(node)
         remember(node, {"current": release, "stopped_apps": []})
+        _mark_stopped(node, [])
 
 
 def _releases() -> list[Any]:
@@ -456,14 +512,35 @@ def prune() -> None:
         shutil.rmtree(folder)
 
 
+def _receive() -> bytes:
+    """Returns the next line; nothing if the input has ended. A slow link has `SILENCE_S` for each piece."""
+    line = bytearray()
+    while not line.endswith(b"\n"):
+        signal.alarm(SILENCE_S)
+        if not (piece := sys.stdin.buffer.readline(PIECE)):
+            return b""
+        line += piece
+    return bytes(line)
+
+
+def _send(reply: bytes) -> None:
+    for start in range(0, len(reply), PIECE):
+        signal.alarm(SILENCE_S)
+        sys.stdout.buffer.write(reply[start : start + PIECE])
+        sys.stdout.buffer.flush()
+
+
 def _serve() -> None:
     signal.signal(signal.SIGHUP, signal.SIG_IGN)
     os.umask(0o022)
     os.chdir("/")
     os.environ["PATH"] = PATH
-    for line in sys.stdin.buffer:
-        name, *arguments = json.loads(line)
-        print("zbroker-reply", _outcome(globals()[name], *arguments), flush=True)
+    signal.signal(signal.SIGALRM, signal.SIG_DFL)  # it ends the process, also inside a read or a write that blocks
+    while line := _receive():
+        if line.strip():
+            signal.alarm(0)
+            name, *arguments = json.loads(line)
+            _send(f"zbroker-reply {_outcome(globals()[name], *arguments)}\n".encode())
 
 
 if __name__ == "__main__":

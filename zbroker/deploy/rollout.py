@@ -6,39 +6,24 @@ import contextlib
 import time
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor, wait
-from typing import Protocol
 
 import msgspec
+from msgspec.structs import replace
 
-from zbroker.client.admin.admin import Admin
-from zbroker.client.records import ServiceDescription
-from zbroker.deploy import staging, watch
-from zbroker.deploy.model import Contents, DeployError, Files
-from zbroker.deploy.outline import without_services
+from zbroker.client.records import Finding, ServiceDescription
+from zbroker.deploy import staging, trial, watch
+from zbroker.deploy.model import Contents, DeployError, Files, Terminal
+from zbroker.deploy.outline import Service, without_services
 from zbroker.deploy.package import Package
 from zbroker.deploy.plan import Node, Plan, Step, needs_restart_request
+from zbroker.deploy.provision import Provision
 from zbroker.deploy.ssh import Session
 from zbroker.errors import InvalidRequest, ZBrokerError
+from zbroker.streams.admin import AppAdmin
 
 POLL_S = 0.5
 SETTLE_S = 10.0
 """How long the nodes may take to agree on the cluster's state after a change."""
-
-
-class Terminal(Protocol):
-    """The person who deploys."""
-
-    def say(self, text: str) -> None:
-        """Shows the plan or the progress."""
-
-    def warn(self, text: str) -> None:
-        """Shows a warning, once."""
-
-    def confirm(self, risks: Sequence[str]) -> None:
-        """Raises an exception unless the person accepts the risks."""
-
-    def ask_password(self, machine: str) -> str:
-        """Returns the password for sudo."""
 
 
 class Rollout(msgspec.Struct, kw_only=True):
@@ -47,9 +32,11 @@ class Rollout(msgspec.Struct, kw_only=True):
     plan: Plan
     package: Package | None
     """None in a rollback."""
+    provision: Provision | None
+    """None in a rollback."""
     sessions: Mapping[str, Session]
     contents: Contents
-    admin: Admin
+    admin: AppAdmin
     before: watch.Health
     terminal: Terminal
     wait_s: float
@@ -75,23 +62,44 @@ class Rollout(msgspec.Struct, kw_only=True):
         self.terminal.say("checking")
         self._each(self._check_environment)
         self._each(self._check_files)
+        for step in self.plan.steps:
+            self._test_urls(step.node)
+
+    def _test_urls(self, node: Node) -> None:
+        """Sends from the node's machine, whose way to a mail server may differ from this computer's."""
+        if urls := self.plan.new_urls.get(node.name):
+            self.terminal.say(f"sending a test message from {node.name}")
+            try:
+                self.sessions[node.name].call("send_test", node.name, node.release.environment.path, urls)
+            except DeployError as error:
+                cause = str(error).replace("zbroker: error: ", "").replace("zbroker: ", "")
+                self.terminal.confirm([f"The test message has failed, so nobody may hear of problems.\n{cause}"])
 
     def apply(self, serial: int, source: str) -> None:
         """Switches all nodes, as the deployment with a number and a hash."""
-        self.has_changed = True
+        self.has_changed = bool(self.plan.rounds)
+        provision = self.provision
+        if provision and self.before.has_controller and self.plan.rounds:
+            provision.apply(self.admin, is_last=False)
         for step in self.plan.steps:
             self._begin(step.node, serial, source)
         if self.plan.stopped_apps:
             self._stop_apps()
+        has_apps = any(service.is_app for service in self._changed_services())
+        apps = trial.read_apps(self.admin) if self.before.has_controller and has_apps else {}
         for steps in self.plan.rounds:
             self._confirm_restart(steps)
             self.terminal.say(f"switching {', '.join(step.node.name for step in steps)}")
             began = time.monotonic()
-            self._on_machines(steps, self._switch)
+            if provision and not self.before.has_controller and steps is self.plan.rounds[0]:
+                self._start_cluster(steps, provision)
+            else:
+                self._on_machines(steps, self._switch)
             self._watch(steps, began, is_last=False)
             # A service with one copy may start on any node, and only when the last node has its entry.
             if steps is self.plan.rounds[-1]:
                 self._watch(self.plan.steps, began, is_last=True)
+                self._try_out(apps)
             for step in steps:
                 self._remember(step.node, unconfirmed=None)
 
@@ -188,6 +196,33 @@ class Rollout(msgspec.Struct, kw_only=True):
                 if not step.restart and name not in started and needs_restart_request(step.node, name):
                     self._restart_service(name, step.node.name)
 
+    def _start_cluster(self, steps: Sequence[Step], provision: Provision) -> None:
+        """Switches nodes that have no cluster yet. New services start only when their topics and users exist."""
+        if provision.wanted.is_empty:
+            self._on_machines(steps, self._switch)
+            return
+        self._on_machines([self._without_new_services(step) for step in steps], self._switch)
+        deadline = time.monotonic() + self.wait_s
+        while problems := list(watch.node_problems(steps, self.before, watch.read_health(self.admin), is_last=False)):
+            if time.monotonic() > deadline:
+                raise self._not_ready(steps, problems)
+            time.sleep(POLL_S)
+        provision.apply(self.admin, is_last=False)
+
+        def reload(session: Session, own: Sequence[Step]) -> None:
+            releases = {step.node.name: step.node.release for step in own}
+            session.call("switch", releases, [], {step.node.name: step.services for step in own})
+
+        self._on_machines(steps, reload)
+
+    def _without_new_services(self, step: Step) -> Step:
+        node = step.node
+        new = set(node.wanted.services).difference(*(old.services for old in node.outlines))
+        files = without_services(node.release.files, new, self.contents)
+        self.sessions[node.name].upload(files, self.contents)
+        node = replace(node, release=replace(node.release, files=files))
+        return Step(node, step.restart, tuple(name for name in step.services if name not in new))
+
     def _restart_service(self, name: str, node: str) -> None:
         try:
             self.admin.restart_service(name, node)
@@ -203,6 +238,7 @@ class Rollout(msgspec.Struct, kw_only=True):
         while True:
             time.sleep(POLL_S)
             now = watch.read_health(self.admin)
+            self._check_parts(watch.failing_parts(self.before, now) if self.before.has_controller else [])
             problems = list(watch.node_problems(steps, self.before, now, is_last=is_last))
             unsteady = watch.unsteady_services(steps, self.before, now)
             failed = [copy for copy in unsteady if watch.keeps_exiting(copy, first)]
@@ -218,11 +254,40 @@ class Rollout(msgspec.Struct, kw_only=True):
             if failed and now.has_controller:
                 raise DeployError("\n".join(map(self._last_output, failed)))
             if not is_well and time.monotonic() > deadline:
-                heading = f"the nodes are not ready after {self.wait_s:g} s (see --wait):"
-                down = [step.node.name for step in steps if step.node.name not in now.live_nodes]
-                logs = [self.sessions[name].call("journal", name) for name in down]
-                outputs = map(self._last_output, unsteady)
-                raise DeployError("\n".join([heading, *problems, *outputs, *logs, *now.remedies]))
+                raise self._not_ready(steps, [*problems, *map(self._last_output, unsteady)])
+
+    def _not_ready(self, steps: Sequence[Step], problems: Sequence[str]) -> DeployError:
+        now = watch.read_health(self.admin)
+        heading = f"the nodes are not ready after {self.wait_s:g} s (see --wait):"
+        down = [step.node.name for step in steps if step.node.name not in now.live_nodes]
+        logs = [self.sessions[name].call("journal", name) for name in down]
+        return DeployError("\n".join([heading, *problems, *logs, *now.remedies]))
+
+    def _changed_services(self) -> list[Service]:
+        services = (step.node.wanted.services[name] for step in self.plan.steps for name in step.services)
+        return [service for service in services if not service.is_scheduled]
+
+    def _try_out(self, stopped: trial.Apps) -> None:
+        """Watches the changed apps and bridges until they have worked, have stayed idle, or cause a finding."""
+        has_apps = any(service.is_app for service in self._changed_services())
+        has_bridges = any(service.sets_aside for service in self._changed_services())
+        if self.provision is None or self.provision.awaits_restore or not (has_apps or has_bridges):
+            return
+        began = time.monotonic()
+        while True:
+            done = trial.progress(stopped, trial.read_apps(self.admin)) if has_apps else {}
+            # A finding of the old program ends soon after the new program's start.
+            erring = [app for app, stages in done.items() if any(counts.failed for counts in stages)]
+            self._check_parts(watch.failing_parts(self.before, watch.read_health(self.admin), erring))
+            if time.monotonic() - began >= trial.duration(done, has_uncounted=has_bridges or not done):
+                break
+            time.sleep(POLL_S)
+        for app in sorted(app for app, stages in done.items() if not any(map(any, stages))):
+            self.terminal.say(f"The app {app} has had no record yet. If records fail later, that is a finding.")
+
+    def _check_parts(self, findings: Sequence[Finding]) -> None:
+        if findings and self.package is not None:  # a rollback has nothing better to return to
+            raise DeployError("\n".join(f"{each.sentence}\n  {each.command}".rstrip() for each in findings))
 
     def _last_output(self, copy: ServiceDescription) -> str:
         lines = [f"the service {copy.name} does not keep running on {copy.node}: {copy.last_exit or copy.state}"]

@@ -8,16 +8,17 @@ from pathlib import Path
 
 import msgspec
 
-from zbroker.client.admin.admin import Admin
-from zbroker.config.cluster_folders import by_machine, unit_name
+from zbroker.config.cluster_folders import RESOURCES, by_machine, unit_name
 from zbroker.deploy import survey, watch
 from zbroker.deploy.folder import Folder
-from zbroker.deploy.model import Contents, DeployError, digest_of
+from zbroker.deploy.model import Contents, DeployError, Terminal, digest_of
 from zbroker.deploy.outline import Outline, outline_if_valid
 from zbroker.deploy.package import Package, read_package
 from zbroker.deploy.plan import Node, Plan, choose_serial, describe, make_plan, omission_risks
-from zbroker.deploy.rollout import Rollout, Terminal
+from zbroker.deploy.provision import Provision
+from zbroker.deploy.rollout import Rollout
 from zbroker.deploy.ssh import Session
+from zbroker.streams.admin import AppAdmin
 from zbroker.topics import did_you_mean
 
 
@@ -47,29 +48,41 @@ class Deployment:
     def run(self) -> None:
         """Makes the machines match the folder, or their previous deployment."""
         folder = Folder(self._options.folder, self._contents)
+        provision = None if self._options.rollback else Provision(folder, self._contents, self._terminal)
         package = None if self._options.rollback else self._read_package()
         for path, place in folder.misplaced():
             self._terminal.warn(f"{path} is not deployed; the machines get {place}")
         with contextlib.ExitStack() as stack:
             self._connect(folder, stack)
-            nodes = self._survey(folder, package)
-            plan = make_plan(nodes, self._contents, is_rollback=package is None)
+            found = self._look(folder)
+            nodes = self._pair(folder, package, found)
             # The key of a running node works both before and after one step of a rotation.
             keys = [node.found.key for node in nodes if node.is_running and node.found]
             key = keys[0] if keys else nodes[0].wanted.key
-            admin = stack.enter_context(Admin([str(address) for address in folder.nodes.values()], key=key or ""))
+            admin = stack.enter_context(AppAdmin([str(address) for address in folder.nodes.values()], key=key or ""))
             may_answer = any(node.is_running for node in nodes) or len(nodes) < len(folder.nodes)
             before = watch.read_health(admin) if may_answer else watch.Health()
+            if provision and not provision.wanted.is_empty:
+                installed = {path for each in found.values() for path in each.files}
+                provision.preview(admin if before.has_controller else None, installed)
+                nodes = self._pair(folder, package, found)  # with the keys of new services
+            for name in sorted({name for node in nodes for name in node.release.left_out}):
+                self._terminal.warn(
+                    f"the service {name} is left out until its key exists; list its user in {RESOURCES}"
+                )
+            live = before.live_nodes if before.has_controller else None
+            plan = make_plan(nodes, self._contents, is_rollback=package is None, live=live)
             watch.check_cluster(plan, nodes, before)
             outage = watch.foreseen_outage(plan, before)
             questions = folder.questions if package else []
             questions += omission_risks(plan, self._omitted(folder))
-            self._present(plan, before, [*questions, *plan.questions, *outage])
+            self._present(plan, provision, before, [*questions, *plan.questions, *outage])
             if self._options.dry_run:
                 return
             self._rollout = Rollout(
                 plan=plan,
                 package=package,
+                provision=provision,
                 sessions=self._sessions,
                 contents=self._contents,
                 admin=admin,
@@ -85,6 +98,10 @@ class Deployment:
         """Returns what an unfinished run leaves behind, and what to do."""
         if self._rollout is None or not self._rollout.has_changed:
             advice = "Nothing has changed on the nodes."
+            if self._rollout and self._rollout.provision and self._rollout.provision.has_changed:
+                advice = (
+                    f"The nodes' files are unchanged, and {RESOURCES} may be applied in part. Run the command again."
+                )
         elif self._options.rollback:
             advice = "The rollback is not finished. Run the command again to finish it."
         else:
@@ -122,7 +139,10 @@ class Deployment:
                 others = " ".join(f"--node {name}" for name in sorted(chosen - set(names)))
                 advice = f"\nTo deploy without this machine, use {others}." if others else ""
                 raise DeployError(f"{error}{advice}") from None
-            session.call("lock")  # also without changes there, or two runs with --node could restart two voters at once
+            # Also without changes there, or two runs with --node could restart two voters at once.
+            if not session.call("try_lock"):
+                self._terminal.say(f"waiting for another deployment on {session.label}")
+                session.call("lock")
             if is_chosen:
                 self._check_other_nodes(session, names, installed=session.call("check_machine"))
                 self._sessions |= dict.fromkeys(names, session)
@@ -137,24 +157,29 @@ class Deployment:
                 raise DeployError(f"a node cannot be renamed: {problem}")
             self._terminal.warn(problem)
 
-    def _survey(self, folder: Folder, package: Package | None) -> list[Node]:
+    def _look(self, folder: Folder) -> dict[str, survey.Installation]:
         found = {name: survey.look(session, name, folder, self._contents) for name, session in self._sessions.items()}
         self._stopped = {name: set(each.record.stopped_apps) for name, each in found.items()}
         for line in self._stopped_apps():
             self._terminal.say(line)
+        return found
+
+    def _pair(self, folder: Folder, package: Package | None, found: Mapping[str, survey.Installation]) -> list[Node]:
         if package is None:
             releases = survey.previous_releases(found)
         else:
             releases = survey.folder_releases(folder, package, found, self._contents)
-        for name in sorted({name for release in releases.values() for name in release.left_out}):
-            self._terminal.warn(f"the service {name} is left out until its key exists; see `zbroker user add`")
         return [survey.pair(name, found[name], release, self._contents) for name, release in releases.items()]
 
     def _omitted(self, folder: Folder) -> dict[str, Outline | None]:
         names = [name for name in folder.nodes if name not in self._sessions]
         return {name: outline_if_valid(name, folder.files[name], self._contents) for name in names}
 
-    def _present(self, plan: Plan, before: watch.Health, risks: list[str]) -> None:
+    def _present(self, plan: Plan, provision: Provision | None, before: watch.Health, risks: list[str]) -> None:
+        changes = provision.lines if provision else []
+        if provision and changes:
+            self._terminal.say("\n  ".join([f"{RESOURCES}:", *changes]))
+            risks += provision.risks
         for line in describe(plan):
             self._terminal.say(line)
         for warning in watch.interrupted_runs(plan, before):
@@ -166,7 +191,9 @@ class Deployment:
                 self._terminal.say(risk)
         elif risks:
             self._terminal.confirm(risks)
-        if not plan.rounds:
+        if provision and provision.awaits_restore and self._options.dry_run:
+            self._terminal.say(provision.restore_advice())
+        if not plan.rounds and not changes:
             self._terminal.say("Nothing to do: the machines have these files and packages.")
 
     def _carry_out(self, rollout: Rollout, folder: Folder, nodes: Sequence[Node]) -> None:
@@ -182,6 +209,8 @@ class Deployment:
         else:
             rollout.apply(max(record.serial for record in records), "")
         _finish({node.name: self._sessions[node.name] for node in nodes}, is_rollback=package is None)
+        if rollout.provision and (rollout.plan.rounds or rollout.before.has_controller):
+            rollout.provision.apply(rollout.admin, is_last=True)
         self._report(rollout, folder)
 
     def _report(self, rollout: Rollout, folder: Folder) -> None:
@@ -207,7 +236,9 @@ class Deployment:
             supported = min((node.feature_level or 0 for node in now.cluster.nodes), default=0)
             if supported > level and rollout.before.has_controller:
                 self._terminal.say("When you are sure that you will not go back, run `zbroker cluster finish-upgrade`.")
-        if rollout.plan.rounds:
+        if rollout.provision and rollout.provision.awaits_restore:
+            self._terminal.say(rollout.provision.restore_advice())
+        if rollout.plan.rounds or (rollout.provision and rollout.provision.lines):
             self._terminal.say("Deployed." if rollout.package else "Rolled back. The folder still has your changes.")
 
 

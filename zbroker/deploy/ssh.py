@@ -7,6 +7,7 @@ import contextlib
 import json
 import shlex
 import subprocess
+import threading
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -24,13 +25,16 @@ exec sudo -H -S -p 'zbroker-password
 ' python3 -I -c "$1"
 """
 _OPTIONS = ("-T", "-o", "ConnectTimeout=15", "-o", "ServerAliveInterval=10")
+HEARTBEAT_S = 5.0
 
 
 class Session:
-    """A connection to a machine. The machine's lock ends with the connection."""
+    """A connection to a machine. The machine's lock ends with the connection, or when the heartbeats stop."""
 
     def __init__(self, host: str, label: str, ssh_config: Path | None) -> None:
         self.label = label
+        self._sending = threading.Lock()
+        self._closed = threading.Event()
         config = ["-F", str(ssh_config)] if ssh_config else []
         command = ["ssh", *config, *_OPTIONS, "--", host, shlex.join(["sh", "-c", _START, "sh", _LOADER])]
         try:
@@ -47,6 +51,7 @@ class Session:
             passwords.append(untried.pop() if untried else ask_password(self.label))
             self._send(passwords[-1].encode())
         self._send(msgspec.json.encode(Path(__file__).with_name("remote.py").read_text("utf-8")))
+        threading.Thread(target=self._send_heartbeats, name="ssh heartbeat", daemon=True).start()
 
     def call(self, function: str, *arguments: object) -> Any:
         """Calls a function of `remote.py`, and returns its result."""
@@ -71,12 +76,18 @@ class Session:
 
     def close(self) -> None:
         """Ends the connection. The machine completes the request that it is working on."""
+        self._closed.set()
         with contextlib.suppress(BrokenPipeError), self._ssh:
             self._ssh.terminate()
 
+    def _send_heartbeats(self) -> None:
+        with contextlib.suppress(ValueError):  # `close` has closed the pipe
+            while not self._closed.wait(HEARTBEAT_S):
+                self._send(b"")
+
     def _send(self, line: bytes) -> None:
         assert self._ssh.stdin is not None
-        with contextlib.suppress(BrokenPipeError):  # `_receive` reports the cause
+        with self._sending, contextlib.suppress(BrokenPipeError):  # `_receive` reports the cause
             self._ssh.stdin.write(line + b"\n")
             self._ssh.stdin.flush()
 

@@ -22,7 +22,10 @@ def stage(session: Session, node: Node, package: Package | None, contents: Conte
     if is_installed:
         return
     if package is None:
-        raise DeployError(f"{session.label}: the previous environment {environment.path} is gone; deploy the folder")
+        raise DeployError(
+            f"{session.label}: the previous environment {environment.path} is gone, or was made for another Python; "
+            "undo your edit in the folder, and deploy it"
+        )
     session.upload(package.wheels, contents)
     arguments = package.pip_arguments(environment, release.files)
     try:

@@ -6,7 +6,8 @@ from collections.abc import Mapping
 
 import msgspec
 
-from zbroker.config.cluster_folders import HOME, unit_name
+from zbroker.config.cluster_folders import unit_name
+from zbroker.config.paths import HOME
 from zbroker.deploy import systemd_unit
 from zbroker.deploy.folder import Folder
 from zbroker.deploy.model import Contents, DeployError, Environment, Files, Record, Release
@@ -26,6 +27,7 @@ class Installation(msgspec.Struct):
     is_running: bool = False
     machine: str = ""
     is_enabled: bool = True
+    is_broken: bool = False
 
 
 def look(session: Session, node: str, folder: Folder, contents: Contents) -> Installation:
@@ -35,8 +37,10 @@ def look(session: Session, node: str, folder: Folder, contents: Contents) -> Ins
     if found.unit:
         _check_unit(found.unit, node, f"on {session.label}")
     if found.record == Record() and found.unit and found.environment and "node.yaml" in found.files:
-        installed = session.call("describe", found.environment)
-        environment = Environment(found.environment, installed["version"], code_digest(installed["files"]))
+        environment = Environment(found.environment, "0", "unknown")
+        if not found.is_broken:
+            installed = session.call("describe", found.environment)
+            environment = Environment(found.environment, installed["version"], code_digest(installed["files"]))
         found.record = Record(current=Release(found.files, found.unit, environment))
     for holder in (found, found.record.current, found.record.previous):
         if holder:
@@ -92,6 +96,7 @@ def pair(name: str, found: Installation, release: Release, contents: Contents) -
         machine=found.machine,
         is_running=found.is_running,
         is_enabled=found.is_enabled,
+        is_broken=found.is_broken,
         record=found.record,
         files={path: file for path, file in found.files.items() if path in managed},
         unit=found.unit,

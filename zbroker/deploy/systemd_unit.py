@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import re
 
-from zbroker.config.cluster_folders import HOME, PROGRAM_FOLDERS
+from zbroker.config.cluster_folders import PROGRAM_FOLDERS
+from zbroker.config.paths import HOME
 
 _DEFAULTS = ("ExecReload=/usr/bin/env kill -HUP $MAINPID", "KillMode=mixed", "OOMPolicy=continue")
 """Units of older releases lack these lines."""

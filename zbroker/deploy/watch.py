@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 
 import msgspec
 
@@ -17,7 +17,8 @@ STEADY_S = 8.0
 """How long a service must have run before it counts as working."""
 _FOR_THE_OWNER = ("other_disk", "not_voting")
 """Findings whose remedy changes who votes."""
-_WHILE_ROLLING = ("service_not_running", "never_there")
+_WHILE_ROLLING = ("service_not_running", "app_not_running", "never_there")
+_NOT_DOING_ITS_JOB = ("app_failing", "bridge_failing")
 
 
 class Health(msgspec.Struct, frozen=True):
@@ -67,10 +68,9 @@ def read_health(admin: Admin) -> Health:
 
 def check_cluster(plan: Plan, nodes: Sequence[Node], now: Health) -> None:
     """Refuses a plan that does not fit the running cluster, including the nodes that are not deployed."""
-    if now.cluster is None and all(node.is_running for node in nodes):
+    if now.cluster is None and all(node.is_running and not node.has_moved for node in nodes):
         raise DeployError(
-            f"the nodes run, but do not answer this computer: {now.error}\nOpen their ports to this computer. If all "
-            "addresses change, stop the nodes first."
+            f"the nodes run, but do not answer this computer: {now.error}\nOpen their ports to this computer."
         )
     for node in nodes:
         if not node.is_running and node.name in now.answering_nodes:
@@ -95,9 +95,17 @@ def _include(node: str) -> str:
 
 def foreseen_outage(plan: Plan, now: Health) -> list[str]:
     """Returns the risks of the plan's restarts. If a node must recover first, the risks are judged after that."""
-    if any(not step.node.is_running or step.node.record.unconfirmed is not None for step in plan.steps):
+    nodes = [step.node for step in plan.steps]
+    if any(not node.is_running or node.record.unconfirmed is not None for node in nodes):
+        return []
+    if now.cluster and any(step.restart and _is_lost(step.node, now) for step in plan.steps):
         return []
     return sorted({restart_risk(steps, now) for steps in plan.rounds} - {""})
+
+
+def _is_lost(node: Node, now: Health) -> bool:
+    """Returns whether the cluster has already lost a running node, so that its restart costs nothing."""
+    return node.name not in now.live_nodes if now.has_controller else node.has_moved
 
 
 def interrupted_runs(plan: Plan, now: Health) -> Iterator[str]:
@@ -142,11 +150,18 @@ def node_problems(steps: Sequence[Step], before: Health, now: Health, *, is_last
         elif any(name in each.missing and each.leader and not each.moving for each in now.cluster.unhealthy):
             yield f"{name} is not in sync"
     known = {(finding.code, finding.subject) for finding in before.findings}
-    ignored = {*_FOR_THE_OWNER, *(() if is_last else _WHILE_ROLLING)}
+    ignored = {*_FOR_THE_OWNER, *_NOT_DOING_ITS_JOB, *(() if is_last else _WHILE_ROLLING)}
     for finding in now.findings:
         is_new = before.has_controller and (finding.code, finding.subject) not in known
         if is_new and finding.unhealthy and finding.code not in ignored and finding.subject not in replaced:
             yield finding.sentence
+
+
+def failing_parts(before: Health, now: Health, changed_apps: Collection[str] = ()) -> list[Finding]:
+    """Returns the findings about apps and bridges that do not do their job, if they are new or of a changed app."""
+    known = {(finding.code, finding.subject) for finding in before.findings}
+    known -= {("app_failing", app) for app in changed_apps}
+    return [each for each in now.findings if each.code in _NOT_DOING_ITS_JOB and (each.code, each.subject) not in known]
 
 
 def unsteady_services(steps: Sequence[Step], before: Health, now: Health) -> list[ServiceDescription]:

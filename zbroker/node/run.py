@@ -36,6 +36,7 @@ from zbroker.node.listeners.zeromq import ZmqListener
 from zbroker.node.monitoring import event_log, metrics
 from zbroker.node.peers.peer_transport import ZmqPeerTransport
 from zbroker.node.reactor import Reactor, monotonic_ms
+from zbroker.node.services.deployment import Deployed
 from zbroker.node.services.supervisor import Supervisor
 from zbroker.node.signals import Signals
 from zbroker.security.keys import KeyFile
@@ -155,9 +156,13 @@ def run_node(
         stack.callback(supervisor.close)
         signals = stack.enter_context(Signals(report, supervisor.request_reload))
 
+        deployed = Deployed(config.node, file)
+        broker.health.facts.is_deployed = deployed.is_deployed
+
         def on_tick() -> None:
             metrics_cache.on_tick()
             supervisor.on_tick()
+            broker.health.facts.apps_left_stopped = deployed.apps_left_stopped(supervisor.names)
             broker.health.facts.failing_gateways = {one.title: one.problem for one in gateways if one.problem}
 
         listener.push_meter.throttle = broker.authorizer.throttle

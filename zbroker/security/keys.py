@@ -89,6 +89,13 @@ class KeyFile(msgspec.Struct, frozen=True):
         own = (pair for pair in (self.next, self.previous) if pair is not None and pair.public == server)
         next(own, self.pair).connect(socket, server)
 
+    def text(self) -> str:
+        """Returns the file's content, which includes the secret keys."""
+        fields = {"user": self.user, "servers": self.servers, "cluster": self.cluster, **self.pair._fields()}
+        others = {name: pair._fields() for name in ("next", "previous") if (pair := getattr(self, name))}
+        lines = [f"{name}: {json.dumps(value)}\n" for name, value in (fields | others | {"format": FORMAT}).items()]
+        return "".join(["# A zbroker key. Whoever can read this file can act as its user.\n", *lines])
+
     def write(self, *, replace: bool = False) -> None:
         """Writes the file, wholly or not at all, for its owner alone. A file that is replaced keeps its permissions.
 
@@ -97,9 +104,6 @@ class KeyFile(msgspec.Struct, frozen=True):
         """
         import tempfile
 
-        fields = {"user": self.user, "servers": self.servers, "cluster": self.cluster, **self.pair._fields()}
-        others = {name: pair._fields() for name in ("next", "previous") if (pair := getattr(self, name))}
-        lines = [f"{name}: {json.dumps(value)}\n" for name, value in (fields | others | {"format": FORMAT}).items()]
         path = self.path.resolve()
         if path.exists() and not replace:
             raise ConfigError(f"{self.path} exists, and its key would be lost; choose another file")
@@ -108,7 +112,7 @@ class KeyFile(msgspec.Struct, frozen=True):
                 draft = Path(folder, path.name)
                 draft.touch(0o600)
                 with draft.open("w", encoding="utf-8") as file:
-                    file.writelines(["# A zbroker key. Whoever can read this file can act as its user.\n", *lines])
+                    file.write(self.text())
                     file.flush()
                     flush(file.fileno())
                 if path.exists():

@@ -56,6 +56,9 @@ def deploy(yes: bool, **options: Any) -> None:
     and upgrades a cluster. It checks all machines before it changes any, and restarts only what has changed. If it
     fails or is interrupted, run it again.
 
+    It applies FOLDER/resources.yaml before it starts the services, and sends a test message to each new notification
+    URL.
+
     The machines need systemd, Python 3.11 with venv, and a login as root or with sudo.
     """
     check_exclusive(rollback=options["rollback"], package=options["package"])
@@ -65,7 +68,7 @@ def deploy(yes: bool, **options: Any) -> None:
     from zbroker.deploy.run import Deployment, Options
 
     stop_client_log()  # lost connections are expected while nodes restart
-    deployment = Deployment(Options(**options), _Terminal(yes=yes))
+    deployment = Deployment(Options(**options), DeployTerminal(yes=yes))
     try:
         with signals_as_interrupts():
             deployment.run()
@@ -83,8 +86,8 @@ def _print_lines(text: str) -> None:
         print_stderr(escape_text(line))
 
 
-class _Terminal:
-    """See `zbroker.deploy.rollout.Terminal`."""
+class DeployTerminal:
+    """See `zbroker.deploy.model.Terminal`."""
 
     def __init__(self, *, yes: bool) -> None:
         self._yes = yes

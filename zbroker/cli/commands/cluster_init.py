@@ -55,8 +55,9 @@ def init(
 ) -> None:
     """Write a folder for each node of a new cluster.
 
-    DIR/NAME gets node.yaml, cluster.yaml, cluster.key and a systemd unit. DIR/shared is for the files of all nodes.
-    Nothing is overwritten. Continue with `zbroker cluster deploy DIR`, or with the printed steps.
+    DIR/NAME gets node.yaml, cluster.yaml, cluster.key and a systemd unit. DIR/shared is for the files of all nodes,
+    and DIR/resources.yaml for topics, queues and users. Nothing is overwritten. Continue with `zbroker cluster
+    deploy DIR`, or with the printed steps.
 
     The unit runs as the user zbroker, and expects the folder at /var/lib/zbroker/NAME. It first looks for the zbroker
     command at the path that the command has now, and then in /opt/zbroker/.venv/bin, /usr/local/bin and /usr/bin.
@@ -99,7 +100,8 @@ def _machine_instructions(nodes: Sequence[tuple[str, Address]]) -> Iterator[str]
     """Yields the commands that start the nodes of one machine."""
     from zbroker.config import Limits
     from zbroker.config.addresses import PORTS_PER_NODE
-    from zbroker.config.cluster_folders import HOME, unit_name
+    from zbroker.config.cluster_folders import unit_name
+    from zbroker.config.paths import HOME
 
     names = [name for name, _ in nodes]
     ports = ", ".join(f"{port} to {port + PORTS_PER_NODE - 1}" for _, (_, port) in nodes)

@@ -29,6 +29,7 @@ import sys
 import threading
 from collections.abc import Callable, Mapping, Sequence
 from datetime import datetime
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple, TypeVar
 
@@ -144,7 +145,8 @@ def _stop_when_stdin_closes() -> None:
     "--services",
     metavar="FILE",
     type=click.Path(exists=True, dir_okay=False, path_type=Path),
-    help="Run the `services:` of this YAML file. These nodes and their key stand in for those that the file names.",
+    help="Run the `services:` of this YAML file, with the topics and queues of the resources.yaml beside it or beside "
+    "its folder `shared`. These nodes and their key stand in for those that the file names.",
 )
 @log_options
 def dev(
@@ -185,16 +187,18 @@ def dev(
         plain_ports = _plain_ports(nodes, port, kafka, plain)
         if nodes == 1 and services is None:
             return _run_node(_dev_config(data.absolute(), port, keys, kafka, plain_ports), log_format, log_level)
-        files = write_configs(
-            data.absolute(), nodes, port, keys=keys, kafka=kafka, services=services, plain=plain_ports
-        )
+        write = partial(write_configs, data.absolute(), nodes, port, keys=keys, kafka=kafka, plain=plain_ports)
+        files = write(services=services)
+        children: list[int] = []
         if services is not None:
             _check_services(files)
+            key = data.absolute() / DEV_KEY if keys else None
+            _apply_resources(services, write, port, key, [os.getpid()] if nodes == 1 else children)
         if nodes == 1:
             from zbroker.config import load
 
             return _run_node(load(files["node1"]), log_format, log_level, files["node1"])
-        return _run_cluster(files, port, log_format, log_level)
+        return _run_cluster(files, port, log_format, log_level, children)
 
 
 def _plain_ports(nodes: int, port: int, kafka: int | None, chosen: int | None) -> list[int]:
@@ -245,6 +249,35 @@ def _check_services(files: Mapping[str, Path]) -> None:
         print_error(warning, "warning")
 
 
+def _apply_resources(
+    services: Path, write: Callable[..., dict[str, Path]], port: int, key: Path | None, pids: Sequence[int]
+) -> None:
+    """Has the services' topics and queues applied. A new cluster gets its services only afterwards, by a reload.
+
+    Args:
+        write: writes the nodes' files.
+        pids: the nodes' process ids, by the time that the cluster serves.
+    """
+    from zbroker.cli.dev_resources import apply_soon, find_resources
+
+    if (wanted := find_resources(services)) is None:
+        return
+    files = write(services=services)
+    # A node that starts without its services forgets their last scheduled runs.
+    is_new = not files["node1"].with_suffix("").exists()
+    if is_new:
+        write(services=None)
+
+    def start_services() -> None:
+        if is_new:
+            write(services=services)
+            for pid in pids:
+                with contextlib.suppress(ProcessLookupError):
+                    os.kill(pid, signal.SIGHUP)
+
+    apply_soon(wanted, f"127.0.0.1:{port}", len(files), key, start_services)
+
+
 def _write_stderr_by_thread() -> None:
     """Keeps a node going when nobody reads its log."""
     from zbroker.node.monitoring import stderr_writer
@@ -293,12 +326,13 @@ def _run_node(config: Config, log_format: LogFormat, log_level: str, file: Path 
 # Clusters of child processes ----------------------------------------------------------------------
 
 
-def _run_cluster(files: Mapping[str, Path], port: int, log_format: str, log_level: str) -> int:
-    """Runs a cluster until a signal stops it, and returns the exit status."""
+def _run_cluster(files: Mapping[str, Path], port: int, log_format: str, log_level: str, pids: list[int]) -> int:
+    """Runs a cluster until a signal stops it, and returns the exit status. `pids` gets the nodes' process ids."""
     nodes = len(files)
     servers = ",".join(f"localhost:{port + PORT_STEP * number}" for number in range(nodes))
     with DevCluster(files, ChildLogs(log_format, log_level, list(files))) as cluster:
         for child in cluster.children.values():
+            pids.append(child.process.pid)
             print_info(
                 f"{child.node} is process {child.process.pid}; kill it with `kill -9 {child.process.pid}`, "
                 f"start it again with `{command_line('run', files[child.node])}`"

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from zbroker._util.text import command_line, format_count
+from zbroker._util.text import command_line
 from zbroker.cli.errors import CommandGroup
 from zbroker.cli.parsing import TopicName, epilog, json_option, with_admin
 from zbroker.cli.terminal import log_to_stderr, print_error, print_info, print_json
@@ -16,8 +16,6 @@ from zbroker.errors import Forbidden
 if TYPE_CHECKING:
     from zbroker import Admin, SchemaCheck
     from zbroker.protocol.messages import SchemaEncoding, SchemaMode
-
-FILE_BYTES_MAX = 1 << 20
 
 _topic_argument = click.argument("name", metavar="TOPIC", type=TopicName())
 _file_argument = click.argument("file", type=click.Path(dir_okay=False, allow_dash=True))
@@ -171,21 +169,9 @@ def _print_document(document: dict[str, Any]) -> None:
 
 def _read_document(name: str) -> dict[str, Any]:
     """Returns the schema in a file."""
-    from zbroker._util.encodings import detect_encoding
-    from zbroker.cli.schema_file import parse_schema
+    from zbroker.config.schema_file import read_schema
 
     try:
-        with click.open_file(name, "rb") as file:
-            data = file.read(FILE_BYTES_MAX + 1)
-    except OSError as error:
-        raise click.ClickException(f"{name} cannot be read: {error.strerror}") from None
-    if len(data) > FILE_BYTES_MAX:
-        raise click.ClickException(f"{name} has more than {format_count(FILE_BYTES_MAX, 'byte')}; is it a schema?")
-    try:
-        text = data.decode(detect_encoding(data)).removeprefix("\ufeff")
-        document = parse_schema(text, is_json=name.endswith(".json"))
-    except (ValueError, RecursionError) as error:
-        raise click.ClickException(f"{name} cannot be read: {' '.join(str(error).split())}") from None
-    if not isinstance(document, dict):
-        raise click.ClickException(f'{name} has no schema; expected an object such as {{"type": "object"}}')
-    return document
+        return read_schema(name)
+    except ValueError as error:
+        raise click.ClickException(str(error)) from None

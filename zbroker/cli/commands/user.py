@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -13,7 +13,7 @@ from zbroker._util.text import command_line
 from zbroker.cli.errors import CommandGroup
 from zbroker.cli.parsing import LocalPath, epilog, json_option, with_admin, yes_option
 from zbroker.cli.terminal import confirm, print_info, print_json, print_line, print_table
-from zbroker.errors import ZBrokerError
+from zbroker.deploy.resources.user_entries import expand_apps, read_users, user_differences
 
 if TYPE_CHECKING:
     from zbroker import Admin, User
@@ -40,7 +40,7 @@ def _rights_options(command: Callable[..., None]) -> Callable[..., None]:
 
     @functools.wraps(command)
     def run(*arguments: Any, **options: Any) -> None:
-        rights = _expand_apps({right: options.pop(right) for right in _OPTIONS}) | {"admin": options.pop("admin")}
+        rights = expand_apps({right: options.pop(right) for right in _OPTIONS}) | {"admin": options.pop("admin")}
         command(*arguments, rights=rights, **options)
 
     click.option("--admin", is_flag=True, help="Do everything, including managing nodes and users.")(run)
@@ -49,24 +49,10 @@ def _rights_options(command: Callable[..., None]) -> Callable[..., None]:
     return run
 
 
-def _expand_apps(given: dict[str, Iterable[str]]) -> dict[str, Any]:
-    rights = {right: list(given.get(right, ())) for right in _OPTIONS}
-    for app in rights.pop("app"):
-        from zbroker.streams.topology import check_app_name, internal_topic
-
-        for right, names in rights.items():
-            names.append(app if right == "group" else internal_topic(check_app_name(app), "*"))
-    return rights
-
-
-def _grants(user: User) -> list[str]:
+def _describe(user: User) -> str:
     from zbroker.security.rights import grants_of
 
-    return grants_of(user)
-
-
-def _describe(user: User) -> str:
-    return ", ".join(_grants(user)) or "none"
+    return ", ".join(grants_of(user)) or "none"
 
 
 @click.group(cls=CommandGroup, epilog=epilog("zbroker user add robot7 --write 'sensors.*'", "zbroker user list"))
@@ -178,13 +164,13 @@ def apply(admin: Admin, file: Path, dry_run: bool, yes: bool) -> None:
     removed. New users get a key file in the current folder. The command shows the difference first, and on a terminal
     it asks.
     """
-    wanted, known = _read_users(file), admin.users()
-    old, new = (
-        {f"{one.name}: {line}" for one in users for line in ("(user)", *_grants(one))} for users in (known, wanted)
-    )
-    for line in sorted(old ^ new):
-        print_line(f"{'+' if line in new else '-'} {line}")
-    if old == new:
+    from zbroker.config import yaml
+
+    wanted, known = read_users(yaml.read(file)), admin.users()
+    differences = user_differences(known, wanted)
+    for line in differences:
+        print_line(line)
+    if not differences:
         print_info(f"the users are as in {file}")
     if dry_run:
         return
@@ -193,28 +179,9 @@ def apply(admin: Admin, file: Path, dry_run: bool, yes: bool) -> None:
         raise click.ClickException(
             f"nothing was changed: new users need the files {', '.join(in_the_way)}; move the old ones away"
         )
-    if old != new:
+    if differences:
         confirm(lambda: "make these changes? Removed users lose their keys for good", yes=yes)
         admin.apply_users(wanted)
     for name in keyless:
         admin.add_key(name, f"{name}.key")
         print_info(f"wrote {name}.key; give it to {name} and to nobody else")
-
-
-def _read_users(file: Path) -> list[User]:
-    from zbroker.client.admin.user_operations import new_user
-    from zbroker.config import yaml
-
-    users = []
-    for name, (place, entry) in yaml.read(file).entries("a mapping of user names to their rights").items():
-        fields = entry.fields((*_OPTIONS, "admin", "rate"), expected="rights, such as {read: [orders]}")
-        is_admin = "admin" in fields and fields.pop("admin").flag()
-        rate = fields.pop("rate").text("a rate such as 1MiB/s") if "rate" in fields else None
-        names: dict[str, Iterable[str]] = {
-            right: [one.text("a name") for one in items.elements("a list of names")] for right, items in fields.items()
-        }
-        try:
-            users.append(new_user(name, is_admin, _expand_apps(names), rate))
-        except ZBrokerError as error:
-            place.fail(str(error))
-    return users

@@ -9,7 +9,7 @@ from __future__ import annotations
 import contextlib
 import copy
 import time
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from zbroker.client.admin import queue_operations, service_operations, user_operations
@@ -193,6 +193,10 @@ class BatchClient(Admin):
     def restore_users(self, users: Sequence[messages.User]) -> None:
         """Adds users with their keys. Skips users whose names already exist."""
         self._run(user_operations.alter(lambda known: {user.name: user for user in users} | known))
+
+    def add_public_keys(self, keys: Mapping[str, str]) -> None:
+        """Gives each named user a key whose file exists already."""
+        self._run(user_operations.add_public_keys(keys))
 
     def committed(self, group: str) -> list[messages.GroupOffset]:
         """Returns a group's committed offsets.

@@ -102,6 +102,16 @@ def add_key(name: str, file: Path, new: User | None) -> Operation[User]:
         raise
 
 
+def add_public_keys(keys: Mapping[str, str]) -> Operation[Users]:
+    """See `BatchClient.add_public_keys`."""
+
+    def change(known: Users) -> Users:
+        lacking = [_find(known, name) for name, key in keys.items() if key not in _find(known, name).keys]
+        return known | {user.name: replace(user, keys=(*user.keys, keys[user.name])) for user in lacking}
+
+    return alter(change)
+
+
 def refresh_key(key: KeyFile) -> Operation[None]:
     """See `Admin.refresh_key`."""
     if key.is_cluster_key:

@@ -9,7 +9,7 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from pathlib import Path
 from queue import SimpleQueue
 
@@ -67,6 +67,11 @@ class Supervisor:
         self._stop_deadline: float | None = None
         self._align_last_runs(config.services)
         self._apply(config.services)
+
+    @property
+    def names(self) -> Iterator[str]:
+        """The services in the node's files."""
+        return (service.name for service in self._declared)
 
     # For the broker ---
 

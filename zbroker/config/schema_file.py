@@ -1,15 +1,21 @@
-"""Parses the text of a schema file, and refuses what JSON's or YAML's parser would silently misread."""
+"""Reads a schema file, and refuses what JSON's or YAML's parser would silently misread."""
 
 from __future__ import annotations
 
+import contextlib
 import json
 import re
+import sys
 from collections.abc import Iterable
 from typing import Any, ClassVar, NoReturn
 
 import yaml
 
+from zbroker._util.encodings import detect_encoding
+from zbroker._util.text import format_count
 from zbroker.config.yaml_loader import Loader
+
+FILE_BYTES_MAX = 1 << 20
 
 _TAG = "tag:yaml.org,2002:"
 _SCALARS = {
@@ -35,6 +41,25 @@ class _SchemaLoader(Loader):
             if key.tag != _TAG + "merge" and isinstance(key, yaml.ScalarNode):
                 key.tag = _TAG + "str"  # JSON has no other keys
         return node
+
+
+def read_schema(name: str) -> dict[str, Any]:
+    """Returns the schema in a file, or in standard input for `-`. Raises `ValueError`."""
+    try:
+        with contextlib.nullcontext(sys.stdin.buffer) if name == "-" else open(name, "rb") as file:
+            data = file.read(FILE_BYTES_MAX + 1)
+    except OSError as error:
+        raise ValueError(f"{name} cannot be read: {error.strerror}") from None
+    if len(data) > FILE_BYTES_MAX:
+        raise ValueError(f"{name} has more than {format_count(FILE_BYTES_MAX, 'byte')}; is it a schema?")
+    try:
+        text = data.decode(detect_encoding(data)).removeprefix("\ufeff")
+        document = parse_schema(text, is_json=name.endswith(".json"))
+    except (ValueError, RecursionError) as error:
+        raise ValueError(f"{name} cannot be read: {' '.join(str(error).split())}") from None
+    if not isinstance(document, dict):
+        raise ValueError(f'{name} has no schema; expected an object such as {{"type": "object"}}')
+    return document
 
 
 def parse_schema(text: str, *, is_json: bool) -> Any:
