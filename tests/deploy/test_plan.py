@@ -60,13 +60,13 @@ class Site:
     def folder(self):
         return Folder(self.path, self.contents)
 
-    def plan(self, *, is_rollback=False):
+    def plan(self, *, is_rollback=False, live=None):
         if is_rollback:
             releases = survey.previous_releases(self.found)
         else:
             releases = survey.folder_releases(self.folder(), self.package, self.found, self.contents)
         nodes = [survey.pair(name, self.found[name], release, self.contents) for name, release in releases.items()]
-        return make_plan(nodes, self.contents, is_rollback=is_rollback)
+        return make_plan(nodes, self.contents, is_rollback=is_rollback, live=live)
 
     def deploy(self):
         plan = self.plan()
@@ -481,6 +481,36 @@ def test_a_deployment_counts_every_file_that_the_node_compares(site, command):
     site.append("shared/tool/__main__.py", "import lib.limits")
     program = site.deploy().steps[1].node.wanted.services["camera"].program
     assert program == {"tool/__main__.py", "lib/limits.py"}
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "live", "rounds"),
+    [
+        ("10.0.0.2", "10.0.0.9", None, ["b", "a"]),
+        ("10.0.0.2", "10.0.0.9", {"a"}, ["b", "a"]),
+        ("10.0.0.", "10.0.1.", None, ["ab"]),
+        (":5550", ":6550", {"a", "b"}, ["a", "b"]),
+    ],
+)
+def test_nodes_that_the_cluster_has_lost_get_their_addresses_first_and_together(site, old, new, live, rounds):
+    (site.path / "shared/cluster.yaml").write_text(SERVICES.replace(old, new))
+    assert ["".join(steps) for steps in actions(site.plan(live=live))] == rounds
+
+
+def test_a_broken_environment_is_installed_again_although_the_folder_is_unchanged(site):
+    site.found["b"].is_broken = True
+    assert actions(site.plan()) == [{"b": "its packages are installed again"}]
+
+
+def test_only_new_notification_urls_are_tested_and_only_once(site):
+    entry = "  notify: {zbroker: notify --heartbeat https://beat, key: cluster.key, env_file: keys/n.env, nodes: all}"
+    site.append("shared/cluster.yaml", entry)
+    site.append("shared/keys/n.env", "ZBROKER_NOTIFY=json://a?to=x,y")
+    assert site.deploy().new_urls == {"a": ["json://a?to=x,y"]}
+    site.append("shared/keys/n.env", "ZBROKER_NOTIFY='json://a?to=x,y, json://secret@b'")
+    assert "secret" not in "".join(describe(site.plan()))
+    assert site.deploy().new_urls == {"a": ["json://secret@b"]}
+    assert site.plan(is_rollback=True).new_urls == site.plan().new_urls == {}
 
 
 def test_a_disabled_unit_is_enabled_without_a_restart(site):

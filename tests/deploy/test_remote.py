@@ -2,9 +2,13 @@
 
 import errno
 import os
+import signal
 import socket
+import subprocess
 import sys
 import uuid
+import venv
+from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
@@ -17,6 +21,7 @@ from zbroker import config
 from zbroker.cli.service_check import check_services
 from zbroker.deploy import remote
 from zbroker.node import systemd
+from zbroker.node.services import deployment
 
 
 def test_a_reload_is_confirmed_without_the_log(monkeypatch):
@@ -34,6 +39,56 @@ def test_a_reload_is_confirmed_without_the_log(monkeypatch):
     remote._reload("a")
     with pytest.raises(remote.Failure, match="nothing was reloaded: a wrong file"):
         remote._reload("a")
+
+
+@pytest.mark.parametrize("last_words", [b"", b'["lack', b'["str", "%s"]\n' % (b"x" * 200_000)], ids=len)
+def test_a_session_ends_when_the_other_end_neither_writes_nor_reads(last_words):
+    script = Path(remote.__file__).read_text().replace("SILENCE_S = 40", "SILENCE_S = 1; str = str")
+    with subprocess.Popen(
+        [sys.executable, "-I", "-c", script], stdin=subprocess.PIPE, stdout=subprocess.PIPE
+    ) as session:
+        session.stdin.write(b'\n["str", 7]\n' + last_words)
+        session.stdin.flush()
+        assert session.stdout.readline() == b'zbroker-reply {"result": "7"}\n'
+        assert session.wait(PATIENCE) == -signal.SIGALRM
+
+
+def test_the_refusal_names_the_process_that_has_the_lock(tmp_path, monkeypatch):
+    monkeypatch.setattr(remote, "LOCK", str(tmp_path / "lock"))
+    monkeypatch.setattr(remote, "LOCK_WAIT_S", 0)
+    remote.lock()
+    with pytest.raises(remote.Failure, match=f"sudo kill {os.getpid()}`"):
+        remote.lock()
+
+
+def test_an_environment_for_another_python_is_not_installed(tmp_path, monkeypatch):
+    monkeypatch.setattr(remote, "ENVIRONMENTS", tmp_path)
+    venv.create(tmp_path / "env", symlinks=True)
+    (packages,) = tmp_path.glob("env/lib/*/site-packages")
+    (packages / "zbroker.py").touch()
+    (tmp_path / "env/complete").touch()
+    assert remote._is_installed(str(tmp_path / "env"))
+    packages.parent.rename(tmp_path / "env/lib/python3.1")
+    assert not remote._is_installed(str(tmp_path / "env"))
+
+
+def test_a_node_learns_of_a_stopped_app_when_the_deployment_is_gone(tmp_path, monkeypatch):
+    monkeypatch.setattr(deployment, "DEPLOY_STATE", tmp_path)
+    monkeypatch.setattr(deployment, "LOOK_INTERVAL_S", 0)
+    monkeypatch.setattr(remote, "STATE", tmp_path)
+    assert not deployment.Deployed("a", remote.HOME / "a/node.yaml").is_deployed
+    remote.remember("a", {})
+    assert not deployment.Deployed("a", tmp_path / "node.yaml").is_deployed
+    node = deployment.Deployed("a", remote.HOME / "a/node.yaml")
+    flock = Mock(wraps=remote.fcntl.flock)
+    monkeypatch.setattr(remote.fcntl, "flock", flock)
+    remote._mark_stopped("a", ["ovens"])
+    held = flock.call_args.args[0]
+    assert node.apps_left_stopped([]) == []
+    os.close(held)
+    assert (node.apps_left_stopped([]), node.apps_left_stopped(["ovens"])) == (["ovens"], [])
+    remote._mark_stopped("a", [])
+    assert node.apps_left_stopped([]) == []
 
 
 def test_a_full_disk_keeps_no_unfinished_file_or_environment(tmp_path, monkeypatch):

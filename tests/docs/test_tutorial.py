@@ -54,7 +54,7 @@ def steps() -> Iterator[Step]:
 
 def matches(shown: str, printed: str, *, numbers_vary: bool = False) -> bool:
     """Returns whether a command's output is what the page shows."""
-    printed = re.sub(r"(?m)^zbroker: warning: .*; trying on\n", "", printed)  # a busy machine causes retries
+    printed = re.sub(r"(?m)^zbroker: warning: .*(; trying on| again, after \S+)\n", "", printed)  # a busy machine
     if numbers_vary:
         shown = re.sub(r" *\d[\d.]*", "0", shown)
         printed = re.sub(r" *\d[\d.]*", "0", printed)

@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
+from msgspec.structs import replace
+
 from zbroker.errors import ConfigError
 from zbroker.protocol.messages import User
 from zbroker.security.keys import KeyFile, KeyPair, read_key
@@ -77,7 +79,7 @@ class KeyFiles:
         return self.of_services.get(name, self._folder / DEVICE_KEYS / f"{name}.key")
 
     def _read(self, name: str) -> KeyFile:
-        key = read_key(self._path(name))
+        key = replace(read_key(self._path(name)), path=self._path(name))
         if key.user != name or key.is_cluster_key:
             raise ConfigError(f"{key.path} is not a key of the user {name}; move that file away")
         if set(key.cluster).isdisjoint(self._trusted):
