@@ -1,6 +1,7 @@
 """The life of a plant under `zbroker cluster deploy`, on machines with a real systemd and a real sshd."""
 
 import re
+import shutil
 
 import pytest
 from support.bridges import query, row_count
@@ -14,6 +15,7 @@ from zbroker.testing.nodes import wait_for
 pytestmark = [pytest.mark.long, pytest.mark.keyless("`cluster init` makes the key"), pytest.mark.timeout(3600)]
 
 GUIDE = ROOT / "docs/plant.md"
+DEPLOYING_RELEASE = "5d30de64"
 
 
 @pytest.fixture(scope="module")
@@ -151,6 +153,14 @@ def misspell_a_field(plant):
     wait_for(lambda: not findings(plant) & {"app_failing", "app_not_running"}, PATIENCE, "the end of the findings")
 
 
+def mistype_the_notification_url(plant):
+    plant.edit("keys/notify.env", "syslog://", "json://127.0.0.1:9")
+    output = plant.deploy(fails=True)
+    assert "The test message has failed" in output
+    assert "Nothing has changed" in output
+    plant.edit("keys/notify.env", "json://127.0.0.1:9", "syslog://")
+
+
 def change_the_python(plant):
     plant.machines["store"].run("cd /opt/zbroker/envs/*/lib && mv python3.11 python3.10")
     assert "install the packages again" in plant.deploy()
@@ -179,6 +189,7 @@ def test_two_commands_bring_a_plant_back_while_its_devices_write(tmp_path, new_w
     (steps,) = re.findall(r"```sh\n(zbroker cluster deploy.*?)```", (ROOT / "docs/backup.md").read_text(), re.DOTALL)
     with fresh_plant(tmp_path) as plant:
         install(plant, new_wheels)
+        mistype_the_notification_url(plant)
         key = add_a_device(plant)
         with plant.admin() as admin:
             users = admin.users()
@@ -199,6 +210,27 @@ def test_two_commands_bring_a_plant_back_while_its_devices_write(tmp_path, new_w
         with plant.sensors_writing():
             plant.assert_alarm_limit(240)
         assert "Nothing to do" in plant.deploy()
+
+
+def test_a_folder_of_the_last_release_is_upgraded_and_rolled_back(tmp_path, new_wheels):
+    checkout = released(DEPLOYING_RELEASE, EXTRAS)
+    with fresh_plant(tmp_path) as plant:
+        shutil.copytree(checkout / "examples/plant", plant.home / "examples/plant", dirs_exist_ok=True)
+        describe, services, deploy, *_ = plant.blocks(checkout / "docs/plant.md")
+        plant.variables["PYTHONPATH"] = str(checkout)
+        plant.run(describe)
+        plant.append("cluster.yaml", services)
+        plant.use_wheels(checkout / "wheels")
+        plant.run(deploy)
+        plant.variables["PYTHONPATH"] = str(ROOT)
+        assert "Nothing to do" in plant.deploy()
+        shutil.copy(ROOT / "examples/plant/resources.yaml", plant.home / "plant")
+        plant.use_wheels(new_wheels)
+        output = plant.deploy()
+        assert "~ topic readings" in output
+        assert not re.search("user|key of|test message", output)
+        assert "return to zbroker" in plant.deploy("--rollback")
+        plant.assert_alarm_limit(240)
 
 
 def test_every_reading_reaches_the_database_through_the_life_of_a_plant(tmp_path, new_wheels):

@@ -65,6 +65,7 @@ class Service(msgspec.Struct, frozen=True):
     stop_timeout_s: float
     sets_aside: bool
     """Whether it is a bridge with a topic for errors."""
+    variables: Mapping[str, str]
     urls: frozenset[str]
     """Where it sends notifications, as far as the deployed files show."""
 
@@ -136,6 +137,13 @@ def _is_named(file: PurePosixPath, text: str) -> bool:
     return bool(has_name) or f"./{file.parts[0]}" in text.split()
 
 
+def _urls(service: ServiceConfig, variables: Mapping[str, str]) -> frozenset[str]:
+    """Returns the URLs of `zbroker notify`: its arguments, or else those in its variable."""
+    words = [word for option, word in itertools.pairwise(service.words) if option != "--heartbeat"]
+    texts = list(filter(_URL.match, words)) or [variables.get("ZBROKER_NOTIFY", "").strip()]
+    return frozenset(url for text in texts for url in re.split(rf"[\s,]+(?={_URL.pattern})", text) if url)
+
+
 def _code(content: bytes) -> str:
     """Returns a file's text without docstrings and comment lines, which often mention unrelated files."""
     return re.sub(r'(?m)^[ \t]*(#.*|"""[\s\S]*?""")', "", content[:_TEXT_SIZE_MAX].decode(errors="replace"))
@@ -203,6 +211,7 @@ class _Reader:
         folders = {quoted or listed for quoted, listed in _FOLDER.findall(text)}
         inputs |= {path for path in self._files if not folders.isdisjoint(path.split("/")[:-1])}
         key = self._key(service.key)
+        variables = self._variables(service)
         return Service(
             process=self._digest(service.process),
             program=program,
@@ -215,18 +224,16 @@ class _Reader:
             is_scheduled=bool(service.schedule),
             stop_timeout_s=service.stop_timeout / 1000,
             sets_aside=service.needs.reports and bool(re.search("errors[-_]to", text)),
-            urls=self._urls(service) if service.needs.is_notifier else frozenset(),
+            variables=variables,
+            urls=_urls(service, variables) if service.needs.is_notifier else frozenset(),
         )
 
-    def _urls(self, service: ServiceConfig) -> frozenset[str]:
-        texts = [word for option, word in itertools.pairwise(service.words) if option != "--heartbeat"]
+    def _variables(self, service: ServiceConfig) -> dict[str, str]:
         variables = {}
-        if service.env_file and self._path(service.env_file) in self._files:
+        if (path := self._path(service.env_file)) in self._files:
             with contextlib.suppress(ConfigError):  # the check on the machine names the line
-                variables = read_env_file(Path(self._root + self._home, self._path(service.env_file)))
-        variables |= dict(service.env)
-        texts = list(filter(_URL.match, texts)) or [variables.get("ZBROKER_NOTIFY", "").strip()]
-        return frozenset(url for text in texts for url in re.split(rf"[\s,]+(?={_URL.pattern})", text) if url)
+                variables = read_env_file(Path(self._root + self._home, path))
+        return variables | dict(service.env)
 
     def _text(self, service: ServiceConfig, program: Iterable[str]) -> str:
         command = " ".join([*["zbroker"] * service.is_zbroker, *service.words, *dict(service.env).values()])

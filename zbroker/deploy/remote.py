@@ -371,9 +371,9 @@ def check(node: str, files: dict[str, Any], environment: str, options: list[str]
     return _as_user(run)
 
 
-def send_test(node: str, environment: str, urls: list[str]) -> None:
+def send_test(node: str, environment: str, urls: list[str], variables: dict[str, str]) -> None:
     """Sends a test message to notification URLs. The URLs stay out of the process list."""
-    variables = _variables(node) | {"ZBROKER_NOTIFY": " ".join(urls)}
+    variables = _variables(node) | variables | {"ZBROKER_NOTIFY": " ".join(urls)}
 
     def run() -> None:
         os.environ.update(variables)

@@ -67,10 +67,15 @@ class Rollout(msgspec.Struct, kw_only=True):
 
     def _test_urls(self, node: Node) -> None:
         """Sends from the node's machine, whose way to a mail server may differ from this computer's."""
-        if urls := self.plan.new_urls.get(node.name):
-            self.terminal.say(f"sending a test message from {node.name}")
+        untested = set(self.plan.new_urls.get(node.name, ()))
+        for name, service in node.wanted.services.items():
+            if not (urls := sorted(untested & service.urls)):
+                continue
+            untested -= service.urls
+            self.terminal.say(f"sending a test message of the service {name} from {node.name}")
             try:
-                self.sessions[node.name].call("send_test", node.name, node.release.environment.path, urls)
+                environment = node.release.environment.path
+                self.sessions[node.name].call("send_test", node.name, environment, urls, service.variables)
             except DeployError as error:
                 cause = str(error).replace("zbroker: error: ", "").replace("zbroker: ", "")
                 self.terminal.confirm([f"The test message has failed, so nobody may hear of problems.\n{cause}"])
