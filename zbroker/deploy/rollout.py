@@ -104,7 +104,7 @@ class Rollout(msgspec.Struct, kw_only=True):
             # A service with one copy may start on any node, and only when the last node has its entry.
             if steps is self.plan.rounds[-1]:
                 self._watch(self.plan.steps, began, is_last=True)
-                self._try_out(apps)
+                self._try_out(apps, began)
             for step in steps:
                 self._remember(step.node, unconfirmed=None)
 
@@ -272,7 +272,7 @@ class Rollout(msgspec.Struct, kw_only=True):
         services = (step.node.wanted.services[name] for step in self.plan.steps for name in step.services)
         return [service for service in services if not service.is_scheduled]
 
-    def _try_out(self, stopped: trial.Apps) -> None:
+    def _try_out(self, stopped: trial.Apps, switched: float) -> None:
         """Watches the changed apps and bridges until they have worked, have stayed idle, or cause a finding."""
         has_apps = any(service.is_app for service in self._changed_services())
         has_bridges = any(service.sets_aside for service in self._changed_services())
@@ -281,12 +281,13 @@ class Rollout(msgspec.Struct, kw_only=True):
         began = time.monotonic()
         while True:
             done = trial.progress(stopped, trial.read_apps(self.admin)) if has_apps else {}
-            # A finding of the old program ends soon after the new program's start.
+            # An older finding counts only if records have failed in the new workers too.
             erring = [app for app, stages in done.items() if any(counts.failed for counts in stages)]
             self._check_parts(watch.failing_parts(self.before, watch.read_health(self.admin), erring))
             if time.monotonic() - began >= trial.duration(done, has_uncounted=has_bridges or not done):
                 break
             time.sleep(POLL_S)
+        self._watch(self.plan.steps, switched, is_last=True)  # an app without `on_error` exits at its first failure
         for app in sorted(app for app, stages in done.items() if not any(map(any, stages))):
             self.terminal.say(f"The app {app} has had no record yet. If records fail later, that is a finding.")
 
