@@ -136,7 +136,7 @@ def test_offsets_hold_where_records_were_removed(source: NodeProcess, target: No
     create(source, "sales", partitions=2)
     with Producer(source.servers) as producer:
         for at in range(100):
-            producer.send("sales", b"%d" % at, partition=at % 2).result(30)
+            producer.send("sales", b"%d" % at, partition=at % 2, timestamp=1000 + at).result(30)
     with Admin(source.servers) as admin:
         admin.delete_records("sales", 0, 20)
         backup(source.servers, saved)
@@ -146,6 +146,9 @@ def test_offsets_hold_where_records_were_removed(source: NodeProcess, target: No
     assert report.removed_bytes > 0
     restore(target.servers, saved)
     assert ends(target.servers, "sales") == [(30, 50), (50, 50)]
+    with BatchClient(target.servers) as client:
+        (topic,) = client.metadata().topics
+        assert [client.read(topic, number, 50, size=1).removed_until for number in (0, 1)] == [1058, 1099]
     assert content(target.servers) == content(source.servers)
     with Producer(target.servers) as producer:
         assert producer.send("sales", b"x", partition=1).result(30).offset == 50

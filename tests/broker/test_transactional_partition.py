@@ -323,6 +323,20 @@ def test_latest_is_before_a_transaction_that_was_open_at_the_first_poll(restarts
     assert node.ask(ListOffsets(topic="t", at="latest", ago=100_000)).offset == 4
 
 
+def test_a_past_end_before_a_restart_is_before_the_transactions_that_were_open_then():
+    node = Node()
+    node.produce(b"old")
+    node.write(b"in a transaction")
+    node.produce(b"held back")
+    node.tick(2000)
+    node.end()
+    node.stop()
+    node.start()
+    node.tick(200)
+    reply = node.ask(ListOffsets(topic="t", ago=1_000_000, errs_early=True))
+    assert (reply.offset, reply.high_watermark, reply.is_measured) == (1, 4, True)
+
+
 def test_pushes_follow_the_last_stable_offset_without_a_tick():
     node = Node()
     for value in (b"first", b"fast"):

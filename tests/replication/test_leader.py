@@ -25,6 +25,7 @@ class StubLog:
     def __init__(self, epochs: list[tuple[int, int]], end: int) -> None:
         self.epochs = LeaderEpochs(epochs)
         self.first_offset = self.start_offset = 0
+        self.removed_until = None
         self.end_offset = self.written_offset = self.flushed_offset = end
         self.last_epoch = self.epochs.last_epoch
         self.damaged: list[tuple[int, int]] = []

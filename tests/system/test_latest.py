@@ -5,6 +5,7 @@ import pytest
 from simulation.scenario import Scenario
 
 from zbroker.client.consumer.consumer_coordinator import ConsumerCoordinator
+from zbroker.protocol.messages import ListOffsets
 from zbroker.testing.simulator.clients import SimulatedConsumer
 from zbroker.testing.simulator.group_members import GroupDeliveries, SimulatedMember
 
@@ -59,3 +60,23 @@ def test_a_member_that_gets_its_partition_after_a_restart_starts_where_its_first
         box.start()
     cluster.run_until(lambda: starts, 30, "the member's start")
     assert starts == [end]
+
+
+@pytest.mark.parametrize("clock_error", [-50 * YEAR, 0])
+def test_a_restarted_leader_says_where_its_log_ended_and_errs_early(clock_error):
+    scenario = Scenario(nodes=1, steady=True)
+    cluster, box = scenario.cluster, scenario.cluster.machines["n1"]
+    long_before = produce(scenario)
+    cluster.run(20)
+    end = produce(scenario)
+    moment = cluster.now
+    assert produce(scenario) > end
+    box.lose_power()
+    box.wall_offset = clock_error
+    cluster.run(3)
+    box.start()
+    cluster.run_until(lambda: scenario.end() > 0, 10, "a leader")
+    found = scenario.ask("n1", ListOffsets(topic="t", ago=int((cluster.now - moment) * 1e6), errs_early=True))
+    cluster.run_until(lambda: found, 5, "an answer")
+    assert found[0].is_measured
+    assert (long_before if clock_error else end) <= found[0].offset <= end

@@ -48,6 +48,7 @@ class SavedPartition(msgspec.Struct):
         folder: the folder of its files, below the backup's folder.
         start_offset, end_offset: the copy has the records from the first offset to before the second.
         log_start: the cluster's log start offset when it was last read.
+        removed_until: the newest timestamp below `log_start`, if the cluster knew it.
         epoch: the leader epoch of the last record. By it, the cluster tells whether it still has the same records.
         read_at: when the last run began that read to the end, or else the run that began the copy. In ms since the
             epoch. Compaction keeps tombstones behind `end_offset` for `tombstone_grace` from then on.
@@ -67,6 +68,7 @@ class SavedPartition(msgspec.Struct):
     tombstones: int = 0
     behind: bool = False
     files: list[SavedFile] = []
+    removed_until: int | None = None
 
     def files_from(self, offset: int) -> list[SavedFile]:
         """The files with records from an offset on."""

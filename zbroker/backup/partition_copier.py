@@ -169,6 +169,7 @@ class PartitionCopier:
             end = max(chunk.high_watermark, chunk.replicated_end)
             target = end if target is None else max(target, chunk.high_watermark if compacts else 0)
             copy.log_start = chunk.start_offset
+            copy.removed_until = chunk.removed_until
             if chunk.next_offset > copy.end_offset:
                 moved_at = time.monotonic()
             elif chunk.high_watermark < min(target, end):

@@ -458,7 +458,8 @@ class _RestoreJob:
                 "delete the topic and restore it again"
             )
         if copy.start_offset:
-            self._client.delete_records(topic.name, number, copy.start_offset)
+            removed_until = copy.removed_until if copy.start_offset == copy.log_start else None
+            self._client.restore_start(topic.name, number, copy.start_offset, removed_until)
 
 
 def _choose_topics(manifest: Manifest, patterns: list[str], *, removed: bool) -> list[SavedTopic]:

@@ -1,7 +1,7 @@
 """The recovery checkpoint: how much of a log was on disk, so that recovery scans only what follows.
 
 Without a checkpoint, recovery scans every segment. Nothing else is lost, except that the log start offset falls back to
-the first segment's base offset.
+the first segment's base offset, and the time of the removed records is forgotten.
 """
 
 from __future__ import annotations
@@ -38,6 +38,7 @@ class Checkpoint(msgspec.Struct, array_like=True):
         segments: in order.
         damaged: ranges of offsets that are known to be unreadable, [first, next).
         id: ties an entry of `flushed_ends` to this checkpoint; 0 for none. Earlier releases ignore it.
+        removed_until: the newest timestamp below `start_offset` (`removed_times`); None if it is not known.
     """
 
     clean: bool
@@ -48,6 +49,7 @@ class Checkpoint(msgspec.Struct, array_like=True):
     segments: list[SegmentInfo]
     damaged: list[tuple[int, int]]
     id: int = 0
+    removed_until: int | None = None
 
     def encode(self) -> bytes:
         """The checkpoint file's bytes."""

@@ -267,7 +267,7 @@ class Checkpointer:
         request.indexes = [_written_index(s, s.index) for s in segments if s.index and s.indexed_size < s.size]
         request.checkpoint = Checkpoint(
             request.purpose == "close", start_offset, log.written_offset, log.written_run_time, newest,
-            describe_segments(segments), merge_ranges(log.damaged, start_offset), next(self.ids),
+            describe_segments(segments), merge_ranges(log.damaged, start_offset), next(self.ids), log.removed_until,
         )  # fmt: skip
         self._bytes_since = self._batches_since = 0
         self.is_due = False
@@ -343,7 +343,7 @@ class Checkpointer:
             flush=list(self._unflushed), flush_folder=self.has_unflushed_names,
             checkpoint=Checkpoint(
                 False, log.start_offset, log.written_offset, log.written_run_time, -1,
-                describe_segments(log.segments), list(log.damaged),
+                describe_segments(log.segments), list(log.damaged), removed_until=log.removed_until,
             ),
             checkpointed=self._recorded_offset if self.is_marked_in_use else -1,
             segments=segments, snapshots=list(self.snapshots), entries=list(epochs.entries), epochs_saved=epochs_saved,

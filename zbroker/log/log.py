@@ -58,7 +58,7 @@ from zbroker.log.log_view import LogState
 from zbroker.log.lost_offsets import LostOffsets
 from zbroker.log.os_errors import LIMIT_ERRORS, is_limit, limit_error
 from zbroker.log.producer_state import ProducerStates
-from zbroker.log.read_requests import FindFirstBatches, FindOffset, Read
+from zbroker.log.read_requests import FindFirstBatches, Read, Search
 from zbroker.log.read_retries import ReadRetries
 from zbroker.log.reader import LogReader
 from zbroker.log.recovery import RecoveredLog
@@ -107,6 +107,7 @@ class Log:
 
     Attributes:
         start_offset: log start offset: the first offset that is kept.
+        removed_until: the newest timestamp below `start_offset` (`removed_times`); None if it is not known.
         end_offset: log end offset, which the next batch gets. Batches that are not written yet count.
         written_offset: every batch below it is written: in the operating system's cache, at least.
         flushed_offset: every batch below it is on disk.
@@ -131,6 +132,7 @@ class Log:
         self.producers = ProducerStates(settings.producer_expiry)
         self.epochs = LeaderEpochs()
         self.start_offset = self.end_offset = self.written_offset = self.flushed_offset = 0
+        self.removed_until: int | None = None
         self.last_run_time = self.written_run_time = self.last_epoch = -1
         self.size = self.pending_bytes = 0
         self.full = False
@@ -220,6 +222,7 @@ class Log:
         self.lost = found.lost
         self.kept_tails.ends = found.kept_tail_ends
         self.start_offset = found.start_offset
+        self.removed_until = found.removed_until
         self._take_over(found)
         self._epochs_unsaved = not (self.epochs.entries and found.epochs_saved)
         self.checkpointer.on_recovered(found)
@@ -751,6 +754,7 @@ class Log:
                 self.producers = result.producers
             if result.cleaner_state is not None:
                 self.start_offset = result.end_offset
+                self.removed_until = None
                 self.damaged = []
                 self.cleaner.on_log_emptied(result.cleaner_state)
             self.start_offset = self.reader.deleting_below = min(self.start_offset, result.end_offset)
@@ -859,7 +863,7 @@ class Log:
         if completion.is_read_error and (delay := self._on_read_error(completion)) is not None:
             return delay
         event: LogEvent | None = None
-        if isinstance(request, Read | FindOffset):
+        if isinstance(request, Read | Search):
             event = self.reader.on_done(completion)
             if self.cleaner.swap_range is not None:
                 self.proceed()

@@ -44,6 +44,7 @@ class LogView(Protocol):
     damaged: list[tuple[int, int]]
     producers: ProducerStates
     start_offset: int
+    removed_until: int | None
     end_offset: int
     written_offset: int
     written_run_time: int

@@ -102,7 +102,7 @@ class Read(StorageRequest):
         index = None
         position = self.place.position
         if position < 0:
-            index = _load_index(files, self.owner, self.place, self.interval)
+            index = load_index(files, self.owner, self.place, self.interval)
             position = index.find(self.offset)
         span = self._read(files, path, position)
         if span is None:
@@ -221,23 +221,28 @@ def _read_up_to(files: Files, path: str, place: SegmentView, position: int, leng
     return read_leniently(files, path, position, max(0, min(place.size - position, length)))
 
 
-class FindOffset(StorageRequest):
-    """Looks for the first record at or after a time (`LogReader.find_offset_by_time`).
+class Search(StorageRequest):
+    """Looks for an offset between `start` and `limit` in some segments. Its result is an offset and a timestamp.
 
     Attributes:
-        passed: the ranges of offsets from `start` on in which the search has found no valid batch.
+        passed: the ranges of offsets from `start` on that may hide the result, because they have no valid batch.
     """
 
     token: Any
     places: list[SegmentView]
     start: int
     limit: int
-    timestamp: int
     interval: int
     generation: int
+    passed: list[tuple[int, int]]
+
+
+class FindOffset(Search):
+    """Looks for the first record at or after a time (`LogReader.find_offset_by_time`)."""
+
+    timestamp: int
     isolation: Isolation | None
     segments: list[Segment]
-    passed: list[tuple[int, int]] = msgspec.field(default_factory=list)
 
     def run(self, files: Files) -> tuple[int, int]:
         """(offset, timestamp), or (limit, -1)."""
@@ -245,7 +250,7 @@ class FindOffset(StorageRequest):
         for place in self.places:
             position = place.position
             if position < 0:
-                position = _load_index(files, self.owner, place, self.interval).find_time(self.timestamp)
+                position = load_index(files, self.owner, place, self.interval).find_time(self.timestamp)
             if (found := self._search(files, place, position, outcomes)) is not None:
                 return found if found[0] < self.limit else (self.limit, -1)
         return self.limit, -1
@@ -330,7 +335,7 @@ class FindFirstBatches(StorageRequest):
         return found
 
 
-def _load_index(files: Files, folder: str, place: SegmentView, interval: int) -> Index:
+def load_index(files: Files, folder: str, place: SegmentView, interval: int) -> Index:
     """A sealed segment's index, from its file if that covers exactly the segment, else from the headers."""
     segment = Segment(place.base_offset, place.size, place.end_offset)
     index = load_or_build_index(files, folder, segment, place.size, interval)

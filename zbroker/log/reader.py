@@ -14,7 +14,8 @@ from zbroker.errors import DataDamaged, NotReady, OffsetOutOfRange, StorageFaile
 from zbroker.log.damage import damaged_error, merge_ranges
 from zbroker.log.events import LogEvent, OffsetFound, ReadDone
 from zbroker.log.log_view import LogView, not_open_error
-from zbroker.log.read_requests import FindFirstBatches, FindOffset, Read, ReadResult, SegmentView
+from zbroker.log.past_end import FindPastEnd
+from zbroker.log.read_requests import FindFirstBatches, FindOffset, Read, ReadResult, Search, SegmentView
 from zbroker.log.segment import Segment
 from zbroker.log.storage import Completion
 from zbroker.log.write_requests import ImmediateResult
@@ -82,7 +83,7 @@ class LogReader:
         self._ranges_in_use.pop(id(completion.request), None)
         if isinstance(completion.request, Read):
             return self._on_read_done(completion, completion.request)
-        assert isinstance(completion.request, FindOffset)
+        assert isinstance(completion.request, Search)
         return self._on_offset_found(completion, completion.request)
 
     # Reading ---
@@ -233,13 +234,34 @@ class LogReader:
             timestamp: ms since the epoch.
             limit, isolation: as for `read`. A committed search passes over aborted batches.
         """
+
+        def make_request(**common: Any) -> FindOffset:
+            return FindOffset(timestamp=timestamp, isolation=isolation, segments=self._log.segments, **common)
+
+        self._search(token, limit, make_request, timestamp)
+
+    def find_past_end(self, token: Any, limit: int, *, ago: int, run_time: int, wall: int) -> None:
+        """Looks for where the readable records below `limit` ended some ms ago (`past_end`); ends in `OffsetFound`."""
+
+        def make_request(**common: Any) -> FindPastEnd:
+            log = self._log
+            indexes = {active.base_offset: active.index.copy() for active in log.segments[-1:] if active.index}
+            return FindPastEnd(
+                ago=ago, run_time=run_time, wall=wall, has_transactions=bool(log.producers.transactions),
+                indexes=indexes, **common,
+            )  # fmt: skip
+
+        self._search(token, limit, make_request, -1)
+
+    def _search(self, token: Any, limit: int, make_request: Callable[..., Search], timestamp: int) -> None:
+        """Submits a search in the segments that have records of a timestamp or later."""
         log = self._log
         if log.state not in ("open", "closing"):
             event = OffsetFound(token, -1, -1, not_open_error(log.state))
             log.submit(ImmediateResult(owner=log.folder, lane="read", event=event))
             return
         if log.segments and _overlap((log.segments[0].base_offset, log.written_offset), self._blocked_range):
-            self._blocked_reads.append(lambda: self.find_offset_by_time(token, timestamp, limit, isolation))
+            self._blocked_reads.append(lambda: self._search(token, limit, make_request, timestamp))
             return
         limit = min(limit, log.written_offset)
         places = [
@@ -247,16 +269,15 @@ class LogReader:
             for s in log.segments
             if s.end_offset > log.start_offset and s.base_offset < limit and s.max_timestamp >= timestamp
         ]
-        request = FindOffset(
+        request = make_request(
             owner=log.folder, lane="read", token=token, places=places, start=log.start_offset, limit=limit,
-            timestamp=timestamp, interval=log.settings.index_interval, generation=self._generation,
-            isolation=isolation, segments=log.segments,
+            interval=log.settings.index_interval, generation=self._generation, passed=[],
         )  # fmt: skip
         log.submit(request)
         if places:
             self._ranges_in_use[id(request)] = (places[0].base_offset, places[-1].end_offset)
 
-    def _on_offset_found(self, completion: Completion, request: FindOffset) -> LogEvent:
+    def _on_offset_found(self, completion: Completion, request: Search) -> LogEvent:
         offset, timestamp = completion.result or (request.limit, -1)
         error = self._interpret_error(completion.error, request.start, request.generation)
         if isinstance(error, OffsetOutOfRange | DataDamaged):

@@ -85,6 +85,7 @@ class RecoveredLog(msgspec.Struct):
     producers: ProducerStates
     segments: list[Segment] = []
     start_offset: int = 0
+    removed_until: int | None = None
     end_offset: int = 0
     last_run_time: int = -1
     snapshots: list[int] = []
@@ -206,6 +207,7 @@ class _Recovery:
                 self._recover_unclean()
             self._remove_deleted_segments()
         state.producers.written_offset = state.end_offset
+        state.removed_until = self._removed_until()
         self._restore_cleaner_state()
         if self.unreadable and state.damaged:
             for segment in state.segments:
@@ -747,9 +749,14 @@ class _Recovery:
         state = self.state
         checkpoint = Checkpoint(
             clean, state.start_offset, state.end_offset, state.last_run_time, state.snapshot,
-            describe_segments(state.segments), state.damaged,
+            describe_segments(state.segments), state.damaged, removed_until=self._removed_until(),
         )  # fmt: skip
         return self._save_if_room(file_names.CHECKPOINT, checkpoint.encode())
+
+    def _removed_until(self) -> int | None:
+        """Returns the checkpoint's time of the removed records, unless more records are gone than it knows of."""
+        known = self.checkpoint
+        return known.removed_until if known is not None and known.start_offset == self.state.start_offset else None
 
     def _save_if_room(self, name: str, data: bytes) -> bool:
         """Saves a file if possible: a log can be opened and read on a full disk, too."""

@@ -10,11 +10,14 @@ from collections import Counter, deque
 from itertools import pairwise
 from typing import Any, NamedTuple
 
+import msgspec
+
 from zbroker.errors import DiskFull, InvalidRequest
 from zbroker.log.damage import merge_ranges
 from zbroker.log.events import LogStartMoved
 from zbroker.log.log_view import LogView, not_open_error
 from zbroker.log.reader import LogReader
+from zbroker.log.removed_times import Removal
 from zbroker.log.tail import LogTail
 from zbroker.log.write_requests import ImmediateResult, Maintenance
 
@@ -27,11 +30,13 @@ class StartMove(NamedTuple):
 
     Attributes:
         reason: the setting that asks for it, or `request`. Only a request is answered, with its token.
+        is_copied: the move repeats that of another log, whose time of the removed records is taken over.
     """
 
     offset: int
     reason: str
     token: Any = None
+    is_copied: bool = False
 
 
 class Retention:
@@ -41,6 +46,7 @@ class Retention:
         moves: the moves of the log start offset that wait or are under way, in order.
         deleted_offsets: how many offsets were deleted, by reason (see `StartMove`). Whoever reports them clears this.
         held_until: the end of the oldest segment, if only the floor has kept it from being deleted at the last look.
+        remembers_times: the cluster's feature level allows `Log.removed_until`. It stays None otherwise.
     """
 
     def __init__(self, log: LogView, tail: LogTail, reader: LogReader) -> None:
@@ -48,12 +54,23 @@ class Retention:
         self.moves: deque[StartMove] = deque()
         self.deleted_offsets: Counter[str] = Counter()
         self.held_until: int | None = None
+        self.remembers_times = False
 
-    def delete_before(self, token: Any, offset: int) -> None:
-        """Moves the log start offset; ends in `LogStartMoved` once that is on disk."""
+    def copy_removed_until(self, removed_until: int | None) -> None:
+        """Takes over the time of the removed records from the leader's log, or from a backup."""
+        if removed_until != self._log.removed_until:
+            self._log.removed_until = removed_until
+            self._log.request_checkpoint()
+
+    def delete_before(self, token: Any, offset: int, *, is_copied: bool = False) -> None:
+        """Moves the log start offset; ends in `LogStartMoved` once that is on disk.
+
+        Args:
+            is_copied: the caller has passed the time of these records to `copy_removed_until`.
+        """
         log = self._log
         if log.state == "open" and offset <= log.written_offset:
-            self.moves.append(StartMove(offset, "request", token))
+            self.moves.append(StartMove(offset, "request", token, is_copied))
             log.proceed()
             return
         error = (
@@ -123,7 +140,18 @@ class Retention:
         start = max(log.start_offset, min(self.moves[0].offset, log.written_offset))
         request.deleted_segments = [s.base_offset for s in log.segments[:-1] if s.end_offset <= start]
         self._reader.deleting_below = start
+        if self.remembers_times and start > log.start_offset and not self.moves[0].is_copied:
+            request.removal = self._removal_below(start)
         return start
+
+    def _removal_below(self, start: int) -> Removal | None:
+        log = self._log
+        segments = [msgspec.structs.replace(segment) for segment in log.segments if segment.base_offset < start]
+        if not segments:
+            return None
+        index = None if segments[-1].index is None else segments[-1].index.copy()
+        earlier = log.removed_until if log.start_offset else 0
+        return Removal(start, segments, index, log.settings.index_interval, earlier)
 
     def on_moved(self, request: Maintenance, *, saved: bool) -> LogStartMoved | None:
         """Ends a move; `saved`: the new log start offset is on disk. Returns the answer to a request."""
@@ -133,6 +161,8 @@ class Retention:
             start = request.checkpoint.start_offset
             self.deleted_offsets[move.reason] += start - log.start_offset
             log.start_offset = start
+            if request.removal is not None:
+                log.removed_until = request.checkpoint.removed_until
             log.damaged = merge_ranges(log.damaged, start)
             log.replace_segments({*request.deleted_segments})
         else:

@@ -30,6 +30,7 @@ from zbroker.log.leader_epochs import LeaderEpochs
 from zbroker.log.lost_offsets import LostOffsets
 from zbroker.log.producer_state import ProducerSnapshot, ProducerStates
 from zbroker.log.recovery import RecoveredLog, recover
+from zbroker.log.removed_times import Removal
 from zbroker.log.segment import DamagedRange, ScanCursor, Segment, scan
 from zbroker.log.segment_copies import parts_beyond, whole_segment
 from zbroker.log.settings import LogSettings
@@ -197,6 +198,7 @@ class Maintenance(StorageRequest):
         creates_folder: the log has no files yet.
         adds_entry: the log is added to the `inventory` once the checkpoint is saved.
         lost: a loss that is not on disk yet.
+        removal: for a move: gives the checkpoint the time of the removed records.
     """
 
     purpose: Purpose
@@ -219,6 +221,7 @@ class Maintenance(StorageRequest):
     first_snapshot: SnapshotSource | None = None
     lost: LostOffsets | None = None
     is_loss_saved: bool = False
+    removal: Removal | None = None
 
     @property
     def may_cut_segments(self) -> bool:
@@ -254,6 +257,8 @@ class Maintenance(StorageRequest):
             self.cleaner_state.swap.finish(files, self.owner)
         if self.checkpoint is None:
             return False
+        if self.removal is not None:
+            self.checkpoint.removed_until = self.removal.newest_time(files, self.owner)
         for base in self.deleted_segments:
             durable_file.remove(files, file_names.path(self.owner, base, file_names.INDEX))
         if self.lost is not None:

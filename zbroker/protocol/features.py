@@ -32,6 +32,8 @@ SERVICE_OUTCOMES_LEVEL = 8
 """Nodes of this level also report where services have failed."""
 JOURNAL_LEVEL = 9
 """From this level on, a data folder may have a journal."""
+REMOVED_TIMES_LEVEL = 10
+"""From this level on, a log's checkpoint has the newest timestamp of its removed records."""
 
 ADDED: dict[str, int] = {
     "User.rate": 3,
@@ -100,10 +102,11 @@ ADDED: dict[str, int] = {
     "SnapshotState.stopped_services": 8,
     "StartService": 8,
     "StopService": 8,
+    "AppendEntries.removed_until": REMOVED_TIMES_LEVEL,
 }
 """The level of everything that was added since: of a struct by its name, and of a field as `Struct.field`."""
 
-FEATURE_LEVEL = max(*ADDED.values(), JOURNAL_LEVEL)
+FEATURE_LEVEL = max(ADDED.values())
 """The newest feature level that this version understands."""
 
 

@@ -65,6 +65,9 @@ ProducerId = Annotated[int, Meta(description="the producer's id", ge=-1, le=2**6
 ProducerEpoch = Annotated[Epoch, Meta(description="the producer's epoch")]
 TransactionState = Literal["idle", "open", "committing", "aborting"]
 LogStartOffset = Annotated[int, Meta(description="first offset that is kept")]
+RemovedUntil = Annotated[
+    Uint | None, Meta(description="no record below the log start offset had a later timestamp; nil: none, or not known")
+]
 LeaderEpoch = Annotated[int, Meta(description="the partition's leader epoch")]
 ClusterKeys = Annotated[
     list[str], Meta(description="with keys: the cluster's public keys in Z85, the node's own first")
@@ -440,6 +443,7 @@ class FetchReply(Message, tag_field="op", tag="fetch"):
     epochs: Annotated[
         list[tuple[int, int]], Meta(description="the last leader epochs before `offset`, each with its first offset")
     ] = []
+    removed_until: RemovedUntil = None
 
 
 class ListOffsets(Message, tag_field="op", tag="list_offsets"):
@@ -460,6 +464,12 @@ class ListOffsets(Message, tag_field="op", tag="list_offsets"):
         Isolation | None,
         Meta(description="nil: committed, but `latest` without `ago` is the end behind open transactions"),
     ] = None
+    errs_early: Annotated[
+        bool,
+        Meta(
+            description="for `ago` before the leader's start: records count as old only if their stamps say so"
+        ),
+    ] = False
 
 
 class ListOffsetsReply(Message, tag_field="op", tag="list_offsets"):
@@ -476,14 +486,15 @@ class ListOffsetsReply(Message, tag_field="op", tag="list_offsets"):
             "reply; -1: for as long as the leader knows"
         ),
     ] = -1
-    is_measured: Annotated[
-        bool, Meta(description="for `ago`: the leader was running then, so every record below `offset` is that old")
-    ] = False
+    is_measured: Annotated[bool, Meta(description="for `ago`: every record below `offset` is known to be that old")] = (
+        False
+    )
     last_fetched_epoch: Annotated[int, Meta(description="leader epoch of the record before `offset`, or -1")] = -1
     leader_epoch: LeaderEpoch = -1
     high_watermark: ReadableEnd = 0
     log_start_offset: LogStartOffset = 0
     replicated_end: ReplicatedEnd = -1
+    removed_until: RemovedUntil = None
 
 
 # Groups ---
@@ -1278,6 +1289,9 @@ class DeleteRecords(Message, tag_field="op", tag="delete_records"):
     partition: PartitionField = 0
     before_offset: Annotated[Uint, Meta(description="the new first offset, at most the high watermark")] = 0
     request_id: RequestId = ""
+    removed_until: Annotated[
+        Uint | None, Meta(description="only in a restore: the newest timestamp that the saved partition had removed")
+    ] = None
 
 
 class DeleteRecordsReply(Message, tag_field="op", tag="delete_records"):

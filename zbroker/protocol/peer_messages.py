@@ -273,6 +273,7 @@ class AppendEntries(PeerMessage, tag="append_entries", kw_only=True):
         sent_bytes: bytes of batches that were sent in this session before this message.
         read_round: a growing number, which the answer returns: it shows that the answer is later than this message.
         run_time: how long the cluster has been running, ms. The controller sends it with the metadata log.
+        removed_until: the newest timestamp among the records below `log_start`, if the leader knows it.
     """
 
     topic_id: str = METADATA_TOPIC_ID
@@ -293,6 +294,7 @@ class AppendEntries(PeerMessage, tag="append_entries", kw_only=True):
     sent_bytes: Offset = 0
     read_round: Offset = 0
     run_time: Offset = 0
+    removed_until: Offset | None = None
 
 
 class AppendEntriesReply(PeerMessage, tag="append_entries_reply", kw_only=True):

@@ -168,8 +168,7 @@ class Follower:
             # The metadata here are behind the log, as after a power failure: no leader of an older epoch may cut it.
             self._answer("stale", log_epoch=log.last_epoch)
         elif log.full:
-            self._log_start = message.log_start  # what the leader has deleted makes room here too
-            self._move_start()
+            self._follow_start(message)  # what the leader has deleted makes room here too
             self._answer("full")
         elif damaged_at >= 0:
             self._discard_damage(message, damaged_at)
@@ -505,8 +504,15 @@ class Follower:
         log = self.log
         self.high_watermark = max(self.high_watermark, min(message.high_watermark, log.end_offset))
         self._leader_high_watermark = message.high_watermark
+        self._follow_start(message)
+
+    def _follow_start(self, message: AppendEntries) -> None:
+        """Takes over where the leader's log begins, and the time of the records that it has removed."""
+        log = self.log
         self._log_start = message.log_start
-        if self._log_start > log.start_offset:
+        if message.removed_until != log.removed_until and message.log_start >= log.start_offset:
+            log.retention.copy_removed_until(message.removed_until)
+        if message.log_start > log.start_offset:
             self._move_start()
 
     def _move_start(self) -> None:
@@ -515,7 +521,7 @@ class Follower:
         start = min(self._log_start, self.high_watermark, log.written_offset)
         if start > log.start_offset and not self._moving_start:
             self._moving_start = True
-            log.retention.delete_before(self, start)
+            log.retention.delete_before(self, start, is_copied=True)
 
     # Events ---
 

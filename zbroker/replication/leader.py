@@ -553,7 +553,7 @@ class Leader:
             at_log_start=probe and base == (0 if settings.by_majority else log.first_offset),
             full_resync=probe and follower.needs_resync and not self._may_lead_next(follower.node),
             high_watermark=self.high_watermark, metadata_offset=self._metadata_offset,
-            log_start=self._log_start,
+            log_start=self._log_start, removed_until=log.removed_until,
             compacted_below=compacted.compacted_below, tombstones_removed_below=compacted.tombstones_removed_below,
             epoch_starts=[] if is_within_epoch else log.epochs.between(base, until), sent_bytes=follower.sent_bytes,
             read_round=self._read_round,

@@ -9,11 +9,12 @@ from functools import partial
 from typing import Any, TypeVar
 
 from zbroker.client.admin.operations import Operation, Result, ask
+from zbroker.client.admin.past_ends import past_end
 from zbroker.client.positions import Absence, Verdict, judge
 from zbroker.client.records import Record, TopicPartition
 from zbroker.errors import DataDamaged, Diverged, OffsetOutOfRange
 from zbroker.formats.times import Start, now_ms
-from zbroker.protocol.messages import Fetch, FetchReply, ListOffsets, ListOffsetsReply, Topic
+from zbroker.protocol.messages import Fetch, FetchReply, ListOffsetsReply, Topic
 from zbroker.serving.client import Fetched, Fetcher
 from zbroker.serving.positions import NONE, Gap, GapReason, Position
 from zbroker.serving.reading import aside, fetch_next, together
@@ -88,17 +89,11 @@ class PartitionReader:
 
     async def end_at(self, time: int) -> int:
         """Returns where the partition ended at a time of this machine's clock, in ms since the epoch."""
-        topic = self.topic
-        ago = max(1, now_ms() - time) * 1000
-        request = ListOffsets(topic=topic.name, topic_id=topic.topic_id, partition=self.partition, ago=ago)
+        now = now_ms()
+        partition = TopicPartition(self.topic.name, self.partition)
         # A later attempt with the same `ago` would mean a later time.
-        operation = ask(request, ListOffsetsReply, TopicPartition(topic.name, self.partition), attempts=1)
-        past = await self._client.run(operation)
-        if past.is_measured:
-            return past.offset
-        # The leader was started since, and counts all that it had by then as old, so the timestamps have to tell.
-        stamped = await self.ends(time)
-        return min(past.offset, stamped.offset) if stamped.timestamp <= now_ms() else past.offset
+        past = await self._client.run(past_end(partition, self.topic.topic_id, now - time, now, attempts=1))
+        return past.offset
 
     async def position_at(self, offset: int) -> Position:
         """Returns the position at an offset, with the fingerprint of the record before it if there is one."""

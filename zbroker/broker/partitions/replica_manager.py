@@ -33,7 +33,7 @@ from zbroker.metadata.changed_partitions import ChangedPartitions
 from zbroker.metadata.controller import unclean_recovery
 from zbroker.metadata.quorum import MetadataQuorum
 from zbroker.metadata.state import ClusterState, PartitionState, TopicState
-from zbroker.protocol.features import LAZY_FILES_LEVEL
+from zbroker.protocol.features import LAZY_FILES_LEVEL, REMOVED_TIMES_LEVEL
 from zbroker.protocol.frames import Frame
 from zbroker.protocol.peer_messages import AppendEntries, AppendEntriesReply, Bundle, BundleReply, unbundle
 from zbroker.replication.catch_up_throttle import CatchUpThrottle
@@ -115,7 +115,7 @@ class ReplicaManager:
         self._awaited: dict[str, list[_AwaitedTopic]] = {}
         """By topic id."""
         self._is_closing = False
-        self._has_lazy_logs = False
+        self._feature_level = 0
         self.pacer = Pacer()
         self.floors = RetentionFloors(settings.node, quorum, peers)
         self._settings = settings
@@ -163,11 +163,11 @@ class ReplicaManager:
     def apply_metadata(self, changed: Mapping[str, set[int] | None], now: int) -> None:
         """Makes what is kept here be as the metadata say of some topics, or of some partitions of them."""
         metadata = self._quorum.cluster_state
-        if not self._has_lazy_logs and metadata.feature_level >= LAZY_FILES_LEVEL:
-            self._has_lazy_logs = True
+        if metadata.feature_level > self._feature_level:
+            self._feature_level = metadata.feature_level
             for partition in self:
                 partition.resume_ticks()
-                partition.log.make_lazy()
+                self._apply_feature_level(partition.log)
         for topic_id, numbers in changed.items():
             topic = metadata.topics.get(topic_id)
             if topic is None:
@@ -241,10 +241,14 @@ class ReplicaManager:
         self._by_folder[partition.log.folder] = partition
         self._scheduler.wake(partition)
         self.checkpoints.add(partition.log)
-        if self._has_lazy_logs:
-            partition.log.make_lazy()
+        self._apply_feature_level(partition.log)
         partition.open(now)
         return partition
+
+    def _apply_feature_level(self, log: Log) -> None:
+        if self._feature_level >= LAZY_FILES_LEVEL:
+            log.make_lazy()
+        log.retention.remembers_times = self._feature_level >= REMOVED_TIMES_LEVEL
 
     def _catch_up_throttle(self, node: str) -> CatchUpThrottle:
         return self._catch_up_throttles.setdefault(node, CatchUpThrottle(CATCH_UP_BYTES_MAX))

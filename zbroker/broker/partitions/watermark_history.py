@@ -10,7 +10,7 @@ the moment that is asked for                the answer
 lies after a mark                           the high watermark of that mark. Where marks were thinned out, or
                                             this replica was a follower then and heard of the high watermark
                                             late, that is a little too early, never too late
-lies before the log was opened here         not known: the owner answers with the end of the log as it was opened
+lies before the log was opened here         not known here: at most `opened_end`, and `log.past_end` can search for it
 =========================================== ==============================================================
 """
 

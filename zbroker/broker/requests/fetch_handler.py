@@ -21,6 +21,8 @@ from zbroker.protocol.batch import Buffer, iter_batches
 from zbroker.protocol.markers import is_blank
 from zbroker.protocol.messages import Fetch, FetchReply, Isolation, ListOffsets, ListOffsetsReply, PartitionStats
 
+OnFound = Callable[[OffsetFound], None]
+
 EARLIER_EPOCHS_MAX = 32
 STATS_MS = 500
 """How long stats wait for the leadership to be confirmed; without that they leave the partition out."""
@@ -180,7 +182,7 @@ class PendingFetch:
             base_offset=base, next_offset=following,
             last_fetched_epoch=log.epoch_at(following - 1) if following > log.start_offset else -1,
             high_watermark=partition.high_watermark, log_start_offset=log.start_offset,
-            tombstones_removed_below=log.cleaner.state.tombstones_removed_below,
+            tombstones_removed_below=log.cleaner.state.tombstones_removed_below, removed_until=log.removed_until,
         )  # fmt: skip
         if following > reply.high_watermark:
             # The record before may still be truncated, and a reader with its epoch would then seem to prove a loss.
@@ -248,17 +250,26 @@ def _check_position(partition: Partition, offset: int, epoch: int) -> None:
 
 
 def list_offsets(
-    partition: Partition, request: ListOffsets, respond: Respond, *, client: bytes, quota: FetchQuota
+    partition: Partition, request: ListOffsets, respond: Respond, *, client: bytes, quota: FetchQuota, wall: int = 0
 ) -> None:
-    """Answers with the offset of the first record kept, of the next to be committed, or by time."""
+    """Answers with the offset of the first record kept, of the next to be committed, or by time.
+
+    Args:
+        wall: this node's clock, ms since the epoch. Only `errs_early` needs it.
+    """
     partition.check_readable()
     partition.check_not_restoring()
     check_end_known(partition)
+    search = partial(_search, partition, respond, client, quota)
     if request.ago and request.at == "latest":
-        _list_past_end(partition, request.ago, respond)
+        if request.errs_early and not partition.watermarks.covers(partition.clock() - request.ago):
+            find = partial(_find_past_end, partition, request.ago // 1000 + 1, partition.cluster_clock.run_time, wall)
+            partition.respond_as_leader(respond, lambda: search(find, is_measured=True))
+        else:
+            _list_past_end(partition, request.ago, respond)
     elif request.at == "time":
-        find = partial(_find_by_time, partition, respond, client, quota, request.isolation or "committed")
-        partition.respond_as_leader(respond, lambda: find(request.timestamp))
+        find = partial(_find_by_time, partition, request.timestamp, request.isolation or "committed")
+        partition.respond_as_leader(respond, lambda: search(find))
     else:
         # Stream apps name no isolation. To them, a partition that ends at an open transaction would seem idle.
         earliest, isolation = request.at == "earliest", request.isolation or "uncommitted"
@@ -278,9 +289,9 @@ def _list_past_end(partition: Partition, ago: int, respond: Respond) -> None:
     if is_measured:
         ended = watermarks.as_of(asked - ago)
     else:
-        # This node was started since, and all that its log had by then counts as old. Timestamps cannot tell: a
-        # machine without a clock battery starts in 1970.
-        ended = PastWatermark(min(watermarks.opened_end, partition.last_stable_offset), -1)
+        # This node was started since, and all that its log had by then counts as old: a consumer that starts before
+        # the node after a power cut must not act on the last commands again.
+        ended = PastWatermark(_opened_end(partition), -1)
 
     def reply() -> None:
         unchanged = -1 if ended.since < 0 else ended.since + partition.clock() - asked
@@ -290,10 +301,28 @@ def _list_past_end(partition: Partition, ago: int, respond: Respond) -> None:
     partition.respond_as_leader(respond, reply)
 
 
-def _find_by_time(
-    partition: Partition, respond: Respond, client: bytes, quota: FetchQuota, isolation: Isolation, timestamp: int
+def _opened_end(partition: Partition) -> int:
+    return min(partition.watermarks.opened_end, partition.last_stable_offset)
+
+
+def _find_past_end(partition: Partition, ago_ms: int, run_time: int, wall: int, on_found: OnFound) -> None:
+    partition.log.reader.find_past_end(on_found, _opened_end(partition), ago=ago_ms, run_time=run_time, wall=wall)
+
+
+def _find_by_time(partition: Partition, timestamp: int, isolation: Isolation, on_found: OnFound) -> None:
+    partition.log.reader.find_offset_by_time(on_found, timestamp, _readable_end(partition, isolation), isolation)
+
+
+def _search(
+    partition: Partition,
+    respond: Respond,
+    client: bytes,
+    quota: FetchQuota,
+    find: Callable[[OnFound], None],
+    *,
+    is_measured: bool = False,
 ) -> None:
-    """Answers with the first record that is as late, or with the end where no committed record is.
+    """Answers with the offset that a search of the log finds.
 
     A search may decode a million records on one of the few threads that read. It takes the client's whole quota, so
     that each client has one at a time.
@@ -304,7 +333,7 @@ def _find_by_time(
         if error is not None:
             respond(error)
         else:
-            _reply_offset(partition, respond, event.offset, event.timestamp)
+            _reply_offset(partition, respond, event.offset, event.timestamp, is_measured=is_measured)
         quota.release(client, quota.per_client)
 
     def start() -> None:
@@ -313,8 +342,7 @@ def _find_by_time(
             quota.release(client, quota.per_client)
             return
         partition.pending_reads += 1
-        end = _readable_end(partition, isolation)
-        partition.log.reader.find_offset_by_time(on_found, timestamp, end, isolation)
+        find(on_found)
 
     quota.acquire(client, quota.per_client, start)
 
@@ -333,7 +361,7 @@ def _reply_offset(
         topic_id=partition.topic_id, partition=partition.number, offset=offset, timestamp=timestamp,
         unchanged_for=unchanged, last_fetched_epoch=log.epoch_at(offset - 1) if offset > log.start_offset else -1,
         leader_epoch=partition.replica.epoch, high_watermark=partition.high_watermark,
-        log_start_offset=log.start_offset, is_measured=is_measured,
+        log_start_offset=log.start_offset, is_measured=is_measured, removed_until=log.removed_until,
     )  # fmt: skip
     _set_stable_end(partition, reply)
     respond(reply)

@@ -39,7 +39,7 @@ from zbroker.protocol.batch import (
 )
 from zbroker.protocol.compacted_batch import CHUNK_RECORDS, iter_key_checks, require_keys
 from zbroker.protocol.frames import Frame
-from zbroker.protocol.messages import Acks, DeleteRecordsReply, ProduceReply, RestoreRecordsReply
+from zbroker.protocol.messages import Acks, DeleteRecords, DeleteRecordsReply, ProduceReply, RestoreRecordsReply
 from zbroker.protocol.timestamps import check_timestamp_max
 from zbroker.replication.leader import Leader
 
@@ -222,10 +222,11 @@ def _check_restorable(partition: Partition) -> Leader:
     return leader
 
 
-def delete_records(partition: Partition, before_offset: int, respond: Respond) -> None:
+def delete_records(partition: Partition, request: DeleteRecords, respond: Respond) -> None:
     """Moves the log start up; answers when that is on disk, and the in-sync replicas know it."""
     partition.check_writable()
     log = partition.log
+    before_offset = request.before_offset
     if before_offset > partition.high_watermark:
         check_end_known(partition)
         error = OffsetOutOfRange(
@@ -243,4 +244,6 @@ def delete_records(partition: Partition, before_offset: int, respond: Respond) -
             reply = DeleteRecordsReply(log_start_offset=event.start_offset)
             partition.respond_as_leader(respond, lambda: respond(reply), is_done=True)
 
-    log.retention.delete_before(on_moved, before_offset)
+    if partition.restoring:  # this log never had the removed records
+        log.retention.copy_removed_until(request.removed_until if log.retention.remembers_times else None)
+    log.retention.delete_before(on_moved, before_offset, is_copied=partition.restoring)

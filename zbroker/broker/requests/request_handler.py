@@ -618,14 +618,14 @@ class RequestHandler:
         else:
             PendingFetch(partition, request, client=to.client, quota=quota, respond=respond).start(now)
 
-    def _list_offsets(self, to: RequestContext, request: ListOffsets, now: int, _: int) -> None:
+    def _list_offsets(self, to: RequestContext, request: ListOffsets, now: int, wall: int) -> None:
         respond, quota = partial(self._request_channel.reply, to), self._replica_manager.fetch_quota
-        list_offsets(self._find_to_read(to, request, now), request, respond, client=to.client, quota=quota)
+        list_offsets(self._find_to_read(to, request, now), request, respond, client=to.client, quota=quota, wall=wall)
 
     def _delete_records(self, to: RequestContext, request: DeleteRecords, now: int, _: int) -> None:
         partition = self._find_partition(request, now)
         check_not_internal(partition.topic)
-        delete_records(partition, request.before_offset, partial(self._request_channel.reply, to))
+        delete_records(partition, request, partial(self._request_channel.reply, to))
 
     def _describe_producers(self, to: RequestContext, request: messages.DescribeProducers, now: int, _: int) -> None:
         describe_producers(self._find_partition(request, now), request.only_open, partial(self._reply, to))

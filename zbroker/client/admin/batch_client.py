@@ -7,6 +7,7 @@ The header and the payload of each batch that is read are checked, and no record
 from __future__ import annotations
 
 import contextlib
+import math
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import NamedTuple
@@ -18,10 +19,12 @@ from zbroker.client.admin.operations import (
     Kind,
     Operation,
     ask,
+    delete_records,
     encode_settings,
     metadata,
     new_request_id,
 )
+from zbroker.client.admin.past_ends import past_end
 from zbroker.client.admin.requests import AdminRequest, AdminRequests, GroupCoordinator, QueueCoordinator, Target
 from zbroker.client.admin.right_probes import PROBE_PASSED, manage_probe, read_probes, refused_topics, write_probe
 from zbroker.client.admin.suspension import retry_if_suspended
@@ -54,6 +57,7 @@ class FetchedBatches(NamedTuple):
         tombstones: below this offset tombstones may be missing.
         replicated_end: the high watermark, if an open transaction lies before it; else -1.
         compacted_below: each record that compaction has removed was replaced below this offset; 0 from older nodes.
+        removed_until: the newest timestamp below `start_offset`, if the leader knows it.
     """
 
     batches: memoryview
@@ -66,6 +70,7 @@ class FetchedBatches(NamedTuple):
     tombstones: int
     replicated_end: int = -1
     compacted_below: int = 0
+    removed_until: int | None = None
 
 
 class BatchClient(Admin):
@@ -221,10 +226,14 @@ class BatchClient(Admin):
                 errors |= {topic: forbidden(user, "read", topic) for topic in refused}
         return errors
 
+    def restore_start(self, topic: str, partition: int, start: int, removed_until: int | None) -> None:
+        """Sets the log start offset of a partition that is being restored, and the newest timestamp below it."""
+        self._run(delete_records(topic, partition, start, removed_until))
+
     def past_end(self, topic: str, partition: int, ago_s: float) -> messages.ListOffsetsReply:
-        """Returns where a partition's readable records ended some time ago, by its leader's monotonic clock."""
-        request = messages.ListOffsets(topic=topic, partition=partition, ago=max(1, int(ago_s * 1_000_000)))
-        return self._run(ask(request, messages.ListOffsetsReply, TopicPartition(topic, partition)))
+        """Returns where a partition's readable records ended some time ago. The offset may be too early."""
+        now = int(time.time() * 1000)
+        return self._run(past_end(TopicPartition(topic, partition), None, math.ceil(ago_s * 1000), now))
 
     def expired_offsets(self, group: str) -> set[tuple[str, int]]:
         """Returns the partitions in which a group's offset has expired, and has not been set since."""
@@ -356,5 +365,5 @@ def read_batches(
     return FetchedBatches(
         joined(batches), records, reply.next_offset, reply.last_fetched_epoch, reply.leader_epoch,
         reply.high_watermark, reply.log_start_offset, reply.tombstones_removed_below, reply.replicated_end,
-        reply.compacted_below,
+        reply.compacted_below, reply.removed_until,
     )  # fmt: skip

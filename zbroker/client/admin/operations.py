@@ -345,12 +345,13 @@ def recover_quorum(*, accept: bool) -> Operation[tuple[tuple[str, ...], tuple[st
     return tuple(reply.voters), tuple(reply.lost)
 
 
-def delete_records(topic: str, partition: int, before: int) -> Operation[int]:
-    """See `Admin.delete_records`."""
+def delete_records(topic: str, partition: int, before: int, removed_until: int | None = None) -> Operation[int]:
+    """See `Admin.delete_records`. Only a restore has `removed_until`."""
     _, found = yield from find_topic(topic, "manage")
     message = messages.DeleteRecords(
-        topic=topic, topic_id=found.topic_id, partition=partition, before_offset=before, request_id=new_request_id()
-    )
+        topic=topic, topic_id=found.topic_id, partition=partition, before_offset=before, request_id=new_request_id(),
+        removed_until=removed_until,
+    )  # fmt: skip
     reply = yield from ask(message, messages.DeleteRecordsReply, TopicPartition(topic, partition))
     return reply.log_start_offset
 
