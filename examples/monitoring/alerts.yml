@@ -112,7 +112,9 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Group {{ $labels.group }} is more than 15 minutes behind in {{ $labels.topic }}"
-          description: "`zbroker group describe {{ $labels.group }}` shows its members. Delete a group that nobody uses."
+          description: >-
+            `zbroker group describe {{ $labels.group }}` shows its members. If the group is not meant to read this topic
+            any more, run `zbroker group delete {{ $labels.group }} --topic {{ $labels.topic }}` while it is stopped.
 
   # Dead and lost jobs are findings. A worker whose handler hangs keeps its lease, so only the lease's age tells.
   - name: zbroker-queues

@@ -154,6 +154,21 @@ def test_offsets_hold_where_records_were_removed(source: NodeProcess, target: No
         assert producer.send("sales", b"x", partition=1).result(30).offset == 50
 
 
+def test_a_group_still_reads_a_partition_that_was_added_before_the_backup(source, target, saved):
+    create(source, "sales")
+    with Admin(source.servers) as admin:
+        admin.reset_group("billing", "latest", ["sales"])
+        admin.alter_topic("sales", partitions=2)
+    send(source, "sales", 10)
+    backup(source.servers, saved)
+    restore(target.servers, saved)
+    with Consumer(target.servers, "sales", group="billing", until_end=True) as consumer:
+        assert sorted(record.partition for record in consumer) == sorted(
+            number for number, (_, end) in enumerate(ends(target.servers, "sales")) for _ in range(end)
+        )
+    assert ends(target.servers, "sales")[1][1] > 0
+
+
 def test_what_the_cluster_removed_is_there_until_it_is_pruned(
     source: NodeProcess, target: NodeProcess, saved: Path
 ) -> None:

@@ -242,7 +242,25 @@ def test_the_metrics_tell_of_groups(shared: NodeProcess, topic: str) -> None:
         admin.delete_records(topic, 0, 5)
     wait_for(lambda: metrics().get(lag) == 1.0, 5, "the lag of the one kept record")
     assert metrics()[deleted] == 3.0
+    with Admin(shared.servers) as admin:
+        admin.delete_records(topic, 0, 6)
+    wait_for(lambda: metrics().get(lag) == 0.0, 5, "no lag")
+    assert deleted not in metrics()  # a living member of Kafka's commits only with its next record
     member.close()
+
+
+def test_a_group_before_the_last_marker_is_not_behind(shared: NodeProcess, topic: str) -> None:
+    with Producer(shared.servers, transactional_id=topic) as producer, Admin(shared.servers) as admin:
+        with producer.transaction() as transaction:
+            transaction.send(topic, b"a", partition=0)
+        wait_for(lambda: admin.offsets(topic, isolation="committed")[0] == 2, PATIENCE, "the marker")
+        lag = f'zbroker_group_lag{{group="{topic}",partition="0",topic="{topic}"}}'
+        admin.reset_group(topic, 0, [(topic, 0)])
+        wait_for(lambda: metrics_of(shared).get(lag) == 2, PATIENCE, "the lag")
+        admin.reset_group(topic, 1, [(topic, 0)])
+        admin.delete_records(topic, 0, 2)
+    wait_for(lambda: metrics_of(shared).get(lag) == 0, PATIENCE, "no lag")
+    assert lag.replace("group_lag", "group_deleted_records") not in metrics_of(shared)
 
 
 def test_the_bare_example_joins_reads_commits_and_leaves(shared: NodeProcess, topic: str) -> None:

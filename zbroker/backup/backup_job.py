@@ -298,7 +298,7 @@ class BackupJob:
                     continue
                 for one in committed:
                     if one.topic_id in chosen and one.offset >= 0:
-                        saved = SavedOffset(one.topic_id, one.partition, one.offset, one.metadata)
+                        saved = SavedOffset(one.topic_id, one.partition, one.offset, one.metadata, one.first_added)
                         groups.setdefault(group.name, []).append(saved)
         except ZBrokerError as error:
             self.report.problems.append(f"the offsets of groups were not saved: {error}")

@@ -95,6 +95,7 @@ class SavedOffset(msgspec.Struct, omit_defaults=True):
     partition: int
     offset: int
     metadata: str = ""
+    first_added: int = 0
 
 
 class SavedJobs(msgspec.Struct):

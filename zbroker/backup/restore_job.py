@@ -592,7 +592,7 @@ def _split_offsets(offsets: list[SavedOffset], made: dict[str, messages.Topic]) 
         part.append(
             messages.GroupOffset(
                 topic_id=topic.topic_id, topic=topic.name, partition=one.partition,
-                offset=one.offset, metadata=one.metadata,
+                offset=one.offset, metadata=one.metadata, first_added=one.first_added,
             )
         )  # fmt: skip
     if part:

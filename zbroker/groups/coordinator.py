@@ -85,6 +85,7 @@ class GroupCoordinator:
         result: what was decided, for the owner to take after each call.
         keeps_generations: all nodes can read a `ClassicGeneration`; set by the owner.
         remembers_expiry: the same for an `ExpiredRecord`.
+        stores_first_added: the same for `OffsetValue.first_added`.
         spares_reserve: the request at hand may not use the administrators' reserve; set by the owner.
     """
 
@@ -93,6 +94,7 @@ class GroupCoordinator:
         self.result = CoordinatorResult(state)
         self.keeps_generations = False
         self.remembers_expiry = False
+        self.stores_first_added = True
         self.spares_reserve = False
         self.sessions = Sessions(now)
         self.targets = TargetAssignments(self.result, self.sessions, catalog, self._is_too_costly)
@@ -398,7 +400,9 @@ class GroupCoordinator:
         group = self.state.groups.get(request.group)
         if group is None:
             self._check_count(len(self.state.groups), SHARD_GROUPS_MAX, "groups")
-        records, refused = offsets.commit(group, request, self.targets.catalog, run_time, wall)
+        records, refused = offsets.commit(
+            group, request, self.targets.catalog, run_time, wall, stores_first_added=self.stores_first_added
+        )
         if request.transaction:
             assert number >= 0, "the transaction's coordinator is asked first"
             records = list(pending_offsets.hold(group, records, request, number))
@@ -420,7 +424,7 @@ class GroupCoordinator:
         group = self.state.groups.get(request.group)
         found = offsets.fetch(group, request.partitions, self.targets.catalog)
         expired = expiry.expired_partitions(self.state, request.group, self.targets.catalog)
-        reply = FetchOffsetsReply(offsets=found, expired=expired)
+        reply = FetchOffsetsReply(offsets=found, expired=expired, keeps_first_added=True)
         reply.has_deleted_offsets = expiry.has_deleted_offsets(self.state, request.group, self.targets.catalog)
         if group is not None and group.pending:
             if request.partitions is None:

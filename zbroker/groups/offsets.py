@@ -29,6 +29,7 @@ from zbroker.groups.classic import CLASSIC
 from zbroker.groups.records import GroupKey, GroupRecord, GroupValue, OffsetKey, OffsetRecord, OffsetValue, Record
 from zbroker.groups.state import Group, Member
 from zbroker.groups.topic_catalog import CatalogTopic, TopicCatalog
+from zbroker.protocol.added_partitions import first_added_of, format_mark, parse_mark
 from zbroker.protocol.messages import CommitOffsets, FetchOffsets, GroupOffset, TopicPartitions
 
 OFFSETS_MAX = 100_000
@@ -38,9 +39,18 @@ REPLY_MAX, OFFSET_BYTES = 16 << 20, 64
 
 
 def commit(
-    group: Group | None, request: CommitOffsets, catalog: TopicCatalog, run_time: int, wall: int
+    group: Group | None,
+    request: CommitOffsets,
+    catalog: TopicCatalog,
+    run_time: int,
+    wall: int,
+    *,
+    stores_first_added: bool,
 ) -> tuple[list[Record], list[GroupOffset]]:
-    """The records of what is committed, and what is refused, each with its error.
+    """Returns the records of what is committed, and the refused offsets, each with its error.
+
+    Args:
+        stores_first_added: all nodes can keep `OffsetValue.first_added`.
 
     Raises:
         MemberFenced: there is no such member, or it claims an epoch that it was never given. No earlier attempt has
@@ -64,6 +74,7 @@ def commit(
         # Members that are between two gateways would undo a reset: they have to join again.
         records.append(GroupRecord(GroupKey(group.name), GroupValue(group.epoch, group.assignor, group.empty_since)))
     _check_limit(group, request)
+    counts: dict[str, int] = {}
     for position in request.offsets:
         topic, error = _look_up(position, catalog)
         if error is None and topic is not None and member is not None:
@@ -79,12 +90,26 @@ def commit(
         value = None
         if position.offset >= 0:
             said_by = request.member_id if request.commit_number >= 0 else ""
+            stands = _committed(group, topic.topic_id, position.partition)
+            if topic.topic_id not in counts:
+                known = first_added(group, topic.topic_id) or first_added_of(position)
+                counts[topic.topic_id] = known or len(topic.leaders)
+            count = counts[topic.topic_id]
+            # Older clients read only the mark, so a group that has a mark keeps it.
+            is_marked = not stores_first_added or (stands is not None and parse_mark(stands.metadata))
+            mark = format_mark(count) if is_marked and position.partition == 0 else ""
             value = OffsetValue(
-                position.offset, position.leader_epoch, position.metadata, wall, said_by, request.commit_number,
-                *_previous_commit(_committed(group, topic.topic_id, position.partition), said_by), run_time,
+                position.offset, position.leader_epoch, position.metadata or mark, wall, said_by, request.commit_number,
+                *_previous_commit(stands, said_by), run_time, count if stores_first_added else 0,
             )  # fmt: skip
         records.append(OffsetRecord(key, value))
     return records, refused
+
+
+def first_added(group: Group | None, topic_id: str) -> int:
+    """Returns the first partition that was added to a topic after a group's first commit; 0 if that is not known."""
+    positions = {} if group is None else group.offsets.get(topic_id, {})
+    return next(filter(None, map(first_added_of, positions.values())), 0)
 
 
 def _is_superseded(group: Group | None, key: OffsetKey, request: CommitOffsets) -> bool:
@@ -234,24 +259,26 @@ def fetch(group: Group | None, wanted: Sequence[TopicPartitions] | None, catalog
         if topic_id in catalog.by_id:
             name = catalog.by_id[topic_id].name
         positions = {} if group is None else group.offsets.get(topic_id, {})
+        count = first_added(group, topic_id)
         for partition in each.partitions:
-            found.append(_to_group_offset(topic_id, name, partition, positions.get(partition)))
+            found.append(_to_group_offset(topic_id, name, partition, positions.get(partition), count))
     return found
 
 
 def _all_offsets(group: Group, catalog: TopicCatalog) -> Iterator[GroupOffset]:
     named = [(catalog.by_id[topic_id].name, topic_id) for topic_id in group.offsets if topic_id in catalog.by_id]
     for name, topic_id in sorted(named):
+        count = first_added(group, topic_id)
         for partition, value in sorted(group.offsets[topic_id].items()):
-            yield _to_group_offset(topic_id, name, partition, value)
+            yield _to_group_offset(topic_id, name, partition, value, count)
 
 
-def _to_group_offset(topic_id: str, name: str, partition: int, value: OffsetValue | None) -> GroupOffset:
+def _to_group_offset(topic_id: str, name: str, partition: int, value: OffsetValue | None, count: int) -> GroupOffset:
     if value is None:
-        return GroupOffset(topic_id=topic_id, topic=name, partition=partition)
+        return GroupOffset(topic_id=topic_id, topic=name, partition=partition, first_added=count)
     return GroupOffset(
         topic_id=topic_id, topic=name, partition=partition, offset=value.offset, leader_epoch=value.leader_epoch,
-        metadata=value.metadata, commit_time=value.commit_time,
+        metadata=value.metadata, commit_time=value.commit_time, first_added=count,
     )  # fmt: skip
 
 

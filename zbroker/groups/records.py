@@ -108,6 +108,7 @@ class OffsetValue(msgspec.Struct, frozen=True, omit_defaults=True):
         previous_member, previous_commit_number: the same of the last commit by somebody else, so that a member which is
             out by now can still be told whether its last commit was carried out.
         run_time: the cluster's run time when it was committed, ms: its age is counted from there.
+        first_added: the topic's partition count at the group's first commit (`added_partitions`); 0 if not stored.
     """
 
     offset: int
@@ -119,6 +120,7 @@ class OffsetValue(msgspec.Struct, frozen=True, omit_defaults=True):
     previous_member: str = ""
     previous_commit_number: int = -1
     run_time: int = 0
+    first_added: int = 0
 
 
 class PendingValue(msgspec.Struct, frozen=True, omit_defaults=True):

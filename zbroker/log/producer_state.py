@@ -329,6 +329,13 @@ class ProducerStates:
 
     # Transactions ---
 
+    def end_before_markers(self, end: int) -> int:
+        """Returns an offset without the markers just below it, as far as they are their producers' last markers."""
+        markers = {state.marker_offset for state in self.transactions.values()}
+        while end > 0 and end - 1 in markers:
+            end -= 1
+        return end
+
     def open_transactions(self) -> dict[int, TransactionState]:
         """The producers that have an open transaction."""
         return {producer: state for producer, state in self.transactions.items() if state.is_open}

@@ -24,7 +24,7 @@ from zbroker.plain.reads import Reader, place_of
 from zbroker.plain.replies import Frames, warning
 from zbroker.plain.tokens import Cursor, Member, format_token
 from zbroker.protocol import messages
-from zbroker.protocol.added_partitions import format_first_added, parse_first_added
+from zbroker.protocol.added_partitions import first_added_of
 from zbroker.serving.partitions import for_each
 from zbroker.serving.positions import Position
 from zbroker.topics import PARTITIONS_MAX
@@ -96,14 +96,14 @@ class Membership:
     async def _commit(self) -> None:
         cursor = self._cursor
         member = self._member
-        metadata = format_first_added(len(member.starts))
         offsets = [
             messages.GroupOffset(
-                topic_id=cursor.topic_id, partition=number, offset=offset, leader_epoch=epoch, metadata=metadata
+                topic_id=cursor.topic_id, partition=number, offset=offset, leader_epoch=epoch,
+                first_added=len(member.starts),
             )
             for number, (offset, _, _, epoch) in cursor.places.items()
             if number in member.uncommitted
-        ]
+        ]  # fmt: skip
         member.uncommitted = set()
         for part in split_list(offsets) if offsets else ():
             request = messages.CommitOffsets(
@@ -163,7 +163,7 @@ class Membership:
         for one in reply.offsets:
             if one.error:
                 raise self._error_of(one)
-            if (first_added := parse_first_added(one.metadata)) is not None:
+            if first_added := first_added_of(one):
                 del self._member.starts[first_added:]
             if one.partition in added and one.offset >= 0:
                 cursor.places[one.partition] = place_of(Position(one.offset, epoch=one.leader_epoch))

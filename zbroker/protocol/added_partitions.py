@@ -1,24 +1,41 @@
 """Which partitions were added after a group began to read a topic. Pure.
 
-All records of such a partition are new to the group, even if no member was running when they arrived. So members that
-start at "earliest" or "latest" keep the topic's original partition count in the metadata of the offset of partition 0.
+All records of such a partition are new to the group, even if no member was running when they arrived. So the
+coordinator stores the topic's partition count at the group's first commit, and reports it as `first_added`.
+
+Before feature level 10, the count is a *mark* in the metadata of an offset, where older clients write and read it.
 """
 
 from __future__ import annotations
 
 import re
+from typing import Protocol
 
 _PREFIX = "plain: whole from partition "
-"""The plain port has stored this text first, and its older versions read no other."""
 _MARK = re.compile(_PREFIX + "([0-9]{1,5})")
 
 
-def format_first_added(partition: int) -> str:
-    """Returns the metadata which say that the partitions from this number on are read from their beginning."""
-    return f"{_PREFIX}{partition}"
+class Committed(Protocol):
+    """A committed offset, as it is stored or sent."""
+
+    @property
+    def first_added(self) -> int: ...
+
+    @property
+    def metadata(self) -> str: ...
 
 
-def parse_first_added(metadata: str) -> int | None:
-    """Returns the number in an offset's metadata, or None if the metadata are something else."""
+def first_added_of(offset: Committed) -> int:
+    """Returns the first added partition of an offset's topic, or 0 if the offset does not say."""
+    return offset.first_added or parse_mark(offset.metadata)
+
+
+def format_mark(first_added: int) -> str:
+    """Returns the metadata which say that the partitions from this number on were added."""
+    return f"{_PREFIX}{first_added}"
+
+
+def parse_mark(metadata: str) -> int:
+    """Returns the number in a mark, or 0 if the metadata are something else."""
     found = _MARK.fullmatch(metadata)
-    return int(found[1]) if found else None
+    return int(found[1]) if found else 0

@@ -466,9 +466,7 @@ class ListOffsets(Message, tag_field="op", tag="list_offsets"):
     ] = None
     errs_early: Annotated[
         bool,
-        Meta(
-            description="for `ago` before the leader's start: records count as old only if their stamps say so"
-        ),
+        Meta(description="for `ago` before the leader's start: records count as old only if their stamps say so"),
     ] = False
 
 
@@ -648,6 +646,13 @@ class GroupOffset(msgspec.Struct, omit_defaults=True, kw_only=True):
         int, Meta(description="ms since the epoch when it was committed; filled in by the coordinator")
     ] = -1
     error: Annotated[str | None, Meta(description="error code, where this one was refused")] = None
+    first_added: Annotated[
+        Uint,
+        Meta(
+            description="the topic's partitions from this number on were added after the group's first commit, and "
+            "are read from their start if they have no offset; 0: not known. In a commit, only the first counts"
+        ),
+    ] = 0
 
 
 class CommitOffsets(Message, tag_field="op", tag="commit_offsets"):
@@ -706,6 +711,7 @@ class FetchOffsetsReply(Message, tag_field="op", tag="fetch_offsets"):
     has_deleted_offsets: Annotated[
         bool, Meta(description="the group had offsets in some topic that was deleted, so it is not a new group")
     ] = False
+    keeps_first_added: Annotated[bool, Meta(description="the coordinator stores `first_added` by itself")] = False
 
 
 class DescribeGroup(Message, tag_field="op", tag="describe_group"):

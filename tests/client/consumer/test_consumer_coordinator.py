@@ -1154,6 +1154,18 @@ def test_commits_keep_the_partition_count_with_which_the_group_began(stored, cou
     assert member.asked(CommitOffsets).offsets[0].metadata == f"plain: whole from partition {count}"
 
 
+def test_a_coordinator_that_keeps_the_partition_count_gets_no_mark_and_is_believed():
+    member = MemberHarness(start="latest")
+    member.join()
+    member.answer_heartbeat(2, 0, 1)
+    offsets = [GroupOffset(topic_id=topic_id(), topic="t", offset=5, first_added=1)]
+    for _ in range(2):
+        member.answer(FetchOffsets, FetchOffsetsReply(offsets=offsets, keeps_first_added=True))
+    assert member.asked(ListOffsets).at == "earliest"
+    committing(member, p0=6)
+    assert member.asked(CommitOffsets).offsets[0].metadata == ""
+
+
 def test_a_topic_that_is_created_again_does_not_keep_its_higher_partition_count():
     member = MemberHarness(start="latest")
     member.join()

@@ -5,7 +5,7 @@ Owns what coordinators know of topics. Never decides anything about a group.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from typing import NamedTuple
 
@@ -21,13 +21,14 @@ from zbroker.broker.partitions.replica_manager import ReplicaManager
 from zbroker.broker.request_channel import RequestChannel
 from zbroker.errors import NotReady, UnknownPartition, UnknownTopic, ZBrokerError
 from zbroker.groups import offsets, pending_offsets
+from zbroker.groups.classic import CLASSIC
 from zbroker.groups.coordinator import GroupRequest
 from zbroker.groups.expiry import OffsetsRetention
-from zbroker.groups.records import TOPIC, OffsetValue
+from zbroker.groups.records import TOPIC
+from zbroker.groups.state import Group
 from zbroker.groups.topic_catalog import CatalogTopic, TopicCatalog
 from zbroker.groups.validation import check_group
 from zbroker.metadata.quorum import MetadataQuorum
-from zbroker.protocol.added_partitions import parse_first_added
 from zbroker.protocol.lag import lag_and_deleted
 from zbroker.protocol.messages import (
     CommitOffsets,
@@ -260,27 +261,32 @@ class GroupService(CoordinatorService[GroupShard]):
         )
 
     def lags(self) -> list[GroupLag]:
-        """How far groups are behind in the partitions led here, as far as this node knows their positions."""
+        """Returns how far groups are behind in the partitions led here, as far as this node knows their offsets."""
         found: list[GroupLag] = []
         for shard in self.shards():
             for group in shard.state.groups.values():
-                for topic_id, positions in group.offsets.items():
-                    partitions = self._replica_manager.partitions.get(topic_id, {})
-                    for number, partition in partitions.items():
-                        offset = _resume_offset(positions, number)
-                        if offset is not None and partition.serves:
-                            start = partition.log.start_offset
-                            end = partition.high_watermark
-                            lag, deleted = lag_and_deleted(partition.topic, offset, start, end)
-                            found.append(GroupLag(group.name, partition.topic, number, lag, deleted))
+                for topic_id in group.offsets:
+                    found += self._lags_in(group, topic_id)
                     if len(found) >= LAGS_MAX:
                         return found
         return found
 
+    def _lags_in(self, group: Group, topic_id: str) -> Iterator[GroupLag]:
+        positions = group.offsets[topic_id]
+        first_added = offsets.first_added(group, topic_id)
+        for number, partition in self._replica_manager.partitions.get(topic_id, {}).items():
+            if not partition.serves or not (number in positions or 0 < first_added <= number):
+                continue
+            offset = positions[number].offset if number in positions else 0
+            end = partition.high_watermark
+            lag, deleted = lag_and_deleted(partition.topic, offset, partition.log.start_offset, end)
+            if offset >= partition.log.producers.end_before_markers(end):
+                lag = deleted = 0  # a client that commits behind its last record stays before the transaction's marker
+            elif deleted and not lag and _is_read(group, (topic_id, number)):
+                deleted = 0  # Kafka's clients go on behind deleted records, but commit only with their next record
+            yield GroupLag(group.name, partition.topic, number, lag, deleted)
 
-def _resume_offset(positions: Mapping[int, OffsetValue], partition: int) -> int | None:
-    """Returns where a group continues in a partition, given its offsets in the topic; None if that is not known."""
-    if partition in positions:
-        return positions[partition].offset
-    first_added = parse_first_added(positions[0].metadata) if 0 in positions else None
-    return 0 if first_added is not None and partition >= first_added else None
+
+def _is_read(group: Group, partition: tuple[str, int]) -> bool:
+    """Returns whether a member has a partition. Only a gateway knows the partitions of its classic members."""
+    return any(partition in member.assigned or member.value.assignor == CLASSIC for member in group.members.values())

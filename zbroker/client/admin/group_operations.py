@@ -35,7 +35,7 @@ from zbroker.errors import (
     error_from_code,
 )
 from zbroker.protocol import messages
-from zbroker.protocol.added_partitions import format_first_added, parse_first_added
+from zbroker.protocol.added_partitions import first_added_of, parse_mark
 from zbroker.protocol.lag import lag_and_deleted
 from zbroker.security.rights import forbidden
 from zbroker.topics import GROUPS_TOPIC
@@ -79,7 +79,7 @@ def group_description(
     """A group's description. A partition's lag is known if its high watermark is, and leaves out deleted records."""
     owners = {tp: member.member_id for member in reply.members for tp in _flatten(member.assignment)}
     committed = {TopicPartition(one.topic, one.partition): one for one in reply.offsets}
-    added = _added_partitions(_first_added(reply.offsets), partitions.keys())
+    added = _added_partitions(reply.offsets, partitions.keys())
     offsets = []
     for place in sorted({*owners, *committed, *added}):
         one = committed.get(place)
@@ -94,8 +94,8 @@ def group_description(
             GroupOffset(
                 *place, offset, high_watermark, lag, member=owners.get(place),
                 time=None if one is None or one.commit_time < 0 else one.commit_time,
-                note="" if one is None else one.metadata, held_back_at=None if part is None else part.held_back_at,
-                deleted=deleted,
+                note="" if one is None or parse_mark(one.metadata) else one.metadata,
+                held_back_at=None if part is None else part.held_back_at, deleted=deleted,
             )
         )  # fmt: skip
     return GroupDescription(
@@ -106,26 +106,25 @@ def group_description(
 
 def reset_group(name: str, to: ResetTarget, topics: TopicsOrPartitions, dry_run: bool) -> Operation[list[OffsetChange]]:
     """See `Admin.reset_group`."""
-    committed, first_added = yield from _committed_without_members(
-        name, missing_ok=topics is not None, refuses_apps=True
-    )
-    partitions = yield from _select_partitions(committed, first_added, topics, to)
+    offsets = yield from _offsets_without_members(name, missing_ok=topics is not None, refuses_apps=True)
+    committed = _by_partition(offsets)
+    partitions = yield from _select_partitions(offsets, topics, to)
     targets = yield from _target_offsets(partitions, to, committed)
     changes = [OffsetChange(*tp, committed.get(tp), targets[tp][0]) for tp in sorted(targets)]
     if targets and not dry_run:
-        yield from _commit(name, targets, first_added)  # even without a change: it shows that the group is in use
+        yield from _commit(name, targets)  # even without a change: it shows that the group is in use
     return changes
 
 
 def delete_offsets(name: str, topics: TopicsOrPartitions) -> Operation[list[OffsetChange]]:
     """See `Admin.delete_offsets`."""
-    committed, _ = yield from _committed_without_members(name, missing_ok=False)
+    committed = _by_partition((yield from _offsets_without_members(name, missing_ok=False)))
     wanted = list(topics or ())
     if not wanted:
         raise InvalidRequest("name the topics or partitions whose offsets are to be forgotten")
     gone = {tp: (-1, -1) for tp in committed if tp in wanted or tp.topic in wanted}
     if gone:
-        yield from _commit(name, gone, {})
+        yield from _commit(name, gone)
     return [OffsetChange(*place, committed[place], None) for place in sorted(gone)]
 
 
@@ -155,24 +154,27 @@ def _describe_partitions(topics: Iterable[str]) -> Operation[dict[TopicPartition
     return found
 
 
-def _first_added(offsets: Iterable[messages.GroupOffset]) -> dict[str, int]:
-    """Returns, by topic, the first partition that the group reads from its beginning if it has no offset there."""
-    return {one.topic: first for one in offsets if (first := parse_first_added(one.metadata)) is not None}
+def _by_partition(offsets: Iterable[messages.GroupOffset]) -> dict[TopicPartition, int]:
+    return {TopicPartition(one.topic, one.partition): one.offset for one in offsets if one.offset >= 0}
 
 
-def _added_partitions(first_added: Mapping[str, int], partitions: Iterable[TopicPartition]) -> set[TopicPartition]:
+def _added_partitions(
+    offsets: Iterable[messages.GroupOffset], partitions: Iterable[TopicPartition]
+) -> set[TopicPartition]:
+    """Returns the partitions that a group reads from their start if it has no offset there."""
+    first_added = {one.topic: first for one in offsets if (first := first_added_of(one))}
     return {tp for tp in partitions if tp.topic in first_added and tp.partition >= first_added[tp.topic]}
 
 
-def _committed_without_members(
+def _offsets_without_members(
     name: str, *, missing_ok: bool, refuses_apps: bool = False
-) -> Operation[tuple[dict[TopicPartition, int], dict[str, int]]]:
-    """Returns a group's committed offsets, and their `_first_added`. Raises `GroupNotEmpty` if it has members."""
+) -> Operation[list[messages.GroupOffset]]:
+    """Returns a group's committed offsets. Raises `GroupNotEmpty` if it has members."""
     try:
         reply = yield from _describe(name)
     except UnknownGroup:
         if missing_ok:
-            return {}, {}
+            return []
         raise
     if refuses_apps and any(one.metadata == APP_NOTE for one in reply.offsets):
         raise InvalidRequest(
@@ -186,15 +188,14 @@ def _committed_without_members(
         raise GroupNotEmpty(
             f"group {name!r} has members ({who}), which would not notice: stop them first", members=len(reply.members)
         )
-    committed = {TopicPartition(one.topic, one.partition): one.offset for one in reply.offsets if one.offset >= 0}
-    return committed, _first_added(reply.offsets)
+    return reply.offsets
 
 
 def _select_partitions(
-    committed: dict[TopicPartition, int], first_added: Mapping[str, int], topics: TopicsOrPartitions, to: ResetTarget
+    offsets: list[messages.GroupOffset], topics: TopicsOrPartitions, to: ResetTarget
 ) -> Operation[dict[TopicPartition, str]]:
     """The chosen partitions, with their topics' ids. A topic's name stands for all its partitions."""
-    wanted: list[TopicPartition | str] = list(committed) if topics is None else list(topics)
+    wanted: list[TopicPartition | str] = list(_by_partition(offsets)) if topics is None else list(topics)
     if topics is None and isinstance(to, Mapping):
         wanted = [TopicPartition(*tp) for tp in to]
     names = dict.fromkeys(one if isinstance(one, str) else one[0] for one in wanted)
@@ -207,7 +208,7 @@ def _select_partitions(
     counts = {topic.name: topic for topic in reply.topics if topic.error is None}
     if topics is None:
         existing = (TopicPartition(name, part.partition) for name, topic in counts.items() for part in topic.partitions)
-        wanted += sorted(_added_partitions(first_added, existing))
+        wanted += sorted(_added_partitions(offsets, existing))
     found: dict[TopicPartition, str] = {}
     for one in wanted:
         name = one if isinstance(one, str) else one[0]
@@ -268,21 +269,12 @@ def _is_time(to: ResetTarget) -> bool:
     return isinstance(to, tuple) and to[0] == "time"
 
 
-def _commit(
-    name: str, offsets: dict[TopicPartition, tuple[int, int]], first_added: Mapping[str, int]
-) -> Operation[None]:
-    notes = {TopicPartition(topic, 0): format_first_added(first) for topic, first in first_added.items()}
+def _commit(name: str, offsets: dict[TopicPartition, tuple[int, int]]) -> Operation[None]:
     commits = [
         messages.CommitOffsets(
             group=name,
             offsets=[
-                messages.GroupOffset(
-                    topic=tp.topic,
-                    partition=tp.partition,
-                    offset=offset,
-                    leader_epoch=epoch,
-                    metadata=notes.get(tp, ""),
-                )
+                messages.GroupOffset(topic=tp.topic, partition=tp.partition, offset=offset, leader_epoch=epoch)
                 for tp, (offset, epoch) in chunk.items()
             ],
         )

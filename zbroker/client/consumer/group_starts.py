@@ -7,7 +7,7 @@ from zbroker.client.consumer.consumer_settings import StartPosition
 from zbroker.client.consumer.fetcher import Fetcher
 from zbroker.client.logger import log
 from zbroker.client.records import TopicPartition
-from zbroker.protocol.added_partitions import format_first_added, parse_first_added
+from zbroker.protocol.added_partitions import first_added_of, format_mark
 from zbroker.protocol.messages import FetchOffsetsReply
 
 
@@ -20,6 +20,7 @@ class GroupStarts:
         self._first_added: dict[str, int] = {}
         """By topic id."""
         self._has_read = False
+        self._writes_marks = True
         self._unexpected: set[TopicPartition] = set()
         """Partitions that begin at their end, although the application may expect their records."""
 
@@ -30,10 +31,11 @@ class GroupStarts:
     def on_offsets(self, reply: FetchOffsetsReply) -> None:
         """Takes note of committed offsets."""
         self._has_read |= reply.has_deleted_offsets
+        self._writes_marks = not reply.keeps_first_added
         for one in reply.offsets:
-            # Partition 0 has the metadata. Without its offset, the first members may still be starting.
+            # Without an offset in partition 0, the first members may still be starting.
             self._has_read |= one.partition == 0 and one.offset >= 0
-            if (first_added := parse_first_added(one.metadata)) is not None:
+            if first_added := first_added_of(one):
                 self._first_added[one.topic_id] = first_added
 
     def choose(self, tp: TopicPartition, topic_id: str) -> StartPosition:
@@ -60,10 +62,10 @@ class GroupStarts:
         self._unexpected.discard(tp)
 
     def metadata_of(self, tp: TopicPartition, topic_id: str) -> str:
-        """Returns the metadata to commit with an offset."""
-        if tp.partition != 0:
+        """Returns the metadata to commit with an offset: a mark, if an older coordinator needs one."""
+        if tp.partition != 0 or not self._writes_marks:
             return ""
         first_added = self._first_added.get(topic_id)
         if first_added is None and self._fetcher.settings.start in ("earliest", "latest"):
             first_added = self._fetcher.first_partition_count(tp.topic)
-        return "" if first_added is None else format_first_added(first_added)
+        return "" if first_added is None else format_mark(first_added)

@@ -19,14 +19,16 @@ from zbroker.kafka.gateway import Session
 from zbroker.kafka.log import warn
 from zbroker.kafka.pacing import paced
 from zbroker.kafka.wire import Fields, Message
+from zbroker.protocol.added_partitions import first_added_of
 from zbroker.protocol.frames import encode
-from zbroker.protocol.messages import CommitOffsets, FetchOffsets, FetchOffsetsReply, GroupOffset
+from zbroker.protocol.messages import CommitOffsets, FetchOffsets, FetchOffsetsReply, GroupOffset, ListOffsets
 from zbroker.topics import NAME_MAX
 
 METADATA_MAX = 4096
 EXPIRED = "the committed offset has expired"
 
 Codes = dict[tuple[str, int], Code]
+Offsets = dict[tuple[str, int], GroupOffset]
 
 
 async def _offsets_of(request: Message) -> list[GroupOffset]:
@@ -200,7 +202,7 @@ async def offset_fetch(session: Session, request: Message) -> Fields:
     }
 
 
-def _tell_expiry(wanted: Message, reply: FetchOffsetsReply) -> dict[tuple[str, int], GroupOffset]:
+def _tell_expiry(wanted: Message, reply: FetchOffsetsReply) -> Offsets:
     """Logs the expired offsets in the topics that a client asks for, and returns the answers for them.
 
     Kafka has no error for an expired offset. The client gets no offset, with metadata that say why.
@@ -210,6 +212,29 @@ def _tell_expiry(wanted: Message, reply: FetchOffsetsReply) -> dict[tuple[str, i
     for topic in expired:
         warn("offsets_expired", describe_expiry(wanted.group_id, topic.topic, topic.partitions))
     return {(topic.topic, number): GroupOffset(metadata=EXPIRED) for topic in expired for number in topic.partitions}
+
+
+async def _starts_of_added(session: Session, wanted: Message, committed: Offsets) -> Offsets:
+    """Returns the log start offsets of the wanted partitions that were added after the group's first commit.
+
+    Without an offset, a client with `auto.offset.reset=latest` would skip their records.
+    """
+    first_added = {offset.topic: first for offset in committed.values() if (first := first_added_of(offset))}
+    named = ((topic.name, number) for topic in wanted.topics for number in topic.partition_indexes)
+    added = [
+        (name, number)
+        async for name, number in paced(dict.fromkeys(named))
+        if (name, number) not in committed and name in first_added and number >= first_added[name]
+    ]
+    client = session.client
+    if added:
+        await client.refresh()  # the client may have learnt of the partition from another gateway
+    starts = {}
+    async for name, number in paced(added):
+        if name in client.topics and number < len(client.topics[name].partitions):
+            reply = await client.ask(ListOffsets(topic=name, partition=number, at="earliest"), (name, number))
+            starts[name, number] = GroupOffset(offset=reply.offset)
+    return starts
 
 
 def _warn_of_reset(session: Session, by_topic: dict[str, list[Fields]]) -> None:
@@ -232,6 +257,7 @@ async def _committed(session: Session, wanted: Message, require_stable: bool) ->
         reply = await session.client.ask(FetchOffsets(group=group_name(wanted.group_id)))
         offsets = {(offset.topic, offset.partition): offset for offset in reply.offsets}
         if wanted.topics is not None:
+            offsets |= await _starts_of_added(session, wanted, offsets)
             offsets |= _tell_expiry(wanted, reply)
         if require_stable:
             unstable = {(topic.topic, number): GroupOffset() for topic in reply.pending for number in topic.partitions}

@@ -1,10 +1,10 @@
-"""What a Kafka client, and the gateway's log, say of offsets that have expired."""
+"""What a Kafka client, and the gateway's log, say of partitions without a committed offset."""
 
 import asyncio
 from types import SimpleNamespace
 
 from zbroker.kafka.apis.offsets import offset_fetch
-from zbroker.protocol.messages import FetchOffsetsReply, GroupOffset, TopicPartitions
+from zbroker.protocol.messages import FetchOffsetsReply, GroupOffset, ListOffsetsReply, TopicPartitions
 
 
 def test_an_expired_offset_is_answered_as_none_with_the_reason_and_logged(caplog):
@@ -20,3 +20,20 @@ def test_an_expired_offset_is_answered_as_none_with_the_reason_and_logged(caplog
     assert answers == [(7, "", 0), (-1, "the committed offset has expired", 0), (-1, "", 0)]
     assert "group billing in orders/1 have expired" in caplog.text
     assert "others" not in caplog.text
+
+
+def test_an_added_partition_is_answered_with_its_log_start():
+    async def ask(request, partition=None):
+        if partition:
+            return ListOffsetsReply(offset=40 + request.partition)
+        return FetchOffsetsReply(offsets=[GroupOffset(topic="orders", offset=7, first_added=2)])
+
+    async def refresh():
+        client.topics = {"orders": SimpleNamespace(partitions=[None] * 4)}
+
+    client = SimpleNamespace(ask=ask, refresh=refresh)
+    session = SimpleNamespace(version=7, rejoining_group="", client=client)
+    topics = [SimpleNamespace(name="orders", partition_indexes=range(5))]
+    request = SimpleNamespace(group_id="billing", topics=topics, require_stable=False)
+    (topic,) = asyncio.run(offset_fetch(session, request))["topics"]
+    assert [one["committed_offset"] for one in topic["partitions"]] == [7, -1, 42, 43, -1]
