@@ -458,7 +458,8 @@ class _RestoreJob:
                 "delete the topic and restore it again"
             )
         if copy.start_offset:
-            self._client.delete_records(topic.name, number, copy.start_offset)
+            removed_until = copy.removed_until if copy.start_offset == copy.log_start else None
+            self._client.restore_start(topic.name, number, copy.start_offset, removed_until)
 
 
 def _choose_topics(manifest: Manifest, patterns: list[str], *, removed: bool) -> list[SavedTopic]:
@@ -591,7 +592,7 @@ def _split_offsets(offsets: list[SavedOffset], made: dict[str, messages.Topic]) 
         part.append(
             messages.GroupOffset(
                 topic_id=topic.topic_id, topic=topic.name, partition=one.partition,
-                offset=one.offset, metadata=one.metadata,
+                offset=one.offset, metadata=one.metadata, first_added=one.first_added,
             )
         )  # fmt: skip
     if part:
