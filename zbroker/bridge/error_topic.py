@@ -1,4 +1,4 @@
-"""Writes to the topic of `--errors-to`, for all kinds of bridge."""
+"""Writes and reads the records of the topic of `--errors-to`, for all kinds of bridge."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from typing import NamedTuple
 from zbroker import Delivery, Producer, Record
 from zbroker.bridge.client_links import Upload
 from zbroker.bridge.endpoint import BridgeError
+from zbroker.bridge.settings import BridgeSettings
 from zbroker.client.records import Headers
 from zbroker.errors import BufferFull, InvalidTimestamp, MessageTooLarge, WaitTimedOut, ZBrokerError
 from zbroker.protocol.timestamps import check_timestamp
@@ -22,14 +23,57 @@ class Message(NamedTuple):
     timestamp: int
 
 
+class Misfit(NamedTuple):
+    """A record of the topic for errors, as its bridge had it.
+
+    Attributes:
+        original: its topic is empty if the bridge's source is not a topic.
+        bridge: the `bridge_name`; None if an earlier version has written the record.
+    """
+
+    original: Record
+    reason: str
+    bridge: str | None
+
+    @property
+    def valid_timestamp(self) -> int | None:
+        """The original's timestamp, if a producer takes it."""
+        return self.original.timestamp if _is_valid(self.original.timestamp) else None
+
+
+def bridge_name(settings: BridgeSettings) -> str:
+    """Returns what tells a bridge's records from others in a topic for errors. It depends only on the options."""
+    return settings.group or str(settings.sink)
+
+
+def read_misfit(record: Record) -> Misfit | None:
+    """Returns what `ErrorTopic.send` was given; None for a record that no bridge has set aside."""
+    names = [name for name, _ in record.headers]
+    if "zbroker.timestamp" not in names:
+        return None
+    first = len(names) - 1 - names[::-1].index("zbroker.timestamp")
+    facts = {
+        name.removeprefix("zbroker."): (value or b"").decode(errors="replace") for name, value in record.headers[first:]
+    }
+    if "error" not in facts or "app" in facts:
+        return None
+    try:
+        place = (facts.get("topic", ""), int(facts.get("partition", -1)), int(facts.get("offset", -1)))
+        original = Record(*place, int(facts["timestamp"]), record.key, record.value, record.headers[:first])
+    except ValueError:
+        return None
+    return Misfit(original, facts["error"], facts.get("bridge"))
+
+
 class ErrorTopic:
     """Stores what a sink does not take, with its original time. Retention counts from the write, not from that time.
 
     A `problem` says what is set aside. It begins the `BridgeError` that is raised if this topic refuses that too.
     """
 
-    def __init__(self, name: str, producer: Producer) -> None:
+    def __init__(self, name: str, producer: Producer, bridge: str) -> None:
         self.name = name
+        self._bridge = bridge
         self._producer = producer
         self._upload = Upload(producer)
 
@@ -46,6 +90,7 @@ class ErrorTopic:
         if isinstance(original, Record):
             facts |= {"topic": original.topic, "partition": original.partition, "offset": original.offset}
         facts["error"] = reason
+        facts["bridge"] = self._bridge
         headers = [*original.headers, *((f"zbroker.{name}", str(fact).encode()) for name, fact in facts.items())]
         timestamp = original.timestamp if _is_valid(original.timestamp) else None
         try:

@@ -14,7 +14,9 @@ from zbroker import TopicDescription, TopicPartition
 from zbroker._util.extras import missing_extra
 from zbroker.bridge.copy.sink import TopicSink
 from zbroker.bridge.endpoint import TICK_S, Away, BridgeError, BridgeRun, Sink, Stopped
+from zbroker.bridge.error_topic import bridge_name
 from zbroker.bridge.other_members import has_abandoned_partitions
+from zbroker.bridge.retry import retry_into_topic
 from zbroker.bridge.settings import BridgeSettings
 from zbroker.bridge.shared_group import watching_group
 from zbroker.bridge.source import Source
@@ -56,6 +58,23 @@ def run_bridge(job: BridgeRun) -> None:
             _run_into_topic(job, admin)
 
 
+def retry_bridge(job: BridgeRun) -> None:
+    """Delivers the records that a bridge has set aside, and ends. Raises if it cannot go on."""
+    settings = job.settings
+    with contextlib.suppress(Stopped):
+        if settings.sink.kind == "topic":
+            retry_into_topic(job)
+        else:
+            from zbroker.bridge.sql.retry import retry_into_table
+
+            with BatchClient(settings.servers, settings.timeout, key=settings.key) as admin:
+                retry_into_table(job, admin)
+    if job.stopping.is_set():
+        job.unfinished = "the retry was stopped; repeat the command for the other records"
+    elif job.set_aside:
+        job.unfinished = f"records that still do not fit, and are in {settings.errors_to!r} again: {job.set_aside}"
+
+
 @contextlib.contextmanager
 def _reporting(job: BridgeRun) -> Iterator[None]:
     """Tells the nodes how many messages go to `--errors-to`, for the finding `bridge_failing`."""
@@ -63,7 +82,7 @@ def _reporting(job: BridgeRun) -> Iterator[None]:
     if (topic := settings.errors_to) is None:
         yield
         return
-    name = (job.name or settings.group or f"to {settings.sink}")[:NAME_MAX]
+    name = (job.name or bridge_name(settings))[:NAME_MAX]
 
     def count() -> Totals:
         failed = job.set_aside

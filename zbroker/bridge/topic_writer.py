@@ -12,7 +12,7 @@ from zbroker._util.text import command_line
 from zbroker.bridge.client_links import Upload
 from zbroker.bridge.early_buffer import EarlyBuffer
 from zbroker.bridge.endpoint import TICK_S, BridgeError, BridgeRun, Stopped
-from zbroker.bridge.error_topic import ErrorTopic, Message
+from zbroker.bridge.error_topic import ErrorTopic, Message, bridge_name
 from zbroker.bridge.refused_messages import RefusedMessages
 from zbroker.bridge.settings import BridgeSettings
 from zbroker.client.admin.batch_client import BatchClient
@@ -88,7 +88,8 @@ def open_refused_messages(
 def open_error_topic(job: BridgeRun, topic: TopicDescription, servers: str | None, key: str | None) -> ErrorTopic:
     """Returns the writer for the topic of `--errors-to`."""
     max_batch = parse_size(str(topic.settings["max_batch"]))
-    return ErrorTopic(topic.name, open_producer(servers, key, name=job.name, linger_ms=5, max_batch=max_batch))
+    producer = open_producer(servers, key, name=job.name, linger_ms=5, max_batch=max_batch)
+    return ErrorTopic(topic.name, producer, bridge_name(job.settings))
 
 
 def is_refusal(error: ZBrokerError | None) -> bool:

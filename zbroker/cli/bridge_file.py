@@ -32,7 +32,11 @@ def read_bridges(file: Path, ctx: click.Context, defaults: Mapping[str, Any]) ->
 
 
 def _read_bridges(file: Path, ctx: click.Context, defaults: Mapping[str, Any]) -> dict[str, BridgeSettings]:
-    params = {one.opts[0].lstrip("-").replace("-", "_"): one for one in ctx.command.params if one.name != "config"}
+    params = {
+        one.opts[0].lstrip("-").replace("-", "_"): one
+        for one in ctx.command.params
+        if one.name not in ("config", "retry")
+    }
     top = yaml.read(file).fields([*SHARED, "bridges"], required=["bridges"], expected="a mapping with `bridges:`")
     listed = top.pop("bridges")
     shared = {**defaults, **_read_options(top, params, ctx)}

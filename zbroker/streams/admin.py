@@ -1,9 +1,10 @@
-"""Apps from outside, without their programs: what `zbroker app list`, `show`, `skip`, `reset` and `delete` do."""
+"""Apps from outside, without their programs: what `zbroker app list`, `show`, `skip`, `retry` and `reset` do."""
 
 from __future__ import annotations
 
 import contextlib
 import shutil
+import time
 from collections import Counter
 from functools import partial
 from typing import TypeVar
@@ -23,6 +24,7 @@ from zbroker.errors import (
 )
 from zbroker.protocol import messages
 from zbroker.protocol.batch import DECODE_ERRORS
+from zbroker.streams.retrying import POLL_INTERVAL, Retry, StageName, UnusableRecords
 from zbroker.streams.skipping import find_skips
 from zbroker.streams.task.commit_log import read_progress_as
 from zbroker.streams.task.partition import RemotePartition, describe, partitions_of
@@ -39,6 +41,9 @@ POSITIONS_BYTES_MAX, TEXT_MAX = 1 << 20, 8000
 """What is described of a task's progress, in which the app's user can write anything."""
 INPUTS_MAX, READS_MAX = 1000, 32
 """The topics that are listed for a task, and how many of its inputs may be the same partition."""
+
+DRAIN_TIMEOUT = 10.0
+"""Seconds for which a retry waits for later stages, which may never be without a lag."""
 
 T = TypeVar("T")
 
@@ -94,6 +99,22 @@ class AppDescription(AppSummary, frozen=True):
     """An app with its tasks. Each task is listed before the tasks that it sends records to."""
 
     tasks: tuple[TaskDescription, ...]
+
+
+class PipelineRetry(msgspec.Struct, frozen=True):
+    """How many records a pipeline has `retried`, and how many of any kind have `failed` or were `late` meanwhile."""
+
+    pipeline: str
+    retried: int
+    failed: int
+    late: int
+
+
+class RetryResult(msgspec.Struct, frozen=True):
+    """What `AppAdmin.retry` has done. `pipelines` are those that were given records."""
+
+    pipelines: tuple[PipelineRetry, ...]
+    unusable: tuple[UnusableRecords, ...]
 
 
 class AppAdmin(StreamsClient):
@@ -177,6 +198,49 @@ class AppAdmin(StreamsClient):
                 write_record(host, log.topic.name, log.number, key, value)
         return [f"task {logs[log.topic.name]}/{log.number}: {one}" for log, _, reasons in skips for one in reasons]
 
+    def retry(self, name: str, pipeline: str | None = None) -> RetryResult:
+        """Gives the records that a running app has set aside to the pipelines in which they failed, and waits for them.
+
+        Each record is processed once, even if the call is repeated or interrupted. A record that fails again is set
+        aside again, for the next call.
+
+        Raises:
+            WaitTimedOut: a task does not take its records. It processes those that it was given when it runs again.
+        """
+        registry = self._registry(name)
+        _check_pipeline(name, pipeline, registry)
+        before = self.describe_app(name)
+        if not before.workers:
+            raise InvalidApp(f"app {name} is not running; start the corrected program first, without --until-end")
+        others = {app.name: self._registry(app.name) for app in self.apps() if app.name != name and not app.error}
+        stages = {
+            commit_log_topic(app, stage): StageName(app, owner, stage)
+            for app, entries in (others | {name: registry}).items()
+            for owner, entry in entries.items()
+            for stage in entry.stages
+        }
+        retry = Retry(name, pipeline, stages)
+        ClusterHost(self).call(retry.run)
+        after = self._drained(name) if retry.given else before
+        pipelines = []
+        for owner, count in sorted(retry.given.items()):
+            own = registry[owner].stages
+            pairs = [pair for pair in zip(before.tasks, after.tasks, strict=False) if pair[0].stage in own]
+            failed = sum(new.failed - old.failed for old, new in pairs)
+            late = sum(new.late - old.late for old, new in pairs)
+            pipelines.append(PipelineRetry(owner, count, failed, late))
+        return RetryResult(tuple(pipelines), tuple(retry.unusable))
+
+    def _drained(self, name: str) -> AppDescription:
+        """Returns an app's description once its later stages have taken what the earlier stages have sent."""
+        deadline = time.monotonic() + DRAIN_TIMEOUT
+        while True:
+            time.sleep(POLL_INTERVAL)  # records leave a task after their commit
+            found = self.describe_app(name)
+            is_behind = any(task.lag and any(map(is_app_topic, task.inputs)) for task in found.tasks)
+            if not is_behind or time.monotonic() >= deadline:
+                return found
+
     def reset_app(self, name: str, pipeline: str | None = None) -> None:
         """Discards the state and the positions of a stopped app, or of one pipeline. Output topics are unchanged."""
         topics = self._topics_of_stopped(name)
@@ -184,8 +248,7 @@ class AppAdmin(StreamsClient):
             self.delete_app(name)
             return
         registry = self._registry(name)
-        if pipeline is not None and pipeline not in registry:
-            raise InvalidApp(f"app {name} has no pipeline {pipeline!r}; it has: {', '.join(registry) or 'none'}")
+        _check_pipeline(name, pipeline, registry)
         # Registrations go last: an app does not start after a reset that was interrupted.
         for topic in topics:
             if topic in registry[pipeline].topics if pipeline else topic != internal_topic(name, REGISTRY):
@@ -240,6 +303,11 @@ class AppAdmin(StreamsClient):
 def _stages(app: str, registry: dict[str, PipelineEntry]) -> dict[str, str]:
     """The names of an app's stages, by their commit logs."""
     return {commit_log_topic(app, stage): stage for entry in registry.values() for stage in entry.stages}
+
+
+def _check_pipeline(app: str, pipeline: str | None, registry: dict[str, PipelineEntry]) -> None:
+    if pipeline is not None and pipeline not in registry:
+        raise InvalidApp(f"app {app} has no pipeline {pipeline!r}; it has: {', '.join(registry) or 'none'}")
 
 
 def _unknown(name: str) -> InvalidApp:

@@ -75,15 +75,17 @@ class SqlSink(Sink):
 
     keeps_positions = True
 
-    def __init__(self, job: BridgeRun, admin: BatchClient) -> None:
+    def __init__(self, job: BridgeRun, admin: BatchClient, retried: Positions | None = None) -> None:
+        """`retried` takes the place of the source's positions in a retry."""
         assert job.settings.table is not None
         self._job = job
         self._admin = admin
         self._key = job.settings.upsert_key
         self._database = Database(job)
         self._table = Table(job.settings.table, self._database.dialect)
-        self._positions = Positions(job, admin)
+        self._positions = retried or Positions(job, admin)
         self._stale_rows = StaleRows(job, admin, self._positions)
+        self._checks_stale_rows = bool(self._key) and retried is None
         self._filled = FilledColumns(job, self._table)
         self._errors: SqlMisfits | None = None
         self._columns: Columns | None = None
@@ -127,7 +129,7 @@ class SqlSink(Sink):
                 f"to get all, stop the bridge, drop the table and delete its rows in {POSITIONS.name}",
             )
         starts = self._positions.starts(partitions)
-        if self._key:
+        if self._checks_stale_rows:
             self._stale_rows.check_starts(partitions)
         return starts
 
@@ -137,7 +139,7 @@ class SqlSink(Sink):
     def write(self, records: Sequence[Record]) -> int:
         if self._errors is not None and not self._errors.wait(TICK_S):
             return 0
-        if self._key:
+        if self._checks_stale_rows:
             self._stale_rows.check_progress(records)
         if monotonic() >= self._read_at + COLUMNS_KEPT_S:
             self._columns = None

@@ -343,7 +343,7 @@ class ServiceDirectory:
         stopped = {}
         if self._is_up(self._settings.node):  # or else it knows too little of the others
             unseen = self._unseen(heard, has_controller=has_controller)
-            stopped = {each.name: each for each in self._running_nowhere(live) if unseen.isdisjoint(each.nodes)}
+            stopped = {each.name: each for each in self._running_nowhere(live) if not _may_run_on(each, unseen)}
         self._nowhere_since = {name: self._nowhere_since.get(name, now) for name in stopped}
         failing = self.host.failing()
         failing_names = {failure.name for failure in failing}
@@ -411,3 +411,8 @@ class ServiceDirectory:
         """Has this node's copy of a service restarted. The request has only a name: files say what runs."""
         restarted = self.host is not None and self.host.restart(request.name)
         self._reply(to, messages.RestartServiceReply(restarted=restarted))
+
+
+def _may_run_on(service: DeclaredService, nodes: set[str]) -> bool:
+    """Returns whether one of some nodes may run a service. Any node may stand in for a shared `one_of` service."""
+    return bool(nodes) if service.one_of and service.is_shared else not nodes.isdisjoint(service.nodes)

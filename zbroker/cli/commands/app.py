@@ -54,7 +54,7 @@ from zbroker.errors import AppFailed, InvalidApp, ZBrokerError
 
 if TYPE_CHECKING:
     from zbroker.streams import App, AppAdmin
-    from zbroker.streams.admin import AppDescription
+    from zbroker.streams.admin import AppDescription, RetryResult
 
 STOP_TIMEOUT_S = 9.0
 POLL_S = 0.1
@@ -306,7 +306,51 @@ def _print_app(found: AppDescription) -> None:
             click.echo(escape_text(f"{task.stage}/{task.task} waits for {task.waiting}"))
 
 
-# Skip, reset and delete ---------------------------------------------------------------------------
+# Retry, skip, reset and delete --------------------------------------------------------------------
+
+
+@app.command(epilog=epilog("zbroker app retry spending", "zbroker app retry spending --pipeline alerts"))
+@_app_argument
+@click.option("--pipeline", metavar="NAME", help="Retry only the records of this pipeline.")
+@json_option
+@client_options
+def retry(servers: str, timeout: float, name: str, pipeline: str | None, as_json: bool) -> None:
+    """Retry the records that an app has set aside.
+
+    Start the corrected app first. Each record in its on_error= topic goes to the pipeline in which it failed, once,
+    even if the command is repeated or killed. A record that fails again is set aside again. A record whose window has
+    closed is late. The exit status is 1 if records have failed, were late, or cannot be used.
+    """
+    with _open_admin(servers, timeout) as admin:
+        result = admin.retry(name, pipeline)
+    if as_json:
+        print_json(result)
+    else:
+        _print_retry(name, result)
+    if result.unusable or any(one.failed or one.late for one in result.pipelines):
+        raise SystemExit(1)
+
+
+def _print_retry(name: str, result: RetryResult) -> None:
+    if not result.pipelines:
+        print_line(f"app {name} has no records to retry")
+    for one in result.pipelines:
+        print_line(f"pipeline {one.pipeline}: retried {format_count(one.retried, 'record')}")
+        if one.failed:
+            failed = format_count(one.failed, "record")
+            show = command_line("app show", name)
+            print_error(f"pipeline {one.pipeline} has set {failed} aside meanwhile; `{show}` has the error", "warning")
+        if one.late:
+            reset = command_line("app reset", name, pipeline=one.pipeline)
+            print_error(
+                f"pipeline {one.pipeline} has found {format_count(one.late, 'record')} late meanwhile, so its windows "
+                f"lack them. To compute all its results again, use `{reset}`",
+                "warning",
+            )
+    for some in result.unusable:
+        whose = f" of pipeline {some.pipeline}" if some.pipeline else ""
+        count = format_count(some.count, "record")
+        print_error(f"{count}{whose} cannot be retried: {some.reason}. The first is in {some.first}", "warning")
 
 
 @app.command(epilog=epilog("zbroker app skip spending"))

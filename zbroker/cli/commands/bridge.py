@@ -192,6 +192,11 @@ class _Command(click.Command):
     help="For sql: and topic: sinks, write what does not fit the table or the schema to this topic.",
 )
 @click.option(
+    "--retry",
+    is_flag=True,
+    help="Only deliver the records that this bridge has written to --errors-to, once each, and end.",
+)
+@click.option(
     "--skip-unreadable",
     is_flag=True,
     help="Skip damaged or malformed records of the source, and count them as dropped. A parquet: sink always does.",
@@ -244,7 +249,7 @@ def bridge(ctx: click.Context, /, config: Path | None, **options: Any) -> None:
     log_to_stderr()
     ctx.call_on_close(partial(gc.set_threshold, *gc.get_threshold()))
     gc.set_threshold(GC_THRESHOLD)
-    ctx.exit(run_all(bridges))
+    ctx.exit(run_all(bridges, retry=ctx.params["retry"]))
 
 
 def read_settings(ctx: click.Context, config: Path | None, options: dict[str, Any]) -> dict[str, BridgeSettings]:
@@ -252,6 +257,7 @@ def read_settings(ctx: click.Context, config: Path | None, options: dict[str, An
     from zbroker.bridge.run import check_extras
     from zbroker.bridge.settings import BridgeSettings, OptionError, flag
 
+    is_retry = options.pop("retry")
     # Absolute, since a file's bridges run in its folder.
     options["key"] = os.path.abspath(os.path.expanduser(key)) if (key := os.environ.get("ZBROKER_KEY")) else ""
     if config is not None:
@@ -269,6 +275,10 @@ def read_settings(ctx: click.Context, config: Path | None, options: dict[str, An
             bridges = {"": BridgeSettings(**options)}
         except OptionError as problem:
             raise click.UsageError(str(problem)) from None
+    if is_retry:
+        bridges = {name: settings for name, settings in bridges.items() if settings.errors_to}
+        if not bridges:
+            raise click.UsageError("--retry needs the bridge's --errors-to, the topic with the records to retry")
     for settings in bridges.values():
         check_extras(settings)
         # A reader of a topic would end at its present end, while an archive has nothing more to wait for.
@@ -277,10 +287,10 @@ def read_settings(ctx: click.Context, config: Path | None, options: dict[str, An
     return bridges
 
 
-def run_all(bridges: Mapping[str, BridgeSettings]) -> int:
+def run_all(bridges: Mapping[str, BridgeSettings], *, retry: bool = False) -> int:
     """Runs bridges until all have ended, one has failed, or a signal comes. Returns the exit status."""
     from zbroker.bridge.endpoint import BridgeRun
-    from zbroker.bridge.run import run_bridge
+    from zbroker.bridge.run import retry_bridge, run_bridge
 
     jobs = {name: BridgeRun(settings, print_info, _printer(name, "warning")) for name, settings in bridges.items()}
     for name, job in jobs.items():
@@ -293,7 +303,7 @@ def run_all(bridges: Mapping[str, BridgeSettings]) -> int:
 
     def run(name: str) -> None:
         try:
-            run_bridge(jobs[name])
+            (retry_bridge if retry else run_bridge)(jobs[name])
         except Exception as error:
             failures[name] = error
         ended[name].set()

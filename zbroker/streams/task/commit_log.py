@@ -12,6 +12,7 @@ key                              value
 `progress`                       the `Progress`; the last record of each commit
 `waive`                          a `Skip`, written by `zbroker app skip`
 `waive-deleted`                  from the same command: a `Place` for each input that has lost records
+`retry/<partition>/<offsets>`    a `Parcel` of records from `zbroker app retry`, until they are processed
 ================================ =========================================================================
 
 All owners of a task write with the same producer id. Each takes a higher epoch, so the broker refuses earlier owners.
@@ -36,6 +37,7 @@ from zbroker.streams.task.scheduler import Scheduler
 
 IDENTITY, OPEN, OUTPUT, PROGRESS, SKIP = b"identity/", b"open", b"o/", b"progress", b"waive"
 DELETED = b"waive-deleted"
+RETRY = b"retry/"
 _CHECKPOINT = b"checkpoint"
 
 T = TypeVar("T")
@@ -67,6 +69,7 @@ class CommitLog:
     Attributes:
         run_time: how long the cluster had been running at the last batch that was read, in ms.
         is_current: False from the beginning of a commit until the local store has it.
+        catch_ups: how often the local store has got records that others have written.
     """
 
     def __init__(self, scheduler: Scheduler, partition: RemotePartition, local: LocalStore) -> None:
@@ -74,6 +77,7 @@ class CommitLog:
         self.local = local
         self.run_time = 0
         self.is_current = True
+        self.catch_ups = 0
         self._scheduler = scheduler
         self._epoch = self._sequence = 0
         self.checkpoint = self.get(_CHECKPOINT, StoreCheckpoint) or StoreCheckpoint("")
@@ -114,6 +118,7 @@ class CommitLog:
                 changes.update({record.key or b"": record.value for record in batch.records(offset)[1]})
                 self.run_time = batch.header.run_time
             self._store(changes, reply.next_offset, reply.last_fetched_epoch)
+            self.catch_ups += 1
             if reply.next_offset >= ends.offset:
                 (self.get(PROGRESS, StateFormat) or StateFormat()).check(f"the commit log {self.partition.name}")
                 return

@@ -24,7 +24,8 @@ from zbroker.streams.events import END_OF_TIME, NO_TIME, Events, EventsFailed, O
 from zbroker.streams.operators.base import Halt, Job
 from zbroker.streams.state_store import Changes, StateStore
 from zbroker.streams.task.causes import describe_error, describe_failure
-from zbroker.streams.task.clock_names import sender_name
+from zbroker.streams.task.clock_names import input_name, sender_name
+from zbroker.streams.task.failed_records import InputEvent
 from zbroker.streams.task.input import NO_VALUE, Input
 from zbroker.streams.task.operator_tree import OperatorTree
 from zbroker.streams.task.outbox import Outputs
@@ -33,7 +34,7 @@ from zbroker.streams.task.progress import NO_GOAL, Outcomes, PartitionEnd, Progr
 from zbroker.streams.task.scheduler import Host
 from zbroker.streams.task.sink import Sink
 from zbroker.streams.task.watermarks import Marker, Watermarks
-from zbroker.streams.topology import Stage, StageInput
+from zbroker.streams.topology import SINK, Stage, StageInput
 
 TRANSACTION_SECONDS = 0.2
 """After so long a transaction takes no more input, so that other tasks get their turn."""
@@ -82,6 +83,7 @@ class Processor:
         heard_at: for each sender's clock, when its last marker was processed.
         sent_watermark: the watermark of the last marker for all tasks of the next stage.
         rests: the promises of the senders that are known to rest.
+        retry: events that have failed before, and come before the streams' records.
     """
 
     def __init__(
@@ -98,10 +100,15 @@ class Processor:
         self.halt = halt
         self.heard_at = dict.fromkeys(progress.clocks, host.clock())
         self.rests: dict[str, Rest] = {}
+        self.retry: Input | None = None
         self._moved_at = host.clock()
         self._placement = placement
         self._in_slice = Events()
         """The records that are passing through the operators. A cut leaves those before it."""
+        self._given: tuple[Input, Events] | None = None
+        """The same records before any cut, and their input."""
+        self._indexes: dict[int, int] = {}
+        """Their indexes by the identity of their origins, once one of them has failed."""
         self._stage, self._task, self._host, self._settings = stage, task, host, settings
         self._progress, self._inputs, self._sink, self._commit_bytes = progress, inputs, sink, commit_bytes
         self._timed = stage.timed
@@ -162,6 +169,7 @@ class Processor:
             progress.clocks.update(clocks)
             progress.counts, progress.watermark, self.sent_watermark, self._sent_at, self.announced_at = saved
             progress.rest, self._in_slice = rest, Events()
+            self._given = None
             self._undo()
 
     def _learn(self, errors: dict[Origin, Exception]) -> None:
@@ -180,7 +188,7 @@ class Processor:
         self._set_aside.clear()
         self._malformed.clear()
         self._idle_marker_at.clear()
-        for source in self._inputs:
+        for source in self._all_inputs():
             source.rewind()
         self.tree = OperatorTree(self._stage, self._task, self, self._sink.write, self._progress, self._placement)
 
@@ -228,8 +236,13 @@ class Processor:
             progress.error = describe_failure(*self._set_aside.popitem())
         self._errors, self._set_aside, self._attempts = {}, {}, 0
         self.clock_moved = False
-        for source in self._inputs:
+        if self.retry is not None:
+            self._outcomes.retried += self.retry.offset - self.retry.position.offset
+        for source in self._all_inputs():
             source.accept()
+
+    def _all_inputs(self) -> list[Input]:
+        return self._inputs if self.retry is None else [*self._inputs, self.retry]
 
     def _count_outcomes(self) -> None:
         outcomes = self._outcomes
@@ -250,6 +263,8 @@ class Processor:
             return []
         if tables := [table for table in self._tables if table.is_ready]:
             return tables
+        if self.retry is not None and self.retry.is_ready:
+            return [self.retry]
         if any(stream.is_starved and stream.planned.source for stream in self._streams):
             return []  # its next record may be the oldest
         return [stream for stream in self._streams if stream.is_ready]
@@ -260,6 +275,7 @@ class Processor:
         while readable := self._readable():
             source, events = self._oldest(readable, min(self._slice.size, self._limit - taken))
             count = self._process(source, events)
+            self._given = None
             taken += count
             if source.planned.source is not None:
                 self._from_sources += count
@@ -289,6 +305,8 @@ class Processor:
         """Passes records to the operators, and returns how many it has taken."""
         errors = self._errors
         events, target = _for_one_step(source.planned, events)
+        self._given = (source, events)
+        self._indexes = {}
         count = self.tree.count_alike(events)
         if errors:
             count = next((index for index, origin in enumerate(events.origins[:count]) if origin in errors), count)
@@ -473,18 +491,41 @@ class Processor:
         self._last_origin = origin
         if not self._errors or origin not in self._errors:
             return True
-        if not self.set_aside(origin, value, self._errors[origin]):
+        if not self._write_failed(origin, value, self._errors[origin], self._held_event(origin)):
             if str(origin) not in self._progress.skipped:
                 raise self._failure(origin, self._errors[origin], Skip("event", str(origin)))
             self._set_aside[origin] = self._errors[origin]
         return False
 
     def set_aside(self, origin: Origin, value: Any, error: Exception) -> bool:
+        return self._write_failed(origin, value, error, self._given_event(origin) or self._held_event(origin))
+
+    def _given_event(self, origin: Origin) -> InputEvent | None:
+        """Returns a record of the slice for a retry. A later update or correction may have replaced some records."""
+        if self._given is None:
+            return None
+        source, events = self._given
+        self._indexes = self._indexes or {id(one): index for index, one in enumerate(events.origins)}
+        index = self._indexes.get(id(origin))
+        if index is None or source.planned.is_table or origin.result:
+            return None
+        return InputEvent(source.name, events.keys[index], events.times[index], origin)
+
+    def _held_event(self, origin: Origin) -> InputEvent | None:
+        """Returns a record for a retry that has waited in the first step's state, and so has caused nothing else."""
+        planned, *others = self._stage.inputs
+        if others or planned.source is None or planned.source.encoding != "json" or planned.target == SINK:
+            return None
+        if not origin.packed or origin.offset < 0 or not self._stage.steps[planned.target].step.state:
+            return None
+        return InputEvent(input_name(f"{origin.topic}/{origin.partition}", 0), origin.key, origin.timestamp, origin)
+
+    def _write_failed(self, origin: Origin, value: Any, error: Exception, event: InputEvent | None) -> bool:
         if self._stage.pipeline.on_error is None:
             return False
         self._set_aside[origin] = error
         self._progress.counts.failed += 1
-        self._sink.write_failed(self._stage.pipeline.on_error, origin, value, error)
+        self._sink.write_failed(self._stage.pipeline.on_error, origin, value, error, event)
         return True
 
     def run_jobs(self, jobs: Sequence[Job]) -> None:

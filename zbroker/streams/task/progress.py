@@ -234,6 +234,9 @@ class Progress(msgspec.Struct):
         strays: by the operator's prefix, some keys that have reached it although their hash names another task.
         late_topics, error_topics: where the program writes late and failed records, for people.
         rate: the records that the task has lately processed in a second, for people. None before version 0.5.0.
+        life: a random name that the task keeps until it is reset. Empty while only versions without it have run.
+        unmarked_failed: how many records those versions have set aside.
+        retried: by partition of a topic for errors, the offset behind the last record that was retried (`retries`).
     """
 
     fingerprint: str = ""
@@ -259,6 +262,9 @@ class Progress(msgspec.Struct):
     late_topics: tuple[str, ...] = ()
     error_topics: tuple[str, ...] = ()
     rate: int | None = None
+    life: str = ""
+    unmarked_failed: int = 0
+    retried: dict[str, int] = {}
 
 
 class Place(msgspec.Struct, array_like=True, frozen=True, gc=False):

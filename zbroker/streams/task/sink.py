@@ -24,11 +24,21 @@ from zbroker.schemas.encodings import check_encoding, contradicts
 from zbroker.streams.codec import Partial, new_packer, unpack
 from zbroker.streams.events import NO_TIME, Events, EventsFailed, Origin, apply
 from zbroker.streams.task.causes import describe_error
+from zbroker.streams.task.failed_records import (
+    APP,
+    ERROR,
+    PIPELINE,
+    RETRY,
+    TRUNCATED,
+    InputEvent,
+    ReturnAddress,
+    place_headers,
+)
 from zbroker.streams.task.outbox import Outputs
 from zbroker.streams.task.partition import max_batch
 from zbroker.streams.task.progress import FORMAT, Progress
 from zbroker.streams.task.watermarks import Marker
-from zbroker.streams.topology import Stage
+from zbroker.streams.topology import Stage, is_app_topic
 from zbroker.streams.values import all_to_json
 from zbroker.streams.values import to_json as to_json
 
@@ -120,20 +130,44 @@ class Sink:
             origin.value if events.unchanged and not origin.packed else _readable(value)
             for origin, value in zip(events.origins, events.values, strict=True)
         ]
-        self._add(topic, events, values, [_place_headers(origin) for origin in events.origins])
+        self._add(topic, events, values, [place_headers(origin) for origin in events.origins])
 
-    def write_failed(self, topic: str, origin: Origin, value: Any, error: Exception) -> None:
-        """Takes an event that has raised an exception. `value` counts where the origin has none."""
+    def write_failed(self, topic: str, origin: Origin, value: Any, error: Exception, event: InputEvent | None) -> None:
+        """Takes an event that has raised an exception.
+
+        Args:
+            value: counts where the origin has none.
+            event: what a retry gives to the task; None if there can be no retry.
+        """
         if value is None:
             value = _unpacked(origin.value) if origin.packed and origin.value else origin.value
         if type(value) is Partial:  # it no longer has its records, and the error says so
             value = None
         text = describe_error(origin, error)[:ERROR_TEXT_MAX].encode(errors="replace")
-        headers, encoded = (*_place_headers(origin), ("zbroker.error", text)), _readable(value)
+        pipeline = self._stage.pipeline
+        headers = (
+            *place_headers(origin),
+            (ERROR, text),
+            (APP, pipeline.app.encode()),
+            (PIPELINE, pipeline.name.encode()),
+        )
+        encoded = _readable(value)
         room = max(0, min(self._limits[topic], DEAD_LETTER_MAX) - len(_encode((origin.key, headers))) - 2 * HEADER_SIZE)
+        address = (RETRY, msgspec.json.encode(self._return_address(event)))
         if encoded is not None and len(encoded) > room:
-            headers, encoded = (*headers, ("zbroker.truncated", b"%d" % len(encoded))), encoded[:room]
+            headers, encoded = (*headers, (TRUNCATED, b"%d" % len(encoded))), encoded[:room]
+        elif len(encoded or b"") + len(_encode(address)) <= room:
+            headers = (*headers, address)
         self._add(topic, Events([origin.key], [value], [origin.timestamp], [origin]), [encoded], [headers])
+
+    def _return_address(self, event: InputEvent | None) -> ReturnAddress:
+        address = ReturnAddress(self._stage.name, self._task, self._progress.life)
+        if event is not None and is_app_topic(event.input):
+            address.event = _encode(event)
+        elif event is not None:
+            address.input = event.input
+            address.times = (event.origin.timestamp, event.origin.append_time)
+        return address
 
     def write_marker(self, marker: Marker, *, to_all: bool) -> None:
         """Puts a marker behind the records of the repartition topic: in all partitions, or in those with records."""
@@ -211,13 +245,6 @@ class Sink:
             raise EventsFailed({origin: InvalidRecord(f"the result has the time {base}, which no record can have")})
         sentence = f"the result has {len(batch)} bytes, and topic {topic} takes {limit} (max_batch)"
         raise EventsFailed({origin: MessageTooLarge(sentence)})
-
-
-def _place_headers(origin: Origin) -> Headers:
-    if origin.offset < 0:
-        return origin.headers
-    place = {"topic": origin.topic, "partition": origin.partition, "offset": origin.offset}
-    return (*origin.headers, *((f"zbroker.{name}", str(value).encode()) for name, value in place.items()))
 
 
 def _unpacked(packed: bytes) -> Any:

@@ -56,6 +56,7 @@ from zbroker.streams.task.progress import (
 )
 from zbroker.streams.task.purge import purge
 from zbroker.streams.task.rest import RestingSenders
+from zbroker.streams.task.retries import POLL_INTERVAL, Retries
 from zbroker.streams.task.scheduler import TOPIC_GONE, Host, Scheduler
 from zbroker.streams.task.sink import Sink
 from zbroker.streams.task.table_writers import TableWriter, table_writers
@@ -282,6 +283,10 @@ class Task:
     async def _open(self, topics: dict[str, messages.Topic]) -> None:
         progress, skip = self.progress, self._log.get(SKIP, Skip)
         await self._open_inputs(topics, skip)
+        if not progress.life:
+            progress.life = self._host.new_nonce()[:6].hex()
+            progress.unmarked_failed = progress.counts.failed
+        self._retries = Retries(self._log, progress, self.inputs, self.stage.pipeline.decoders())
         former = [
             output.topic
             for output in progress.outputs.values()
@@ -380,6 +385,7 @@ class Task:
             if processor.announced_at == inf and outbox.is_empty and not (self._is_writing or deferred.has_outputs):
                 processor.announced_at = max(outbox.delivered_at, self._opened_at)
             self._share_memory()
+            processor.retry = self._retries.next_input()
             if self._may_compute() and (processor.has_work() or processor.marker_due() <= self._host.clock()):
                 await self._transact()
             elif not self._is_writing and (outbox.needs_commit or self._has_news()):
@@ -461,6 +467,7 @@ class Task:
                 senders = RestingSenders(scheduler, self.processor, source, topics[source.planned.sender.commit_log])
                 scheduler.spawn(senders.run(self._settings))
         scheduler.spawn(self._watch_strays())
+        scheduler.spawn(self._watch_for_retries())
         scheduler.spawn(self._warn_of_dropped(progress.counts.late, progress.counts.failed))
 
     async def _transact(self) -> None:
@@ -469,6 +476,7 @@ class Task:
         watermark = self.progress.watermark
         had_backlog = self._has_backlog()
         changes, outputs = self.processor.compute()
+        spent_parcels = self._retries.settle()
         has_leapt = self.progress.watermark > watermark + SILENCE_COMMIT_INTERVAL * 1000
         self._has_leapt |= has_leapt and self.progress.counts.state_keys > 0
         if self._placement.is_due or (self.progress.finished and self._placement.has_strays):
@@ -477,7 +485,8 @@ class Task:
             await self._until_written()
             self._write(partial(self.outbox.send_uncommitted, outputs))
             outputs = {}
-        await self._commit_or_defer(changes, outputs, is_urgent=had_backlog or self._fills_table)
+        is_urgent = had_backlog or self._fills_table or bool(spent_parcels)
+        await self._commit_or_defer(changes | spent_parcels if spent_parcels else changes, outputs, is_urgent=is_urgent)
         self.processor.store.commit(changes)
 
     async def _commit_or_defer(self, changes: Changes, outputs: Outputs, *, is_urgent: bool) -> None:
@@ -504,7 +513,7 @@ class Task:
         patience = max(SILENCE_COMMIT_INTERVAL, (self._committed_at - self._news_at) / 4)
         saves_time = self._has_leapt or (since >= patience and self.processor.tree.holds_results)
         is_outdated = bool(self._deferred.progress or (self.progress.rate and since >= self._settings.commit_interval))
-        return saves_time or is_outdated or _summary(self.progress) != self._committed
+        return saves_time or is_outdated or self._is_hurried or _summary(self.progress) != self._committed
 
     def _waiting_for(self) -> str:
         stalled = 0.0 if self.outbox.is_empty else self._host.clock() - max(self.outbox.delivered_at, self._opened_at)
@@ -633,6 +642,14 @@ class Task:
                 await self._placement.search(self.scheduler)
             except AppFailed as error:
                 self._side_error = error
+
+    async def _watch_for_retries(self) -> None:
+        """Has an idle task commit when somebody else has written to its log, since that commit reads the news."""
+        await self.scheduler.until(lambda: self.progress.counts.failed)
+        while True:
+            await self.scheduler.sleep(POLL_INTERVAL)
+            end = (await self._log.partition.offsets()).offset
+            self._is_hurried |= end > self._log.checkpoint.offset and not self._is_writing
 
     async def _watch_topics(self, topics: dict[str, messages.Topic], version: int) -> None:
         """Has the task opened again when a topic gets another id, more partitions, other settings or another schema."""

@@ -1,0 +1,95 @@
+"""A bridge that sets records aside: its finding, and `--retry` after the correction."""
+
+import json
+
+import pytest
+import zmq
+from support.bridges import fill, query, stored
+from support.patience import PATIENCE
+from support.sql import as_json
+
+from zbroker import Producer
+from zbroker.testing.nodes import wait_for
+
+NUMBERS = {"type": "integer"}
+
+
+@pytest.fixture
+def errors(admin, topic):
+    return admin.create_topic(f"{topic}.errors").name
+
+
+def test_a_retry_writes_the_rows_once_with_their_own_offsets(servers, topic, errors, url, load):
+    query(url, f"create table {topic} (n integer)")
+    fill(servers, topic, as_json({"n": 1}, {"n": "two"}, {"n": 3}, {"n": "four"}))
+    assert load("--errors-to", errors)[0] == 0
+    with Producer(servers) as producer:
+        place = {"zbroker.timestamp": b"1", "zbroker.topic": topic.encode(), "zbroker.partition": b"0"}
+        unnamed = place | {"zbroker.offset": b"7", "zbroker.error": b"from an earlier version"}
+        for headers in (unnamed, unnamed, unnamed | {"zbroker.offset": b"8", "zbroker.bridge": b"another"}):
+            producer.send(errors, b'{"n": "seven"}', headers=list(headers.items()))
+    status, said = load("--errors-to", errors, "--retry")
+    assert (status, f"still do not fit, and are in '{errors}' again: 3" in said) == (1, True), said
+
+    query(url, f"alter table {topic} rename column n to former")
+    for delivered in (3, 0):
+        status, said = load("--errors-to", errors, "--retry")
+        assert (status, f"ended: {delivered} messages" in said) == (0, True), said
+    assert load("--errors-to", errors)[0] == 0
+    rows = query(url, f"select _offset, n from {topic} order by _offset")
+    assert [tuple(row) for row in rows] == [(0, None), (1, "two"), (2, None), (3, "four"), (7, "seven")]
+
+
+def test_a_retried_record_does_not_replace_a_newer_row(servers, topic, errors, url, load):
+    fill(servers, topic, as_json({"n": 1}, {"n": "two"}, {"n": 3}), [b"k"] * 3)
+    assert load("--errors-to", errors, "--upsert")[0] == 0
+    query(url, f"alter table {topic} rename column n to former")
+    assert load("--errors-to", errors, "--upsert", "--retry")[0] == 0
+    assert [tuple(row) for row in query(url, f"select _offset, former from {topic}")] == [(2, 3)]
+
+
+def test_a_copys_records_reach_their_partition_once(servers, admin, name, run):
+    source, sink, errors = (admin.create_topic(f"{name}.{part}", 2).name for part in ("source", "sink", "errors"))
+    admin.set_schema(sink, NUMBERS)
+    with Producer(servers) as producer:
+        for value in (b"1", b'"two"', b"[3]"):
+            producer.send(source, value, b"k", partition=1, timestamp=1_700_000_000_000, headers=[("own", b"1")])
+    command = (f"topic:{source}", f"topic:{sink}", "--group", name, "--until-end", "--errors-to", errors)
+    assert run(*command)[0] == 0
+    admin.set_schema(sink, {"type": ["integer", "string"]})
+    assert run(*command, "--retry")[0] == 1
+    admin.set_schema(sink, {})
+    assert [run(*command, "--retry")[0], run(*command, "--retry")[0], run(*command)[0]] == [0, 0, 0]
+    found = [(one.value, one.partition, one.timestamp, one.headers[0]) for one in stored(servers, sink)]
+    assert found == [(value, 1, 1_700_000_000_000, ("own", b"1")) for value in (b"1", b'"two"', b"[3]")]
+
+
+def test_a_bridge_that_sets_most_messages_aside_is_a_finding(
+    servers, admin, topic, errors, bridge, program, run, tmp_path
+):
+    def findings():
+        return [
+            one for one in admin.cluster().findings if (one.code, one.subject) == ("bridge_failing", f"topic:{topic}")
+        ]
+
+    admin.set_schema(topic, NUMBERS)
+    address = f"ipc://{tmp_path}/s"
+    command = (f"pull:{address}", f"topic:{topic}", "--bind", "--errors-to", errors)
+    bridge(*command)
+    push = program(zmq.PUSH, connect=address)
+    for number in range(6):
+        push.send_json(str(number))
+    (finding,) = wait_for(findings, PATIENCE, "the finding")
+    assert f"sets most records aside in the topic {errors}" in finding.sentence
+    wait_for(lambda: len(stored(servers, errors)) == 6, PATIENCE, "the messages")
+    admin.set_schema(topic, {})
+    assert run(*command, "--retry")[0] == 0
+    assert [json.loads(one.value) for one in stored(servers, topic)] == list("012345")
+    for number in range(30):
+        push.send_json(number)
+    wait_for(lambda: not findings(), PATIENCE, "the finding's end")
+
+
+def test_a_retry_needs_the_topic_for_errors(run):
+    status, said = run("pull:tcp://127.0.0.1:1", "topic:t", "--retry")
+    assert (status, "--retry needs the bridge's --errors-to" in said) == (2, True)
