@@ -64,6 +64,17 @@ def test_a_copys_records_reach_their_partition_once(servers, admin, name, run):
     assert found == [(value, 1, 1_700_000_000_000, ("own", b"1")) for value in (b"1", b'"two"', b"[3]")]
 
 
+def test_a_retry_leaves_out_what_a_restarted_copy_has_delivered_itself(servers, admin, name, run):
+    source, sink, errors = (admin.create_topic(f"{name}.{part}").name for part in ("source", "sink", "errors"))
+    admin.set_schema(sink, NUMBERS)
+    fill(servers, source, [b'"zero"', b"1", b'"two"'])
+    command = (f"topic:{source}", f"topic:{sink}", "--group", name, "--until-end", "--errors-to", errors)
+    assert run(*command)[0] == 0
+    admin.set_schema(sink, {})
+    assert [run(*command)[0], run(*command, "--retry")[0], run(*command)[0]] == [0, 0, 0]
+    assert [one.value for one in stored(servers, sink)] == [b"1", b'"two"', b'"zero"']
+
+
 def test_a_bridge_that_sets_most_messages_aside_is_a_finding(
     servers, admin, topic, errors, bridge, program, run, tmp_path
 ):

@@ -61,14 +61,13 @@ def run_bridge(job: BridgeRun) -> None:
 def retry_bridge(job: BridgeRun) -> None:
     """Delivers the records that a bridge has set aside, and ends. Raises if it cannot go on."""
     settings = job.settings
-    with contextlib.suppress(Stopped):
+    with BatchClient(settings.servers, settings.timeout, key=settings.key) as admin, contextlib.suppress(Stopped):
         if settings.sink.kind == "topic":
-            retry_into_topic(job)
+            retry_into_topic(job, admin)
         else:
             from zbroker.bridge.sql.retry import retry_into_table
 
-            with BatchClient(settings.servers, settings.timeout, key=settings.key) as admin:
-                retry_into_table(job, admin)
+            retry_into_table(job, admin)
     if job.stopping.is_set():
         job.unfinished = "the retry was stopped; repeat the command for the other records"
     elif job.set_aside:

@@ -83,7 +83,7 @@ class CopyMisfits:
     def _check(self, source: str, records: list[Record]) -> dict[int, ZBrokerError]:
         """Returns the errors of one source topic's misfits, by index."""
         sink = self._sinks[source]
-        checker = _refusing_checker(sink)
+        checker = refusing_checker(sink)
         if checker is None:
             return {}
         sentence = f"the record does not fit the schema of topic {sink.name!r}"
@@ -100,7 +100,8 @@ class CopyMisfits:
             self._sinks[source] = messages.Topic(name=sink.name)
 
 
-def _refusing_checker(sink: messages.Topic) -> Checker | None:
+def refusing_checker(sink: messages.Topic) -> Checker | None:
+    """Returns the checker of a topic's schema, if that refuses misfits."""
     if sink.schema is None or sink.schema.mode != "refuse":
         return None
     try:

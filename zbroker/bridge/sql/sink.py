@@ -29,7 +29,7 @@ from zbroker.bridge.sql.errors import Place, SqlMisfits, describe, place_of
 from zbroker.bridge.sql.filled import FilledColumns
 from zbroker.bridge.sql.layout import rules_of
 from zbroker.bridge.sql.positions import POSITIONS, Positions
-from zbroker.bridge.sql.rows import KEY, PARTITION, TIMESTAMP, TOPIC, Column, Columns, Misfit, Row
+from zbroker.bridge.sql.rows import KEY, OFFSET, PARTITION, TIMESTAMP, TOPIC, Column, Columns, Misfit, Row
 from zbroker.bridge.sql.stale_rows import StaleRows
 from zbroker.bridge.sql.table import Table
 from zbroker.client.admin.batch_client import BatchClient
@@ -85,7 +85,7 @@ class SqlSink(Sink):
         self._table = Table(job.settings.table, self._database.dialect)
         self._positions = retried or Positions(job, admin)
         self._stale_rows = StaleRows(job, admin, self._positions)
-        self._checks_stale_rows = bool(self._key) and retried is None
+        self._is_retry = retried is not None
         self._filled = FilledColumns(job, self._table)
         self._errors: SqlMisfits | None = None
         self._columns: Columns | None = None
@@ -129,7 +129,7 @@ class SqlSink(Sink):
                 f"to get all, stop the bridge, drop the table and delete its rows in {POSITIONS.name}",
             )
         starts = self._positions.starts(partitions)
-        if self._checks_stale_rows:
+        if self._key and not self._is_retry:
             self._stale_rows.check_starts(partitions)
         return starts
 
@@ -139,7 +139,7 @@ class SqlSink(Sink):
     def write(self, records: Sequence[Record]) -> int:
         if self._errors is not None and not self._errors.wait(TICK_S):
             return 0
-        if self._checks_stale_rows:
+        if self._key and not self._is_retry:
             self._stale_rows.check_progress(records)
         if monotonic() >= self._read_at + COLUMNS_KEPT_S:
             self._columns = None
@@ -309,12 +309,20 @@ class SqlSink(Sink):
             return  # only tombstones, which have nothing to delete
         # A tombstone has no fields, so it deletes all rows of its key.
         tombstone_key = [KEY, *(name for name in self._key if name in (TOPIC, PARTITION))]
+        if self._is_retry:  # an upsert takes the record that it reads last for the newest of its partition
+            rows = [row for row in rows if not self._is_replaced(connection, row, columns, tombstone_key)]
         filled = self._filled.add(connection, rows)
         conflicts = self._table.upsert(
             connection, rows, columns.names_of(self._key), columns.names_of(tombstone_key), filled, columns.origin()
         )
         for age, row in conflicts.items():
             self._job.warn_seldom(age.name, describe_conflict(row.record, age, "row"), CONFLICT_WARNING_S)
+
+    def _is_replaced(self, connection: sa.Connection, row: Row, columns: Columns, tombstone_key: list[str]) -> bool:
+        """Returns whether the table has a row's key from a later record of the same partition."""
+        key = tombstone_key if row.record.value is None else self._key
+        (offset,) = columns.names_of([OFFSET])
+        return self._table.has_later(connection, row, columns.names_of([*key, PARTITION]), offset)
 
     def _is_on_trial(self, batch: Batch) -> bool:
         """Returns whether a refusal of this transaction would be blamed on its only row."""

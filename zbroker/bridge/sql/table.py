@@ -180,6 +180,13 @@ class Table:
                 self.insert(connection, [row for row, age in zip(latest, ages, strict=True) if age is None])
         return conflicts
 
+    def has_later(self, connection: sa.Connection, row: Row, key: Sequence[str], offset: str) -> bool:
+        """Returns whether a stored row with a row's `key` has a higher value in the column `offset`."""
+        marks = self._placeholders()
+        condition = f"{self._match(key, marks)} AND {self._quote(offset)} > {next(marks)}"
+        query = f"SELECT 1 FROM {self._sql_name} WHERE {condition}"
+        return connection.exec_driver_sql(query, self._parameters([row], [*key, offset])[0]).first() is not None
+
     def _delete(
         self, connection: sa.Connection, rows: Sequence[Row], key: Sequence[str], origin: Sequence[str]
     ) -> None:
