@@ -307,12 +307,12 @@ def test_a_right_on_only_the_named_group_is_enough_for_several_urls(tmp_path, no
 @pytest.mark.long
 def test_a_forbidden_topic_holds_up_no_other_topic(tmp_path, node, admin, send, stack, start):
     admin.create_topics(["ovens", "doors"])
-    admin.reset_group("people", "latest", topics=["ovens"])
-    admin.add_user("ada", tmp_path / "ada.key", read="ovens", write="doors", group="people*")
+    table = "zbroker.notify.*"
+    admin.add_user("ada", tmp_path / "ada.key", read=["ovens", table], write=table, manage=table, group="people*")
     send("doors", b"gate", b"history")
     inbox = stack.enter_context(Webhook())
     words = [inbox.url, "--topic", "ovens", "--topic", "doors", "--group", "people", "--after", "1s"]
-    start(node.servers, *words, key=tmp_path / "ada.key")
+    start(node.servers, *words, key=tmp_path / "ada.key").wait_until_said("watching cluster")
     send("ovens", b"oven", b"too hot")
     wait_until_told(inbox, "too hot", "cannot read topic doors")
     send("doors", b"gate", b"left open")

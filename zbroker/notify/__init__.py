@@ -1,8 +1,11 @@
 """`zbroker notify`: tells people about findings, silent devices and alarm records.
 
-Pure: `problems` (what is wrong now), `witnesses` (whether a missing finding has ended), `silence` (which keys have
-stopped), `tracker` (what a URL has yet to hear), `messages` and `reports` (the texts), `splitting` (how much goes into
-a message) and `pacing` (when to send). With I/O: `readers`, `alarm_reader`, `alarm_groups` and `alarm_starts` (topics),
-`shared_ledger` (what the copies of the command share), `destination` (Apprise), `sender` (a thread for each URL),
-`heartbeat` and `run`. `context` has the settings.
+An alarm's way: `alarm_topics` (may it be read), `alarm_groups` (in which group), `alarm_starts` (from where),
+`alarm_reader` (reads, and commits what is delivered), `messages` (waits as text), and then a delivery.
+
+A problem's way: `run` (asks the cluster) or `readers` and `silence` (which keys have stopped), `problems` and
+`witnesses` (what is wrong now), `tracker` (what a URL has yet to hear), `reports` (the text), and then a delivery.
+
+A delivery: `sender` (a thread for each URL), `pacing` (when), `splitting` (how much) and `destination` (Apprise).
+`shared_ledger` has what the copies of the command share, and `context` has the settings.
 """

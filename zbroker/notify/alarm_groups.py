@@ -52,11 +52,9 @@ class AlarmGroups:
         self._follow_at = -inf
         self._renew_at = -inf
 
-    def group_of(self, sender: Sender, topics: Sequence[str]) -> tuple[str, Sequence[Sender]]:
+    def group_of(self, sender: Sender) -> tuple[str, Sequence[Sender]]:
         """Returns the group for a sender's reader, and the senders that the reader serves."""
         with self._mutex:
-            self.starts.save_start(self.topics.refusals)
-            self.starts.prepare(topics)
             if self._uses_own_groups is None:
                 self._uses_own_groups = self._prepare_own_groups()
         if self._uses_own_groups:

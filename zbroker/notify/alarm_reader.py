@@ -38,7 +38,8 @@ class AlarmReader(TopicReader):
     def _read(self) -> None:
         stopping = self._context.stopping
         topics = self._groups.topics.check()
-        group, self._senders = self._groups.group_of(self._sender, topics)
+        self._groups.starts.save()
+        group, self._senders = self._groups.group_of(self._sender)
         if not self._senders:
             stopping.wait()
             return
@@ -126,7 +127,6 @@ class AlarmReader(TopicReader):
     def _commit_delivered(self, consumer: Consumer) -> None:
         delivered = min(sender.records_delivered for sender in self._senders)
         if self._checkpoint is None or delivered == self._count:
-            # This also commits a new group's start, or `latest` would mean a later record after a restart.
             self._checkpoint = (self._count, consumer.position())
         count, positions = self._checkpoint
         if delivered < count:

@@ -4,7 +4,7 @@ A copy takes the URL's lock, reads the ledger, tells what is still news, and wri
 elected, and a copy that cannot reach the service leaves the message to the others.
 
 The table also has a row with the saved silences of each `--silent` option. It needs no lock: any copy's count will do.
-A row for each `--topic` option shows whether the topic was created, or created again, while no copy ran.
+A row for each `--group` has the starts of its topics.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ import contextlib
 import string
 import zlib
 from collections.abc import Iterator
-from typing import TypeVar
+from typing import NamedTuple, TypeVar
 
 import msgspec
 
@@ -59,6 +59,15 @@ class _Row:
         """Closes the table."""
         self._table.close()
 
+    @contextlib.contextmanager
+    def lock(self) -> Iterator[None]:
+        """Keeps other copies from changing the row during a block. Read the row first, which creates the table."""
+        with (
+            contextlib.suppress(LeaseLost),
+            self._table.lock(f"{self._key}.lock", ttl=LOCK_TTL_S, timeout=LOCK_WAIT_S),
+        ):
+            yield
+
     def _get(self, shape: type[list[Item]]) -> list[Item]:
         """Returns the row. Creates the table if it is missing."""
         try:
@@ -85,15 +94,6 @@ class SharedLedger(_Row):
         """Replaces the ledger. The caller has the lock."""
         self._put(list(ledger.items()))
 
-    @contextlib.contextmanager
-    def lock(self) -> Iterator[None]:
-        """Keeps other copies from telling this URL anything during a block."""
-        with (
-            contextlib.suppress(LeaseLost),
-            self._table.lock(f"{self._key}.lock", ttl=LOCK_TTL_S, timeout=LOCK_WAIT_S),
-        ):
-            yield
-
 
 class SavedSilences(_Row):
     """The row of one `--silent` option. Its key ends with a dot and the limit."""
@@ -114,31 +114,37 @@ class SavedSilences(_Row):
         self._put(list(silences.items()))
 
 
-class FirstTopicIds(_Row):
-    """The row of one `--topic` option: the topic's id when the option was first used.
+class Start(NamedTuple):
+    """When a copy first ran with a `--topic` option.
 
-    If the topic was missing then, that id is empty, and the first real id follows it.
+    Attributes:
+        time_ms: since the epoch; None if that is not known.
+        topic_id: the first id that a copy has seen; empty until then.
     """
 
-    def note(self, topic_id: str) -> list[str]:
-        """Returns the saved ids. Adds `topic_id` first if the row has no real id yet."""
-        saved = self._get(list[str])
-        if not any(saved) and topic_id not in saved:
-            saved.append(topic_id)
-            self._put(saved)
-        return saved
+    time_ms: int | None
+    topic_id: str
 
 
-class RefusedStart(_Row):
-    """The row of a `--topic` option that a copy was forbidden to read: the start time of the first such copy."""
+class SavedStarts(_Row):
+    """The row of one `--group`, with the start of each topic."""
 
-    def read(self) -> int | None:
-        """Returns the time in milliseconds since the epoch, or None if no copy was refused."""
-        return min(self._get(list[int]), default=None)
+    def __init__(self, context: Context, topic: str, group: str) -> None:
+        super().__init__(context, topic, f"starts/{group}")
+        self._group = group
 
-    def note(self, time_ms: int) -> int | None:
-        """Returns the saved time. If there is none, saves `time_ms` and returns None."""
-        saved = self.read()
-        if saved is None:
-            self._put([time_ms])
-        return saved
+    def read(self) -> dict[str, Start]:
+        """Returns the starts."""
+        return dict(self._get(list[tuple[str, Start]]))
+
+    def read_released(self, topic: str) -> Start | None:
+        """Returns the start that follows from an earlier release's rows, or None if it has not watched the topic."""
+        ids = _decode(self._table.get(f"topic/{self._group}/{topic}"), list[str])
+        refused_ms = _decode(self._table.get(f"refused/{self._group}/{topic}"), list[int])
+        if not ids and not refused_ms:
+            return None
+        return Start(min(refused_ms, default=None), ids[-1] if ids else "")
+
+    def write(self, starts: dict[str, Start]) -> None:
+        """Replaces the starts. The caller has the lock."""
+        self._put(list(starts.items()))
