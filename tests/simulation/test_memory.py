@@ -11,6 +11,7 @@ from simulation.plant_year import Dashboard
 
 from zbroker.client.admin.requests import AdminRequest, AdminRequests
 from zbroker.client.consumer import fetcher
+from zbroker.client.producer.producer_loop import DELETED_MAX
 from zbroker.client.records import TopicPartition
 from zbroker.errors import TopicChanged, UnknownTopic
 from zbroker.protocol import frames, messages
@@ -81,6 +82,21 @@ def test_a_producer_forgets_a_deleted_topic_and_writes_to_its_successor() -> Non
     site.admin.create_topic("lot.1")
     site.write(2)
     assert [(each.outcome, each.offset) for each in site.producer.history.sends[3:]] == [("ok", 0), ("ok", 1)]
+
+
+def test_a_producer_does_not_grow_with_the_topics_that_are_deleted() -> None:
+    site = Site()
+    sizes = []
+    for month in range(2):
+        for topic in (f"run.{month}.{number}" for number in range(DELETED_MAX + 1)):
+            site.admin.create_topic(topic)
+            site.producer.put(topic, 0)
+            site.cluster.run(0.5)
+            site.admin.delete_topic(topic)
+        site.cluster.run(2)
+        sizes.append(census(site.producer.sender))
+    assert {each.outcome for each in site.producer.history.sends} == {"ok"}
+    assert not sizes[1] - sizes[0]
 
 
 def test_an_admin_client_forgets_a_topic_that_does_not_exist() -> None:

@@ -29,7 +29,9 @@ from zbroker.errors import ClientClosed, KeyRefused, TransactionAborted, Unknown
 from zbroker.protocol.messages import ProduceReply
 
 FORGOTTEN_MAX = 1000
-"""For how many partitions of deleted topics the last acknowledgement is kept."""
+"""For how many partitions without a sender the last acknowledgement is kept."""
+DELETED_MAX = 10
+"""For how many deleted topics it is kept. A restore then still gets a warning, and passing topics leave nothing."""
 SUSPENSION_MAX = 86_400.0
 """Longest stop of the process, in seconds, that does not count against `delivery_timeout`. Partitions forget a producer
 after days (`LogSettings.producer_expiry`) and would then append a repeated batch twice, so records expire before."""
@@ -58,6 +60,8 @@ class ProducerLoop(LoopHandler):
         """The epoch of a new `Sender`: above that of every forgotten one, whose sequences a log may still know."""
         self._forgotten: dict[TopicPartition, tuple[str, ProduceReply]] = {}
         """The topic id and last acknowledgement of forgotten senders, to compare with a topic that is restored."""
+        self._deleted: list[str] = []
+        """The topics in `_forgotten` that do not exist, the latest last."""
         self._seen_updates = -1
         self._next_partition = int(random() * (1 << 16))
         self._failure_reporter = FailureReporter(lambda by: accumulator.wake(by))
@@ -262,13 +266,22 @@ class ProducerLoop(LoopHandler):
             self.metadata.untrack(topic)
         if self.transactions is not None:
             self.transactions.last_batches.forget_topics(unknown)
-        if self._context.settings.gapless or self.transactions is not None:
-            return  # a gapless sender has to notice a new topic of its name, and a transaction's senders end with it
-        for topic, partition in list(self.queues):
-            if topic in unknown:
-                queue = self.queues.pop((topic, partition))
+        elif not self._context.settings.gapless:
+            # A transaction's senders end with it, and a gapless sender has to notice a new topic of its name.
+            for tp in [tp for tp in self.queues if tp[0] in unknown]:
+                queue = self.queues.pop(tp)
                 self._first_epoch = max(self._first_epoch, queue.epoch + 1)
                 self._remember(queue)
+        self._note_deleted(unknown)
+
+    def _note_deleted(self, topics: Collection[str]) -> None:
+        """Drops the last acknowledgements of all deleted topics but the latest."""
+        remembered = {tp.topic for tp in self._forgotten}
+        earlier = [topic for topic in self._deleted if topic not in topics and topic not in self.metadata.topics]
+        deleted = [topic for topic in (*earlier, *topics) if topic in remembered]
+        self._deleted = deleted[-DELETED_MAX:]
+        dropped = set(deleted[:-DELETED_MAX])
+        self._forgotten = {tp: last for tp, last in self._forgotten.items() if tp.topic not in dropped}
 
     def _remember(self, queue: Sender) -> None:
         """Keeps the last acknowledgement of a sender that ends, for the partition's next sender."""
