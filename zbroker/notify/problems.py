@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
+from zbroker.client.causes import group_by_cause
 from zbroker.client.reachability import unreachable_nodes
 from zbroker.notify.witnesses import Witnesses
 
@@ -56,6 +57,7 @@ class Problem(NamedTuple):
         unhealthy: as in a finding.
         age_s: how long it lasts before it can be seen.
         is_age_known: whether its beginning was seen, even if the last observation did not cover it.
+        cause: the problem of the same observation that explains this problem.
     """
 
     sentence: str
@@ -63,6 +65,7 @@ class Problem(NamedTuple):
     unhealthy: bool = True
     age_s: float = 0.0
     is_age_known: bool = False
+    cause: ProblemId | None = None
 
 
 class Observation(NamedTuple):
@@ -115,10 +118,7 @@ def observe_cluster(
     }
     knows_findings = expects_findings and has_findings(cluster)
     if knows_findings:
-        problems |= {
-            ProblemId(finding.code, finding.subject): Problem(finding.sentence, finding.command, finding.unhealthy)
-            for finding in cluster.findings
-        }
+        problems |= _problems_of_findings(cluster, services or ())
     elif expects_findings:
         sentence = "the key of `zbroker notify` is no longer an administrator's, so findings are not reported"
         problems[NOT_ADMIN] = Problem(sentence)
@@ -131,6 +131,20 @@ def observe_cluster(
         return name == NOT_ADMIN or have_answered(name.code, name.subject)
 
     return Observation(problems, covers)
+
+
+def _problems_of_findings(
+    cluster: ClusterDescription, services: Sequence[ServiceDescription]
+) -> dict[ProblemId, Problem]:
+    problems = {}
+    for cause, consequences in group_by_cause(cluster, services).items():
+        cause_id = ProblemId(cause.code, cause.subject)
+        problems[cause_id] = Problem(cause.sentence, cause.command, cause.unhealthy)
+        for one in consequences:
+            problems[ProblemId(one.code, one.subject)] = Problem(
+                one.sentence, one.command, one.unhealthy, cause=cause_id
+            )
+    return problems
 
 
 def observe_url(url_id: str, failure: str, *, has_worked: bool) -> Observation:

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from zbroker._util.text import escape_text, format_count
 from zbroker.notify.messages import Message, make_title
-from zbroker.notify.problems import UNAVAILABLE, URL_CODES
+from zbroker.notify.problems import UNAVAILABLE, URL_CODES, Problem
 from zbroker.notify.tracker import News
 
 LABELS = {
@@ -18,6 +18,7 @@ LABELS = {
     "ended": "Resolved",
     "unwatched": "No longer watched",
 }
+CONSEQUENCES_SHOWN = 10
 
 
 def by_urgency(news: Sequence[News]) -> list[News]:
@@ -72,4 +73,13 @@ def _describe(news: News, *, is_retry: bool) -> str:
         text += f"\n  began: {news.since}"
     if news.is_open and news.problem.command:
         text += f"\n  {escape_text(news.problem.command)}"
+    if news.kind not in ("ended", "unwatched"):
+        text += _describe_consequences(news.consequences)
     return text
+
+
+def _describe_consequences(consequences: Sequence[Problem]) -> str:
+    lines = [escape_text(problem.sentence) for problem in consequences[:CONSEQUENCES_SHOWN]]
+    if more := len(consequences[CONSEQUENCES_SHOWN:]):
+        lines.append(f"{more:,} more, which `zbroker cluster status` lists")
+    return "".join(f"\n  also: {line}" for line in lines)

@@ -12,6 +12,7 @@ from time import monotonic
 
 from zbroker._util.service_reports import REPORTS_VARIABLE, Wait, encode_report
 from zbroker.client.admin.batch_client import BatchClient
+from zbroker.client.causes import needs_services
 from zbroker.client.records import ClusterDescription, ServiceDescription
 from zbroker.errors import Forbidden, UnknownTopic, ZBrokerError
 from zbroker.notify.alarm_groups import AlarmGroups
@@ -151,12 +152,16 @@ class Notifier:
             self._check_rights(cluster)
             context.cluster_id = cluster.id
         return observe_cluster(
-            cluster, self._witnesses, self._host, expects_findings=bool(self._is_admin), services=self._services()
+            cluster,
+            self._witnesses,
+            self._host,
+            expects_findings=bool(self._is_admin),
+            services=self._services(cluster),
         )
 
-    def _services(self) -> Sequence[ServiceDescription] | None:
-        """Returns the services if a problem's end depends on them, or None if the nodes do not say."""
-        if not any(sender.tracks_any(RECOVERED_STATES) for sender in self._senders):
+    def _services(self, cluster: ClusterDescription) -> Sequence[ServiceDescription] | None:
+        """Returns the services if a problem's cause or end depends on them, or None if the nodes do not say."""
+        if not needs_services(cluster) and not any(sender.tracks_any(RECOVERED_STATES) for sender in self._senders):
             return ()
         if self._is_admin and self._context.cluster_id is not None:
             with contextlib.suppress(ZBrokerError):

@@ -4,6 +4,9 @@ There is no queue of messages. The tracker compares the problems with the *ledge
 told about each. The difference is the next message. The ledger changes only once a message is delivered, so a failed
 delivery needs no handling here. Copies of the command share the ledger, so each hears what the others have told.
 
+A *consequence* is named in the message about its cause, and never enters the ledger. Its time counts only while its
+cause is not news itself, so a consequence that outlasts its cause becomes a problem of its own.
+
 Copies may have different options, so a copy cannot end a topic's problem just because it does not watch the topic.
 While such a problem is open, the copies that watch the topic keep renewing an entry named by `watch_id`. If none does,
 the option was removed. The entry is never open, so version 0.6.0 keeps it as an ended problem and sends nothing.
@@ -33,6 +36,10 @@ from zbroker.notify.problems import (
 
 FLAP_FACTOR = 30
 """A problem flaps if it returns within so many times `after_s` of its end. It then has to be gone for as long."""
+CONSEQUENCE_FACTOR = 2
+"""A consequence waits for so many times `after_s` for its cause to become news, since the cause may show later."""
+LATE_FACTOR = 5
+"""A consequence that begins so many times `after_s` later than its cause is news: things have got worse."""
 ENDED_KEPT = 1000
 """Ended problems that the ledger keeps, so that a copy which is behind does not tell them again."""
 SENTENCE_KEPT = 300
@@ -66,6 +73,7 @@ class News(NamedTuple):
     name: ProblemId
     problem: Problem
     since: str = ""
+    consequences: tuple[Problem, ...] = ()
 
     @property
     def is_open(self) -> bool:
@@ -83,6 +91,8 @@ class _Episode:
         is_present: at the last observation; None if that did not cover it.
         since: when it began, for people; empty if that is not known.
         told_at: when this copy last told it, or learned that it was told.
+        consequences: the problems that it explained when it was last present.
+        is_late: whether it began long after its cause; None until it has had a cause.
         told_before_start: the Unix time of the last message, if that was before this copy's start.
     """
 
@@ -98,6 +108,8 @@ class _Episode:
     since: str = ""
     told_at: float = 0.0
     told_before_start: int | None = None
+    consequences: tuple[Problem, ...] = ()
+    is_late: bool | None = None
 
     def on_present(self, problem: Problem, elapsed_s: float) -> None:
         if self.is_present:
@@ -106,7 +118,20 @@ class _Episode:
         self.is_present = True
         self.absent_s = 0.0
         self.is_over = False
-        self.has_lasted = self.has_lasted or self.present_s >= self.wait_s
+        self.consequences = ()
+
+    def note_lasting(self, factor: int = 1) -> None:
+        self.has_lasted = self.has_lasted or self.present_s >= factor * self.wait_s
+
+    def follow(self, cause: _Episode, *, is_equal: bool) -> None:
+        """Becomes a part of a present cause's news, unless it is news of its own."""
+        if self.is_late is None:
+            self.is_late = not is_equal and cause.present_s > LATE_FACTOR * cause.wait_s
+        if cause.has_lasted and not (self.has_lasted or self.is_late):
+            self.present_s = 0.0
+            cause.consequences += (self.problem,)
+        else:
+            self.note_lasting(1 if self.is_late else CONSEQUENCE_FACTOR)
 
     def on_absent(self, elapsed_s: float) -> None:
         if self.is_present is False:
@@ -170,6 +195,7 @@ class ProblemTracker:
                 episode.since = f"{local_time - timedelta(seconds=problem.age_s):%Y-%m-%d %H:%M:%S %Z}"
                 if not (problem.is_age_known or self._was_covered(name)):
                     episode.since += " or earlier"
+        self._judge_durations(observation.problems)
         self._was_covered = observation.covers
         for name, episode in list(self._episodes.items()):
             if name in observation.problems:
@@ -181,12 +207,27 @@ class ProblemTracker:
             if episode.is_over and not episode.has_lasted:
                 del self._episodes[name]
 
+    def _judge_durations(self, problems: Mapping[ProblemId, Problem]) -> None:
+        """Decides which present problems have lasted long enough to be news, and gives each cause its consequences."""
+        groups: dict[ProblemId, list[ProblemId]] = {}
+        for name, problem in problems.items():
+            if name in self._episodes:
+                groups.setdefault(problem.cause or name, []).append(name)
+        for cause_name, names in groups.items():
+            # Any problem with the cause's code can stand for the cause, so one that is news already keeps doing so.
+            equals = [self._episodes[name] for name in (cause_name, *names) if name.code == cause_name.code]
+            cause = max(equals, key=lambda episode: (episode.has_lasted, episode.present_s))
+            cause.note_lasting()
+            for name in names:
+                if self._episodes[name] is not cause:
+                    self._episodes[name].follow(cause, is_equal=name.code == cause_name.code)
+
     def news(self) -> list[News]:
         """Returns what the URL has yet to hear."""
         return [news for name, episode in self._episodes.items() if (news := self._news_of(name, episode))]
 
     def _news_of(self, name: ProblemId, episode: _Episode) -> News | None:
-        facts = (name, episode.problem, episode.since)
+        facts = (name, episode.problem, episode.since, episode.consequences)
         is_told = name in self.ledger and self.ledger[name].is_open
         if episode.is_over:
             if episode.is_present is None:
@@ -195,6 +236,8 @@ class ProblemTracker:
         if episode.is_present is False or not episode.has_lasted:
             return None
         if not is_told:
+            if episode.is_present is None:
+                return None  # it may have ended unseen
             return News("flaps" if episode.flaps else "began", *facts)
         if self._watch_ages_s.get(watch_id(name.code, name.subject), 0.0) >= UNWATCHED_S:
             return News("unwatched", *facts)
