@@ -544,3 +544,17 @@ def test_a_dead_node_does_not_hold_the_status_up(cluster: ScriptedCluster) -> No
 def test_the_status_says_that_a_user_gets_no_findings(can_lose: int | None, is_hidden: bool) -> None:
     found = ClusterDescription("id", "lab", "node1", 1, (), can_lose=can_lose)
     assert any("require an administrator's key" in line for line in status_lines(found)) == is_hidden
+
+
+def test_consequences_are_shown_under_their_cause():
+    findings = (
+        Finding("no_controller", "", "there is no controller", "", True),
+        Finding("no_leader", "orders", "orders has no leader", "zbroker topic describe orders", True),
+    )
+    found = ClusterDescription("id", "lab", None, 1, (), findings=findings)
+    assert [click.unstyle(line) for line in status_lines(found)][:4] == [
+        "! there is no controller",
+        "  - orders has no leader",
+        "    zbroker topic describe orders",
+        "",
+    ]

@@ -7,11 +7,13 @@ from fnmatch import fnmatchcase
 from typing import Any, get_args
 
 import pytest
+from click.testing import CliRunner
 from security.lab import Lab
 from support.patience import PATIENCE
 from support.rawclient import batch
 
 from zbroker import Admin, Consumer, Forbidden, InvalidRequest, KeyRefused, Producer, User
+from zbroker.cli.root import cli
 from zbroker.protocol import messages as m
 from zbroker.security.rights import RIGHTS, may, readable_part
 from zbroker.streams import App, count
@@ -258,3 +260,18 @@ def test_a_stream_app_runs_with_the_least_rights(lab: Lab) -> None:
     lab.admin.allow(key.stem, read=internal, write=internal, manage=internal, group="least")
     app.run(until_end=True)
     assert app.state(results)["1"] == {"n": 2}
+
+
+def test_only_an_apps_user_reports_for_it_and_every_user_learns_that_the_cluster_is_unhealthy(lab: Lab) -> None:
+    errors = lab.topic("errors")
+    writer, app = lab.user(write=errors), lab.user(write=errors, group=errors)
+    report = m.ReportOutcomes(topic=errors, app=errors, parts=[m.PartOutcomes("p", taken=9, raised=9)])
+    assert lab.raw(writer).ask(report).code == "forbidden"
+    status = ["cluster", "status", "--servers", lab.servers, "--key", str(writer)]
+    assert CliRunner().invoke(cli, status).exit_code == 0
+    lab.raw(app).ask(report)
+    wait_for(lambda: lab.admin.cluster().has_unhealthy_finding, PATIENCE)
+    done = CliRunner().invoke(cli, status)
+    assert (done.exit_code, "the cluster has a problem" in done.output, errors in done.output) == (1, True, False)
+    lab.raw(app).ask(m.ReportOutcomes(topic=errors, app=errors, program="corrected", is_first=True))
+    wait_for(lambda: not lab.admin.cluster().has_unhealthy_finding, PATIENCE)

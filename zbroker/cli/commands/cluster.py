@@ -6,6 +6,7 @@ The nodes say what is wrong with the cluster. This module adds which nodes did n
 from __future__ import annotations
 
 import contextlib
+import itertools
 import time
 from collections.abc import Callable, Iterator, Sequence
 from typing import TYPE_CHECKING
@@ -28,6 +29,7 @@ from zbroker.cli.formatting import (
 )
 from zbroker.cli.parsing import SECONDS, NodeName, check_exclusive, epilog, json_option, watch_option, with_admin
 from zbroker.cli.terminal import on_terminal, print_info, print_json, print_json_line, print_table, watch
+from zbroker.client.causes import group_by_cause, needs_services
 from zbroker.client.reachability import unreachable_nodes
 from zbroker.errors import InvalidRequest, ZBrokerError
 from zbroker.formats.times import now_ms
@@ -36,7 +38,13 @@ from zbroker.machines import count_machines, group_by_host
 if TYPE_CHECKING:
     from zbroker import Admin
     from zbroker.client.admin.operations import VoterAction
-    from zbroker.client.records import ClusterDescription, NodeDescription, PartitionDescription, UnhealthyPartition
+    from zbroker.client.records import (
+        ClusterDescription,
+        NodeDescription,
+        PartitionDescription,
+        ServiceDescription,
+        UnhealthyPartition,
+    )
 
 WAIT_PAUSE_S = 0.3
 """Seconds between two looks of `cluster status --wait`."""
@@ -96,9 +104,16 @@ def status(admin: Admin, watch: float | None, wait: float | None, as_json: bool)
     elif as_json:
         print_json(found)
     else:
-        _print_status(found)
+        _print_status(found, _services(admin, found))
     if unhealthy_reasons(found):
         raise SystemExit(1)
+
+
+def _services(admin: Admin, found: ClusterDescription) -> Sequence[ServiceDescription]:
+    """Returns the services if they help to find a cause. Without them, more findings stand alone."""
+    with contextlib.suppress(ZBrokerError):
+        return admin.services() if needs_services(found) else ()
+    return ()
 
 
 def _wait_until_well(admin: Admin, seconds: float) -> ClusterDescription:
@@ -127,38 +142,38 @@ def _wait_until_well(admin: Admin, seconds: float) -> ClusterDescription:
 
 def _watch_status(admin: Admin, found: ClusterDescription, pause: float, as_json: bool) -> None:
     in_place = on_terminal() and not as_json
-    append = print_json_line if as_json else _print_status_with_time
-    with _live_screen() if in_place else contextlib.nullcontext(append) as show:
-        show(found)
-        for latest in watch(admin.cluster, pause):
-            if latest is not None:
-                show(latest)
+    with _live_screen() if in_place else contextlib.nullcontext(_print_status_with_time) as show:
+        for latest in itertools.chain([found], watch(admin.cluster, pause)):
+            if latest is not None and as_json:
+                print_json_line(latest)
+            elif latest is not None:
+                show(latest, _services(admin, latest))
 
 
-def _print_status(found: ClusterDescription) -> None:
-    for line in _summary_lines(found):
+def _print_status(found: ClusterDescription, services: Sequence[ServiceDescription]) -> None:
+    for line in _summary_lines(found, services):
         click.echo(line)
     for columns, rows in _tables(found):
         click.echo()
         print_table(columns, rows, numbers=_NUMBERS)
 
 
-def _print_status_with_time(found: ClusterDescription) -> None:
+def _print_status_with_time(found: ClusterDescription, services: Sequence[ServiceDescription]) -> None:
     click.echo(format_timestamp(now_ms()))
-    for line in status_lines(found):
+    for line in status_lines(found, services):
         click.echo(f"  {line}".rstrip())
     click.echo()
 
 
 @contextlib.contextmanager
-def _live_screen() -> Iterator[Callable[[ClusterDescription], None]]:
+def _live_screen() -> Iterator[Callable[[ClusterDescription, Sequence[ServiceDescription]], None]]:
     """Yields a function that draws a status over the one before it."""
     from rich.console import Console, Group
     from rich.live import Live
     from rich.text import Text
 
-    def show(found: ClusterDescription) -> None:
-        summary = [Text.from_ansi(line) for line in _summary_lines(found)]
+    def show(found: ClusterDescription, services: Sequence[ServiceDescription]) -> None:
+        summary = [Text.from_ansi(line) for line in _summary_lines(found, services)]
         tables = [rich_table(columns, rows, _NUMBERS) for columns, rows in _tables(found)]
         live.update(Group(*summary, "", *tables), refresh=True)
 
@@ -166,24 +181,28 @@ def _live_screen() -> Iterator[Callable[[ClusterDescription], None]]:
         yield show
 
 
-def status_lines(found: ClusterDescription) -> Iterator[str]:
+def status_lines(found: ClusterDescription, services: Sequence[ServiceDescription] = ()) -> Iterator[str]:
     """The whole status in aligned lines. In a pipe, `click.echo` removes the colours."""
-    yield from _summary_lines(found)
+    yield from _summary_lines(found, services)
     for columns, rows in _tables(found):
         yield ""
         yield from align_table(columns, rows, _NUMBERS)
 
 
-def _summary_lines(found: ClusterDescription) -> Iterator[str]:
-    """The problems, each with the command that solves it, and what holds of the cluster as a whole."""
-    problems = [(finding.sentence, finding.command) for finding in found.findings]
-    problems += [(sentence, "") for sentence in unreachable_nodes(found).values()]
+def _summary_lines(found: ClusterDescription, services: Sequence[ServiceDescription]) -> Iterator[str]:
+    """Yields the problems, each with its command and its consequences, and what holds of the cluster as a whole."""
+    problems = [(cause.sentence, cause.command, rest) for cause, rest in group_by_cause(found, services).items()]
+    problems += [(sentence, "", []) for sentence in unreachable_nodes(found).values()]
     if found.has_unhealthy_finding and not found.findings:
-        problems.append((_HIDDEN_PROBLEM, ""))
-    for sentence, command in problems:
+        problems.append((_HIDDEN_PROBLEM, "", []))
+    for sentence, command, consequences in problems:
         yield f"{click.style('!', fg='red', bold=True)} {escape_text(sentence)}"
         if command:
             yield f"  {click.style(escape_text(command), bold=True)}"
+        for finding in consequences:
+            yield f"  - {escape_text(finding.sentence)}"
+            if finding.command not in ("", command):
+                yield f"    {escape_text(finding.command)}"
     if problems:
         yield ""
     yield from align_facts(_cluster_facts(found))
