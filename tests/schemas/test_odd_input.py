@@ -9,8 +9,8 @@ import jsonschema_rs
 import pytest
 
 from zbroker import InvalidSchema, TopicSchema
-from zbroker.config.schema_file import parse_schema
 from zbroker.client.admin.schema_operations import topic_schema
+from zbroker.config.schema_file import parse_schema
 from zbroker.schemas.checker import Checker
 from zbroker.schemas.fields import column_types
 from zbroker.schemas.typed_decoder import typed_decoder

@@ -8,9 +8,9 @@ import pytest
 from click.testing import CliRunner
 
 from zbroker import ConfigError, config
-from zbroker.deploy.resources.user_entries import read_users
 from zbroker.cli.root import cli
 from zbroker.config import yaml
+from zbroker.deploy.resources.user_entries import read_users
 from zbroker.security.keys import cluster_key, read_key
 
 NODE = "# one of two\nnode: n1\ndata: my data\ncluster: lab.yaml\nlimits:\n  clients: 7\n"
@@ -40,7 +40,12 @@ def test_each_form_gives_the_result_of_the_clean_file(form, tmp_path):
         for name, text in files.items():
             (tmp_path / name).write_bytes(save(text) if form != "web page" or name != "key" else as_web_page(text))
         key = read_key(tmp_path / "key")
-        return config.load(tmp_path / "node.yaml"), read_users(config.yaml.read(tmp_path / "users.yaml")), key.pair.public, key.servers
+        return (
+            config.load(tmp_path / "node.yaml"),
+            read_users(yaml.read(tmp_path / "users.yaml")),
+            key.pair.public,
+            key.servers,
+        )
 
     def as_web_page(text):
         return text.replace(" ", "\xa0").encode()
