@@ -214,6 +214,9 @@ class Deployment:
         self._report(rollout, folder)
 
     def _report(self, rollout: Rollout, folder: Folder) -> None:
+        if rollout.provision and rollout.provision.awaits_restore:  # that is why the services fail
+            self._terminal.say(f"The nodes are deployed.\n{rollout.provision.restore_advice()}")
+            return
         now = rollout.before
         if rollout.plan.rounds:
             now = rollout.settle(lambda now: not any(each.code.endswith("s_differ") for each in now.findings))
@@ -236,8 +239,6 @@ class Deployment:
             supported = min((node.feature_level or 0 for node in now.cluster.nodes), default=0)
             if supported > level and rollout.before.has_controller:
                 self._terminal.say("When you are sure that you will not go back, run `zbroker cluster finish-upgrade`.")
-        if rollout.provision and rollout.provision.awaits_restore:
-            self._terminal.say(rollout.provision.restore_advice())
         if rollout.plan.rounds or (rollout.provision and rollout.provision.lines):
             self._terminal.say("Deployed." if rollout.package else "Rolled back. The folder still has your changes.")
 
