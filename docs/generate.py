@@ -49,6 +49,7 @@ SHARED = (
     messages.Client,
     messages.Slowed,
     messages.ServiceCopy,
+    messages.PartOutcomes,
     messages.Queue, messages.Failure, messages.LeasedJob, messages.QueueCursor, messages.JobId, messages.JobListing,
 )  # fmt: skip
 

@@ -16,12 +16,12 @@ from zbroker.bridge.copy.sink import TopicSink
 from zbroker.bridge.endpoint import TICK_S, Away, BridgeError, BridgeRun, Sink, Stopped
 from zbroker.bridge.error_topic import bridge_name
 from zbroker.bridge.other_members import has_abandoned_partitions
-from zbroker.bridge.retry import retry_into_topic
 from zbroker.bridge.settings import BridgeSettings
 from zbroker.bridge.shared_group import watching_group
 from zbroker.bridge.source import Source
 from zbroker.bridge.source_watch import watching_source
 from zbroker.bridge.topic_reader import TopicReader, wait_for_sink
+from zbroker.bridge.topic_retry import retry_into_topic
 from zbroker.bridge.topic_writer import NAME_MAX, TopicWriter, describe_for_writing, sink_cluster
 from zbroker.bridge.zeromq.sinks import PubSink, PushSink, ReqSink
 from zbroker.bridge.zeromq.sources import PullSource, RepSource, SubSource

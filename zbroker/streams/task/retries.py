@@ -20,6 +20,7 @@ from zbroker.streams.task.commit_log import RETRY, CommitLog
 from zbroker.streams.task.failed_records import InputEvent
 from zbroker.streams.task.input import Input
 from zbroker.streams.task.progress import Progress
+from zbroker.streams.task.scheduler import Scheduler
 
 POLL_INTERVAL = 2.0
 """Seconds between two looks for parcels, by a task that has set records aside and makes no commits."""
@@ -70,8 +71,21 @@ class Retries:
         self._spent: set[bytes] = set()
         """The keys of processed parcels, until the local store has their deletion."""
         self._undeleted: list[bytes] = []
+        self._log_end = 0
         self._catch_ups = -1
         """`CommitLog.catch_ups` when no parcel was left."""
+
+    async def watch(self, scheduler: Scheduler) -> None:
+        """Looks for the log's end, once the task has set a record aside."""
+        await scheduler.until(lambda: self._progress.counts.failed)
+        while True:
+            await scheduler.sleep(POLL_INTERVAL)
+            self._log_end = (await self._log.partition.offsets()).offset
+
+    @property
+    def needs_commit(self) -> bool:
+        """Whether somebody else has written to the log. A commit reads that, and an idle task would make none."""
+        return self._log_end > self._log.checkpoint.offset
 
     def next_input(self) -> Input | None:
         """Returns the events to process next, if there are any."""

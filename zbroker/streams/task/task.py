@@ -56,7 +56,7 @@ from zbroker.streams.task.progress import (
 )
 from zbroker.streams.task.purge import purge
 from zbroker.streams.task.rest import RestingSenders
-from zbroker.streams.task.retries import POLL_INTERVAL, Retries
+from zbroker.streams.task.retries import Retries
 from zbroker.streams.task.scheduler import TOPIC_GONE, Host, Scheduler
 from zbroker.streams.task.sink import Sink
 from zbroker.streams.task.table_writers import TableWriter, table_writers
@@ -388,7 +388,7 @@ class Task:
             processor.retry = self._retries.next_input()
             if self._may_compute() and (processor.has_work() or processor.marker_due() <= self._host.clock()):
                 await self._transact()
-            elif not self._is_writing and (outbox.needs_commit or self._has_news()):
+            elif not self._is_writing and (outbox.needs_commit or self._retries.needs_commit or self._has_news()):
                 await self._commit_all()
             if self._is_writing:
                 await scheduler.until(lambda: not self._is_writing or self._is_called_for())
@@ -467,7 +467,7 @@ class Task:
                 senders = RestingSenders(scheduler, self.processor, source, topics[source.planned.sender.commit_log])
                 scheduler.spawn(senders.run(self._settings))
         scheduler.spawn(self._watch_strays())
-        scheduler.spawn(self._watch_for_retries())
+        scheduler.spawn(self._retries.watch(scheduler))
         scheduler.spawn(self._warn_of_dropped(progress.counts.late, progress.counts.failed))
 
     async def _transact(self) -> None:
@@ -513,7 +513,7 @@ class Task:
         patience = max(SILENCE_COMMIT_INTERVAL, (self._committed_at - self._news_at) / 4)
         saves_time = self._has_leapt or (since >= patience and self.processor.tree.holds_results)
         is_outdated = bool(self._deferred.progress or (self.progress.rate and since >= self._settings.commit_interval))
-        return saves_time or is_outdated or self._is_hurried or _summary(self.progress) != self._committed
+        return saves_time or is_outdated or _summary(self.progress) != self._committed
 
     def _waiting_for(self) -> str:
         stalled = 0.0 if self.outbox.is_empty else self._host.clock() - max(self.outbox.delivered_at, self._opened_at)
@@ -642,14 +642,6 @@ class Task:
                 await self._placement.search(self.scheduler)
             except AppFailed as error:
                 self._side_error = error
-
-    async def _watch_for_retries(self) -> None:
-        """Has an idle task commit when somebody else has written to its log, since that commit reads the news."""
-        await self.scheduler.until(lambda: self.progress.counts.failed)
-        while True:
-            await self.scheduler.sleep(POLL_INTERVAL)
-            end = (await self._log.partition.offsets()).offset
-            self._is_hurried |= end > self._log.checkpoint.offset and not self._is_writing
 
     async def _watch_topics(self, topics: dict[str, messages.Topic], version: int) -> None:
         """Has the task opened again when a topic gets another id, more partitions, other settings or another schema."""
