@@ -20,7 +20,7 @@ from zbroker.bridge.settings import BridgeSettings
 from zbroker.bridge.topic_writer import sink_cluster
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.admin.partition_history import find_topic
-from zbroker.client.producer.producer import Transaction
+from zbroker.client.producer.transaction import Transaction
 
 RETRIED_HEADER = "zbroker.retried"
 """Marks a record whose key is a bridge's name, and whose value is the offset up to which that bridge has retried."""
