@@ -1166,6 +1166,20 @@ def test_a_coordinator_that_keeps_the_partition_count_gets_no_mark_and_is_believ
     assert member.asked(CommitOffsets).offsets[0].metadata == ""
 
 
+def test_a_lost_look_up_is_repeated_when_the_metadata_change():
+    member = MemberHarness()
+    member.coordinator.join(member.now)
+    member.step()
+    member.answer_metadata()
+    (lost,) = member.pending(FindCoordinator)
+    member.metadata.request_refresh(member.now)
+    member.step(1.0)
+    member.answer_metadata()
+    member.step()
+    (repeated,) = member.pending(FindCoordinator)
+    assert repeated.id > lost.id
+
+
 def test_a_topic_that_is_created_again_does_not_keep_its_higher_partition_count():
     member = MemberHarness(start="latest")
     member.join()

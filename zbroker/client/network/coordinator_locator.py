@@ -10,6 +10,7 @@ a request to it fails (`on_failure`)            it is looked up after a growing 
                                                 node, that node is used at once
 it names no other node, or does not answer      other nodes are asked first, for the metadata too
 the metadata say that its node is down          it is looked up at once
+the metadata change during a look-up            a node that has answered later requests is asked again
 a request to it is answered (`on_success`)      the next pause is short again
 =============================================== ==============================================================
 """
@@ -50,6 +51,7 @@ class CoordinatorLocator:
         self._retry_at = 0.0
         self._lookup: RoutedRequest | None = None
         self._seen_updates = 0
+        self._seen_offset = -1
 
     def step(self, now: float) -> float | None:
         """Looks the coordinator up if it is not known; returns when to call again."""
@@ -85,7 +87,12 @@ class CoordinatorLocator:
 
     def _on_metadata(self) -> None:
         reply = self._metadata.last_reply
-        if reply is None or self.address is None:
+        if reply is None:
+            return
+        if self._lookup is not None and reply.metadata_offset != self._seen_offset:
+            self._lookup.repeat_if_overtaken()  # a lost look-up would otherwise cost its long timeout
+        self._seen_offset = reply.metadata_offset
+        if self.address is None:
             return
         for node in reply.nodes:
             if node.name == self.node and not node.alive:

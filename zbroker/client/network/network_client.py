@@ -215,6 +215,10 @@ class NetworkClient:
         limit = limit or IN_FLIGHT_DEFAULT
         return limit - min(limit // 10, IN_FLIGHT_RESERVED) - self.in_flight_counts.get(address, 0)
 
+    def is_overtaken(self, request: InFlightRequest) -> bool:
+        """Returns whether a request's node has answered a later request, and so holds this request or has lost it."""
+        return self._answered_ids.get(request.address, 0) > request.id
+
     def cancel(self, request: InFlightRequest) -> None:
         """Forgets a request; its reply will be dropped."""
         self._remove(request.id)

@@ -183,6 +183,12 @@ class RoutedRequest:
                     nodes.remove(address)
             self._send_to(address, now)
 
+    def repeat_if_overtaken(self) -> None:
+        """Begins a new round at the next step, if a node has answered a later request and not this request."""
+        if any(map(self._network.is_overtaken, self._in_flight.values())):
+            self._cancel_in_flight()
+            self.state = "waiting"
+
     def cancel(self) -> None:
         """Gives up without calling `on_complete`."""
         self._cancel_in_flight()
