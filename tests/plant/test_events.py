@@ -12,7 +12,7 @@ import pytest
 import sqlalchemy as sa
 from plant.outcomes import Event, Round
 from plant.plant import Plant
-from released.releases import FOURTH, Release
+from released.releases import FIFTH, Release
 from support.bridges import Postgres
 from support.patience import PATIENCE
 from support.segments import used_size_of_file
@@ -310,9 +310,9 @@ def test_each_part_has_a_link_of_one_megabit(plant):
 
 @pytest.mark.long
 def test_nodes_and_then_parts_are_upgraded_from_the_last_release(plant, tmp_path_factory):
-    plant.run_code_in(Release(FOURTH, tmp_path_factory.mktemp(FOURTH)).folder)
+    plant.run_code_in(Release(FIFTH, tmp_path_factory.mktemp(FIFTH)).folder)
     plant.open()
-    assert all("zbroker 0.6.1: starting" in node.said() for node in plant.nodes)
+    assert all("zbroker 0.7.2: starting" in node.said() for node in plant.nodes)
     plant.run_code_in(None)
     for node in plant.nodes:
         plant.feed(Round.MEANWHILE)

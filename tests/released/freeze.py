@@ -12,7 +12,7 @@ from pathlib import Path
 
 from released.releases import HERE, Release
 
-WRITERS = {"shop": "streams", "depot": "transactions", "bakery": "notify"}
+WRITERS = {"shop": "streams", "depot": "transactions", "bakery": "notify", "mill": "deploy"}
 """The programs that leave files, each with the newest package that a release needs to run it."""
 
 
@@ -27,7 +27,8 @@ def freeze(commit: str, folder: Path) -> None:
     for name in ("wire", "public"):
         (HERE / f"data/{name}-{commit}.txt").write_text(release.python(HERE / f"programs/list_{name}.py").stdout)
     for program, package in WRITERS.items():
-        if (folder / "zbroker" / package).exists():
+        is_frozen = (HERE / f"data/{program}-{commit}.tar.gz").exists()
+        if (folder / "zbroker" / package).exists() and not is_frozen:
             release.python(HERE / f"programs/{program}.py", folder / program)
             with tarfile.open(HERE / f"data/{program}-{commit}.tar.gz", "w:gz") as archive:
                 archive.add(folder / program, ".", filter=anonymous)

@@ -1,4 +1,4 @@
-"""The schemas, archive, event ids, notifications and scheduled runs of the fourth release continue where they were."""
+"""The schemas, archive, event ids, notifications and scheduled runs of the fourth and fifth releases go on."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import shutil
 import msgpack
 import pytest
 from released.programs import bakery
-from released.releases import FOURTH, HERE
+from released.releases import FIFTH, FOURTH, HERE
 from released.stored import snapshot_of
 from support.bridges import fill, stored
 from support.inboxes import Webhook
@@ -30,10 +30,10 @@ pytestmark = [
 only_the_folder = pytest.mark.parametrize("servers", ["data"], indirect=True)
 
 
-@pytest.fixture
-def kept(tmp_path):
+@pytest.fixture(params=[FOURTH, pytest.param(FIFTH, marks=pytest.mark.long)])
+def kept(request, tmp_path):
     """Unpacks the release's files, and returns what its users and clients have kept."""
-    shutil.unpack_archive(HERE / f"data/bakery-{FOURTH}.tar.gz", tmp_path)
+    shutil.unpack_archive(HERE / f"data/bakery-{request.param}.tar.gz", tmp_path)
     return json.loads((tmp_path / "kept.json").read_text())
 
 
@@ -61,7 +61,7 @@ def test_schemas_keep_their_encodings_and_modes(servers):
         assert misfit.offset == 0
 
 
-@pytest.mark.long_cases("backup")
+@pytest.mark.long_cases("*backup*")
 def test_an_archive_is_queried_and_continued(servers, tmp_path):
     def rows():
         statement = "select n, typeof(n), celsius, epoch_ms(_timestamp), _offset, _generation from ovens order by n"

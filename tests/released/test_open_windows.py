@@ -6,7 +6,7 @@ import random
 import pytest
 from released.programs import open_windows
 from released.programs.shop import records
-from released.releases import FOURTH, SECOND, THIRD
+from released.releases import FIFTH, FOURTH, SECOND, THIRD
 
 from zbroker import Admin, Producer
 
@@ -16,7 +16,12 @@ BEGIN = 1_767_225_600_000
 
 @pytest.mark.parametrize(
     ("commit", "version"),
-    [(SECOND, "0_1"), (THIRD, "0_4"), pytest.param(FOURTH, "0_4_and_later", marks=pytest.mark.long)],
+    [
+        (SECOND, "0_1"),
+        (THIRD, "0_4"),
+        pytest.param(FOURTH, "0_4_and_later", marks=pytest.mark.long),
+        pytest.param(FIFTH, "0_7", marks=pytest.mark.long),
+    ],
 )
 @pytest.mark.long_cases("450fbdc-*")
 def test_an_app_goes_on_with_the_same_results(install, commit, version, node, tmp_path):

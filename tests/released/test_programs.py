@@ -36,7 +36,7 @@ def values(cluster, topic):
         return [record.value for record in consumer]
 
 
-@pytest.mark.long_cases("450fbdc", "f7217dc")
+@pytest.mark.long_cases("450fbdc", "f7217dc", "183117b")
 def test_the_python_client_does_everything_and_sees_what_todays_sees(release, cluster):
     name = f"client-{release.commit}"
     done = release.python(HERE / "programs/use_client.py", cluster.servers, name)

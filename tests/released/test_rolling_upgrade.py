@@ -1,4 +1,4 @@
-"""Nodes of the second release and of today in one cluster, under load."""
+"""Nodes of an older release and of today in one cluster, under load."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
-from released.releases import HERE, SECOND
+from released.releases import FIFTH, HERE, SECOND
 
 import zbroker
 from zbroker import Admin, Consumer, Producer
@@ -102,14 +102,14 @@ class Load:
         self._threads.shutdown()
 
 
-@pytest.fixture
-def old(install):
-    return install(SECOND).folder
+@pytest.fixture(params=[SECOND, FIFTH])
+def old(request, install):
+    return install(request.param).folder
 
 
 @pytest.fixture
 def cluster(old, tmp_path):
-    """Three nodes of the second release."""
+    """Three nodes of the older release."""
     with contextlib.closing(MixedCluster(tmp_path, session_timeout="5s")) as cluster:
         for name in cluster.nodes:
             cluster.spawn(name, old)
@@ -138,6 +138,7 @@ def join(cluster, tmp_path):
         yield start
 
 
+@pytest.mark.long_cases(SECOND)
 def test_nodes_are_upgraded_one_by_one_and_go_back_again(cluster, old, load, join):
     member = join("reader")
     for code in (TODAY, old):
@@ -157,7 +158,7 @@ def test_a_mixed_cluster_survives_snapshots_fail_overs_and_rebalances(cluster, o
     members = [join("first")]
 
     cluster.kill("node1")
-    assert cluster.is_sent_a_snapshot("node1", TODAY)  # by a controller of the second release
+    assert cluster.is_sent_a_snapshot("node1", TODAY)  # by a controller of the older release
     members.append(join("second"))
 
     cluster.kill("node2")  # one node of each is left, and neither commits without the other
