@@ -49,8 +49,8 @@ if TYPE_CHECKING:
     from zbroker.client.table.table import KeyValueTable
     from zbroker.client.worker.job import Job, job_headers
     from zbroker.client.worker.worker import QueueWorker
-    from zbroker.history.query import query
     from zbroker.protocol.messages import ClusterEvent, TopicSchema, User
+    from zbroker.queries.query import query
 
     # isort: split
     # generated: error_imports
@@ -167,7 +167,7 @@ _MODULES = {
     "TopicSchema": "protocol.messages",
     "User": "protocol.messages",
     "job_headers": "client.worker.job",
-    "query": "history.query",
+    "query": "queries.query",
 }
 
 

@@ -110,7 +110,7 @@ def test_a_bridge_stops_until_it_may_skip(run, servers, kind, topic, sink, sqlit
 
 
 def test_archives_and_queries_leave_them_out(run, servers, kind, name, tmp_path, caplog):
-    from zbroker.history.query import query as ask
+    from zbroker.queries.query import query as ask
 
     line = [f"topic:{kind}", f"parquet:{tmp_path}/archive", "--group", name, "--until-end"]
     assert f"offsets 1 to 2 of {kind}/0" in run(*line)[1]

@@ -41,8 +41,8 @@ def test_a_plain_number_in_fields_filters_and_csv(value, schema, number):
 @pytest.mark.parametrize(("value", "schema", "number"), PLAIN_NUMBERS)
 def test_a_plain_number_in_the_archive(value, schema, number):
     pytest.importorskip("pyarrow")
-    from zbroker.history.columns import Layout
-    from zbroker.history.conversion import Converter
+    from zbroker.archive.columns import Layout
+    from zbroker.archive.conversion import Converter
 
     converter = Converter(Layout("t"), Layout("t").extended, {}, raw=True, schema=schema)
     (table,) = converter.tables([record_with(value)], 0)

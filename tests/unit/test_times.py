@@ -13,7 +13,7 @@ from zbroker.bridge.sql import rows
 from zbroker.formats.fields import as_time
 from zbroker.formats.times import parse_start, parse_time
 from zbroker.formats.zones import parse_zone
-from zbroker.history.zone_names import set_time_zone
+from zbroker.queries.zone_names import set_time_zone
 from zbroker.streams.functions import event_time
 
 RULE = "CET-1CEST,M3.5.0,M10.5.0/3"

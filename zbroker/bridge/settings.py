@@ -8,9 +8,9 @@ from dataclasses import dataclass, fields
 from typing import Literal
 from urllib.parse import unquote
 
+from zbroker.archive.locations import check_location
 from zbroker.client.topic_patterns import is_pattern
 from zbroker.errors import InvalidTopic
-from zbroker.history.locations import check_location
 from zbroker.topics import check_name, is_internal
 
 SOCKET_SOURCES = ("sub", "pull", "rep")

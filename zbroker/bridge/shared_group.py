@@ -15,12 +15,12 @@ import threading
 from collections.abc import Iterable, Iterator
 
 from zbroker import Admin, MemberDescription
+from zbroker.archive.locations import is_s3
 from zbroker.bridge.endpoint import BridgeRun
 from zbroker.bridge.settings import BridgeSettings
 from zbroker.bridge.topic_writer import CLIENT_ID
 from zbroker.client.topic_patterns import matches
 from zbroker.errors import ZBrokerError
-from zbroker.history.locations import is_s3
 
 FIRST_PAUSE_S = 0.25
 LONGEST_PAUSE_S = 60.0

@@ -19,7 +19,7 @@ from zbroker._util.text import escape_text
 from zbroker.cli import terminal
 from zbroker.formats.csv_output import text_cell
 from zbroker.formats.escapes import escape_json
-from zbroker.history.statement import identifier, literal
+from zbroker.queries.statement import identifier, literal
 
 ROWS_AT_ONCE = 2048
 TABLE_ROWS_MAX = 1000

@@ -14,6 +14,23 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from zbroker import PartitionDescription, TopicPartition
+from zbroker.archive import files
+from zbroker.archive.columns import RAW_COLUMNS, Layout, declared_types
+from zbroker.archive.continuation import (
+    ArchiveEnd,
+    Continuation,
+    generations_before,
+    generations_of,
+    is_newer_than_archive,
+    positions_after,
+)
+from zbroker.archive.conversion import Converter, describe_misfits
+from zbroker.archive.coverage import continued, deleted_behind
+from zbroker.archive.file_writer import Spool
+from zbroker.archive.files import DataFile, Footer, Generation, encoding_of
+from zbroker.archive.folders import TopicArchive, is_archive
+from zbroker.archive.log_reader import LogReader, append_time_at
+from zbroker.archive.store import Store
 from zbroker.bridge.endpoint import Away, BridgeRun, HeldBack, Stopped
 from zbroker.bridge.parquet.schedule import Limits, bytes_behind
 from zbroker.bridge.resuming import find_open_topic, resume
@@ -24,23 +41,6 @@ from zbroker.client.lineage import Lineage
 from zbroker.client.positions import Position
 from zbroker.errors import UnknownGroup
 from zbroker.formats.times import now_ms
-from zbroker.history import files
-from zbroker.history.archive import TopicArchive, is_archive
-from zbroker.history.columns import RAW_COLUMNS, Layout, declared_types
-from zbroker.history.continuation import (
-    ArchiveEnd,
-    Continuation,
-    generations_before,
-    generations_of,
-    is_newer_than_archive,
-    positions_after,
-)
-from zbroker.history.conversion import Converter, describe_misfits
-from zbroker.history.coverage import continued, deleted_behind
-from zbroker.history.file_writer import Spool
-from zbroker.history.files import DataFile, Footer, Generation, encoding_of
-from zbroker.history.log_reader import LogReader, append_time_at
-from zbroker.history.store import Store
 
 CLOCK_TOLERANCE_S = 60.0
 COLUMN_WARNING_S = 3600.0

@@ -4,15 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
 
+from zbroker.archive.files import DataFile, encoding_of
+from zbroker.archive.folders import TopicFiles
+from zbroker.archive.gaps import describe_gaps
+from zbroker.archive.live_partition import LivePartition
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.admin.log_ends import take_ends
 from zbroker.client.admin.partition_history import PartitionHistory, find_topic
 from zbroker.client.periods import Period, stamps_records
 from zbroker.errors import Forbidden, UnknownTopic, ZBrokerError
-from zbroker.history.archive import TopicFiles
-from zbroker.history.files import DataFile, encoding_of
-from zbroker.history.gaps import describe_gaps
-from zbroker.history.live_partition import LivePartition
 from zbroker.protocol.messages import Topic
 
 

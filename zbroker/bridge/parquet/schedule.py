@@ -10,12 +10,12 @@ from math import inf
 from typing import NamedTuple
 
 from zbroker import PartitionDescription
+from zbroker.archive.log_reader import append_time_at
 from zbroker.bridge.endpoint import BridgeRun
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.admin.partition_history import find_topic
 from zbroker.client.topic_patterns import matches
 from zbroker.errors import ZBrokerError
-from zbroker.history.log_reader import append_time_at
 from zbroker.topics import parse_setting
 
 EVERY_S = 86_400.0

@@ -15,6 +15,8 @@ from math import inf
 from time import monotonic
 
 from zbroker import Consumer, TopicPartition
+from zbroker.archive.folders import check_conditional_writes, create_archive, is_archive, open_store
+from zbroker.archive.log_reader import FETCH_BYTES
 from zbroker.bridge.endpoint import Away, BridgeError, BridgeRun, Stopped
 from zbroker.bridge.parquet.partition import PartitionArchiver
 from zbroker.bridge.parquet.schedule import LOOK_S, Limits, watching_retention
@@ -39,8 +41,6 @@ from zbroker.errors import (
     UnknownTopic,
     ZBrokerError,
 )
-from zbroker.history.archive import check_conditional_writes, create_archive, is_archive, open_store
-from zbroker.history.log_reader import FETCH_BYTES
 
 POLL_S = 0.2
 RETRY_FACTOR = 4

@@ -12,6 +12,12 @@ from typing import Any
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from zbroker.archive.continuation import generations_of
+from zbroker.archive.coverage import cover
+from zbroker.archive.files import DataFile
+from zbroker.archive.folders import TopicFiles, archived_topics, is_archive, open_store
+from zbroker.archive.gaps import FileGaps, describe_gaps
+from zbroker.archive.locations import is_s3
 from zbroker.bridge.endpoint import BridgeError, BridgeRun
 from zbroker.bridge.parquet.replay_checks import MovedKeys, spans_a_replacement, target_warnings, unarchived_warnings
 from zbroker.bridge.source import Source
@@ -21,12 +27,6 @@ from zbroker.client.admin.partition_history import find_topic
 from zbroker.client.periods import Period
 from zbroker.errors import ZBrokerError
 from zbroker.formats.record_json import VALUE
-from zbroker.history.archive import TopicFiles, archived_topics, is_archive, open_store
-from zbroker.history.continuation import generations_of
-from zbroker.history.coverage import cover
-from zbroker.history.files import DataFile
-from zbroker.history.gaps import FileGaps, describe_gaps
-from zbroker.history.locations import is_s3
 from zbroker.protocol.timestamps import LIKELY_SECONDS
 from zbroker.topics import closest_names
 

@@ -14,11 +14,11 @@ from pathlib import Path
 import click
 
 from zbroker._util.extras import missing_extra
+from zbroker.archive.locations import check_location
 from zbroker.cli import terminal
 from zbroker.cli.parsing import LocalPath, ParsedText, check_exclusive, check_output_file, client_options, epilog
 from zbroker.formats.times import now_ms, parse_time
 from zbroker.formats.zones import parse_zone
-from zbroker.history.locations import check_location
 from zbroker.units import parse_size
 
 WAIT_S = 0.2
@@ -93,7 +93,7 @@ def query(
     Each topic is a table, with the columns _key, _timestamp, _partition and _offset, and a column for each field of
     its JSON values. SQL is one query in DuckDB's dialect, or - to read it from standard input.
     """
-    from zbroker.history.query import check_extra
+    from zbroker.queries.query import check_extra
 
     check_exclusive(csv=as_csv, json=as_json, parquet=parquet, plot=plot)
     if parquet is not None:
@@ -109,8 +109,8 @@ def query(
 
     from zbroker.cli import query_output, query_plot
     from zbroker.client.admin.batch_client import BatchClient
-    from zbroker.history.session import QuerySession, explaining_errors
-    from zbroker.history.topic_table import Selection
+    from zbroker.queries.session import QuerySession, explaining_errors
+    from zbroker.queries.topic_table import Selection
 
     with contextlib.ExitStack() as stack:
         bar = stack.enter_context(contextlib.ExitStack())

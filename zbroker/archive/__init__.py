@@ -1,0 +1,13 @@
+"""Topics as folders of Parquet files. docs/history.md has the format.
+
+| module | has |
+|---|---|
+| `locations`, `store`, `s3_store` | folders and buckets, with one conditional write |
+| `columns`, `conversion` | a topic's columns and their types; records as Arrow tables |
+| `files`, `file_writer`, `seal` | the names, footers, encodings and checksums of the files |
+| `folders` | a topic's files, and how bridges add a file without overlapping |
+| `continuation`, `log_reader`, `live_partition` | where the log continues the files, and its records from there |
+| `coverage`, `gaps` | which offsets are missing and why, and which periods that concerns |
+
+The bridges to and from an archive are `zbroker.bridge.parquet.sink` and `zbroker.bridge.parquet.source`.
+"""

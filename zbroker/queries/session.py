@@ -1,0 +1,341 @@
+"""Runs one query: finds its topics, loads them, and hands the query to DuckDB."""
+
+from __future__ import annotations
+
+import contextlib
+import re
+import shutil
+import tempfile
+import weakref
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator
+from pathlib import Path
+from typing import Any
+
+import duckdb
+
+from zbroker._util.text import format_count
+from zbroker.archive.columns import ColumnType
+from zbroker.archive.conversion import NO_COLUMN, describe_misfits
+from zbroker.archive.folders import TopicArchive, archived_topics, check_archive, open_store
+from zbroker.archive.gaps import describe_gaps
+from zbroker.archive.store import ArchiveError, Store
+from zbroker.client.admin.batch_client import BatchClient
+from zbroker.errors import InvalidRequest, UnknownTopic, ZBrokerError
+from zbroker.formats.record_json import VALUE
+from zbroker.formats.zones import parse_zone
+from zbroker.queries import basis
+from zbroker.queries.catalog import Catalog, View
+from zbroker.queries.checked_files import CheckedFiles
+from zbroker.queries.corrections import has_column
+from zbroker.queries.expressions import Expressions
+from zbroker.queries.joins import join_notes, names_of_others, query_of_topic
+from zbroker.queries.periods import AskedPeriods, asked_period, excludes_partition, mentioned_periods, period_of
+from zbroker.queries.statement import (
+    Node,
+    TablePath,
+    literal,
+    may_use,
+    syntax_nodes,
+    table_paths,
+    uses_positions,
+    without_columns_of,
+)
+from zbroker.queries.topic_table import OnProgress, Selection, TableLoader, TopicTable, describe_outage, load_tables
+from zbroker.queries.views import select_records
+from zbroker.queries.zone_names import set_time_zone
+from zbroker.topics import closest_names
+
+MEMORY_BYTES = 512 << 20
+NAMES_SHOWN = 50
+
+_SHOW_TABLES = re.compile(r"\s*show\s+(all\s+)?tables\s*;?\s*", re.IGNORECASE)
+_ARCHIVE_ERROR = re.compile(r"\bArchiveError: (.*?; (?:restore or remove it|run the query again))", re.DOTALL)
+"""DuckDB passes on only the text of an error in `CheckedFiles`."""
+
+
+class QuerySession:
+    """A database in memory, with a temporary folder for live records and for what DuckDB spills.
+
+    Args:
+        archive: a location that `check_location` has passed, or None.
+        memory: the bytes above which DuckDB spills.
+        note: gets what the user has to know about the result.
+    """
+
+    def __init__(
+        self,
+        archive: str | None,
+        selection: Selection,
+        *,
+        time_zone: str | None,
+        memory: int | None,
+        note: Callable[[str], None],
+        on_progress: OnProgress,
+    ) -> None:
+        self._store = None if archive is None else _open_archive(archive)
+        self._selection = selection
+        self._on_note = note
+        self._notes: list[str] = []
+        self._views: dict[str, View] = {}
+        self._nodes: list[Node] = []
+        self._on_progress = on_progress
+        self._tables: dict[str, TopicTable] = {}
+        self._folder = Path(tempfile.mkdtemp(prefix="zbroker-query-"))
+        self.connection = duckdb.connect(
+            config={
+                "autoinstall_known_extensions": False,
+                "autoload_known_extensions": False,
+                "enable_external_file_cache": False,
+                "memory_limit": f"{memory or MEMORY_BYTES}B",
+                "temp_directory": str(self._folder / "spilled"),
+            }
+        )
+        self._remove_folder = weakref.finalize(self.connection, shutil.rmtree, self._folder, ignore_errors=True)
+        self._checked_files = CheckedFiles()
+        self.connection.register_filesystem(self._checked_files)
+        self.connection.execute("set python_enable_replacements = false")
+        # In a notebook without ipywidgets, the bar is off, and DuckDB refuses to set it.
+        with contextlib.suppress(duckdb.InvalidInputException):
+            self.connection.execute("set enable_progress_bar = false")
+        self._catalog = Catalog(self.connection)
+        self._expressions = Expressions(self.connection)
+        self._set_time_zone(time_zone or "local")
+
+    def run(
+        self, client: BatchClient, sql: str, parameters: Any = None, *, is_fetched_now: bool = False
+    ) -> duckdb.DuckDBPyRelation:
+        """Reads the query's topics, and returns its result, which DuckDB computes when it is fetched."""
+        with explaining_errors():
+            self.connection.extract_statements(sql)  # a syntax error does not wait for the cluster
+        if self._selection.period.since > self._selection.period.until:
+            self._note("the period has no records, because it ends before it begins; swap its two times")
+        live = self._live_topics(client)
+        archived = [] if self._store is None else archived_topics(self._store)
+        topics = sorted({*(live or ()), *archived})
+        if _SHOW_TABLES.fullmatch(sql):
+            return self.connection.sql("select unnest(?::varchar[]) as name", params=[topics])
+        with explaining_errors():
+            paths = {path: _topic_at(path, topics) for path in table_paths(self.connection, sql, topics)}
+            _check_case(filter(None, paths.values()))
+            self._expressions = Expressions(self.connection, parameters)
+            self._nodes = syntax_nodes(self.connection, sql)
+            period = period_of(self._nodes, self._expressions, is_fetched_now=is_fetched_now)
+            names = list(dict.fromkeys(filter(None, paths.values())))
+            own = [asked_period(query_of_topic(self._nodes, name), self._expressions) for name in names]
+            mentioned = mentioned_periods(self._nodes, self._expressions)
+            asked = [AskedPeriods(selected, mentioned) for selected in own]
+            loaders = [self._loader(topic, client, live) for topic in names]
+            self._tables = dict(zip(names, load_tables(client, loaders, asked), strict=True))
+            rows = {name: self._select(table, period) for name, table in self._tables.items()}
+            with self._explaining_names([path for path, topic in paths.items() if topic is None], topics):
+                result = self._bind(sql, parameters, {path: topic for path, topic in paths.items() if topic}, rows)
+            for note in dict.fromkeys(self._catalog.notes(sql, parameters)):
+                self._note(note)
+            self._report_joins()
+            for name, table in self._tables.items():
+                if self._store is not None and name not in archived and not table.is_whole_in_log:
+                    self._note(f"the archive has no files of {name}, so only the cluster answers")
+                self._narrow_to_partitions(table)
+                self._report(table, without_columns_of(sql, names_of_others(self._nodes, name, names)))
+        return result
+
+    def find_basis(self) -> basis.Basis:
+        """Returns what the answer rests on. This takes another scan of the period's timestamps."""
+        topics = []
+        with explaining_errors():
+            for name, table in self._tables.items():
+                rows = self._queried_rows(name)
+                records = basis.count_records(self.connection, rows)
+                unreadable = basis.count_unreadable(self.connection, rows, table.layout)
+                misfits = dict(self._count_misfits(table))
+                topics.append(basis.TopicBasis(name, *records, unreadable, misfits, tuple(table.gaps), table.is_live))
+            return basis.basis_of(self.connection, topics, self._notes)
+
+    def close(self) -> None:
+        """Frees everything now. Otherwise that happens when the result is no longer used."""
+        self.connection.close()
+        self._remove_folder()
+
+    def _note(self, note: str) -> None:
+        self._notes.append(note)
+        self._on_note(note)
+
+    def _set_time_zone(self, name: str) -> None:
+        try:
+            zone = parse_zone(name)
+        except ValueError as problem:
+            # DuckDB brings its own zones, also to a machine that has none.
+            known = "select name from pg_timezone_names() where lower(name) = lower(?)"
+            if not self.connection.execute(known, [name]).fetchall():
+                raise InvalidRequest(f"time zone: {problem}") from None
+            self.connection.execute(f"set TimeZone = {literal(name)}")
+        else:
+            set_time_zone(self.connection, zone, self._note)
+
+    def _live_topics(self, client: BatchClient) -> list[str] | None:
+        """Returns the cluster's topics, or None if only the archive can answer."""
+        try:
+            return [topic.name for topic in client.metadata().topics]
+        except ZBrokerError as error:
+            if self._store is None or not error.retriable:
+                raise
+            self._note(f"only the archive answers, so the newest records are missing: {error}")
+            return None
+
+    def _loader(self, topic: str, client: BatchClient, live: list[str] | None) -> TableLoader:
+        files = self._files_of(topic)
+        is_live = live is not None and topic in live
+        if live is not None and not is_live:
+            self._note(f"only the archive answers for {topic}, which the cluster lacks or this user may not read")
+        folder = Path(tempfile.mkdtemp(dir=self._folder))
+        return TableLoader(topic, client if is_live else None, files, self._selection, folder, self._on_progress)
+
+    def _select(self, table: TopicTable, period: range) -> str:
+        files = self._files_of(table.layout.topic)
+        return select_records(self.connection, self._checked_files, table, files, self._selection, period)
+
+    def _queried_rows(self, topic: str) -> basis.Rows:
+        return basis.queried_rows(self._views[topic].rows, query_of_topic(self._nodes, topic), self._expressions)
+
+    def _narrow_to_partitions(self, table: TopicTable) -> None:
+        """Forgets what is missing in partitions that the query excludes."""
+        if table.compacted and not self._selection.all_versions:  # a key's newest value may be in any partition
+            return
+        partitions = {gap.partition for gap in table.gaps} | table.unanswered.keys()
+        excluded = {number for number in partitions if excludes_partition(self._nodes, self._expressions, number)}
+        table.gaps = [gap for gap in table.gaps if gap.partition not in excluded]
+        table.unanswered = {number: cause for number, cause in table.unanswered.items() if number not in excluded}
+
+    def _files_of(self, topic: str) -> TopicArchive | None:
+        return None if self._store is None else TopicArchive(self._store, topic)
+
+    def _bind(
+        self, sql: str, parameters: Any, paths: dict[TablePath, str], rows: dict[str, str]
+    ) -> duckdb.DuckDBPyRelation:
+        """Returns a query's result. If the corrected types do not suit the query, tries the stored and the declared."""
+
+        def bind(types: Callable[[TopicTable], dict[str, ColumnType]]) -> duckdb.DuckDBPyRelation:
+            self._catalog = Catalog(self.connection)
+            for path, topic in paths.items():
+                table = self._tables[topic]
+                self._views[topic] = self._catalog.add(path, rows[topic], table.layout, types(table))
+            return self._catalog.bind(sql, parameters)
+
+        try:
+            return bind(lambda table: table.corrections)
+        except (duckdb.BinderException, InvalidRequest) as error:
+            if any(table.corrections for table in self._tables.values()):
+                with contextlib.suppress(duckdb.BinderException, InvalidRequest):
+                    result = bind(lambda _table: {})
+                    self._note(
+                        f"the query uses the archive's types, since the schema's do not fit: {_first_line(error)}"
+                    )
+                    return result
+            if any(table.declared for table in self._tables.values()):
+                return bind(lambda table: table.declared)
+            raise
+
+    @contextlib.contextmanager
+    def _explaining_names(self, unknown: list[TablePath], topics: list[str]) -> Iterator[None]:
+        try:
+            yield
+        except duckdb.CatalogException as error:
+            missing = [".".join(path) for path in unknown if ".".join(path) in str(error)]
+            if not missing:
+                raise
+            choices = closest_names(missing[0], topics)
+            raise UnknownTopic(f"there is no topic {missing[0]!r}; choose one of {choices}") from None
+        except duckdb.BinderException as error:
+            if "column" not in str(error).partition("\n")[0].lower():
+                raise
+            columns = [
+                f"; {topic} has the columns {_listed(table.layout.schema(raw=True).names)}"
+                for topic, table in self._tables.items()
+            ]
+            raise InvalidRequest(_first_line(error).rstrip("!.") + "".join(columns)) from None
+
+    def _count_misfits(self, table: TopicTable) -> Counter[str]:
+        is_corrected = self._views[table.layout.topic].layout != table.layout
+        if not is_corrected and not table.misfits and not any(file.has_misfits for file in table.archived):
+            return Counter()
+        return basis.count_misfits(self.connection, self._queried_rows(table.layout.topic), table.layout)
+
+    def _report_joins(self) -> None:
+        selection = self._selection
+        newest_only = [name for name, table in self._tables.items() if table.compacted and not selection.all_versions]
+        for note in join_notes(self._nodes, self._tables, newest_only, has_start=selection.since is not None):
+            self._note(note)
+
+    def _report(self, table: TopicTable, sql: str) -> None:
+        layout = self._views[table.layout.topic].layout
+        for note in (*table.notes, *describe_gaps(layout.topic, table.gaps)):
+            self._note(note)
+        if table.unanswered:
+            places = _listed([f"{layout.topic}/{number}" for number in table.unanswered])
+            self._note(describe_outage(places, table.unanswered[min(table.unanswered)]))
+        if table.lost and (count := basis.count_lost(self.connection, self._queried_rows(layout.topic), table.lost)):
+            self._note(
+                f"the archive supplies {format_count(count, 'value')} that {layout.topic} lost when it was restored or "
+                "created again; for the topic's own values, query without the archive"
+            )
+        is_by_position = uses_positions(self._nodes)
+        uses_fields = is_by_position or any(may_use(sql, name) for name in basis.field_columns(layout))
+        may_miss = uses_fields and has_column(layout, VALUE)
+        if may_miss and (count := basis.count_unreadable(self.connection, self._queried_rows(layout.topic), layout)):
+            self._note(
+                f"all fields are null in {format_count(count, 'record')} of {layout.topic} whose value cannot be read "
+                "as an object; _value has the text"
+            )
+        for name, count in sorted(self._count_misfits(table).items()):
+            if name == NO_COLUMN or is_by_position or may_use(sql, name):
+                self._note(describe_misfits(layout, name, count))
+        for column in layout.columns:
+            if column.name != column.field and may_use(sql, column.field):
+                self._note(f"the field {column.field!r} of {layout.topic} is in the column {column.name!r}")
+
+
+@contextlib.contextmanager
+def explaining_errors() -> Iterator[None]:
+    """Turns DuckDB's errors into zbroker's."""
+    try:
+        yield
+    except duckdb.InterruptException:
+        raise KeyboardInterrupt from None
+    except duckdb.OutOfMemoryException as error:
+        raise InvalidRequest(f"{_first_line(error)}; give the query more with --memory") from None
+    except duckdb.Error as error:
+        if found := _ARCHIVE_ERROR.search(str(error)):
+            raise ArchiveError(found[1]) from None
+        raise InvalidRequest(" ".join(str(error).partition("\n\nLINE")[0].split("\n"))) from None
+
+
+def _first_line(error: Exception) -> str:
+    return str(error).partition("\n")[0]
+
+
+def _open_archive(location: str) -> Store:
+    store = open_store(location)
+    check_archive(store)
+    return store
+
+
+def _topic_at(path: TablePath, topics: list[str]) -> str | None:
+    """Returns the topic that a table's name means. As in SQL, letter case counts only if it has to."""
+    name = ".".join(path)
+    if name in topics:
+        return name
+    similar = [topic for topic in topics if topic.casefold() == name.casefold()]
+    return similar[0] if len(similar) == 1 else None
+
+
+def _check_case(topics: Iterable[str]) -> None:
+    seen: dict[str, str] = {}
+    for topic in topics:
+        if seen.setdefault(topic.casefold(), topic) != topic:
+            raise InvalidRequest(f"DuckDB cannot tell {topic} from {seen[topic.casefold()]}; use two queries")
+
+
+def _listed(names: list[str]) -> str:
+    more = f" and {len(names) - NAMES_SHOWN} more" if len(names) > NAMES_SHOWN else ""
+    return (", ".join(names[:NAMES_SHOWN]) or "(none)") + more

@@ -1,0 +1,373 @@
+"""Collects a topic's records for a query: the archive's files, and the log wherever these files lack records.
+
+The files are listed once, and the log is read from the end of that listing. So a file that is added meanwhile changes
+nothing: its records are read from the log.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections import Counter, deque
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+
+import msgspec
+
+from zbroker.archive.columns import ColumnType, Layout, declared_types
+from zbroker.archive.continuation import generations_before, generations_of, is_newer_than_archive
+from zbroker.archive.conversion import Converter
+from zbroker.archive.coverage import Gap, cover, lost_by_topic
+from zbroker.archive.files import DataFile
+from zbroker.archive.folders import TopicArchive, check_archive
+from zbroker.archive.gaps import FileGaps
+from zbroker.archive.live_partition import LivePartition
+from zbroker.archive.log_reader import PIECE_BYTES, LogReader
+from zbroker.archive.store import ArchiveError
+from zbroker.client.admin.batch_client import BatchClient
+from zbroker.client.admin.log_ends import Ends, take_ends
+from zbroker.client.admin.partition_history import PartitionHistory, find_topic
+from zbroker.client.expiry import is_retained
+from zbroker.client.periods import EARLIEST, Period
+from zbroker.client.records import Record, TopicPartition
+from zbroker.errors import Diverged, OffsetOutOfRange, TopicChanged, ZBrokerError
+from zbroker.formats.times import now_ms
+from zbroker.protocol import messages
+from zbroker.queries.corrections import corrected_layout
+from zbroker.queries.live_files import LiveFiles
+from zbroker.queries.periods import AskedPeriods
+
+SAMPLE_RECORDS = 100
+ATTEMPTS = 3
+"""How often a topic is read if its log changes under the query."""
+
+_LOG_CHANGES = (OffsetOutOfRange, Diverged, TopicChanged)
+
+OnProgress = Callable[[str, int, int | None], None]
+"""Gets a text, how much is done, and of how much if that is known."""
+
+
+@dataclass(frozen=True)
+class Selection:
+    """Which records a query sees.
+
+    Attributes:
+        since, until: timestamps in ms; `until` is not included.
+        all_versions: whether a compacted topic has all its records, or the newest of each key.
+        verify: whether all of the archive's files are checked first, and not only the parts that the query reads.
+    """
+
+    since: int | None = None
+    until: int | None = None
+    all_versions: bool = False
+    verify: bool = False
+
+    @property
+    def period(self) -> Period:
+        """The period from `since` to `until`."""
+        return Period.between(("time", self.since), ("time", self.until))
+
+
+@dataclass
+class TopicTable:
+    """A topic's records as files.
+
+    Attributes:
+        archived: the files in the archive.
+        live: the temporary files.
+        misfits: by column, those in the temporary files.
+        declared: the types in the topic's present schema.
+        corrections: those of the declared types that differ from the type of a column with misfits.
+        notes: what the user has to know about missing records, apart from the gaps.
+        gaps: those of the queried period.
+        lost: for a query of newest values, the archived records that the topic has lost, as partition, generation
+            and first offset.
+        unanswered: why the cluster did not answer, by partition.
+        is_live: whether the cluster answered for all partitions.
+        is_whole_in_log: whether the answer needs no archive.
+        partitions: how many the topic has; without the cluster, as far as the files show.
+    """
+
+    layout: Layout
+    compacted: bool = False
+    archived: list[DataFile] = field(default_factory=list)
+    live: list[str] = field(default_factory=list)
+    misfits: Counter[str] = field(default_factory=Counter)
+    declared: dict[str, ColumnType] = field(default_factory=dict)
+    corrections: dict[str, ColumnType] = field(default_factory=dict)
+    notes: list[str] = field(default_factory=list)
+    gaps: list[Gap] = field(default_factory=list)
+    lost: list[tuple[int, int, int]] = field(default_factory=list)
+    unanswered: dict[int, str] = field(default_factory=dict)
+    is_live: bool = False
+    is_whole_in_log: bool = False
+    partitions: int = 1
+
+
+class _ListingIsOld(Exception):
+    """Retention has passed the end of the listed files. The archive may have more files by now."""
+
+
+def describe_outage(place: str, cause: str) -> str:
+    """Returns the note about a topic or about partitions that did not answer."""
+    return f"only the archive answers for {place}, so the newest records are missing: {cause}"
+
+
+def load_tables(client: BatchClient, loaders: list[TableLoader], periods: list[AskedPeriods]) -> list[TopicTable]:
+    """Returns the tables of a query's topics as of one moment.
+
+    Args:
+        periods: for each loader, the timestamps that the query's `where` clause may select.
+    """
+
+    def load(*, is_last_attempt: bool) -> list[TopicTable]:
+        # Files that were listed after the ends were taken could have later records.
+        topics = [loader.prepare() for loader in loaders]
+        ends = take_ends(client, [topic for topic in topics if topic is not None])
+        pairs = zip(loaders, periods, strict=True)
+        return [loader.load(ends, where, is_last_attempt=is_last_attempt) for loader, where in pairs]
+
+    for _ in range(ATTEMPTS - 1):
+        with contextlib.suppress(_ListingIsOld, *_LOG_CHANGES):
+            return load(is_last_attempt=False)
+    return load(is_last_attempt=True)
+
+
+class TableLoader:
+    """Loads one topic.
+
+    Args:
+        client: None if the cluster does not have the topic.
+        archive: None without an archive.
+        folder: an empty folder for temporary files.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        client: BatchClient | None,
+        archive: TopicArchive | None,
+        selection: Selection,
+        folder: Path,
+        on_progress: OnProgress,
+    ) -> None:
+        self._name = name
+        self._client = client
+        self._archive = archive
+        self._selection = selection
+        self._folder = folder
+        self._on_progress = on_progress
+        self._topic: messages.Topic | None = None
+        self._partitions: dict[int, list[DataFile]] = {}
+        self._notes: list[str] = []
+
+    def prepare(self) -> messages.Topic | None:
+        """Lists the files. Returns the topic, if the cluster answers for it."""
+        self._topic = None
+        self._notes = []
+        try:
+            self._topic = None if self._client is None else find_topic(self._client, self._name)
+        except ZBrokerError as error:
+            self._fall_back(error)
+        if self._archive is not None:
+            self._partitions = self._archive.partitions()
+            check_archive(self._archive.store)  # a share that was lost just now looks like an archive without files
+        return self._topic
+
+    def load(self, ends: Ends, where: AskedPeriods, *, is_last_attempt: bool) -> TopicTable:
+        """Returns the topic's table, with the files that `prepare` has listed."""
+        try:
+            return self._load(self._topic, ends, where, is_last_attempt=is_last_attempt)
+        except ZBrokerError as error:
+            self._fall_back(error)
+            return self._load(None, ends, where, is_last_attempt=is_last_attempt)
+
+    def _fall_back(self, error: ZBrokerError) -> None:
+        """Notes that only the files answer."""
+        self._check_outage(error)
+        self._notes.append(describe_outage(self._name, str(error)))
+
+    def _check_outage(self, error: ZBrokerError) -> None:
+        """Raises an error unless it is an outage, and there is an archive."""
+        if self._archive is None or isinstance(error, _LOG_CHANGES) or not error.retriable:
+            raise error
+
+    def _load(
+        self, topic: messages.Topic | None, ends: Ends, where: AskedPeriods, *, is_last_attempt: bool
+    ) -> TopicTable:
+        partitions = self._partitions
+        table = TopicTable(self._archived_layout(has_files=bool(partitions)))
+        stored = [file for found in partitions.values() for file in found]
+        logs: dict[int, LivePartition] = {}
+        if topic is None:
+            last = max((found[-1] for found in partitions.values()), key=lambda file: file.day, default=None)
+            table.compacted = bool(last and self._archive and self._archive.footer(last).compacted)
+            table.partitions = max(partitions, default=0) + 1
+        else:
+            table.partitions = len(topic.partitions)
+            table.compacted = topic.settings["cleanup"] != "delete"
+            held = self._known_ends(topic, ends, table)
+            table.is_live = not table.unanswered
+            table.is_whole_in_log = self._is_whole_in_log(topic)
+            if table.is_whole_in_log:
+                partitions = {number: found for number, found in partitions.items() if number in table.unanswered}
+            logs = {number: self._open_log(topic, number, held[number], partitions.get(number, [])) for number in held}
+            if not is_last_attempt and self._is_listing_old(logs):
+                raise _ListingIsOld
+            self._read_log(topic, list(logs.values()), table)
+        table.notes += self._notes
+        for number, found in partitions.items():
+            assert self._archive is not None
+            self._archive.check_no_overlap(found)
+            table.archived += found
+            if table.compacted and not self._selection.all_versions:
+                table.lost += self._find_lost(found, logs.get(number), table.partitions)
+        for number in sorted({*partitions, *logs}):
+            table.gaps += self._find_gaps(partitions.get(number, []), logs.get(number), table, where)
+        if self._archive is not None and self._selection.verify:
+            for done, file in enumerate(stored):
+                self._on_progress(f"verifying {self._name}", done, len(stored))
+                self._archive.verify(file.name)
+        return table
+
+    def _archived_layout(self, *, has_files: bool) -> Layout:
+        layout = None if self._archive is None else self._archive.newest_layout()
+        if layout is None and has_files:
+            raise ArchiveError(f"the folder of {self._name} lacks its file 0_columns_….parquet; restore it")
+        return msgspec.structs.replace(layout or Layout(self._name), topic=self._name)
+
+    def _is_whole_in_log(self, topic: messages.Topic) -> bool:
+        """Returns whether the log alone has each key's newest value, and so the files can add only deleted keys."""
+        selection = self._selection
+        return topic.settings["cleanup"] == "compact" and not selection.all_versions and selection.until is None
+
+    def _known_ends(self, topic: messages.Topic, ends: Ends, table: TopicTable) -> dict[int, range]:
+        known = {}
+        for partition in range(len(topic.partitions)):
+            found = ends[TopicPartition(topic.name, partition)]
+            if isinstance(found, ZBrokerError):
+                self._check_outage(found)
+                table.unanswered[partition] = str(found)
+            else:
+                known[partition] = found
+        return known
+
+    def _open_log(self, topic: messages.Topic, partition: int, held: range, files: list[DataFile]) -> LivePartition:
+        assert self._client is not None
+        history = PartitionHistory(self._client, topic, partition)
+        period = self._selection.period
+        all_versions = self._selection.all_versions
+        return LivePartition(
+            self._client, history, held, self._archive, files, period=period, all_versions=all_versions
+        )
+
+    def _is_listing_old(self, logs: Mapping[int, LivePartition]) -> bool:
+        is_overtaken = any(
+            gap.reason == "not_archived" or gap.partition not in self._partitions
+            for log in logs.values()
+            for gap in log.gaps
+        )
+        return is_overtaken and self._archive is not None and self._archive.partitions() != self._partitions
+
+    def _find_lost(
+        self, files: list[DataFile], log: LivePartition | None, partitions: int
+    ) -> list[tuple[int, int, int]]:
+        """Returns a partition's part of `TopicTable.lost`."""
+        assert self._archive is not None
+        partition = files[0].partition
+        generations = generations_of(self._archive, files)
+        present = generations[-1] if log is None else log.generation
+        lost = lost_by_topic(generations, present if partition < partitions else None)
+        return [(partition, generation, first) for generation, first in lost.items()]
+
+    def _find_gaps(
+        self, files: list[DataFile], log: LivePartition | None, table: TopicTable, where: AskedPeriods
+    ) -> list[Gap]:
+        """Returns a partition's gaps in the queried period."""
+        selection = self._selection
+        finder = log or FileGaps(self._archive, files)
+        if log is None:
+            assert self._archive is not None
+            gaps = cover(files[0].partition, files, generations_before(None, self._archive, files), None).gaps
+            needs_versions = selection.all_versions or selection.until is not None
+        else:
+            gaps = log.gaps
+            needs_versions = log.needs_versions
+        if needs_versions:
+            gaps = [*finder.compacted(selection.period), *gaps]
+        period = selection.period
+        if table.compacted and not selection.all_versions:
+            return finder.of_period(gaps, period)
+        gaps = [gap._replace(reason="no_file") if self._is_missed_start(gap, log) else gap for gap in gaps]
+
+        def select(candidates: list[Gap], limit: Period) -> list[Gap]:
+            asked = Period(max(limit.since, period.since), min(limit.until, period.until))
+            if period.since == EARLIEST and log is not None and is_retained(log.history.topic, asked, now_ms()):
+                candidates = [gap for gap in candidates if gap.reason != "expired"]
+            return finder.of_period(candidates, asked)
+
+        found = select(gaps, where.own)
+        if where.own.since == EARLIEST:
+            for limit in where.mentioned:
+                found += select([gap for gap in gaps if gap.reason == "expired" and gap not in found], limit)
+        return found
+
+    def _is_missed_start(self, gap: Gap, log: LivePartition | None) -> bool:
+        """Returns whether a gap is the start of a partition that the archive should have had from its first record."""
+        if gap.reason != "expired" or self._archive is None:
+            return False
+        lineage = None if log is None else log.history.lineage
+        return is_newer_than_archive(self._archive, self._partitions, gap.partition, lineage)
+
+    def _read_log(self, topic: messages.Topic, logs: list[LivePartition], table: TopicTable) -> None:
+        histories = [log.history for log in logs]
+        ranges = [(log, offsets, generation) for log in logs for offsets, generation in log.reads]
+        table.notes += [note for log in logs for note in log.notes]
+
+        def add_columns(types: Mapping[str, ColumnType]) -> Layout:
+            table.layout = table.layout.extended(types)
+            return table.layout
+
+        declared = declared_types(topic.schema)
+        converter = Converter(table.layout, add_columns, declared, raw=True, schema=topic.schema)
+        total = sum(len(offsets) for _, offsets, _ in ranges)
+        done = 0
+        with contextlib.closing(LiveFiles(self._folder)) as live:
+            for log, offsets, generation in ranges:
+                for records in log.pieces(offsets, generation):
+                    for part in converter.tables(self._before_until(records), generation):
+                        live.add(part)
+                    self._on_progress(f"reading {self._name}", done + records[-1].offset - offsets.start, total)
+                done += len(offsets)
+        table.declared = declared
+        table.live = live.paths
+        table.misfits = converter.misfits
+        with_misfits = set(converter.misfits)
+        if self._selection.since is not None or self._selection.until is not None:
+            learner = Converter(table.layout, add_columns, declared, raw=False, schema=topic.schema)
+            self._learn_newest_fields(histories, learner)
+            with_misfits.update(learner.misfits)
+        add_columns(declared)  # so that a field without values is no error
+        # A column into which all values fit gives right answers, and programs rely on its type.
+        for column in corrected_layout(table.layout, declared).columns:
+            is_changed = column not in table.layout.columns
+            if is_changed and (column.name in with_misfits or self._has_archived_misfits(column.name)):
+                table.corrections[column.field] = column.type
+
+    def _has_archived_misfits(self, column: str) -> bool:
+        archive = self._archive
+        files = (file for found in self._partitions.values() for file in reversed(found) if file.has_misfits)
+        return archive is not None and any(column in archive.footer(file).misfits for file in files)
+
+    def _learn_newest_fields(self, histories: list[PartitionHistory], converter: Converter) -> None:
+        """Gives the fields of the newest records columns, so that a period without records is no error."""
+        assert self._client is not None
+        for history in histories:
+            first = max(history.start, history.end - SAMPLE_RECORDS)
+            reader = LogReader(self._client, history.topic, history.partition, first, lambda _damaged: None)
+            for records in reader.pieces(history.end, PIECE_BYTES):
+                deque(converter.tables(records, 0), maxlen=0)
+
+    def _before_until(self, records: list[Record]) -> list[Record]:
+        """Leaves out later records. An earlier record stays, because it can replace its key's record of the period."""
+        return Period.between(None, ("time", self._selection.until)).select(records)

@@ -1,0 +1,143 @@
+"""Shows a topic's files to DuckDB as one view."""
+
+from __future__ import annotations
+
+import glob
+
+import duckdb
+import pyarrow as pa
+
+from zbroker.archive.columns import FIRST_COLUMNS, LAST_COLUMNS
+from zbroker.archive.files import DataFile
+from zbroker.archive.folders import TopicFiles
+from zbroker.archive.locations import is_s3
+from zbroker.archive.seal import ALL_TIMES
+from zbroker.client.producer.partitioner import partition_of
+from zbroker.formats.times import now_ms
+from zbroker.protocol.timestamps import believable_times
+from zbroker.queries.checked_files import CheckedFiles
+from zbroker.queries.expressions import CLOCK_NAMES
+from zbroker.queries.statement import TablePath, identifier, literal
+from zbroker.queries.topic_table import Selection, TopicTable
+
+_SQL_TYPES = {
+    pa.string(): "varchar",
+    pa.binary(): "blob",
+    pa.bool_(): "boolean",
+    pa.int32(): "integer",
+    pa.int64(): "bigint",
+    pa.float64(): "double",
+    FIRST_COLUMNS["_timestamp"]: "timestamptz",
+    LAST_COLUMNS["_headers"]: "struct(name varchar, value blob)[]",
+}
+_KEY_BYTES = "coalesce(_raw_key, encode(_key))"
+_KEY = r"_key, case when regexp_matches(_raw_key::varchar, '\\x5Cx[89a-f][0-9a-f]') then _raw_key end"
+r"""Identifies a key. `_key` is the same for the byte 0xff and the text `\xff`, so such a text adds its bytes.
+
+Files have those bytes even with `--no-raw`. DuckDB's cast writes a backslash as `\x5C`.
+"""
+
+
+def select_records(
+    connection: duckdb.DuckDBPyConnection,
+    checked_files: CheckedFiles,
+    table: TopicTable,
+    archive: TopicFiles | None,
+    selection: Selection,
+    period: range,
+) -> str:
+    """Returns the query that gives a topic's rows. Rows whose timestamps are not in `period` may be left out."""
+    schema = table.layout.schema(raw=True)
+    parts = []
+    paths = [glob.escape(path) for path in table.live]
+    if archive is not None and table.archived:
+        if is_s3(archive.store.location):
+            parts.append(_select_from_bucket(connection, table, archive, schema))
+        else:
+            needed = _needed_files(table, archive, selection, period)
+            paths = [checked_files.add(archive, file.name) for file in needed] + paths
+    if paths:
+        parts.append(_select_from_files(paths, schema))
+    rows = " union all ".join(parts) or _select_nothing(schema)
+    if selection.until is not None:
+        rows = f"select * from ({rows}) where _timestamp < {_time(selection.until)}"
+    if table.compacted and not selection.all_versions:
+        rows = _newest_of_each_key(connection, rows, table)
+    if selection.since is not None:
+        rows = f"select * from ({rows}) where _timestamp >= {_time(selection.since)}"
+    return rows
+
+
+def create_view(connection: duckdb.DuckDBPyConnection, path: TablePath, rows: str) -> None:
+    """Gives rows the name by which a query asks for them."""
+    names = [identifier(part) for part in path]
+    for depth in range(1, len(names)):
+        connection.execute(f"create schema if not exists {'.'.join(names[:depth])}")
+    connection.execute(f"create or replace view {'.'.join(names)} as {rows}")
+
+
+def _needed_files(table: TopicTable, archive: TopicFiles, selection: Selection, period: range) -> list[DataFile]:
+    if table.compacted and not selection.all_versions:  # a record of any time may replace a record of the period
+        return table.archived
+    if any(column.name.casefold() in CLOCK_NAMES for column in table.layout.columns):
+        period = ALL_TIMES  # the query may mean that field, and not the clock
+    if selection.since is not None:
+        period = range(max(period.start, selection.since), period.stop)
+    if selection.until is not None:
+        period = range(period.start, min(period.stop, selection.until))
+    if period == ALL_TIMES:
+        return table.archived
+    return [file for file in table.archived if archive.may_have(file, period)]
+
+
+def _select_from_files(paths: list[str], schema: pa.Schema) -> str:
+    # With a schema, DuckDB need not open all files first, as it does for `union_by_name`.
+    files = ", ".join(map(literal, paths))
+    columns = ", ".join(
+        f"{literal(one.name)}: {{name: {literal(one.name)}, type: '{_SQL_TYPES[one.type]}', default_value: null}}"
+        for one in schema
+    )
+    return f"select * from read_parquet([{files}], schema = map {{{columns}}}, hive_partitioning = false)"
+
+
+def _select_from_bucket(
+    connection: duckdb.DuckDBPyConnection, table: TopicTable, archive: TopicFiles, schema: pa.Schema
+) -> str:
+    """DuckDB would have to download an extension for S3, so pyarrow reads the files."""
+    import pyarrow.dataset
+
+    name = f"archive of {table.layout.topic}"
+    paths = [archive.store.full_path(archive.path(file.name)) for file in table.archived]
+    options = pyarrow.dataset.ParquetFragmentScanOptions(page_checksum_verification=True)
+    file_format = pyarrow.dataset.ParquetFileFormat(default_fragment_scan_options=options)
+    connection.register(name, pyarrow.dataset.dataset(paths, schema, file_format, archive.store.filesystem))
+    return f"select * from {identifier(name)}"
+
+
+def _select_nothing(schema: pa.Schema) -> str:
+    columns = ", ".join(f"null::{_SQL_TYPES[one.type]} as {identifier(one.name)}" for one in schema)
+    return f"select {columns} where false"
+
+
+def _newest_of_each_key(connection: duckdb.DuckDBPyConnection, rows: str, table: TopicTable) -> str:
+    """Returns the query for each key's newest value.
+
+    A key that has moved because partitions were added has a record in two partitions. Their times decide, unless a
+    time is not believable. Then the key's present partition decides, as for the last values of `zbroker web`.
+    """
+    in_partition = f"partition by _partition, {_KEY} order by _generation desc, _offset desc"
+    rows = f"select * from ({rows}) qualify row_number() over ({in_partition}) = 1"
+    times = believable_times(now_ms())
+    is_believable = f"(_timestamp >= {_time(times.start)} and _timestamp < {_time(times.stop)})"
+    order = f"{is_believable} desc, _timestamp desc, _partition desc"
+    doubtful = f"select first({_KEY_BYTES}) from ({rows}) where _key is not null group by {_KEY}"
+    doubtful += f" having count(*) > 1 and not bool_and({is_believable})"
+    if table.partitions > 1 and (keys := connection.execute(doubtful).fetchall()):
+        places = ", ".join(literal(f"{partition_of(key, table.partitions)} {key.hex().upper()}") for (key,) in keys)
+        order = f"concat(_partition, ' ', hex({_KEY_BYTES})) in ({places}) desc, {order}"
+    in_topic = f"partition by {_KEY} order by {order}"
+    return f"select * from ({rows}) qualify row_number() over ({in_topic}) = 1 and not _tombstone"
+
+
+def _time(timestamp: int) -> str:
+    return f"make_timestamptz({timestamp * 1000}::bigint)"
