@@ -117,7 +117,7 @@ def test_records_that_retention_took_first_are_reported(archive, topic, admin, c
     admin.delete_records(topic, 0, 5)
     assert archive.numbers() == [0, 1, 2, 5, 6, 7, 8]
     assert f"offsets 3 to 4 of {topic}/0 were deleted before they were archived" in caplog.text
-    assert f"2 records of {topic}/0 were deleted before the bridge read them" in archive.catch_up(status=1)
+    assert f"offsets 3 to 4 of {topic}/0 were deleted before the bridge read them" in archive.catch_up(status=1)
     assert archive.catch_up() == ""
     assert archive.numbers() == [0, 1, 2, 5, 6, 7, 8]
     assert f"the archive lacks 2 offsets of {topic}/0, the first at 3" in caplog.text

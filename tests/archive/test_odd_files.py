@@ -101,7 +101,7 @@ def test_queries_report_records_that_were_damaged_in_the_log(archive, topic, adm
 
     with monkeypatch.context() as patch:
         patch.setattr(BatchClient, "read", read_around_damage)
-        assert f"offsets {damaged} to {damaged} of {topic}/0 are damaged" in archive.catch_up(status=1)
+        assert f"offsets {damaged} to {damaged} of {topic}/0 cannot be read" in archive.catch_up(status=1)
         archive.record(6, 7)
         run(*archive.arguments, "--until-end")
     assert archive.numbers() == list(range(7))  # the log is readable again

@@ -222,7 +222,7 @@ def test_records_that_expired_between_two_runs_are_a_hole(cluster: Cluster, save
     run(cluster, saved)
     cluster.start, cluster.end = 8, 10
     report = run(cluster, saved)
-    assert report.notes == ["offsets 5 to 7 of t/0 were removed in the cluster before they were saved"]
+    assert report.notes == ["offsets 5 to 7 of t/0 were deleted before they were saved"]
     assert values(saved) == [batch(offset) for offset in (0, 1, 2, 3, 4, 8, 9)]
     assert [name.rpartition("/")[2] for name in files(saved)] == [f"{0:020}.log", f"{8:020}.log"]
     assert report.removed_bytes > 0
@@ -245,7 +245,7 @@ def test_records_that_were_deleted_up_to_the_middle_of_a_batch_are_no_other_hist
         return FetchedBatches(memoryview(several), 3, 9, 1, 1, 9, 7, 0)
 
     cluster.read = read  # type: ignore[method-assign]
-    assert run(cluster, saved).notes == ["offsets 5 to 6 of t/0 were removed in the cluster before they were saved"]
+    assert run(cluster, saved).notes == ["offsets 5 to 6 of t/0 were deleted before they were saved"]
     assert values(saved) == [*(batch(offset) for offset in range(5)), bytes(several)]
 
 
@@ -255,7 +255,7 @@ def test_what_cannot_be_read_is_told_and_the_rest_is_saved(saved: Path) -> None:
     cluster.errors[1, 1] = [ServersUnreachable("nobody leads it")]
     report = run(cluster, saved)
     assert sorted(report.problems) == [
-        "offsets 2 to 3 of t/0 were not saved: bad disk",
+        "offsets 2 to 3 of t/0 cannot be read, and were not saved: bad disk",
         "partition t/1 was not saved to its end: nobody leads it",
     ]
     assert [len(values(saved, number)) for number in range(3)] == [3, 1, 5]

@@ -48,7 +48,7 @@ def test_the_sink_decides_where_to_go_on_and_deleted_records_are_counted(servers
     admin.delete_records(topic, 0, 12)
     status, said = run(*command, f"{topic}-2")
     assert status == 1
-    assert f"7 records of {topic}/0 were deleted before the bridge read them (offsets 5 to 11)" in said
+    assert f"offsets 5 to 11 of {topic}/0 were deleted before the bridge read them" in said
     assert said.endswith("8 messages, 7 dropped\n")
     assert values(servers, f"{topic}.copy") == numbers(0, 5) + numbers(12, 20)
 

@@ -144,7 +144,7 @@ def test_a_malformed_batch_is_named_and_fails_an_export(
     store_undecodable(servers, topic, timestamp=0)
     fill(producer, topic, range(2, 3))
     with visitor.records(topic) as events:
-        assert "offsets 1 to 1 are damaged" in events.next("note")
+        assert "offsets 1 to 1 cannot be read (the records at offsets 1 to 1 are malformed" in events.next("note")
         assert values(events.page()) == [2, 0]
     with pytest.raises(http.client.IncompleteRead):
         visitor.get("export", name=topic)

@@ -166,7 +166,7 @@ class MqttSource(Writer):
 COUNTS_DELETED = Outcome(
     "The bridge reports which records retention has deleted, and continues with the remaining records.",
     lost=(Round.EARLY,),
-    says="4 records of .* were deleted before the bridge read them",
+    says=r"were deleted before the bridge read them \(4 records\)",
 )
 IS_AHEAD = Outcome(
     "The destination keeps the records that the source topic has lost. The bridge continues with the new records, "

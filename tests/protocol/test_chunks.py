@@ -12,8 +12,8 @@ from zbroker.errors import (
     UnsupportedAttribute,
 )
 from zbroker.protocol.batch import encode_batch, finish_batch, read_header, stamp
-from zbroker.protocol.chunks import HEADERS_MAX, READ_ATTEMPTS, SLICE_BYTES, Batch, ChunkReader, joined, offset_behind
-from zbroker.protocol.unreadable import unreadable_offsets
+from zbroker.protocol.chunks import HEADERS_MAX, READ_ATTEMPTS, SLICE_BYTES, Batch, ChunkReader, joined
+from zbroker.protocol.unreadable import find_gap, unreadable_offsets
 
 
 def batch_at(offset):
@@ -38,8 +38,8 @@ def test_a_damaged_chunk_is_fetched_again_but_not_for_ever():
 
 def test_reading_goes_on_only_further_on():
     deleted = OffsetOutOfRange("", start=5, end=9)
-    assert [offset_behind(deleted, 2), offset_behind(deleted, 12)] == [5, None]
-    assert [offset_behind(DataDamaged("", next=7), 2), offset_behind(DataDamaged(""), 2)] == [7, None]
+    assert [find_gap(deleted, 2), find_gap(deleted, 12)] == [("deleted", range(2, 5)), None]
+    assert [find_gap(DataDamaged("", next=7), 2), find_gap(DataDamaged(""), 2)] == [("damaged", range(2, 7)), None]
 
 
 def batch_of(records):
@@ -61,7 +61,7 @@ def test_a_record_with_too_many_headers_is_refused_before_it_is_decoded():
     assert len(list(batch_of([(0, None, None, (("", None),) * HEADERS_MAX)]).slices(0))) == 1
     with pytest.raises(InvalidRecord, match="50,001 headers") as refused:
         list(batch_of([(0, None, None, (("", None),) * (HEADERS_MAX + 1))]).slices(0))
-    assert offset_behind(refused.value, 10) == 11
+    assert find_gap(refused.value, 10).offsets.stop == 11
 
 
 @pytest.mark.parametrize("start", [b"\x91\xc0", b"\x91\xc1", b"\x91" * 5000, b"\x91\xc6\xff\xff\xff\xff"], ids=len)

@@ -30,7 +30,7 @@ from zbroker.client.held_back import open_transaction
 from zbroker.errors import DataDamaged, Diverged, LimitReached, NotReady, OffsetOutOfRange
 from zbroker.protocol import messages
 from zbroker.protocol.batch import read_header
-from zbroker.protocol.chunks import offset_behind
+from zbroker.protocol.unreadable import LogGap, find_gap
 from zbroker.units import parse_duration
 
 CHUNK = 4 << 20
@@ -192,15 +192,17 @@ class PartitionCopier:
         try:
             return self._client.read(topic, copy.partition, offset, copy.epoch, size=CHUNK)
         except OffsetOutOfRange as error:
-            if (following := offset_behind(error, offset)) is None:
+            if (gap := find_gap(error, offset)) is None:
                 raise _HistoryReplaced(f"its log ends before offset {offset}") from None
+            following = gap.offsets.stop
             self._on_removed(name, copy, following)
         except Diverged:
             raise _HistoryReplaced(f"those before offset {offset} are of another history") from None
         except DataDamaged as error:
-            if (following := offset_behind(error, offset)) is None:
+            if (gap := find_gap(error, offset)) is None:
                 raise
-            self._report.problems.append(f"offsets {offset} to {following - 1} of {name} were not saved: {error}")
+            following = gap.offsets.stop
+            self._report.problems.append(f"{gap.describe(name)}, and were not saved: {error}")
         except LimitReached as error:
             # The disk has failed to read for the whole timeout. It may be dying, so the later records are saved.
             first, following = error.details.get("unreadable", (0, 0))
@@ -216,10 +218,8 @@ class PartitionCopier:
     def _on_removed(self, name: str, copy: SavedPartition, following: int, /) -> None:
         """The cluster has removed the records from the copy's end to an offset."""
         if copy.files:
-            self._report.notes.append(
-                f"offsets {copy.end_offset} to {following - 1} of {name} were removed in the cluster before they were "
-                "saved"
-            )
+            gap = LogGap("deleted", range(copy.end_offset, following))
+            self._report.notes.append(f"{gap.describe(name)} before they were saved")
         else:
             copy.start_offset = copy.log_start = following
 

@@ -14,6 +14,7 @@ from time import monotonic
 from typing import Any
 
 from zbroker import Admin, Consumer, Record, TopicPartition
+from zbroker._util.text import format_count
 from zbroker.bridge.client_links import disconnects
 from zbroker.bridge.delivered_positions import DeliveredPositions
 from zbroker.bridge.endpoint import TICK_S, Away, BridgeError, BridgeRun, PositionsMoved, Sink, Stopped
@@ -34,7 +35,7 @@ from zbroker.errors import (
     TopicChanged,
     ZBrokerError,
 )
-from zbroker.protocol.unreadable import describe_unreadable
+from zbroker.protocol.unreadable import LogGap, describe_unreadable, find_gap
 
 POLL_RECORDS = 5000
 COMMIT_INTERVAL_S = 1.0
@@ -92,16 +93,12 @@ def membership(settings: BridgeSettings) -> dict[str, Any]:
     }
 
 
-def report_deleted(job: BridgeRun, topic: str, partition: int, offset: int, start: int) -> None:
-    """Counts the records from an offset to the log start offset as dropped, and warns."""
-    job.dropped += start - offset
-    lost = (
-        f"{start - offset} records of {topic}/{partition} were deleted before the bridge read them "
-        f"(offsets {offset} to {start - 1})"
-    )
-    if start - offset == 1:
-        lost = f"the record at offset {offset} of {topic}/{partition} was deleted before the bridge read it"
-    job.warn(f"{lost}; a longer `retention` outlasts a longer outage")
+def report_deleted(job: BridgeRun, tp: TopicPartition, offsets: range) -> None:
+    """Counts deleted records as dropped, and warns."""
+    job.dropped += len(offsets)
+    deleted = LogGap("deleted", offsets).describe(f"{tp.topic}/{tp.partition}")
+    count = format_count(len(offsets), "record")
+    job.warn(f"{deleted} before the bridge read them ({count}); a longer `retention` outlasts a longer outage")
 
 
 def poll_readable(job: BridgeRun, consumer: Consumer, timeout: float) -> list[Record]:
@@ -340,21 +337,20 @@ class TopicReader:
         self._place_again([tp])
 
     def _skip_deleted(self, error: OffsetOutOfRange) -> None:
-        topic, partition, offset, start = (
-            error.details.get(name) for name in ("topic", "partition", "offset", "start")
-        )
-        if not (isinstance(topic, str) and isinstance(partition, int) and isinstance(offset, int)):
+        details = error.details
+        if not details.keys() >= {"topic", "partition", "offset"}:
             raise error
-        if not isinstance(start, int) or offset >= start:
-            if (topic, partition) in self._placed:  # the source has lost records since
-                self._place_again([TopicPartition(topic, partition)])
-                return
+        tp = TopicPartition(details["topic"], details["partition"])
+        if gap := find_gap(error, details["offset"]):
+            report_deleted(self._job, tp, gap.offsets)
+            self._steer(self._consumer.seek, tp, gap.offsets.stop)
+        elif tp in self._placed:  # the source has lost records since
+            self._place_again([tp])
+        else:
             raise BridgeError(
-                f"the bridge should continue at offset {offset} of {topic}/{partition}, which ends at "
-                f"{error.details.get('end')}; choose an earlier --from, or a new sink if the topic has lost records"
+                f"the bridge should continue at offset {details['offset']} of {tp.topic}/{tp.partition}, which ends at "
+                f"{details.get('end')}; choose an earlier --from, or a new sink if the topic has lost records"
             )
-        report_deleted(self._job, topic, partition, offset, start)
-        self._steer(self._consumer.seek, TopicPartition(topic, partition), start)
 
     # Partitions ---
 

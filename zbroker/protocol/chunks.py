@@ -8,7 +8,7 @@ from typing import Any, NamedTuple, TypeVar
 import msgpack
 import msgspec
 
-from zbroker.errors import CorruptBatch, InvalidBatch, OffsetOutOfRange, ZBrokerError
+from zbroker.errors import CorruptBatch, InvalidBatch
 from zbroker.protocol.batch import (
     DECODE_ERRORS,
     BatchHeader,
@@ -24,7 +24,6 @@ from zbroker.protocol.batch import (
 )
 from zbroker.protocol.messages import FetchReply
 from zbroker.protocol.strings import decode_with_strings
-from zbroker.protocol.unreadable import unreadable_offsets
 
 READ_ATTEMPTS = 3
 """How often batches that arrive damaged are fetched before the node's copy counts as damaged."""
@@ -175,12 +174,3 @@ def complete_end(end: int, offset: int, reply: FetchReply, headers: Iterable[Bat
     if covered_to < min(end, reply.next_offset):
         return reply.compacted_below
     return end
-
-
-def offset_behind(error: ZBrokerError, offset: int) -> int | None:
-    """Where reading goes on behind the deleted or damaged offsets that an error names; None if it names none."""
-    if isinstance(error, OffsetOutOfRange):
-        start = int(error.details.get("start", -1))
-        return start if start > offset else None
-    unreadable = unreadable_offsets(error, offset)
-    return None if unreadable is None else unreadable.stop

@@ -1,8 +1,39 @@
-"""Decides for all readers which errors mean that records can never be read, and which offsets those are."""
+"""Decides for all readers which errors mean a gap in a log, which offsets the gap has, and how it is described.
+
+A reader only chooses whether to stop at a gap.
+"""
 
 from __future__ import annotations
 
-from zbroker.errors import DataDamaged, InvalidRecord, ZBrokerError
+from typing import Literal, NamedTuple
+
+from zbroker.errors import DataDamaged, InvalidRecord, OffsetOutOfRange, ZBrokerError
+
+
+class LogGap(NamedTuple):
+    """Offsets whose records can never be read. Reading can go on at `offsets.stop`."""
+
+    reason: Literal["deleted", "damaged"]
+    offsets: range
+
+    def describe(self, place: str = "") -> str:
+        """Returns the beginning of a message, to which a reader adds the consequence.
+
+        >>> LogGap("deleted", range(3, 5)).describe("readings/0")
+        'offsets 3 to 4 of readings/0 were deleted'
+        """
+        offsets = f"offsets {self.offsets.start} to {self.offsets.stop - 1}"
+        subject = f"{offsets} of {place}" if place else offsets
+        return f"{subject} were deleted" if self.reason == "deleted" else f"{subject} cannot be read"
+
+
+def find_gap(error: ZBrokerError, position: int) -> LogGap | None:
+    """Returns the gap that begins at a reader's next offset; None for other errors, as when the log ends earlier."""
+    if isinstance(error, OffsetOutOfRange):
+        deleted = range(position, error.details.get("start", 0))
+        return LogGap("deleted", deleted) if deleted else None
+    damaged = unreadable_offsets(error, position)
+    return None if damaged is None else LogGap("damaged", damaged)
 
 
 def unreadable_offsets(error: ZBrokerError, position: int | None = None) -> range | None:
@@ -24,4 +55,4 @@ def unreadable_offsets(error: ZBrokerError, position: int | None = None) -> rang
 
 def describe_unreadable(topic: str, partition: int, offsets: range) -> str:
     """Returns the beginning of a message about unreadable records."""
-    return f"offsets {offsets.start} to {offsets.stop - 1} of {topic}/{partition} cannot be read"
+    return LogGap("damaged", offsets).describe(f"{topic}/{partition}")

@@ -15,7 +15,8 @@ from zbroker.client.records import Record, TopicPartition
 from zbroker.errors import DataDamaged, InvalidRecord, OffsetOutOfRange, ZBrokerError
 from zbroker.protocol import messages
 from zbroker.protocol.batch import PayloadRecord
-from zbroker.protocol.chunks import SLICE_BYTES, Batch, offset_behind
+from zbroker.protocol.chunks import SLICE_BYTES, Batch
+from zbroker.protocol.unreadable import find_gap
 from zbroker.security.keys import KeyFile
 from zbroker.serving.chunk import Chunk
 
@@ -96,13 +97,11 @@ class FetchingClient(AsyncAdmin, Fetcher):
 
 
 def _gap(error: ZBrokerError, partition: int, offset: int) -> Chunk:
-    """The offsets that an error names. Raises it if it names none."""
-    if (following := offset_behind(error, offset)) is None:
+    """Returns an empty chunk that describes an error's gap. Raises the error if it means no gap."""
+    if (gap := find_gap(error, offset)) is None:
         raise error
-    why = "were deleted" if isinstance(error, OffsetOutOfRange) else "are damaged, and cannot be read"
-    if isinstance(error, InvalidRecord):
-        why += f" ({error})"
-    return Chunk([], following, following, 0, f"partition {partition}: offsets {offset} to {following - 1} {why}")
+    cause = {DataDamaged: ", because they are damaged", InvalidRecord: f" ({error})"}.get(type(error), "")
+    return Chunk([], gap.offsets.stop, gap.offsets.stop, 0, f"partition {partition}: {gap.describe()}{cause}")
 
 
 def _decode(place: TopicPartition, batches: list[Batch], offset: int, reply: messages.FetchReply) -> Chunk:

@@ -41,6 +41,7 @@ from zbroker.client.lineage import Lineage
 from zbroker.client.positions import Position
 from zbroker.errors import UnknownGroup
 from zbroker.formats.times import now_ms
+from zbroker.protocol.unreadable import describe_unreadable
 
 CLOCK_TOLERANCE_S = 60.0
 COLUMN_WARNING_S = 3600.0
@@ -237,7 +238,7 @@ class PartitionArchiver:
     def _report_deleted(self, found: list[DataFile], first: int, start: int) -> None:
         """Reports the records between the files and the log, but not those that were reported before."""
         if deleted := deleted_behind(first, start, self._known_offset()):
-            report_deleted(self._job, *self._tp, deleted.start, deleted.stop)
+            report_deleted(self._job, self._tp, deleted)
             self._mark_lost(found, self._topic_id, deleted.stop)
 
     def _mark_lost(self, found: list[DataFile], topic_id: str, end: int) -> None:
@@ -320,7 +321,7 @@ class PartitionArchiver:
             self._job.warn_seldom(f"{layout.topic} {name}", describe_misfits(layout, name, count), COLUMN_WARNING_S)
 
     def _report_damage(self, offsets: range) -> None:
-        warning = f"offsets {offsets.start} to {offsets.stop - 1} of {self._place} are damaged, and are not archived"
+        warning = f"{describe_unreadable(*self._tp, offsets)}, and are not archived"
         if warning not in self._warnings:
             # No file covers an unreadable tail, so every run meets it again.
             counted_end = self._committed_offset() or 0

@@ -17,9 +17,9 @@ from zbroker.client.records import Record, TopicPartition
 from zbroker.errors import CorruptBatch, DataDamaged, InvalidRecord, NotReady, OffsetOutOfRange
 from zbroker.protocol import messages
 from zbroker.protocol.batch import APPEND_TIME, iter_batches
-from zbroker.protocol.chunks import Batch, offset_behind
+from zbroker.protocol.chunks import Batch
 from zbroker.protocol.timestamps import TIMESTAMP_MAX
-from zbroker.protocol.unreadable import unreadable_offsets
+from zbroker.protocol.unreadable import find_gap, unreadable_offsets
 
 FETCH_BYTES = 256 << 10
 STEP_BACK_MAX = 8192
@@ -118,9 +118,9 @@ class PartitionHistory:
             for at, header in iter_batches(fetched.batches):
                 self._decode(Batch(fetched.batches, at, header), first)
         except OffsetOutOfRange as error:
-            if (start := offset_behind(error, first)) is None:
+            if (gap := find_gap(error, first)) is None:
                 raise NotReady(f"{self.topic.name}/{self.partition} has just lost records") from None
-            self.start = start
+            self.start = gap.offsets.stop
             return
         except (DataDamaged, CorruptBatch, InvalidRecord) as error:
             unreadable = unreadable_offsets(error)
@@ -130,7 +130,7 @@ class PartitionHistory:
                 return
             self._records = {}
             self._is_readable = False
-            self._fetched = range(first, offset_behind(error, first) or first + 1)
+            self._fetched = unreadable_offsets(error, first) or range(first, first + 1)
             return
         if fetched.next_offset <= first:
             raise NotReady(f"offset {first} of {self.topic.name}/{self.partition} is behind an open transaction")

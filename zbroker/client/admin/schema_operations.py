@@ -16,8 +16,8 @@ from zbroker.client.logger import log
 from zbroker.client.records import Record, SchemaCheck, SchemaMisfit
 from zbroker.errors import InvalidSchema, OffsetOutOfRange, ZBrokerError
 from zbroker.protocol import messages
-from zbroker.protocol.chunks import offset_behind
 from zbroker.protocol.messages import SchemaEncoding, SchemaMode, TopicSchema
+from zbroker.protocol.unreadable import find_gap
 from zbroker.schemas import inference
 from zbroker.schemas.checker import VALUE_BYTES_MAX, checker_of, parse_document
 from zbroker.schemas.encodings import has_packed_numbers
@@ -161,7 +161,7 @@ def _read(topic: messages.Topic, partition: int, offset: int, end: int) -> Opera
         try:
             reply, batches = yield from fetch_batches(message)
         except OffsetOutOfRange as error:  # retention has just deleted records
-            offset = offset_behind(error, offset) or end
+            offset = gap.offsets.stop if (gap := find_gap(error, offset)) else end
             continue
         for batch in batches:
             records += (_cut(one) for one in records_of(batch, topic.name, partition, offset) if one.offset < end)

@@ -18,7 +18,7 @@ from zbroker.errors import AppFailed, Diverged, InvalidRecord, OffsetOutOfRange,
 from zbroker.protocol.batch import APPEND_TIME, PayloadRecord
 from zbroker.protocol.chunks import Batch, complete_end
 from zbroker.protocol.timestamps import LIKELY_SECONDS, TIMESTAMP_MAX
-from zbroker.protocol.unreadable import unreadable_offsets
+from zbroker.protocol.unreadable import find_gap
 from zbroker.schemas.encodings import check_encoding, contradicts
 from zbroker.streams.codec import unpack
 from zbroker.streams.events import NO_TIME, Events, Origin
@@ -109,9 +109,10 @@ class Input:
                 raise
             except ZBrokerError as error:
                 await scheduler.until(lambda: self.position.offset == self.fetched)
-                if skips_deleted and isinstance(error, OffsetOutOfRange) and self.fetched < error.details["start"]:
-                    scheduler.host.warn(f"{error}; going on at offset {error.details['start']}")
-                    self.fetched, self._fetched_epoch = error.details["start"], -1
+                gap = find_gap(error, self.fetched)
+                if skips_deleted and gap is not None and gap.reason == "deleted":
+                    scheduler.host.warn(f"{gap.describe(self.partition.name)}; going on at offset {gap.offsets.stop}")
+                    self.fetched, self._fetched_epoch = gap.offsets.stop, -1
                 else:
                     self._fail(error)
 
@@ -151,12 +152,12 @@ class Input:
             scheduler.host.warn(f"waiting for {open_transaction(partition.topic.name, partition.number, self.fetched)}")
 
     def _fail(self, error: ZBrokerError) -> None:
-        details, advice = error.details, ""
-        resume = details.get("end") if isinstance(error, Diverged | OffsetOutOfRange) else None
-        if unreadable := unreadable_offsets(error, self.fetched):
-            resume = unreadable.stop
-        if isinstance(error, OffsetOutOfRange) and self.fetched < details["start"]:
-            resume, advice = details["start"], '; with on_out_of_range="earliest" an app passes over deleted records'
+        advice = ""
+        resume = error.details.get("end") if isinstance(error, Diverged | OffsetOutOfRange) else None
+        if gap := find_gap(error, self.fetched):
+            resume = gap.offsets.stop
+            if gap.reason == "deleted":
+                advice = '; with on_out_of_range="earliest" an app passes over deleted records'
         skip = None if resume is None else Skip("input", self.name, resume)
         self.error = failure(f"{self.partition.name} cannot be read: {error}{advice}", skip)
 
