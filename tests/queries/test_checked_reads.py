@@ -16,12 +16,14 @@ from zbroker.archive.file_writer import write_file
 from zbroker.archive.folders import TopicFiles, open_store
 from zbroker.archive.store import ArchiveError
 from zbroker.cli.root import cli
+from zbroker.client.periods import ALWAYS, LATEST, Period
 from zbroker.queries.checked_files import CheckedFiles
 from zbroker.queries.expressions import Expressions
-from zbroker.queries.periods import DAY_MS, period_of
+from zbroker.queries.scope import Scope
 from zbroker.queries.statement import syntax_nodes
 
 MARCH_3 = 1_772_496_000_000
+DAY_MS = 86_400_000
 
 
 def test_every_byte_of_a_file_is_covered(monkeypatch):
@@ -104,19 +106,37 @@ def test_leaving_out_files_changes_no_result(zone, archive, topic):
     for where in ("_timestamp::date = '2026-03-03'", "'2026-03-04' < _timestamp", "_timestamp < '2020-01-01'"):
         sql = f"select _offset from T where {where} order by 1"
         assert archive.query(sql, time_zone=zone) == archive.query(sql, time_zone=zone, archive="")
+        joined = f"select _offset, range from T, range(2) where {where} order by all"
+        assert archive.query(joined, time_zone=zone) == archive.query(joined, time_zone=zone, archive="")
 
 
 def period(sql):
     with duckdb.connect() as connection:
-        return period_of(syntax_nodes(connection, sql))
+        connection.execute("set TimeZone = 'UTC'")
+        return Scope(syntax_nodes(connection, sql), "t", Expressions(connection), is_fetched_now=True).file_period
 
 
-def test_only_conditions_that_limit_the_whole_query_give_a_period():
+def test_only_conditions_that_limit_all_of_a_topics_rows_give_a_period():
     day = "_timestamp::date = '2026-03-03'"
-    days = range(MARCH_3 - 2 * DAY_MS, MARCH_3 + 3 * DAY_MS)
-    assert period(f"select avg(v) from t where v > 0 and {day}") == days
-    assert period("from t where _timestamp between date '2026-03-03' and '2026-03-03 12:00+01'") == days
+    days = Period(MARCH_3 - 2 * DAY_MS, MARCH_3 + 3 * DAY_MS)
     for sql in (
+        f"select avg(v) from t where v > 0 and {day}",
+        "from t where _timestamp between date '2026-03-03' and '2026-03-04 00:59:59.999+01'",
+        f"from t asof join u using (_timestamp) where {day}",
+        f"from u join t x on true where x.{day}",
+        f"from u union all from t where {day}",
+    ):
+        assert period(sql) == days, sql
+    assert period("from t where _timestamp >= '2026-03-03'::date - 100") == Period(MARCH_3 - 102 * DAY_MS, LATEST)
+    assert period("from t where _timestamp > '2026-03-03 (BC)'").since < 0
+    for sql in (
+        f"from u asof join t using (_timestamp) where {day}",
+        f"from u left join t on true where t.{day}",
+        f"from t, u where u.{day}",
+        f"from t, u join v using (_timestamp) where {day}",
+        f"from t, main.t u where t.{day}",
+        f"from u where {day} union all from t",
+        "from t, u x(current_date) where t._timestamp > current_date",
         f"from t where v > 0 or {day}",
         f"from t where not {day}",
         f"from t where {day} and v > (select avg(v) from t)",
@@ -124,20 +144,18 @@ def test_only_conditions_that_limit_the_whole_query_give_a_period():
         f"from t x(_timestamp) where {day}",
         f"from (select lag(_timestamp) over () as _timestamp from t) where {day}",
         f"from t where {day} using sample 5",
-        "from t where _timestamp > '2026-03-03 (BC)'",
         "from t where _timestamp::varchar > '2026-03-03'",
-        "from t where _timestamp > '2026-03-03'::date - 100",
     ):
-        assert period(sql) == seal.ALL_TIMES, sql
+        assert period(sql) == ALWAYS, sql
 
 
 def test_parameters_and_the_clock_give_a_period():
     with duckdb.connect() as connection:
         connection.execute("set TimeZone = 'UTC'; begin")  # a transaction stops the clock
 
-        def computed(where, parameters=None, **options):
+        def computed(where, parameters=None, *, is_fetched_now=False):
             nodes = syntax_nodes(connection, f"from t where {where}")
-            return period_of(nodes, Expressions(connection, parameters), **options)
+            return Scope(nodes, "t", Expressions(connection, parameters), is_fetched_now=is_fetched_now).file_period
 
         march_3 = computed("_timestamp::date = '2026-03-03'")
         assert computed("v > ? and _timestamp::date = ?", [1, "2026-03-03"]) == march_3
@@ -146,10 +164,11 @@ def test_parameters_and_the_clock_give_a_period():
         expected = computed(f"_timestamp::date = '{day}'")
         assert computed("_timestamp::date = ?", [day]) == expected
         for limit in ("current_date - 6", "now() - interval 6 day", "date_trunc('day', today()) - interval '6 days'"):
-            assert computed(f"_timestamp = {limit}", is_fetched_now=True) == expected
-            assert computed(f"_timestamp = {limit}") == range(expected.start, seal.ALL_TIMES.stop)
+            assert computed(f"_timestamp::date = {limit}", is_fetched_now=True) == expected
+            assert computed(f"_timestamp::date = {limit}") == Period(expected.since, LATEST)
+        connection.execute("commit")  # an expression that fails would abort the transaction
         for limit in ("current_date - v", "to_timestamp(random() * 1e9)", "null", "'-infinity'", "?"):
-            assert computed(f"_timestamp > {limit}") == seal.ALL_TIMES
+            assert computed(f"_timestamp > {limit}") == ALWAYS
 
 
 def test_a_replay_checks_the_headers_of_pages(archive, topic, run, servers):

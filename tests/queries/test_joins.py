@@ -7,8 +7,9 @@ import pytest
 from support.bridges import fill
 
 from zbroker import InvalidRequest
-from zbroker.queries.joins import join_notes, names_of_others, query_of_topic
-from zbroker.queries.periods import selecting_conditions
+from zbroker.queries.expressions import Expressions
+from zbroker.queries.joins import join_notes, names_of_others
+from zbroker.queries.scope import Scope
 from zbroker.queries.statement import syntax_nodes
 
 
@@ -61,7 +62,8 @@ def test_a_join_gets_only_the_notes_about_the_columns_that_it_uses(archive, topi
 )
 def test_only_a_topics_own_conditions_narrow_its_notes(source, count, parse):
     nodes = parse(f"from {source} where a._timestamp > current_date and b._timestamp < now()")
-    assert len(selecting_conditions(query_of_topic(nodes, "a"))) == count
+    with duckdb.connect() as connection:
+        assert len(Scope(nodes, "a", Expressions(connection), is_fetched_now=True).conditions) == count
 
 
 def test_a_join_notes_that_its_period_has_expired(archive, topic, admin):
@@ -91,6 +93,8 @@ def test_a_join_notes_that_the_matches_of_its_period_have_expired(archive, topic
     assert expired("join T a using (_timestamp) where b.v = 7 or (b.v = 2 and b._timestamp > '2020-01-01')")
     assert not expired("join T a using (_timestamp) where b.v = 7 or b._timestamp > now()")
     assert not expired("join T a using (_timestamp)")
+    assert not expired("where _timestamp > '2020-01-01' union all select 1 from T")
+    assert expired("union all select 1 from T where _timestamp > '2020-01-01' or n = 7")
     assert not expired("join T a using (_timestamp) where b._timestamp > now()")
     assert not expired("join T a on true where b._timestamp > '2020-01-01' and a._timestamp > now()")
 

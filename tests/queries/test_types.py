@@ -15,8 +15,17 @@ from zbroker.cli import query_output, terminal
 from zbroker.formats.record_table import text_of
 from zbroker.formats.values import escaped_text, repaired_json
 from zbroker.queries.catalog import Catalog
+from zbroker.queries.expressions import Expressions
+from zbroker.queries.scope import Scope
+from zbroker.queries.statement import syntax_nodes
 
 PLAIN = {"_value": "text"}
+
+
+def notes_of(catalog, connection, sql, *topics):
+    nodes = syntax_nodes(connection, sql)
+    scopes = {topic: Scope(nodes, topic, Expressions(connection), is_fetched_now=True) for topic in topics}
+    return list(catalog.notes(sql, None, scopes))
 
 
 @pytest.fixture(scope="module")
@@ -27,7 +36,7 @@ def ask():
         own = "'1' as _key, to_timestamp(0) as _timestamp"
         rows = f"select * replace (_misfits::varchar as _misfits), {own} from (values {values})"
         catalog.add(path, f"{rows} v({', '.join(types)}, _misfits)", Layout("t").extended(types), declared or {})
-        return catalog.bind(sql, None).to_arrow_table().to_pylist(), " ".join(catalog.notes(sql, None))
+        return catalog.bind(sql, None).to_arrow_table().to_pylist(), " ".join(notes_of(catalog, connection, sql, "t"))
 
     with duckdb.connect() as connection:
         connection.execute("set TimeZone = 'Europe/London'")
@@ -137,7 +146,7 @@ def test_notes_tell_the_topics_of_a_join_apart(selected, count):
         catalog = Catalog(connection)
         catalog.add(("a",), "select 1::double as n", Layout("a").extended({"n": "double"}), {})
         catalog.add(("b",), "select '9' as n, 2 as m", Layout("b").extended({"n": "text"}), {})
-        assert len(list(catalog.notes(f"select {selected} from a x, b", None))) == count
+        assert len(notes_of(catalog, connection, f"select {selected} from a x, b", "a", "b")) == count
 
 
 @pytest.mark.parametrize(

@@ -45,6 +45,9 @@ class Period(msgspec.Struct, frozen=True):
     def __contains__(self, timestamp: int) -> bool:
         return self.since <= timestamp < self.until
 
+    def __and__(self, other: Period) -> Period:
+        return Period(max(self.since, other.since), min(self.until, other.until))
+
     def overlaps(self, oldest: int, newest: int) -> bool:
         """Returns whether any time from `oldest` to `newest` is in the period."""
         return newest >= self.since and oldest < self.until

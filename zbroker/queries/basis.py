@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections import Counter
 from dataclasses import dataclass
-from typing import Any, NamedTuple
 
 import duckdb
 
@@ -13,9 +12,8 @@ from zbroker.archive.columns import Layout
 from zbroker.archive.conversion import NO_COLUMN
 from zbroker.archive.coverage import Gap
 from zbroker.formats.record_json import VALUE
-from zbroker.queries.expressions import Expressions
-from zbroker.queries.periods import selecting_conditions
-from zbroker.queries.statement import Node, identifier
+from zbroker.queries.scope import Rows
+from zbroker.queries.statement import identifier
 
 
 @dataclass(frozen=True)
@@ -47,25 +45,6 @@ class Basis:
     time_zone: str
     notes: tuple[str, ...]
     summary: str
-
-
-class Rows(NamedTuple):
-    """A query, and the values for its placeholders."""
-
-    sql: str
-    parameters: dict[str, Any]
-
-
-def queried_rows(rows: str, nodes: list[Node], expressions: Expressions) -> Rows:
-    """Returns those of a topic's rows that have the times, keys and partitions which a query asks for."""
-    used: list[Node] = []
-    for condition in selecting_conditions(nodes):
-        # In the query, another condition may guard this condition against errors, or define its names.
-        limited = f"select * from ({rows}) where try({expressions.text(condition)})"
-        if expressions.value(f"select count(*) from ({limited} limit 0)", [*used, condition]) is not None:
-            rows = limited
-            used.append(condition)
-    return Rows(rows, expressions.parameters_of(used))
 
 
 def field_columns(layout: Layout) -> list[str]:

@@ -13,11 +13,11 @@ from zbroker.archive.columns import ColumnType, Layout
 from zbroker.errors import InvalidRequest
 from zbroker.formats.record_json import VALUE
 from zbroker.queries import corrections
-from zbroker.queries.basis import Rows, field_columns, queried_rows
+from zbroker.queries.basis import field_columns
 from zbroker.queries.corrections import NUMBER, has_column
 from zbroker.queries.expressions import Expressions, column_of
-from zbroker.queries.joins import query_of_topic
 from zbroker.queries.pitfalls import Pitfalls
+from zbroker.queries.scope import Rows, Scope
 from zbroker.queries.statement import Node, TablePath, identifier, may_use, rename_table, syntax_nodes
 from zbroker.queries.views import create_view
 
@@ -71,7 +71,7 @@ class Catalog:
         self._add_numbers()
         return self._bind(sql, parameters)
 
-    def notes(self, sql: str, parameters: Any) -> Iterator[str]:
+    def notes(self, sql: str, parameters: Any, scopes: Mapping[str, Scope]) -> Iterator[str]:
         """Yields what the user has to know about the types in a bound query."""
         layouts = {_name(path): view.layout for path, view in self._views.items()}
         expressions = Expressions(self._connection, parameters)
@@ -81,7 +81,7 @@ class Catalog:
         for table, layout in layouts.items():
             # A sum or a mean shows its NaN, and is spared the scan.
             if doubles := pitfalls.compared_doubles(table, layout):
-                rows = queried_rows(f"from {table}", query_of_topic(nodes, layout.topic), expressions)
+                rows = scopes[layout.topic].narrowed(f"from {table}")
                 yield from self._nan_notes(layout, rows, doubles, expressions)
         if any(node.get("show_type") == "DESCRIBE" for node in nodes):
             for layout in layouts.values():
@@ -89,7 +89,7 @@ class Catalog:
                     yield f"a query of {layout.topic} can also name {NUMBER}, which is {VALUE} as a double"
         for path in self._with_number:
             layout = self._views[path].layout
-            rows = queried_rows(f"from {_name(path)}", query_of_topic(nodes, layout.topic), expressions)
+            rows = scopes[layout.topic].narrowed(f"from {_name(path)}")
             yield from self._number_notes(layout, rows, sql)
 
     def _count(self, rows: Rows, conditions: Iterable[str]) -> tuple[int, ...]:

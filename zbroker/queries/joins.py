@@ -2,55 +2,39 @@
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Collection, Iterator, Mapping, Sequence
 
-from zbroker.queries.expressions import CLOCK_NAMES, column_of
+from zbroker.queries.expressions import column_of
 from zbroker.queries.statement import Node, nodes_in
 
 
 def names_of_others(nodes: Sequence[Node], topic: str, topics: Collection[str]) -> set[str]:
     """Returns the names and aliases, in lower case, that stand only for other topics than `topic`."""
     others = {other.casefold() for other in topics if other != topic} - _definitions(nodes).keys()
-    aliases = [(node["alias"].casefold(), _table_of(node)) for node in nodes if node.get("alias")]
+    aliases = [(node["alias"].casefold(), table_of(node)) for node in nodes if node.get("alias")]
     names = others | {alias for alias, _ in aliases}
     return names - {alias for alias, table in aliases if table not in others}
 
 
-def query_of_topic(nodes: list[Node], topic: str) -> list[Node]:
-    """Returns the nodes of a query without the other tables and their conditions; unchanged if that is not safe."""
-    tables = [node for node in nodes if node.get("type") in ("BASE_TABLE", "TABLE_FUNCTION")]
-    own = [table for table in tables if _table_of(table) == topic.casefold()]
-    if len(tables) == 1 or len(own) != 1 or any(node.get("sample") for node in nodes):
-        return nodes
-    [table] = own
-    for node in nodes:
-        if (clause := node.get("where_clause")) and _is_filtered(table, node["from_table"]):
-            parts = clause["children"] if clause["type"] == "CONJUNCTION_AND" else [clause]
-            clause = {"type": "CONJUNCTION_AND", "children": [part for part in parts if _is_about(part, table)]}
-            aliases = [{"alias": one.get("alias")} for one in nodes]  # an alias can hide the clock
-            return [{"from_table": table, "where_clause": clause}, table, *aliases]
-    return nodes
-
-
-def _is_filtered(table: Node, source: Node) -> bool:
+def is_filtered(table: Node, source: Node) -> bool:
     """Returns whether a table is in a `from` clause, at a place where rows that `where` rejects have no effect."""
     filters_left = source.get("join_type") in ("INNER", "LEFT", "SEMI", "ANTI")
     if not filters_left or source["ref_type"] not in ("REGULAR", "CROSS", "ASOF"):
         return source is table
     is_symmetric = source["join_type"] == "INNER" and source["ref_type"] != "ASOF"
-    return _is_filtered(table, source["left"]) or (is_symmetric and _is_filtered(table, source["right"]))
+    return is_filtered(table, source["left"]) or (is_symmetric and is_filtered(table, source["right"]))
 
 
-def _is_about(condition: Node, table: Node) -> bool:
-    """Returns whether a condition reads only one table. A bare `_timestamp` is that table's, or joined by `using`."""
-    name = (table["alias"] or table["qualified_name"]["path"][-1]).casefold()
-    for node in nodes_in(condition):
-        if node.get("class") == "SUBQUERY":
-            return False
-        names = [part.casefold() for part in node.get("column_names", ())]
-        if names and names[:-1] != [name] and ".".join(names) not in {"_timestamp", *CLOCK_NAMES}:
-            return False
-    return True
+def without_other_branches(nodes: Sequence[Node], topic: str) -> Node:
+    """Returns a query's tree without the branches of unions that stand beside a topic's branch."""
+    tree = copy.deepcopy(nodes[0])
+    definitions = _definitions(nodes)
+    for node in nodes_in(tree):
+        if node.get("setop_type") in ("UNION", "UNION_BY_NAME"):
+            own = [branch for branch in node["children"] if topic.casefold() in _tables_in([branch], definitions)]
+            node["children"] = own or node["children"]
+    return tree
 
 
 def join_notes(
@@ -81,7 +65,8 @@ def join_notes(
             )
 
 
-def _table_of(node: Node) -> str:
+def table_of(node: Node) -> str:
+    """Returns the name of the table that a node reads, in lower case; empty for other nodes."""
     return ".".join(node["qualified_name"]["path"]).casefold() if node.get("type") == "BASE_TABLE" else ""
 
 
@@ -92,7 +77,7 @@ def _definitions(nodes: Sequence[Node]) -> dict[str, Node]:
 
 def _tables_in(trees: list[Node], definitions: Mapping[str, Node]) -> set[str]:
     """Returns the tables that parts of a query read, also through `with`."""
-    tables = set(map(_table_of, nodes_in(trees)))
+    tables = set(map(table_of, nodes_in(trees)))
     used = [tree for name, tree in definitions.items() if name in tables]
     unused = {name: tree for name, tree in definitions.items() if name not in tables}
     return tables | _tables_in(used, unused) if used else tables

@@ -21,6 +21,7 @@ from zbroker.archive.folders import TopicArchive, archived_topics, check_archive
 from zbroker.archive.gaps import describe_gaps
 from zbroker.archive.store import ArchiveError, Store
 from zbroker.client.admin.batch_client import BatchClient
+from zbroker.client.periods import ALWAYS
 from zbroker.errors import InvalidRequest, UnknownTopic, ZBrokerError
 from zbroker.formats.record_json import VALUE
 from zbroker.formats.zones import parse_zone
@@ -28,9 +29,9 @@ from zbroker.queries import basis
 from zbroker.queries.catalog import Catalog, View
 from zbroker.queries.checked_files import CheckedFiles
 from zbroker.queries.corrections import has_column
-from zbroker.queries.expressions import Expressions
-from zbroker.queries.joins import join_notes, names_of_others, query_of_topic
-from zbroker.queries.periods import AskedPeriods, asked_period, excludes_partition, mentioned_periods, period_of
+from zbroker.queries.expressions import CLOCK_NAMES, Expressions
+from zbroker.queries.joins import join_notes, names_of_others
+from zbroker.queries.scope import Rows, Scope
 from zbroker.queries.statement import (
     Node,
     TablePath,
@@ -79,6 +80,7 @@ class QuerySession:
         self._notes: list[str] = []
         self._views: dict[str, View] = {}
         self._nodes: list[Node] = []
+        self._scopes: dict[str, Scope] = {}
         self._on_progress = on_progress
         self._tables: dict[str, TopicTable] = {}
         self._folder = Path(tempfile.mkdtemp(prefix="zbroker-query-"))
@@ -99,7 +101,6 @@ class QuerySession:
         with contextlib.suppress(duckdb.InvalidInputException):
             self.connection.execute("set enable_progress_bar = false")
         self._catalog = Catalog(self.connection)
-        self._expressions = Expressions(self.connection)
         self._set_time_zone(time_zone or "local")
 
     def run(
@@ -118,25 +119,23 @@ class QuerySession:
         with explaining_errors():
             paths = {path: _topic_at(path, topics) for path in table_paths(self.connection, sql, topics)}
             _check_case(filter(None, paths.values()))
-            self._expressions = Expressions(self.connection, parameters)
+            expressions = Expressions(self.connection, parameters)
             self._nodes = syntax_nodes(self.connection, sql)
-            period = period_of(self._nodes, self._expressions, is_fetched_now=is_fetched_now)
             names = list(dict.fromkeys(filter(None, paths.values())))
-            own = [asked_period(query_of_topic(self._nodes, name), self._expressions) for name in names]
-            mentioned = mentioned_periods(self._nodes, self._expressions)
-            asked = [AskedPeriods(selected, mentioned) for selected in own]
+            self._scopes = {
+                name: Scope(self._nodes, name, expressions, is_fetched_now=is_fetched_now) for name in names
+            }
             loaders = [self._loader(topic, client, live) for topic in names]
-            self._tables = dict(zip(names, load_tables(client, loaders, asked), strict=True))
-            rows = {name: self._select(table, period) for name, table in self._tables.items()}
+            self._tables = dict(zip(names, load_tables(client, loaders), strict=True))
+            rows = {name: self._select(name) for name in names}
             with self._explaining_names([path for path, topic in paths.items() if topic is None], topics):
                 result = self._bind(sql, parameters, {path: topic for path, topic in paths.items() if topic}, rows)
-            for note in dict.fromkeys(self._catalog.notes(sql, parameters)):
+            for note in dict.fromkeys(self._catalog.notes(sql, parameters, self._scopes)):
                 self._note(note)
             self._report_joins()
             for name, table in self._tables.items():
                 if self._store is not None and name not in archived and not table.is_whole_in_log:
                     self._note(f"the archive has no files of {name}, so only the cluster answers")
-                self._narrow_to_partitions(table)
                 self._report(table, without_columns_of(sql, names_of_others(self._nodes, name, names)))
         return result
 
@@ -189,23 +188,17 @@ class QuerySession:
         if live is not None and not is_live:
             self._note(f"only the archive answers for {topic}, which the cluster lacks or this user may not read")
         folder = Path(tempfile.mkdtemp(dir=self._folder))
-        return TableLoader(topic, client if is_live else None, files, self._selection, folder, self._on_progress)
+        scope = self._scopes[topic]
+        return TableLoader(topic, client if is_live else None, files, self._selection, scope, folder, self._on_progress)
 
-    def _select(self, table: TopicTable, period: range) -> str:
-        files = self._files_of(table.layout.topic)
-        return select_records(self.connection, self._checked_files, table, files, self._selection, period)
+    def _select(self, topic: str) -> str:
+        columns = {column.name.casefold() for table in self._tables.values() for column in table.layout.columns}
+        period = ALWAYS if columns & CLOCK_NAMES else self._scopes[topic].file_period  # a field may hide the clock
+        files = self._files_of(topic)
+        return select_records(self.connection, self._checked_files, self._tables[topic], files, self._selection, period)
 
-    def _queried_rows(self, topic: str) -> basis.Rows:
-        return basis.queried_rows(self._views[topic].rows, query_of_topic(self._nodes, topic), self._expressions)
-
-    def _narrow_to_partitions(self, table: TopicTable) -> None:
-        """Forgets what is missing in partitions that the query excludes."""
-        if table.compacted and not self._selection.all_versions:  # a key's newest value may be in any partition
-            return
-        partitions = {gap.partition for gap in table.gaps} | table.unanswered.keys()
-        excluded = {number for number in partitions if excludes_partition(self._nodes, self._expressions, number)}
-        table.gaps = [gap for gap in table.gaps if gap.partition not in excluded]
-        table.unanswered = {number: cause for number, cause in table.unanswered.items() if number not in excluded}
+    def _queried_rows(self, topic: str) -> Rows:
+        return self._scopes[topic].narrowed(self._views[topic].rows)
 
     def _files_of(self, topic: str) -> TopicArchive | None:
         return None if self._store is None else TopicArchive(self._store, topic)
@@ -262,9 +255,8 @@ class QuerySession:
         return basis.count_misfits(self.connection, self._queried_rows(table.layout.topic), table.layout)
 
     def _report_joins(self) -> None:
-        selection = self._selection
-        newest_only = [name for name, table in self._tables.items() if table.compacted and not selection.all_versions]
-        for note in join_notes(self._nodes, self._tables, newest_only, has_start=selection.since is not None):
+        newest_only = [name for name, table in self._tables.items() if table.is_newest_only]
+        for note in join_notes(self._nodes, self._tables, newest_only, has_start=self._selection.since is not None):
             self._note(note)
 
     def _report(self, table: TopicTable, sql: str) -> None:

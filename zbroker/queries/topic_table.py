@@ -27,15 +27,13 @@ from zbroker.archive.store import ArchiveError
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.admin.log_ends import Ends, take_ends
 from zbroker.client.admin.partition_history import PartitionHistory, find_topic
-from zbroker.client.expiry import is_retained
-from zbroker.client.periods import EARLIEST, Period
+from zbroker.client.periods import Period
 from zbroker.client.records import Record, TopicPartition
 from zbroker.errors import Diverged, OffsetOutOfRange, TopicChanged, ZBrokerError
-from zbroker.formats.times import now_ms
 from zbroker.protocol import messages
 from zbroker.queries.corrections import corrected_layout
 from zbroker.queries.live_files import LiveFiles
-from zbroker.queries.periods import AskedPeriods
+from zbroker.queries.scope import Scope
 
 SAMPLE_RECORDS = 100
 ATTEMPTS = 3
@@ -73,6 +71,7 @@ class TopicTable:
     """A topic's records as files.
 
     Attributes:
+        is_newest_only: whether the query sees only each key's newest value. Any record may then replace a row.
         archived: the files in the archive.
         live: the temporary files.
         misfits: by column, those in the temporary files.
@@ -89,7 +88,7 @@ class TopicTable:
     """
 
     layout: Layout
-    compacted: bool = False
+    is_newest_only: bool = False
     archived: list[DataFile] = field(default_factory=list)
     live: list[str] = field(default_factory=list)
     misfits: Counter[str] = field(default_factory=Counter)
@@ -113,19 +112,14 @@ def describe_outage(place: str, cause: str) -> str:
     return f"only the archive answers for {place}, so the newest records are missing: {cause}"
 
 
-def load_tables(client: BatchClient, loaders: list[TableLoader], periods: list[AskedPeriods]) -> list[TopicTable]:
-    """Returns the tables of a query's topics as of one moment.
-
-    Args:
-        periods: for each loader, the timestamps that the query's `where` clause may select.
-    """
+def load_tables(client: BatchClient, loaders: list[TableLoader]) -> list[TopicTable]:
+    """Returns the tables of a query's topics as of one moment."""
 
     def load(*, is_last_attempt: bool) -> list[TopicTable]:
         # Files that were listed after the ends were taken could have later records.
         topics = [loader.prepare() for loader in loaders]
         ends = take_ends(client, [topic for topic in topics if topic is not None])
-        pairs = zip(loaders, periods, strict=True)
-        return [loader.load(ends, where, is_last_attempt=is_last_attempt) for loader, where in pairs]
+        return [loader.load(ends, is_last_attempt=is_last_attempt) for loader in loaders]
 
     for _ in range(ATTEMPTS - 1):
         with contextlib.suppress(_ListingIsOld, *_LOG_CHANGES):
@@ -148,6 +142,7 @@ class TableLoader:
         client: BatchClient | None,
         archive: TopicArchive | None,
         selection: Selection,
+        scope: Scope,
         folder: Path,
         on_progress: OnProgress,
     ) -> None:
@@ -155,6 +150,7 @@ class TableLoader:
         self._client = client
         self._archive = archive
         self._selection = selection
+        self._scope = scope
         self._folder = folder
         self._on_progress = on_progress
         self._topic: messages.Topic | None = None
@@ -174,13 +170,13 @@ class TableLoader:
             check_archive(self._archive.store)  # a share that was lost just now looks like an archive without files
         return self._topic
 
-    def load(self, ends: Ends, where: AskedPeriods, *, is_last_attempt: bool) -> TopicTable:
+    def load(self, ends: Ends, *, is_last_attempt: bool) -> TopicTable:
         """Returns the topic's table, with the files that `prepare` has listed."""
         try:
-            return self._load(self._topic, ends, where, is_last_attempt=is_last_attempt)
+            return self._load(self._topic, ends, is_last_attempt=is_last_attempt)
         except ZBrokerError as error:
             self._fall_back(error)
-            return self._load(None, ends, where, is_last_attempt=is_last_attempt)
+            return self._load(None, ends, is_last_attempt=is_last_attempt)
 
     def _fall_back(self, error: ZBrokerError) -> None:
         """Notes that only the files answer."""
@@ -192,20 +188,18 @@ class TableLoader:
         if self._archive is None or isinstance(error, _LOG_CHANGES) or not error.retriable:
             raise error
 
-    def _load(
-        self, topic: messages.Topic | None, ends: Ends, where: AskedPeriods, *, is_last_attempt: bool
-    ) -> TopicTable:
+    def _load(self, topic: messages.Topic | None, ends: Ends, *, is_last_attempt: bool) -> TopicTable:
         partitions = self._partitions
         table = TopicTable(self._archived_layout(has_files=bool(partitions)))
         stored = [file for found in partitions.values() for file in found]
         logs: dict[int, LivePartition] = {}
         if topic is None:
             last = max((found[-1] for found in partitions.values()), key=lambda file: file.day, default=None)
-            table.compacted = bool(last and self._archive and self._archive.footer(last).compacted)
+            is_compacted = bool(last and self._archive and self._archive.footer(last).compacted)
             table.partitions = max(partitions, default=0) + 1
         else:
             table.partitions = len(topic.partitions)
-            table.compacted = topic.settings["cleanup"] != "delete"
+            is_compacted = topic.settings["cleanup"] != "delete"
             held = self._known_ends(topic, ends, table)
             table.is_live = not table.unanswered
             table.is_whole_in_log = self._is_whole_in_log(topic)
@@ -215,15 +209,19 @@ class TableLoader:
             if not is_last_attempt and self._is_listing_old(logs):
                 raise _ListingIsOld
             self._read_log(topic, list(logs.values()), table)
+        table.is_newest_only = is_compacted and not self._selection.all_versions
         table.notes += self._notes
         for number, found in partitions.items():
             assert self._archive is not None
             self._archive.check_no_overlap(found)
             table.archived += found
-            if table.compacted and not self._selection.all_versions:
+            if table.is_newest_only:
                 table.lost += self._find_lost(found, logs.get(number), table.partitions)
         for number in sorted({*partitions, *logs}):
-            table.gaps += self._find_gaps(partitions.get(number, []), logs.get(number), table, where)
+            table.gaps += self._find_gaps(partitions.get(number, []), logs.get(number), table)
+        if not table.is_newest_only:
+            table.gaps = [gap for gap in table.gaps if not self._scope.excludes(gap.partition)]
+            table.unanswered = {part: why for part, why in table.unanswered.items() if not self._scope.excludes(part)}
         if self._archive is not None and self._selection.verify:
             for done, file in enumerate(stored):
                 self._on_progress(f"verifying {self._name}", done, len(stored))
@@ -280,9 +278,7 @@ class TableLoader:
         lost = lost_by_topic(generations, present if partition < partitions else None)
         return [(partition, generation, first) for generation, first in lost.items()]
 
-    def _find_gaps(
-        self, files: list[DataFile], log: LivePartition | None, table: TopicTable, where: AskedPeriods
-    ) -> list[Gap]:
+    def _find_gaps(self, files: list[DataFile], log: LivePartition | None, table: TopicTable) -> list[Gap]:
         """Returns a partition's gaps in the queried period."""
         selection = self._selection
         finder = log or FileGaps(self._archive, files)
@@ -296,20 +292,13 @@ class TableLoader:
         if needs_versions:
             gaps = [*finder.compacted(selection.period), *gaps]
         period = selection.period
-        if table.compacted and not selection.all_versions:
+        if table.is_newest_only:
             return finder.of_period(gaps, period)
         gaps = [gap._replace(reason="no_file") if self._is_missed_start(gap, log) else gap for gap in gaps]
-
-        def select(candidates: list[Gap], limit: Period) -> list[Gap]:
-            asked = Period(max(limit.since, period.since), min(limit.until, period.until))
-            if period.since == EARLIEST and log is not None and is_retained(log.history.topic, asked, now_ms()):
-                candidates = [gap for gap in candidates if gap.reason != "expired"]
-            return finder.of_period(candidates, asked)
-
-        found = select(gaps, where.own)
-        if where.own.since == EARLIEST:
-            for limit in where.mentioned:
-                found += select([gap for gap in gaps if gap.reason == "expired" and gap not in found], limit)
+        found = finder.of_period(gaps, period & self._scope.period)
+        for limit in self._scope.partner_periods:
+            expired = [gap for gap in gaps if gap.reason == "expired" and gap not in found]
+            found += finder.of_period(expired, period & limit)
         return found
 
     def _is_missed_start(self, gap: Gap, log: LivePartition | None) -> bool:

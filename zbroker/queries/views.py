@@ -11,12 +11,11 @@ from zbroker.archive.columns import FIRST_COLUMNS, LAST_COLUMNS
 from zbroker.archive.files import DataFile
 from zbroker.archive.folders import TopicFiles
 from zbroker.archive.locations import is_s3
-from zbroker.archive.seal import ALL_TIMES
+from zbroker.client.periods import ALWAYS, Period
 from zbroker.client.producer.partitioner import partition_of
 from zbroker.formats.times import now_ms
 from zbroker.protocol.timestamps import believable_times
 from zbroker.queries.checked_files import CheckedFiles
-from zbroker.queries.expressions import CLOCK_NAMES
 from zbroker.queries.statement import TablePath, identifier, literal
 from zbroker.queries.topic_table import Selection, TopicTable
 
@@ -44,7 +43,7 @@ def select_records(
     table: TopicTable,
     archive: TopicFiles | None,
     selection: Selection,
-    period: range,
+    period: Period,
 ) -> str:
     """Returns the query that gives a topic's rows. Rows whose timestamps are not in `period` may be left out."""
     schema = table.layout.schema(raw=True)
@@ -61,7 +60,7 @@ def select_records(
     rows = " union all ".join(parts) or _select_nothing(schema)
     if selection.until is not None:
         rows = f"select * from ({rows}) where _timestamp < {_time(selection.until)}"
-    if table.compacted and not selection.all_versions:
+    if table.is_newest_only:
         rows = _newest_of_each_key(connection, rows, table)
     if selection.since is not None:
         rows = f"select * from ({rows}) where _timestamp >= {_time(selection.since)}"
@@ -76,18 +75,13 @@ def create_view(connection: duckdb.DuckDBPyConnection, path: TablePath, rows: st
     connection.execute(f"create or replace view {'.'.join(names)} as {rows}")
 
 
-def _needed_files(table: TopicTable, archive: TopicFiles, selection: Selection, period: range) -> list[DataFile]:
-    if table.compacted and not selection.all_versions:  # a record of any time may replace a record of the period
+def _needed_files(table: TopicTable, archive: TopicFiles, selection: Selection, period: Period) -> list[DataFile]:
+    if table.is_newest_only:  # a record of any time may replace a record of the period
         return table.archived
-    if any(column.name.casefold() in CLOCK_NAMES for column in table.layout.columns):
-        period = ALL_TIMES  # the query may mean that field, and not the clock
-    if selection.since is not None:
-        period = range(max(period.start, selection.since), period.stop)
-    if selection.until is not None:
-        period = range(period.start, min(period.stop, selection.until))
-    if period == ALL_TIMES:
+    period &= selection.period
+    if period == ALWAYS:
         return table.archived
-    return [file for file in table.archived if archive.may_have(file, period)]
+    return [file for file in table.archived if archive.may_have(file, range(period.since, period.until))]
 
 
 def _select_from_files(paths: list[str], schema: pa.Schema) -> str:
