@@ -154,17 +154,22 @@ class InputRecord(msgspec.Struct, frozen=True):
     warning: str = ""
 
 
+VALUES_HINT = "without --json, each whole line is a record's value"
+
 _decode = msgspec.json.Decoder(JsonRecord).decode
 _decode_page_record = msgspec.json.Decoder(PageRecord).decode
 _decode_fields = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 _encode = msgspec.json.Encoder().encode
 
 
-def parse_json(line: bytes, schema: TopicSchema | None = None) -> InputRecord:
+def parse_json(line: bytes, schema: TopicSchema | None = None, values_hint: str = VALUES_HINT) -> InputRecord:
     r"""Returns the record of a JSON object. A value that is no text gets the encoding of the topic's schema.
 
     >>> parse_json(b'{"key": null, "value": {"base64": "/w=="}, "headers": [["unit", "EUR"]]}')
     InputRecord(key=None, value=b'\xff', headers=(('unit', b'EUR'),), timestamp=None, partition=None, warning='')
+
+    Args:
+        values_hint: ends the error for a line that looks like a value.
 
     Raises:
         ValueError: the line is no such object. The sentence names the field.
@@ -182,7 +187,7 @@ def parse_json(line: bytes, schema: TopicSchema | None = None) -> InputRecord:
             warning=warning_for_text(value, schema) if schema is not None and _has_string(record) else "",
         )
     except (msgspec.DecodeError, UnicodeError, RecursionError) as problem:
-        raise ValueError(_describe_problem(problem, line)) from None
+        raise ValueError(_describe_problem(problem, line, values_hint)) from None
     if found.timestamp is not None:
         _check_range("timestamp", found.timestamp, -(2**63), 2**63 - 1)
     if found.partition is not None:
@@ -269,7 +274,7 @@ def find_non_utf8(text: bytes) -> str | None:
     return None
 
 
-def _describe_problem(problem: Exception, text: bytes) -> str:
+def _describe_problem(problem: Exception, text: bytes, values_hint: str) -> str:
     if found := find_non_utf8(text):
         return found
     if isinstance(problem, RecursionError):
@@ -277,7 +282,7 @@ def _describe_problem(problem: Exception, text: bytes) -> str:
     sentence = _reword(str(problem)[:200])
     if isinstance(problem, msgspec.ValidationError):
         is_row = sentence.startswith(("unknown field", "the field 'value'"))
-        return f"{sentence}; without --json, each whole line is a record's value" if is_row else sentence
+        return f"{sentence}; {values_hint}" if is_row else sentence
     if at := re.search(r"\(byte (\d+)\)", sentence):
         sentence += f" near {text[max(0, int(at[1]) - 4) : int(at[1]) + 12].decode(errors='ignore')!r}"
     return f"is not JSON ({sentence}), {_JSON_EXPECTED}"

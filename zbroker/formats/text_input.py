@@ -9,7 +9,7 @@ from itertools import chain
 
 from zbroker._util.encodings import detect_encoding
 from zbroker.formats.json_splitter import Pieces, Splitter
-from zbroker.formats.record_format import InputRecord, find_surprise, parse_json
+from zbroker.formats.record_format import VALUES_HINT, InputRecord, find_surprise, parse_json
 from zbroker.protocol.messages import TopicSchema
 
 FIRST_LINE_MAX = 4096
@@ -80,10 +80,12 @@ class JsonReader:
     Args:
         limit: the most bytes of a record's JSON.
         schema: that of the topic which gets the records.
+        values_hint: as for `parse_json`.
     """
 
-    def __init__(self, limit: int, schema: TopicSchema | None = None) -> None:
+    def __init__(self, limit: int, schema: TopicSchema | None = None, values_hint: str = VALUES_HINT) -> None:
         self._schema = schema
+        self._values_hint = values_hint
         self._limit = limit
         self._unified = TextDecoder()
         self._decoder = codecs.getincrementaldecoder("utf-8")("surrogateescape")  # a bad byte spoils only its record
@@ -106,7 +108,7 @@ class JsonReader:
                 problem = f"it is too large: more than {self._limit:,} bytes of JSON"
             else:
                 try:
-                    record = parse_json(data, self._schema)
+                    record = parse_json(data, self._schema, self._values_hint)
                 except ValueError as error:
                     problem = str(error)
                 else:

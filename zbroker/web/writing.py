@@ -128,7 +128,7 @@ async def parse_records(body: bytes, schema: TopicSchema | None = None) -> list[
     """Returns the records of JSON Lines, a JSON list or a page, with an error in place of each that is malformed."""
     if b'"records"' in body:
         body = await aside(partial(_without_page, body))
-    reader = JsonReader(BODY_BYTES_MAX, schema)
+    reader = JsonReader(BODY_BYTES_MAX, schema, "without /records, the whole body is a record's value")
     records: list[InputRecord | ZBrokerError] = []
 
     def parse(chunk: bytes) -> None:
@@ -136,9 +136,7 @@ async def parse_records(body: bytes, schema: TopicSchema | None = None) -> list[
             for line, record in reader.feed(chunk):
                 if len(records) == RECORDS_MAX:
                     raise MessageTooLarge(f"a request has at most {RECORDS_MAX:,} records; none of these was stored")
-                records.append(
-                    InvalidRequest(f"line {line}: {_reworded(record)}") if isinstance(record, str) else record
-                )
+                records.append(InvalidRequest(f"line {line}: {record}") if isinstance(record, str) else record)
         except ValueError as error:
             raise InvalidRequest(f"the body cannot be read: {error}") from None
 
@@ -164,10 +162,6 @@ def _without_page(body: bytes) -> bytes:
         return bytes(msgspec.json.decode(body.removeprefix(BOM), type=_Page).records)
     except UNREADABLE:
         return body
-
-
-def _reworded(problem: str) -> str:
-    return problem.replace("without --json, each whole line is", "without /records, the whole body is")
 
 
 def warning_for_body(login: Login, topic: str, body: bytes | None, content_type: str) -> str:
