@@ -10,7 +10,6 @@ import click
 from zbroker._util.text import command_line
 from zbroker.cli.errors import CommandGroup, check_system
 from zbroker.cli.formatting import format_count
-from zbroker.cli.log_folders import read_topic_names
 from zbroker.cli.parsing import LocalPath, epilog
 from zbroker.cli.terminal import print_error, print_info, print_line
 from zbroker.errors import ConfigError, DataFolderError
@@ -116,6 +115,7 @@ def _describe_data_folder(folder: Path, node: str) -> str:
         DataFolderError: it belongs to another node, or cannot be read.
     """
     from zbroker.node.disk import data_folder_info
+    from zbroker.node.disk.log_folders import read_topic_names
     from zbroker.topics import is_internal
 
     try:

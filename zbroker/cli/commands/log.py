@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import os
 from collections.abc import Iterator, Sequence
+from functools import partial
 from itertools import combinations
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -12,18 +13,10 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import click
 
 from zbroker._util.text import escape_text
-from zbroker.cli.errors import CommandGroup
+from zbroker.cli.errors import CommandGroup, check_system
 from zbroker.cli.formatting import format_count, format_seconds, format_size, format_timestamp
-from zbroker.cli.log_folders import (
-    METADATA,
-    LogFolder,
-    completed_by_journals,
-    find_journaled_logs,
-    find_logs,
-    read_snapshot,
-)
 from zbroker.cli.parsing import epilog, json_option
-from zbroker.cli.terminal import on_terminal, print_json, print_line
+from zbroker.cli.terminal import on_terminal, print_error, print_json, print_line
 from zbroker.errors import DataDamaged, ZBrokerError
 from zbroker.formats.escapes import escape_json
 
@@ -33,12 +26,15 @@ if TYPE_CHECKING:
     from zbroker.log.segment import DamagedRange
     from zbroker.log.storage import Files
     from zbroker.log.verifier import ScannedBatch, VerificationReport
+    from zbroker.node.disk.log_folders import LogFolder
 
 METADATA_FILES = frozenset({"vote-state", "cluster-id", "disk-tokens", "snapshot", "incoming-snapshot"})
 """Files beside the metadata log's own."""
 
 NAMED_MAX = 5
 """Logs that an error names. The others are only counted."""
+
+_warn = partial(print_error, kind="warning")
 
 
 @click.group(cls=CommandGroup, epilog=epilog("zbroker log verify data/node1"))
@@ -60,8 +56,11 @@ def show(path: Path, records: bool, as_json: bool) -> None:
     last batch may be incomplete. A transaction's batches are shown with its outcome, and their records only if it is
     committed.
     """
-    journaled = find_journaled_logs(path)
-    with completed_by_journals(find_logs(path, may_be_none=bool(journaled))) as folders:
+    check_system()
+    from zbroker.node.disk.log_folders import completed_by_journals, find_journaled_logs, find_logs
+
+    journaled = find_journaled_logs(path, _warn)
+    with completed_by_journals(find_logs(path, may_be_none=bool(journaled)), _warn) as folders:
         _show_logs(folders + journaled, records=records, as_json=as_json)
 
 
@@ -225,8 +224,11 @@ def verify(paths: tuple[Path, ...], as_json: bool) -> None:
     The exit status is 1 if a log is damaged, or if replicas differ. Stop the nodes first: a batch that is being written
     looks damaged. If a node did not stop gracefully, replicas may differ in records that were not committed.
     """
+    check_system()
+    from zbroker.node.disk.log_folders import completed_by_journals, find_logs
+
     with contextlib.ExitStack() as stack:
-        logs = [(path, stack.enter_context(completed_by_journals(find_logs(path)))) for path in paths]
+        logs = [(path, stack.enter_context(completed_by_journals(find_logs(path), _warn))) for path in paths]
         found = [VerifiedLog(path, folder, _verify(folder)) for path, folders in logs for folder in folders]
         _report(paths, found, as_json=as_json)
 
@@ -257,6 +259,8 @@ class VerifiedLog(NamedTuple):
 def _verify(folder: LogFolder) -> VerificationReport:
     """The report on a partition, or on a single segment if that is all that was named."""
     from zbroker.log.verifier import verify_folder
+    from zbroker.metadata.bootstrap import FOLDER as METADATA
+    from zbroker.node.disk.log_folders import read_snapshot
 
     report = verify_folder(folder.files, folder.folder)
     if folder.folder == METADATA and (folder.root / "node.json").is_file():

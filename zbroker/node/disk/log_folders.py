@@ -8,20 +8,25 @@ from __future__ import annotations
 
 import contextlib
 import os
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
-from zbroker.cli.errors import check_system
-from zbroker.cli.terminal import print_error
+from zbroker.broker.partitions.partition import TOPICS_FOLDER
 from zbroker.errors import DataFolderError, ZBrokerError
-
-if TYPE_CHECKING:
-    from zbroker.log.storage import Files
-    from zbroker.metadata.state import ClusterState
-
-METADATA = "metadata"
-"""Folder of the metadata log."""
+from zbroker.log import cut_off, file_names, inventory, set_aside
+from zbroker.log.cleaner.state import segment_paths
+from zbroker.log.journal import frames, inspection
+from zbroker.log.segment import DamagedRange
+from zbroker.log.storage import Files
+from zbroker.log.verifier import scan_segment
+from zbroker.metadata.bootstrap import FOLDER as METADATA
+from zbroker.metadata.raft import snapshot_file
+from zbroker.metadata.records import TopicCreated, TopicDeleted, decode
+from zbroker.metadata.state import ClusterState
+from zbroker.node.disk.data_folder_info import IDENTITY
+from zbroker.node.disk.files import RealFiles
+from zbroker.protocol.batch import decode_records
 
 LEVELS_UP = 4
 """How many levels above a segment its data folder may be."""
@@ -48,17 +53,10 @@ class LogFolder(NamedTuple):
     @property
     def files(self) -> Files:
         """The files below `root`."""
-        if self.view is not None:
-            return self.view
-        check_system()
-        from zbroker.node.disk.files import RealFiles
-
-        return RealFiles(str(self.root), descriptors=8)
+        return RealFiles(str(self.root), descriptors=8) if self.view is None else self.view
 
     def segments(self) -> list[str]:
         """The segments' paths below `root`, in the order of their offsets."""
-        from zbroker.log.cleaner.state import segment_paths
-
         if self.segment is not None:
             return [self.segment]
         return [path for _, path in segment_paths(self.files, self.folder)]
@@ -87,11 +85,8 @@ def find_logs(path: Path, *, may_be_none: bool = False) -> list[LogFolder]:
     return folders
 
 
-def find_journaled_logs(path: Path) -> list[LogFolder]:
+def find_journaled_logs(path: Path, warn: Callable[[str], None]) -> list[LogFolder]:
     """Returns the parts of logs that are in the journal at a path, and in set-aside journals below the path."""
-    from zbroker.log import set_aside
-    from zbroker.log.journal import frames, inspection
-
     whole = _absolute(path)
     data = _data_folder(whole)
     aside = f"{frames.FOLDER}-*/{frames.NAME}"
@@ -103,10 +98,9 @@ def find_journaled_logs(path: Path) -> list[LogFolder]:
             continue
         contents = frames.read(LogFolder(journal.parent, "").files, journal.name)
         if contents.is_damaged:
-            print_error(
+            warn(
                 f"{journal} is damaged. Only the records of its intact frames are shown. A node's start puts these "
-                "into their topics, so do not produce them again",
-                "warning",
+                "into their topics, so do not produce them again"
             )
         entries = inspection.as_segments(contents.runs)
         for folder in sorted({run.folder for run in contents.runs}):
@@ -116,15 +110,12 @@ def find_journaled_logs(path: Path) -> list[LogFolder]:
 
 
 @contextlib.contextmanager
-def completed_by_journals(folders: Sequence[LogFolder]) -> Iterator[list[LogFolder]]:
+def completed_by_journals(folders: Sequence[LogFolder], warn: Callable[[str], None]) -> Iterator[list[LogFolder]]:
     """Yields the same logs, with the records that are only in a journal, as after a power failure.
 
     Raises:
         DataFolderError: at the end, if a journal is damaged or lost.
     """
-    from zbroker.broker.partitions.partition import TOPICS_FOLDER
-    from zbroker.log.journal import frames, inspection
-
     views = {}
     damaged = []
     for root in dict.fromkeys(folder.root for folder in folders if folder.folder.startswith(f"{TOPICS_FOLDER}/")):
@@ -141,15 +132,13 @@ def completed_by_journals(folders: Sequence[LogFolder]) -> Iterator[list[LogFold
         yield [folder._replace(view=views.get(folder.root)) for folder in folders]
     except Exception:
         for sentence in damaged:  # the journal may be the cause of the logs' damage
-            print_error(sentence, "warning")
+            warn(sentence)
         raise
     if damaged:
         raise DataFolderError(damaged[0])
 
 
 def _partition_folders(path: Path) -> Iterator[Path]:
-    from zbroker.log import cut_off, file_names
-
     for folder, inner, names in os.walk(path):
         if cut_off.FOLDER in inner:
             inner.remove(cut_off.FOLDER)  # its torn writes say nothing about the logs
@@ -161,8 +150,6 @@ def _partition_folders(path: Path) -> Iterator[Path]:
 
 def _listed_folders(path: Path) -> list[Path]:
     """Returns the folders at or below a path that have to exist, by the inventory of their data folder."""
-    from zbroker.log import inventory
-
     data = _data_folder(path)
     if data is None:
         return []
@@ -181,15 +168,11 @@ def _absolute(path: Path) -> Path:
 
 def _data_folder(folder: Path) -> Path | None:
     """Returns the data folder that a folder is, or is in."""
-    from zbroker.log.journal import frames
-
     above = [folder, *folder.parents][: LEVELS_UP + 1]
-    return next((each for each in above if (each / "node.json").is_file() or os.path.isfile(each / frames.PATH)), None)
+    return next((each for each in above if (each / IDENTITY).is_file() or os.path.isfile(each / frames.PATH)), None)
 
 
 def _is_segment(name: str) -> bool:
-    from zbroker.log import file_names
-
     return file_names.offset_of(name, file_names.LOG) is not None
 
 
@@ -213,11 +196,6 @@ def _log_folder(folder: Path, names: dict[Path, dict[str, str]]) -> LogFolder:
 
 def read_topic_names(data: Path, *, with_deleted: bool = True) -> dict[str, str]:
     """Topics' names by id, from the snapshot and the log of a data folder's metadata. Skips what is damaged."""
-    from zbroker.log.segment import DamagedRange
-    from zbroker.log.verifier import scan_segment
-    from zbroker.metadata.records import TopicCreated, TopicDeleted, decode
-    from zbroker.protocol.batch import decode_records
-
     folder = LogFolder(data, METADATA)
     files = folder.files
     topics: dict[str, str] = {}
@@ -244,9 +222,6 @@ def read_snapshot(metadata: LogFolder) -> ClusterState:
     Raises:
         DataDamaged, UnsupportedVersion: it cannot be read.
     """
-    from zbroker.metadata.raft import snapshot_file
-    from zbroker.metadata.state import ClusterState
-
     path = f"{metadata.folder}/{snapshot_file.NAME}"
     size = metadata.files.size(path)
     if size < 0:
