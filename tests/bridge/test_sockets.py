@@ -330,6 +330,16 @@ def test_req_reports_the_refusal_of_a_rep_bridge(servers, topic, bridge, program
     assert "1 dropped" in sink.said
 
 
+def test_last_values_let_the_present_partition_decide_if_a_clock_is_wrong(servers, admin, name, bridge, program):
+    admin.create_topic(name, partitions=2)
+    for partition in (0, 1):  # the partitioner puts a into partition 1, and d into partition 0
+        fill(servers, name, [b"%d" % partition] * 2, [b"a", b"d"], partition=partition, timestamp=5)
+    bridge(f"topic:{name}", f"pub:{(address := tcp())}", "--bind", "--last-values").ready()
+    subscriber = program(zmq.SUB, connect=address)
+    subscriber.subscribe(b"")
+    assert dict(subscriber.recv_multipart() for _ in range(2)) == {b"a": b"1", b"d": b"0"}
+
+
 def test_last_values_forget_a_deleted_topic_and_warn_of_conflicts(servers, admin, name, bridge, program):
     for suffix in "ab":
         admin.create_topic(name + suffix, partitions=1)

@@ -199,14 +199,26 @@ def test_upsert_keeps_the_newest_record_of_a_key_in_several_partitions(servers, 
     admin.alter_topic(topic, partitions=2)
     now = 1_700_000_000_000
     fill(servers, topic, [b"2"] * 3, [b"moved", b"revived", b"same"], partition=0, timestamp=now)
-    fill(servers, topic, [b"2"], [b"future"], partition=0, timestamp=3 * now)
     load("--upsert")
-    fill(servers, topic, [b"1", None, b"1"], [b"moved", b"revived", b"future"], partition=1, timestamp=now - 1)
+    fill(servers, topic, [b"1", None], [b"moved", b"revived"], partition=1, timestamp=now - 1)
     fill(servers, topic, [b"1"], [b"same"], partition=0, timestamp=now - 1)
     for partition, key in enumerate([b"deleted0", b"deleted1"]):  # either partition may be read first
         fill(servers, topic, [b"1"], [key], partition=partition, timestamp=now - 1)
         fill(servers, topic, [None], [key], partition=1 - partition, timestamp=now)
     said = load("--upsert")[1]
     assert "changes no row" in said
-    assert f"offset 2 of {topic}/1 may replace a newer row" in said
-    assert dict(query(url, f"select _key, _value from {topic}")) == {"moved": 2, "revived": 2, "same": 1, "future": 1}
+    assert dict(query(url, f"select _key, _value from {topic}")) == {"moved": 2, "revived": 2, "same": 1}
+
+
+def test_upsert_lets_the_present_partition_decide_if_a_clock_is_wrong(servers, admin, topic, url, load):
+    admin.alter_topic(topic, partitions=2)
+    now = 1_700_000_000_000
+    # The partitioner puts a and b into partition 1, and d and e into partition 0.
+    fill(servers, topic, [b"0"] * 2, [b"a", b"d"], partition=0, timestamp=now)
+    fill(servers, topic, [b"0"] * 2, [b"b", b"e"], partition=0, timestamp=3 * now)
+    fill(servers, topic, [b"0"], [b"tie"], partition=0, timestamp=now)
+    load("--upsert")
+    fill(servers, topic, [b"1"] * 2, [b"a", b"d"], partition=1, timestamp=5)
+    fill(servers, topic, [b"1"] * 3, [b"b", b"e", b"tie"], partition=1, timestamp=now)
+    assert "may replace" not in load("--upsert")[1]
+    assert dict(query(url, f"select _key, _value from {topic}")) == {"a": 1, "b": 1, "d": 0, "e": 0, "tie": 1}

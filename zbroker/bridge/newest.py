@@ -1,7 +1,7 @@
-"""Which record of a key is the newest, for sinks that keep one value for each key. Pure, but for the clock.
+"""Which record of a key is the newest, for sinks that keep one value for each key.
 
-Partitions are read in any order, and a key moves when partitions are added. So between partitions the timestamps
-decide. Within a partition, or if they are equal or not believable, the record that is read last is the newest.
+Partitions are read in any order, and a key moves when partitions are added. Within a partition, the record that is read
+last is the newest. Between partitions, believable timestamps decide, and `newest_partition` decides the rest.
 """
 
 from __future__ import annotations
@@ -9,8 +9,12 @@ from __future__ import annotations
 from collections import OrderedDict
 from collections.abc import Hashable
 from enum import IntEnum
+from functools import cache
 
-from zbroker import Record
+from zbroker import Admin, Record
+from zbroker.client.admin.partition_history import find_topic
+from zbroker.client.newest_value import newest_partition
+from zbroker.errors import ZBrokerError
 from zbroker.formats.times import now_ms
 from zbroker.protocol.timestamps import believable_times
 
@@ -34,22 +38,12 @@ def older_and_newer_times(record: Record) -> tuple[range, range]:
     return range(believable.start, record.timestamp), range(record.timestamp + 1, believable.stop)
 
 
-def age_of(known: Record | None, record: Record) -> Age:
-    """Returns the age of a record that was read before, compared with another record of its key."""
-    if known is None or (known.partition == record.partition and known.topic == record.topic):
-        return Age.OLDER
-    older, newer = older_and_newer_times(record)
-    if known.timestamp in newer:
-        return Age.NEWER
-    return Age.OLDER if known.timestamp in older else Age.UNKNOWN
-
-
 def describe_conflict(record: Record, age: Age, kept: str) -> str:
     """Returns the warning for a record whose key's stored value is not older. `kept` is what the sink calls a value."""
     place = f"offset {record.offset} of {record.topic}/{record.partition}"
     if age is Age.NEWER:
         return (
-            f"{place} changes no {kept}, since its key has a later timestamp in another partition or topic; unless "
+            f"{place} changes no {kept}, since its key has a newer value in another partition or topic; unless "
             "the bridge is catching up, check the producers' clocks"
         )
     return (
@@ -58,23 +52,50 @@ def describe_conflict(record: Record, age: Age, kept: str) -> str:
     )
 
 
-class Tombstones:
-    """The most recently read tombstones, which keep older values in other partitions from reviving their keys."""
+class Ages:
+    """Compares the records of a key.
 
-    def __init__(self) -> None:
-        self._by_key: OrderedDict[Hashable, Record] = OrderedDict()
+    It remembers the latest tombstones, which keep older values in other partitions from reviving their keys.
+    """
 
-    def clear(self) -> None:
-        self._by_key.clear()
+    def __init__(self, admin: Admin) -> None:
+        self._admin = admin
+        self._tombstones: OrderedDict[Hashable, Record] = OrderedDict()
+        self._partition_count = cache(self._find_partition_count)
 
-    def compare(self, key: Hashable, record: Record) -> Age:
+    def begin_batch(self) -> None:
+        """Forgets the topics' numbers of partitions, which may have grown before the next records were written."""
+        self._partition_count.cache_clear()
+
+    def forget_tombstones(self) -> None:
+        self._tombstones.clear()
+
+    def of(self, known: Record | None, record: Record) -> Age:
+        """Returns the age of a record that was read before, compared with another record of its key."""
+        if known is None or (known.partition == record.partition and known.topic == record.topic):
+            return Age.OLDER
+        older, newer = older_and_newer_times(record)
+        if known.timestamp in older or known.timestamp in newer:
+            return Age.OLDER if known.timestamp in older else Age.NEWER
+        if known.topic != record.topic or record.key is None or not (count := self._partition_count(record.topic)):
+            return Age.UNKNOWN
+        timestamps = {one.partition: one.timestamp for one in (known, record)}
+        return Age.NEWER if newest_partition(record.key, timestamps, count, now_ms()) == known.partition else Age.OLDER
+
+    def of_tombstone(self, key: Hashable, record: Record) -> Age:
         """Returns the age of the key's tombstone. Remembers a record that is the key's newest tombstone."""
-        age = age_of(self._by_key.get(key), record)
+        age = self.of(self._tombstones.get(key), record)
         if record.value is None and age is not Age.NEWER:
-            self._by_key[key] = record
-            self._by_key.move_to_end(key)
-            if len(self._by_key) > TOMBSTONES_MAX:
-                self._by_key.popitem(last=False)
+            self._tombstones[key] = record
+            self._tombstones.move_to_end(key)
+            if len(self._tombstones) > TOMBSTONES_MAX:
+                self._tombstones.popitem(last=False)
         elif age is Age.UNKNOWN:
-            del self._by_key[key]  # else every later value would be in doubt
+            del self._tombstones[key]  # else every later value would be in doubt
         return age
+
+    def _find_partition_count(self, topic: str) -> int | None:
+        try:
+            return len(find_topic(self._admin, topic).partitions)
+        except ZBrokerError:
+            return None  # the sink warns of an unknown age

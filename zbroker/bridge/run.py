@@ -210,4 +210,6 @@ def _new_sink(job: BridgeRun, admin: BatchClient) -> Sink:
         from zbroker.bridge.sql.sink import SqlSink
 
         return SqlSink(job, admin)
-    return {"push": PushSink, "pub": PubSink, "req": ReqSink}[kind](job)
+    if kind == "pub":
+        return PubSink(job, admin)
+    return {"push": PushSink, "req": ReqSink}[kind](job)

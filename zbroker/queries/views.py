@@ -11,8 +11,8 @@ from zbroker.archive.columns import FIRST_COLUMNS, LAST_COLUMNS
 from zbroker.archive.files import DataFile
 from zbroker.archive.folders import TopicFiles
 from zbroker.archive.locations import is_s3
+from zbroker.client.newest_value import newest_partition
 from zbroker.client.periods import ALWAYS, Period
-from zbroker.client.producer.partitioner import partition_of
 from zbroker.formats.times import now_ms
 from zbroker.protocol.timestamps import believable_times
 from zbroker.queries.checked_files import CheckedFiles
@@ -116,19 +116,22 @@ def _select_nothing(schema: pa.Schema) -> str:
 def _newest_of_each_key(connection: duckdb.DuckDBPyConnection, rows: str, table: TopicTable) -> str:
     """Returns the query for each key's newest value.
 
-    A key that has moved because partitions were added has a record in two partitions. Their times decide, unless a
-    time is not believable. Then the key's present partition decides, as for the last values of `zbroker web`.
+    Between partitions, believable timestamps decide in SQL. For the few other keys, `newest_partition` is asked.
     """
     in_partition = f"partition by _partition, {_KEY} order by _generation desc, _offset desc"
     rows = f"select * from ({rows}) qualify row_number() over ({in_partition}) = 1"
-    times = believable_times(now_ms())
-    is_believable = f"(_timestamp >= {_time(times.start)} and _timestamp < {_time(times.stop)})"
-    order = f"{is_believable} desc, _timestamp desc, _partition desc"
-    doubtful = f"select first({_KEY_BYTES}) from ({rows}) where _key is not null group by {_KEY}"
-    doubtful += f" having count(*) > 1 and not bool_and({is_believable})"
-    if table.partitions > 1 and (keys := connection.execute(doubtful).fetchall()):
-        places = ", ".join(literal(f"{partition_of(key, table.partitions)} {key.hex().upper()}") for (key,) in keys)
-        order = f"concat(_partition, ' ', hex({_KEY_BYTES})) in ({places}) desc, {order}"
+    now = now_ms()
+    times = believable_times(now)
+    order = "_timestamp desc, _partition desc"
+    doubtful = f"""
+        select first({_KEY_BYTES}), map(list(_partition), list(epoch_ms(_timestamp))) from ({rows})
+        where _key is not null group by {_KEY}
+        having count(*) > 1 and (min(_timestamp) < {_time(times.start)} or max(_timestamp) >= {_time(times.stop)})
+    """
+    has_several = table.partitions > 1 or any(file.partition for file in table.archived)
+    if has_several and (keys := connection.execute(doubtful).fetchall()):
+        places = [f"{newest_partition(key, found, table.partitions, now)} {key.hex().upper()}" for key, found in keys]
+        order = f"concat(_partition, ' ', hex({_KEY_BYTES})) in ({', '.join(map(literal, places))}) desc, {order}"
     in_topic = f"partition by {_KEY} order by {order}"
     return f"select * from ({rows}) qualify row_number() over ({in_topic}) = 1 and not _tombstone"
 

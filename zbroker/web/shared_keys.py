@@ -10,8 +10,8 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Callable, Iterable
 
+from zbroker.client.newest_value import newest_partition
 from zbroker.client.producer.partitioner import partition_of
-from zbroker.protocol.timestamps import believable_times
 from zbroker.serving.spans import Entry
 
 
@@ -24,18 +24,15 @@ class SharedKeys:
 
     def __init__(self, entries: Iterable[Entry], count: int, now: int) -> None:
         self._count = count
-        self._believable = believable_times(now)
-        by_key: dict[bytes, list[Entry]] = defaultdict(list)
+        by_key: dict[bytes, dict[int, Entry]] = defaultdict(dict)
         for entry in entries:
             if entry.record.key is not None:
-                by_key[entry.record.key].append(entry)
-        self.newest = {key: self._newest_of(key, found) for key, found in by_key.items() if len(found) > 1}
+                by_key[entry.record.key][entry.record.partition] = entry
+        self.newest = {key: self._newest_of(key, found, now) for key, found in by_key.items() if len(found) > 1}
 
-    def _newest_of(self, key: bytes, entries: list[Entry]) -> Entry:
-        if any(entry.record.timestamp not in self._believable for entry in entries):
-            present = partition_of(key, self._count)
-            entries = [entry for entry in entries if entry.record.partition == present] or entries
-        return max(entries, key=lambda entry: (entry.record.timestamp in self._believable, merge_rank(entry)))
+    def _newest_of(self, key: bytes, entries: dict[int, Entry], now: int) -> Entry:
+        timestamps = {partition: entry.record.timestamp for partition, entry in entries.items()}
+        return entries[newest_partition(key, timestamps, self._count, now)]
 
     def outdated(self, entries: list[Entry], will_send: Callable[[Entry], bool]) -> dict[Entry, Entry]:
         """Returns the values of one partition that must be left out, each with the record that has replaced it."""

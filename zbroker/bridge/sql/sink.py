@@ -23,7 +23,7 @@ from sqlalchemy import exc
 
 from zbroker import Record, TopicPartition
 from zbroker.bridge.endpoint import TICK_S, Away, BridgeError, BridgeRun, PositionsMoved, Sink
-from zbroker.bridge.newest import CONFLICT_WARNING_S, describe_conflict
+from zbroker.bridge.newest import CONFLICT_WARNING_S, Ages, describe_conflict
 from zbroker.bridge.sql.database import Database, Locked, Refused, Unsuitable, may_pass, reason_of
 from zbroker.bridge.sql.errors import Place, SqlMisfits, describe, place_of
 from zbroker.bridge.sql.filled import FilledColumns
@@ -81,7 +81,7 @@ class SqlSink(Sink):
         self._admin = admin
         self._key = job.settings.upsert_key
         self._database = Database(job)
-        self._table = Table(job.settings.table, self._database.dialect)
+        self._table = Table(job.settings.table, self._database.dialect, Ages(admin))
         self._positions = Positions(job, admin)
         self._stale_rows = StaleRows(job, admin, self._positions)
         self._filled = FilledColumns(job, self._table)
@@ -132,7 +132,7 @@ class SqlSink(Sink):
         return starts
 
     def on_source_rewritten(self) -> None:
-        self._table.tombstones.clear()
+        self._table.ages.forget_tombstones()
 
     def write(self, records: Sequence[Record]) -> int:
         if self._errors is not None and not self._errors.wait(TICK_S):

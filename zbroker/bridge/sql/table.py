@@ -5,17 +5,20 @@ The statements are written here, since SQLAlchemy's compiler looks for its place
 
 from __future__ import annotations
 
+import contextlib
 import itertools
 import secrets
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 from decimal import Decimal
 from typing import Any
 
 import sqlalchemy as sa
+from msgspec.structs import replace
 
+from zbroker import Record
 from zbroker.bridge.endpoint import BridgeError
-from zbroker.bridge.newest import Age, Tombstones, older_and_newer_times
+from zbroker.bridge.newest import Age, Ages, older_and_newer_times
 from zbroker.bridge.sql.database import Refused
 from zbroker.bridge.sql.layout import Layout, read_layout
 from zbroker.bridge.sql.positions import POSITIONS
@@ -44,7 +47,7 @@ class Table:
             next `read`.
     """
 
-    def __init__(self, name: str, dialect: sa.Dialect) -> None:
+    def __init__(self, name: str, dialect: sa.Dialect, ages: Ages) -> None:
         _check_name(name, dialect)
         self.name = name
         self.exists = False
@@ -52,7 +55,7 @@ class Table:
         self._written_name = name
         self._dialect = dialect
         self._is_found = False
-        self.tombstones = Tombstones()
+        self.ages = ages
 
     @property
     def columns(self) -> dict[str, Column]:
@@ -156,6 +159,14 @@ class Table:
             origin: see `Columns.origin`.
         """
         conflicts: dict[Age, Row] = {}
+        self.ages.begin_batch()
+
+        def stored_ages(asked: Sequence[Row], names: Sequence[str]) -> list[Age | None]:
+            ages = self._stored_ages(connection, asked, names, origin)
+            if set(key) == set(tombstone_key):  # a row is one key, which has a present partition
+                for at in (at for at, age in enumerate(ages) if age is Age.UNKNOWN):
+                    ages[at] = self.ages.of(self._stored_record(connection, asked[at], names, origin), asked[at].record)
+            return ages
 
         def replacing(candidates: Sequence[Row], ages: Sequence[Age | None]) -> list[Row]:
             for age in {Age.UNKNOWN, Age.NEWER}.intersection(ages):
@@ -164,18 +175,18 @@ class Table:
 
         for _, of_partition in itertools.groupby(rows, lambda row: (row.record.topic, row.record.partition)):
             ordered = list(of_partition)
-            tombstone_ages = [self.tombstones.compare(_key_of(row, tombstone_key), row.record) for row in ordered]
+            tombstone_ages = [self.ages.of_tombstone(_key_of(row, tombstone_key), row.record) for row in ordered]
             ordered = replacing(ordered, tombstone_ages)
             if set(tombstone_key) <= set(key):  # else an update can change which tombstone deletes a row
                 ordered = _tombstones_first(ordered, tombstone_key)
             for are_tombstones, run in itertools.groupby(ordered, _is_tombstone):
                 if are_tombstones:
                     tombstones = list(run)
-                    ages = self._stored_ages(connection, tombstones, tombstone_key, origin)
+                    ages = stored_ages(tombstones, tombstone_key)
                     self._delete(connection, replacing(tombstones, ages), tombstone_key, origin)
                     continue
                 latest = list({_key_of(row, key): row for row in run}.values())
-                ages = self._stored_ages(connection, latest, key, origin)
+                ages = stored_ages(latest, key)
                 self._update(connection, replacing(latest, ages), key, filled)
                 self.insert(connection, [row for row, age in zip(latest, ages, strict=True) if age is None])
         return conflicts
@@ -214,6 +225,17 @@ class Table:
         for at, age in zip(moved, ask([rows[at] for at in moved], by_time=True), strict=True):
             ages[at] = age
         return ages
+
+    def _stored_record(
+        self, connection: sa.Connection, row: Row, key: Sequence[str], origin: Sequence[str]
+    ) -> Record | None:
+        """Returns a row's record with the timestamp, the partition and the topic of the stored row with its key."""
+        query = f"SELECT {self._list(origin)} FROM {self._sql_name} WHERE {self._match(key, self._placeholders())}"
+        found = connection.exec_driver_sql(query, self._parameters([row], key)[0]).first()
+        if found is None:
+            return None
+        time, partition, topic, *_ = (*found, row.record.topic)
+        return replace(row.record, timestamp=_milliseconds(time), partition=partition, topic=topic)
 
     def _age_query(self, count: int, origin: Sequence[str], key: Sequence[str], *, by_time: bool) -> str:
         marks = self._placeholders()
@@ -336,6 +358,17 @@ def _check_name(written: str, dialect: sa.Dialect) -> None:
 def _exact_number(value: float | None) -> Decimal | int | None:
     """PostgreSQL keeps only 15 digits of a double that it puts into a NUMERIC."""
     return Decimal(repr(value)) if isinstance(value, float) else value
+
+
+def _milliseconds(time: Any) -> int:
+    """Returns a stored timestamp in ms, or 0 if it is none. SQLite returns times as text."""
+    with contextlib.suppress(TypeError, ValueError):
+        if isinstance(time, str):
+            time = datetime.fromisoformat(time)
+        if isinstance(time, datetime):
+            return (time.replace(tzinfo=time.tzinfo or UTC) - EPOCH) // timedelta(milliseconds=1)
+        return int(time)
+    return 0
 
 
 def _is_tombstone(row: Row) -> bool:

@@ -8,10 +8,10 @@ from time import monotonic
 
 import zmq
 
-from zbroker import Record, TopicPartition
+from zbroker import Admin, Record, TopicPartition
 from zbroker._util.zmq_calls import NOBLOCK, POLLIN, poll, send
 from zbroker.bridge.endpoint import TICK_S, BridgeRun, Sink
-from zbroker.bridge.newest import CONFLICT_WARNING_S, Age, Tombstones, age_of, describe_conflict
+from zbroker.bridge.newest import CONFLICT_WARNING_S, Age, Ages, describe_conflict
 from zbroker.bridge.topic_reader import read_to_end
 from zbroker.bridge.zeromq.sockets import BridgeSocket, frames_of
 from zbroker.errors import ERRORS_BY_CODE
@@ -83,11 +83,11 @@ class PushSink(Sink):
 class PubSink(PushSink):
     """`pub:`: an XPUB that waits for its slowest subscriber, and tells of each subscription."""
 
-    def __init__(self, job: BridgeRun) -> None:
+    def __init__(self, job: BridgeRun, admin: Admin) -> None:
         super().__init__(job)
         self._begins_at = -inf if job.settings.last_values else inf
         self._last_values: dict[bytes | None, Record] = {}
-        self._tombstones = Tombstones()
+        self._ages = Ages(admin)
         self._is_stale = False
         self._owed: dict[bytes | None, None] = {}
         """The keys whose last values a new subscriber has yet to get."""
@@ -98,7 +98,7 @@ class PubSink(PushSink):
     def load_last_values(self) -> dict[TopicPartition, int]:
         """Reads the last values from the source, and returns the positions behind them."""
         self._last_values = {}
-        self._tombstones.clear()
+        self._ages.forget_tombstones()
         ends = read_to_end(self._job, lambda records: self._remember(records, is_live=False))
         self._owed = {key: None for key in self._owed if key in self._last_values}
         self._is_stale = False
@@ -109,10 +109,11 @@ class PubSink(PushSink):
 
     def _remember(self, records: Sequence[Record], *, is_live: bool = True) -> None:
         """Keeps the last value of each key."""
+        self._ages.begin_batch()
         for record in records:
-            age = age_of(self._last_values.get(record.key), record)
+            age = self._ages.of(self._last_values.get(record.key), record)
             if age is not Age.NEWER:
-                age = max(age, self._tombstones.compare(record.key, record))
+                age = max(age, self._ages.of_tombstone(record.key, record))
             # Records without a key take turns between partitions, and old records are read in any order.
             if record.key is not None and (age is Age.UNKNOWN or (age is Age.NEWER and is_live)):
                 self._job.warn_seldom(age.name, describe_conflict(record, age, "last value"), CONFLICT_WARNING_S)
