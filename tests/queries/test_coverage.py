@@ -2,18 +2,18 @@
 
 from __future__ import annotations
 
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 
 import pytest
+from msgspec.structs import replace
 from support.archives import data_files
 from support.bridges import fill, wait_for_position
 from support.unreadable import store_undecodable
 
 from zbroker import Producer, ServersUnreachable
-from zbroker.archive.coverage import estimate_times
 from zbroker.archive.files import naming_time
 from zbroker.cli.root import cli
-from zbroker.client.expiry import estimate_expiry, real_times
+from zbroker.client import expiry
 from zbroker.queries import topic_table
 
 MARCH_3 = 1_772_496_000_000
@@ -93,10 +93,55 @@ def test_expired_records_are_noted_however_the_period_is_given(archive, topic, a
     assert basis(archive, "from T where _timestamp > now() - interval 1 hour", archive="").notes == ()
 
 
-def test_doubtful_times_date_a_gap_only_if_there_are_no_others():
-    year_2010 = 1_262_304_000_000
-    assert real_times([5, year_2010, MARCH_3 + DAY // 2, MARCH_3], 9, now=MARCH_3) == [MARCH_3]
-    assert real_times([5, year_2010], 9, now=MARCH_3) == [year_2010]
+def test_a_complete_period_gets_no_note_after_a_pause(archive, topic, admin):
+    archive.record(0, 2, timestamps=[MARCH_3, MARCH_3 + 30 * DAY])
+    admin.delete_records(topic, 0, 1)
+    assert basis(archive, archive="", start=day(1)).notes == ()
+    archive.catch_up()
+    admin.delete_records(topic, 0, 2)
+    assert basis(archive, start=day(1)).notes == ()
+    assert "offsets 0 to 0 have expired" in basis(archive, start=day(0)).notes[0]
+
+
+def test_a_file_knows_the_times_of_the_deleted_files_before_it(archive, topic, admin):
+    for number, days in enumerate([2, 0, 9]):
+        archive.record(number, number + 1, timestamps=[MARCH_3 + days * DAY])
+        archive.catch_up()
+    admin.delete_records(topic, 0, 3)
+    for path in data_files(archive.folder):
+        if "_000003_" not in path.name:
+            path.unlink()
+    assert "offsets 0 to 1 have expired" in basis(archive, start=day(2)).notes[0]
+    assert basis(archive, start=day(3)).notes == ()
+
+
+def test_without_the_logs_time_the_first_kept_records_arrival_counts(archive, topic, admin, monkeypatch):
+    def ask_older_node(*arguments):
+        return replace((yield from find_first(*arguments)), removed_until=None)
+
+    find_first = expiry._find_first
+    monkeypatch.setattr(expiry, "_find_first", ask_older_node)
+    record_days(archive, 0, 2)
+    admin.delete_records(topic, 0, 1)
+    assert "have expired" in basis(archive, archive="", start=day(5)).notes[0]
+    assert basis(archive, archive="", start=datetime.now(UTC) + timedelta(seconds=1)).notes == ()
+
+
+@pytest.mark.parametrize("is_lost_later", [True, False])
+def test_a_partition_without_a_file_lacks_what_it_lost_since_the_archive_began(is_lost_later, archive, name, admin):
+    admin.create_topic(name, 2)
+    archive.record(0, 1, partition=0)
+    if is_lost_later:
+        archive.catch_up()
+    archive.record(1, 3, partition=1)
+    admin.delete_records(name, 1, 2)
+    if not is_lost_later:
+        archive.catch_up()
+    archive.record(3, 4, partition=1)
+    expected = ((1, 1, range(2), "no_file"),) if is_lost_later else ()
+    assert basis(archive).topics[0].gaps == expected
+    archive.catch_up(status=int(is_lost_later))
+    assert basis(archive).topics[0].gaps == expected
 
 
 def test_a_reversed_period_and_misfits_in_unnamed_columns_are_noted(archive, topic):
@@ -140,10 +185,6 @@ def test_a_replay_warns_of_a_target_that_changes_its_records(archive, name, admi
         assert warning in said
 
 
-def test_a_pause_is_no_late_upload():
-    assert estimate_expiry([1, 2, 50, 51], arrival=1) == 1
-
-
 def test_unreadable_values_and_misfits_are_counted_in_the_period(archive, topic):
     record_days(archive, 0, 3)
     archive.send(b'{"n": 8', {"n": "n/a"}, timestamps=[MARCH_3] * 2)
@@ -157,21 +198,6 @@ def test_unreadable_values_and_misfits_are_counted_in_the_period(archive, topic)
     found = basis(archive, "select n + ? from T r where r._timestamp::date = ?", parameters=[1, "2026-03-04"])
     assert (found.topics[0].records, found.notes) == (1, ())
     assert "can also name _number" in basis(archive, "describe T").notes[0]
-
-
-@pytest.mark.parametrize(
-    ("before", "after", "expected"),
-    [
-        ([3, 2, 1], [50, 51, 52], (3, 50)),
-        ([3, 2, 1], [4, 5, 50, 51], (3, 50)),
-        ([51, 49, 48], [50, 52, 53], (49, 52)),
-        ([51, 49], [2, 3], (51, 2)),
-        ([49, 3, 2, 1], [50, 51], (3, 50)),
-        ([3, -900, 2, 1], [50, 900, 51, 52], (3, 50)),
-    ],
-)
-def test_odd_times_neither_hide_nor_widen_a_gap(before, after, expected):
-    assert estimate_times(before, after) == expected
 
 
 def test_future_records_do_not_date_a_gap(archive, topic, admin):

@@ -69,18 +69,22 @@ def generations_before(
 
 
 def is_newer_than_archive(
-    folder: TopicFiles, partitions: Mapping[int, Sequence[DataFile]], partition: int, lineage: Lineage | None
+    folder: TopicFiles, partitions: Mapping[int, Sequence[DataFile]], partition: int, log: PartitionHistory | None
 ) -> bool:
-    """Returns whether a topic's oldest file was written before a partition was added or created again."""
+    """Returns whether a partition, or a record that its start has lost, is newer than a topic's oldest file."""
     oldest = min((found[0] for found in partitions.values()), default=None)
     if oldest is None or oldest.partition == partition:
         return False
     footer = folder.footer(oldest)
     if footer.partitions is not None and footer.partitions <= partition:
         return True
-    if lineage is None or partition in partitions:
-        return False
-    return footer.positions[-1].topic_id not in lineage.shared_ends
+    if files := partitions.get(partition):
+        removed_until = folder.footer(files[0]).earlier_until if files[0].number == 1 else None
+    elif log is not None and footer.positions[-1].topic_id not in log.lineage.shared_ends:
+        return True
+    else:
+        removed_until = None if log is None else log.removed_until
+    return removed_until is not None and footer.written is not None and removed_until > footer.written
 
 
 class ArchiveEnd:
@@ -115,6 +119,14 @@ class ArchiveEnd:
         if offset is not None and last.offset <= min(offset, shared_end):
             return Continuation(offset, max(offset, min(file.end, shared_end)), file.generation, self._positions)
         return Continuation(offset, offset or 0, file.generation + 1, self._positions)
+
+    def earlier_until(self, first: int) -> int | None:
+        """Returns `Footer.earlier_until` for the next file, given its first offset."""
+        if first == self._history.start:
+            return self._history.removed_until
+        if not self._files or first != self._files[-1].end or self._positions[-1].newest is None:
+            return None
+        return max(self._positions[-1].newest, self._folder.footer(self._files[-1]).earlier_until or 0)
 
     def _positions_of_records(self) -> Iterator[Position]:
         """Yields a position behind each archived record that the log may have, the newest first."""

@@ -12,8 +12,6 @@ from typing import Literal, NamedTuple
 from msgspec.structs import replace
 
 from zbroker.archive.files import DataFile, Generation
-from zbroker.client.expiry import behind_jump, reaches_expired
-from zbroker.client.periods import ALWAYS, EARLIEST, LATEST, Period
 
 Reason = Literal["expired", "no_file", "not_archived", "damaged", "compacted", "open_transaction"]
 
@@ -111,37 +109,6 @@ def deleted_behind(covered: int, log_start: int, reported: int | None = None) ->
     if reported is not None and covered < reported <= log_start:
         return range(reported, log_start)
     return range(covered, log_start)
-
-
-def estimate_times(before: Sequence[int], after: Sequence[int]) -> tuple[int | None, int | None]:
-    """Returns the times at which a gap begins and ends, given the timestamps on both sides, the nearest first.
-
-    Missing records leave a jump in time. If a larger jump is nearby, the records up to that jump may be a late upload
-    or come from a fast clock, so the gap reaches across the jump.
-    """
-    if not before or not after:
-        return next(iter(before), None), next(iter(after), None)
-    if after[0] < before[0]:
-        # Where several clocks differ, the gap reaches to the nearest records that are in order.
-        earlier = [time for time in before if time <= after[0]]
-        later = [time for time in after if time >= before[0]]
-        return estimate_times(earlier, later) if earlier and later else (before[0], after[0])
-    across = after[0] - before[0]
-    return -behind_jump([-time for time in before], across), behind_jump(after, across)
-
-
-def concerns(gap: Gap, before: int | None, after: int | None, period: Period) -> bool:
-    """Returns whether a gap may have had records of a period.
-
-    Args:
-        before, after: the timestamps of the records on both sides of the gap; None if they are not known.
-    """
-    oldest = EARLIEST if before is None else before
-    newest = LATEST if after is None else after
-    if gap.reason == "expired":
-        return reaches_expired(period, after)
-    # Neighbours that are out of order say nothing about the times between them.
-    return period == ALWAYS or newest < oldest or period.overlaps(oldest, newest)
 
 
 def _shared_offsets(generation: Generation, generations: Sequence[Generation], log: Log | None) -> range:

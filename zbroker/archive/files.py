@@ -79,6 +79,9 @@ class Footer(msgspec.Struct, frozen=True):
         arrival: when the leader got the file's first record, in ms. None in older files.
         encoding: that of the topic's schema, or "json" without a schema. None in older files.
         partitions: how many the topic had. None in older files.
+        earlier_until: the newest timestamp of the generation's earlier records, whether or not they were archived.
+            None if it is not known, and in older files.
+        written: when the bridge wrote the file, in ms. None in older files.
     """
 
     positions: tuple[Position, ...]
@@ -89,6 +92,8 @@ class Footer(msgspec.Struct, frozen=True):
     arrival: int | None = None
     encoding: str | None = None
     partitions: int | None = None
+    earlier_until: int | None = None
+    written: int | None = None
 
 
 class _Envelope(msgspec.Struct):

@@ -1,19 +1,21 @@
-"""Looks up the times around a partition's gaps, and describes the gaps. `coverage` decides what they mean."""
+"""Finds the periods that a partition's gaps concern, and describes the gaps. `coverage` finds the gaps."""
 
 from __future__ import annotations
 
+import itertools
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 
 import pyarrow as pa
 
 from zbroker._util.text import format_count
-from zbroker.archive.coverage import Gap, Reason, concerns, estimate_times
+from zbroker.archive.coverage import Gap, Reason
 from zbroker.archive.files import DataFile
 from zbroker.archive.folders import TopicFiles
-from zbroker.client.expiry import EXPIRY_NOTE, NEIGHBOURS, estimate_expiry, reaches_expired, real_times
+from zbroker.client.expiry import EXPIRY_NOTE, reaches_expired
 from zbroker.client.periods import ALWAYS, EARLIEST, LATEST, Period
 from zbroker.formats.times import now_ms
+from zbroker.protocol.timestamps import believable_times
 
 _NOTES: dict[Reason, str] = {
     "expired": EXPIRY_NOTE,
@@ -25,6 +27,8 @@ _NOTES: dict[Reason, str] = {
     "open_transaction": "an open transaction holds back the records of {place} from offset {first} on",
 }
 RANGES_SHOWN = 5
+NEIGHBOURS = 1000
+"""How many records beside a gap are searched for a believable timestamp."""
 
 
 def describe_gaps(topic: str, gaps: Iterable[Gap]) -> Iterator[str]:
@@ -41,6 +45,11 @@ def describe_gaps(topic: str, gaps: Iterable[Gap]) -> Iterator[str]:
         yield _NOTES[reason].format(place=place, offsets=f"offsets {offsets}", count=count, first=ranges[0].start)
 
 
+def _nearest(timestamps: Iterable[int]) -> int | None:
+    believable = believable_times(now_ms())
+    return next((time for time in itertools.islice(timestamps, NEIGHBOURS) if time in believable), None)
+
+
 class FileGaps:
     """Relates gaps to a partition's files. It opens only the files next to a gap."""
 
@@ -50,7 +59,7 @@ class FileGaps:
 
     def of_period(self, gaps: Iterable[Gap], period: Period) -> list[Gap]:
         """Returns the gaps that may have had records of a period."""
-        return [gap for gap in gaps if concerns(gap, *self._times_around(gap, period), period)]
+        return [gap for gap in gaps if self._concerns(gap, period)]
 
     def compacted(self, period: Period) -> Iterator[Gap]:
         """Yields what compaction removed before it was archived, for the files in and next to a period."""
@@ -76,23 +85,24 @@ class FileGaps:
         earlier = range(EARLIEST, period.until)
         return previous is None or any(self._folder.may_have(one, earlier) for one in (previous, file))
 
-    def _times_around(self, gap: Gap, period: Period) -> tuple[int | None, int | None]:
+    def _concerns(self, gap: Gap, period: Period) -> bool:
         if period == ALWAYS:
-            return None, None
-        now = now_ms()
-        before = real_times(self._times_before(gap), NEIGHBOURS, now)
-        after = real_times(self._times_after(gap), NEIGHBOURS if before else 1, now)
-        oldest, newest = estimate_times(before, after)
-        if gap.reason == "expired" and not reaches_expired(period, newest):
-            arrival = self._arrival_after(gap)
-            if arrival is not None and reaches_expired(period, arrival):  # the first record may be a late upload
-                newest = estimate_expiry(real_times(self._times_after(gap), NEIGHBOURS, now), arrival)
-        return oldest, newest
+            return gap.reason != "expired"
+        newest = self._newest_in(gap)
+        if gap.reason == "expired":
+            return reaches_expired(period, newest, _nearest(self._times_after(gap)))
+        oldest = _nearest(self._times_before(gap))
+        return period.overlaps(EARLIEST if oldest is None or oldest > newest else oldest, newest)
 
-    def _arrival_after(self, gap: Gap) -> int | None:
-        """Returns when the leader got the first record behind a gap, if that is known."""
+    def _newest_in(self, gap: Gap) -> int:
+        """Returns the newest time that a gap's records may have had."""
         file = self._file_after(gap)
-        return None if file is None or self._folder is None else self._folder.footer(file).arrival
+        if file is not None and self._folder is not None and gap.reason != "compacted":
+            footer = self._folder.footer(file)
+            known = footer.earlier_until if file.generation == gap.generation else None
+            if bounds := [time for time in (known, footer.arrival) if time is not None]:
+                return min(bounds)
+        return _nearest(self._times_after(gap)) or LATEST
 
     def _file_after(self, gap: Gap) -> DataFile | None:
         end = (gap.generation, gap.offsets.stop)

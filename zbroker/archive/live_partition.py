@@ -3,19 +3,18 @@
 from __future__ import annotations
 
 import contextlib
-import itertools
 from collections.abc import Iterable, Iterator, Sequence
 
 from zbroker.archive.continuation import ArchiveEnd, Continuation, generations_before
 from zbroker.archive.coverage import Gap, Log, cover, may_have_holes
 from zbroker.archive.files import DataFile
 from zbroker.archive.folders import TopicFiles
-from zbroker.archive.gaps import FileGaps
-from zbroker.archive.log_reader import LogReader, append_time_at
+from zbroker.archive.gaps import NEIGHBOURS, FileGaps
+from zbroker.archive.log_reader import LogReader
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.admin.log_ends import may_hold_back
-from zbroker.client.admin.partition_history import PartitionHistory
-from zbroker.client.expiry import NEIGHBOURS
+from zbroker.client.admin.partition_history import PartitionHistory, run_operation
+from zbroker.client.expiry import find_newest_before
 from zbroker.client.periods import ALWAYS, EARLIEST, LATEST, Period, stamps_records
 from zbroker.client.positions import find_resumption
 from zbroker.client.records import Record
@@ -53,7 +52,7 @@ class LivePartition(FileGaps):
         self._end = held.start
         self._period = period
         self._is_newest_only = history.compacts and not all_versions
-        self._known_times: dict[Gap, tuple[int | None, int | None]] = {}
+        self._known_times: dict[Gap, tuple[int, int]] = {}
         self.needs_versions = not self._is_newest_only or self._first_later() < self._end
         log = self._find_log()
         self.generation = log.generation
@@ -66,19 +65,7 @@ class LivePartition(FileGaps):
         stop = self._find_stop()
         self.reads = [(range(max(one.start, first), min(one.stop, stop)), number) for one, number in self._in_log]
         if held and stop == self._end:
-            gap = Gap(history.partition, log.generation.number, held, "open_transaction")
-            self.gaps.append(gap)
-            self._known_times[gap] = (None, None)
-
-    def of_period(self, gaps: Iterable[Gap], period: Period) -> list[Gap]:
-        """Returns the gaps that may have had records of a period, or that hold such records back."""
-        topic = self.history.topic
-        return [
-            gap
-            for gap in super().of_period(gaps, period)
-            if gap.reason != "open_transaction"
-            or may_hold_back(self._client, topic, gap.partition, gap.offsets, period)
-        ]
+            self.gaps.append(Gap(history.partition, log.generation.number, held, "open_transaction"))
 
     def pieces(self, offsets: range, generation: int) -> Iterator[list[Record]]:
         """Yields the records of one of `reads`."""
@@ -144,21 +131,27 @@ class LivePartition(FileGaps):
                     return stop
         return self._end
 
-    def _times_around(self, gap: Gap, period: Period) -> tuple[int | None, int | None]:
-        return self._known_times.get(gap) or super()._times_around(gap, period)
+    def _concerns(self, gap: Gap, period: Period) -> bool:
+        if gap.reason == "open_transaction":
+            return may_hold_back(self._client, self.history.topic, gap.partition, gap.offsets, period)
+        known = self._known_times.get(gap)
+        return super()._concerns(gap, period) if known is None else period.overlaps(*known)
 
-    def _arrival_after(self, gap: Gap) -> int | None:
-        if self._ends_in_log(gap):
-            return append_time_at(self._client, self.history.topic, gap.partition, gap.offsets.stop)
-        return super()._arrival_after(gap)
+    def _newest_in(self, gap: Gap) -> int:
+        history = self.history
+        ends_at_start = (gap.generation, gap.offsets.stop) == (self.generation.number, history.start)
+        if gap.reason != "compacted" and (ends_at_start or self._ends_in_log(gap)):
+            return run_operation(
+                self._client, lambda: find_newest_before(history.topic, gap.partition, gap.offsets.stop)
+            )
+        return super()._newest_in(gap)
 
     def _ends_in_log(self, gap: Gap) -> bool:
         return any(number == gap.generation and gap.offsets.stop in read for read, number in self._in_log)
 
     def _times_before(self, gap: Gap) -> Iterable[int]:
         if any(number == gap.generation and gap.offsets.start - 1 in read for read, number in self._in_log):
-            records = itertools.islice(self.history.records_before(gap.offsets.start), NEIGHBOURS)
-            return (record.timestamp for record in records)
+            return (record.timestamp for record in self.history.records_before(gap.offsets.start))
         return super()._times_before(gap)
 
     def _times_after(self, gap: Gap) -> Iterable[int]:

@@ -5,10 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 
 from zbroker.client.admin.batch_client import BatchClient
+from zbroker.client.admin.partition_history import run_operation
 from zbroker.client.batch_records import records_of
+from zbroker.client.expiry import find_arrival
 from zbroker.client.periods import ALWAYS, Period
 from zbroker.client.records import Record
-from zbroker.errors import DataDamaged, OffsetOutOfRange, ZBrokerError
+from zbroker.errors import ZBrokerError
 from zbroker.protocol import messages
 from zbroker.protocol.batch import BatchHeader, iter_batches
 from zbroker.protocol.chunks import Batch
@@ -153,8 +155,4 @@ class LogReader:
 
 def append_time_at(client: BatchClient, topic: messages.Topic, partition: int, offset: int) -> int | None:
     """Returns when the leader got the record at an offset, in ms, or None if there is no such record."""
-    try:
-        fetched = client.read(topic, partition, offset, size=1)
-    except (DataDamaged, OffsetOutOfRange):
-        return None
-    return next((header.append_time for _, header in iter_batches(fetched.batches)), None)
+    return run_operation(client, lambda: find_arrival(topic, partition, offset))

@@ -14,7 +14,6 @@ from zbroker.client.periods import ALWAYS
 from zbroker.errors import InvalidRequest
 from zbroker.formats.csv_output import CsvWriter
 from zbroker.formats.record_table import fields_of
-from zbroker.formats.times import now_ms
 from zbroker.protocol.messages import Topic
 from zbroker.serving.partitions import FETCH_BYTES, for_each
 from zbroker.serving.positions import NONE, Gap
@@ -138,7 +137,7 @@ async def _find_expired(login: Login, topic: Topic, choices: Choices) -> list[Ga
     gaps = {}
 
     async def check(partition: int) -> None:
-        if note := await login.client.run(find_expiry_note(topic, partition, choices.bookmark.period, now_ms())):
+        if note := await login.client.run(find_expiry_note(topic, partition, choices.bookmark.period)):
             gaps[partition] = Gap(topic.name, partition, "deleted", note)
 
     await for_each(partitions_of(topic, choices), check)

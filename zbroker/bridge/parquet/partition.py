@@ -62,6 +62,7 @@ class NextFile:
     offset: int
     first: int
     generations: list[Generation]
+    earlier_until: int | None
 
     def footer(self, reader: LogReader, positions: tuple[Position, ...], misfits: Counter[str]) -> Footer:
         """Returns the file's footer, once its records have been read."""
@@ -70,9 +71,11 @@ class NextFile:
         generations = continued(self.generations, latest)
         encoding = encoding_of(self.history.topic)
         partitions = len(self.history.topic.partitions)
+        earlier_until = None if reader.damage_end else self.earlier_until  # nothing tells the damaged records' times
         return Footer(
-            positions, self.history.compacts, dict(misfits), generations, removed, reader.arrival, encoding, partitions
-        )
+            positions, self.history.compacts, dict(misfits), generations, removed, reader.arrival, encoding, partitions,
+            earlier_until, now_ms(),
+        )  # fmt: skip
 
 
 class PartitionArchiver:
@@ -196,7 +199,9 @@ class PartitionArchiver:
             self._report_deleted(found, first, history.start)
         self.offset = max(first, history.start)
         generations = generations_before(continuation.generation, archive, found, history.lineage)
-        return NextFile(history, continuation, number, max(offset, history.start), self.offset, generations)
+        earlier_until = archive_end.earlier_until(self.offset)
+        offset = max(offset, history.start)
+        return NextFile(history, continuation, number, offset, self.offset, generations, earlier_until)
 
     def _check_mounted(self) -> None:
         store = self._archive.store
@@ -207,7 +212,7 @@ class PartitionArchiver:
         """Returns where the first file of a partition begins."""
         known = self._known_offset()
         archive = self._archive
-        if known is None and is_newer_than_archive(archive, archive.partitions(), history.partition, history.lineage):
+        if known is None and is_newer_than_archive(archive, archive.partitions(), history.partition, history):
             return 0
         if self._start in (None, "earliest"):
             return history.start if known is None else min(history.start, known)

@@ -411,7 +411,7 @@ def _warn_of_expiry(
     unknown = [place for place, part in partitions.items() if part.start_offset is None]
     try:
         for name, number in shortened + unknown:
-            if note := run_operation(admin, partial(find_expiry_note, topic_of(name), number, period, now_ms())):
+            if note := run_operation(admin, partial(find_expiry_note, topic_of(name), number, period)):
                 print_error(note, kind="warning")
     except ZBrokerError as error:  # the consumer outlasts an outage
         print_error(f"it is not known whether the start of the period has expired: {error}", kind="warning")

@@ -41,6 +41,7 @@ class PartitionHistory:
 
     Attributes:
         start, end: the log start offset and the high watermark, when they were last seen.
+        removed_until: the newest time of the records before `start`; None if the log does not know it.
     """
 
     def __init__(self, client: Admin, topic: messages.Topic, partition: int) -> None:
@@ -50,6 +51,7 @@ class PartitionHistory:
         self.compacts = "compact" in str(topic.settings["cleanup"])
         self._client = client
         self.start = self.end = 0
+        self.removed_until: int | None = None
         self._refresh_ends()
         self._fetched = range(0)
         self._records: dict[int, Record] = {}
@@ -91,6 +93,7 @@ class PartitionHistory:
         reply = self._list_offsets("latest")
         self.start = reply.log_start_offset
         self.end = reply.offset
+        self.removed_until = reply.removed_until
 
     def _list_offsets(self, at: Literal["latest", "time"], timestamp: int = 0) -> messages.ListOffsetsReply:
         tp = TopicPartition(self.topic.name, self.partition)
@@ -121,6 +124,7 @@ class PartitionHistory:
             if (gap := find_gap(error, first)) is None:
                 raise NotReady(f"{self.topic.name}/{self.partition} has just lost records") from None
             self.start = gap.offsets.stop
+            self.removed_until = None
             return
         except (DataDamaged, CorruptBatch, InvalidRecord) as error:
             unreadable = unreadable_offsets(error)
