@@ -206,7 +206,7 @@ def test_future_records_do_not_date_a_gap(archive, topic, admin):
     archive.record(2, 5, timestamps=[MARCH_3 + DAY, 3 * MARCH_3, MARCH_3 + 2 * DAY])
     admin.delete_records(topic, 0, 3)
     assert "offsets 2 to 2" in basis(archive, start=day(1), until=day(2)).notes[0]
-    assert basis(archive, start=day(3)).notes == ()
+    assert basis(archive, start=datetime.now(UTC) + timedelta(seconds=1)).notes == ()
 
 
 def test_a_schema_keeps_queries_for_the_stored_types_working(archive, topic, admin):

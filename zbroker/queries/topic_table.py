@@ -305,7 +305,8 @@ class TableLoader:
         """Returns whether a gap is the start of a partition that the archive should have had from its first record."""
         if gap.reason != "expired" or self._archive is None:
             return False
-        return is_newer_than_archive(self._archive, self._partitions, gap.partition, log and log.history)
+        history = None if log is None else log.history
+        return is_newer_than_archive(self._archive, self._partitions, gap.partition, history)
 
     def _read_log(self, topic: messages.Topic, logs: list[LivePartition], table: TopicTable) -> None:
         histories = [log.history for log in logs]
