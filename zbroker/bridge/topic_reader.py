@@ -16,9 +16,9 @@ from typing import Any
 from zbroker import Admin, Consumer, Record, TopicPartition
 from zbroker._util.text import format_count
 from zbroker.bridge.client_links import disconnects
+from zbroker.bridge.delivered_positions import DeliveredPositions
 from zbroker.bridge.endpoint import TICK_S, Away, BridgeError, BridgeRun, PositionsMoved, Sink, Stopped
 from zbroker.bridge.pacing import Pace
-from zbroker.bridge.position_keepers import CHECK_AFTER_S, DeliveredPositions, SinkPositions
 from zbroker.bridge.settings import BridgeSettings
 from zbroker.bridge.shared_group import client_id_of
 from zbroker.bridge.waits import STALL_S
@@ -41,6 +41,8 @@ POLL_RECORDS = 5000
 COMMIT_INTERVAL_S = 1.0
 PAUSE_AFTER_S = 1.0
 """Age of a backlog from which a member polls with paused partitions. Pausing drops what was fetched ahead."""
+CHECK_AFTER_S = 1.0
+"""Time after a loss of partitions in which a rebalance ends, or all nodes hear that their topic is deleted."""
 SESSION_RANGE_S = (1.0, 3600.0)
 MAX_POLL_INTERVAL_S = 86_400.0
 """The most that a group allows. A call of a database may hang, and another member would hang in it as well."""
@@ -139,9 +141,10 @@ class TopicReader:
         settings = job.settings
         self._job = job
         self._sink = sink
-        self._positions = (
-            SinkPositions(job, sink) if sink.keeps_positions else DeliveredPositions(job, sink, admin, start)
-        )
+        self._delivered = None if sink.keeps_positions else DeliveredPositions(job, admin)
+        self._offsets_before_poll: dict[TopicPartition, int] = {}
+        self._read_partitions: set[TopicPartition] = set(start) if isinstance(start, dict) else set()
+        self._compare_at = monotonic() + CHECK_AFTER_S  # a new consumer has no positions yet
         self._pace = None if settings.speed is None else Pace(settings.speed)
         self._backlog: list[Record] = []
         self._polled_at = 0.0
@@ -248,7 +251,9 @@ class TopicReader:
     # Records ---
 
     def _poll(self, timeout: float) -> None:
-        self._positions.before_poll(self._consumer)
+        if self._delivered is not None:
+            self._offsets_before_poll = self._consumer.position()
+            self._notice_deleted_topics()
         records = poll_readable(self._job, self._consumer, timeout)
         self._backlog += records  # not in one statement: a callback within the poll replaces the backlog
         self._polled_at = monotonic()
@@ -258,6 +263,13 @@ class TopicReader:
         # Not before their next records: a seek drops the epoch by which the consumer would raise `Diverged`.
         if records and self._unverified and (doubted := self._unverified & self._backlog_starts().keys()):
             self._place_again(sorted(doubted))
+
+    def _notice_deleted_topics(self) -> None:
+        """Tells the sink if partitions are gone, since a pattern loses a deleted topic without an error."""
+        self._read_partitions.update(self._offsets_before_poll)
+        if len(self._read_partitions) > len(self._offsets_before_poll) and monotonic() >= self._compare_at:
+            self._read_partitions = set(self._offsets_before_poll)
+            self._sink.on_source_rewritten()
 
     def _write(self, count: int) -> None:
         backlog = self._backlog
@@ -271,7 +283,8 @@ class TopicReader:
             if self._job.diverged_at:
                 for record in backlog[:done]:
                     self._job.diverged_at.pop((record.topic, record.partition), None)
-            self._positions.note(backlog[:done])
+            if self._delivered is not None:
+                self._delivered.note(backlog[:done])
             del backlog[:done]
             self._stalled_since = None
         elif monotonic() >= self._stalled_since + TICK_S:
@@ -301,14 +314,27 @@ class TopicReader:
 
     def _on_diverged(self, error: Diverged) -> None:
         self._sink.on_source_rewritten()
-        tp = TopicPartition(error.details["topic"], error.details["partition"])
-        self._positions.on_diverged(tp, error)
+        details: dict[str, Any] = error.details
+        tp = TopicPartition(details["topic"], details["partition"])
+        if self._delivered is not None:
+            self._job.warn(str(error))
+        elif details["first"] < details["next"]:
+            self._job.diverged_at[tp] = details["first"]
         self._place_again([tp])
 
     def _on_topic_changed(self, error: TopicChanged) -> None:
         self._sink.on_source_rewritten()
-        if partitions := self._positions.on_topic_changed(error, self._all_partitions()):
-            self._place_again(partitions)
+        if self._delivered is None:
+            self._job.warn(str(error))
+            self._place_again()  # the sink knows topics by their id
+            return
+        details: dict[str, Any] = error.details
+        tp = TopicPartition(details.get("topic", ""), details.get("partition", -1))
+        if tp not in self._offsets_before_poll:
+            self._job.warn(str(error))
+            return
+        self._delivered.note_replacement(tp, self._offsets_before_poll[tp])
+        self._place_again([tp])
 
     def _skip_deleted(self, error: OffsetOutOfRange) -> None:
         details = error.details
@@ -349,18 +375,21 @@ class TopicReader:
         with contextlib.suppress(Away):
             self._settle()
         if partitions is None:
-            partitions = self._all_partitions()
+            partitions = sorted({*self._consumer.assignment(), *self._backlog_starts()})
         for tp, offset in self._backlog_starts().items():
             if tp in partitions:
                 self._steer(self._consumer.seek, tp, offset)
         self._stalled_since = None
         self._unplace(partitions)
 
-    def _all_partitions(self) -> list[TopicPartition]:
-        return sorted({*self._consumer.assignment(), *self._backlog_starts()})
-
     def _place(self) -> None:
-        starts = self._positions.starts(sorted(self._unplaced), self._consumer)
+        if self._delivered is None:
+            with self._job.calling("sink"):
+                starts = self._sink.starts(sorted(self._unplaced))
+        else:
+            starts = self._delivered.starts(sorted(self._unplaced), self._consumer.position())
+            if starts:
+                self._sink.on_source_rewritten()
         self._unverified -= self._unplaced
         self._placed -= self._unplaced
         self._placed |= {tp for tp, start in starts.items() if isinstance(start, int)}
@@ -392,7 +421,8 @@ class TopicReader:
             self._unplaced.discard(tp)
             self._uncommitted.discard(tp)
             self._committed.pop(tp, None)
-            self._positions.forget(tp)
+            if self._delivered is not None:
+                self._delivered.forget(tp)
 
     def _forget(self, partitions: Sequence[TopicPartition]) -> None:
         """Takes the partitions' records out of the backlog."""
