@@ -324,17 +324,14 @@ class TopicReader:
 
     def _on_topic_changed(self, error: TopicChanged) -> None:
         self._sink.on_source_rewritten()
+        tp = TopicPartition(error.details.get("topic", ""), error.details.get("partition", -1))
+        if self._delivered is not None and tp in self._offsets_before_poll:
+            self._delivered.note_replacement(tp, self._offsets_before_poll[tp])
+            self._place_again([tp])
+            return
+        self._job.warn(str(error))
         if self._delivered is None:
-            self._job.warn(str(error))
             self._place_again()  # the sink knows topics by their id
-            return
-        details: dict[str, Any] = error.details
-        tp = TopicPartition(details.get("topic", ""), details.get("partition", -1))
-        if tp not in self._offsets_before_poll:
-            self._job.warn(str(error))
-            return
-        self._delivered.note_replacement(tp, self._offsets_before_poll[tp])
-        self._place_again([tp])
 
     def _skip_deleted(self, error: OffsetOutOfRange) -> None:
         details = error.details

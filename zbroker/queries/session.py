@@ -179,7 +179,7 @@ class QuerySession:
         except ZBrokerError as error:
             if self._store is None or not error.retriable:
                 raise
-            self._note(f"only the archive answers, so the newest records are missing: {error}")
+            self._note(describe_outage("all topics", str(error)))
             return None
 
     def _loader(self, topic: str, client: BatchClient, live: list[str] | None) -> TableLoader:
