@@ -1,0 +1,158 @@
+"""Reads a range of one partition's log, in pieces of a bounded size."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+
+from zbroker.client.admin.batch_client import BatchClient
+from zbroker.client.admin.partition_history import run_operation
+from zbroker.client.batch_records import records_of
+from zbroker.client.expiry import find_arrival
+from zbroker.client.periods import ALWAYS, Period
+from zbroker.client.records import Record
+from zbroker.errors import ZBrokerError
+from zbroker.protocol import messages
+from zbroker.protocol.batch import BatchHeader, iter_batches
+from zbroker.protocol.chunks import Batch
+from zbroker.protocol.markers import is_blank
+from zbroker.protocol.unreadable import unreadable_offsets
+
+FETCH_BYTES = 1 << 20
+PIECE_RECORDS = 10_000
+PIECE_BYTES = 4 << 20
+"""A piece ends with the batch that reaches one of these limits."""
+
+
+class LogReader:
+    """Reads committed records from an offset on.
+
+    Args:
+        on_damage: gets the offsets of damaged or malformed records, which are skipped.
+        stops_at_damage: stop before damaged offsets that follow a record, instead of skipping them.
+        period: batches without a record of this period are passed over.
+
+    Attributes:
+        offset: all records before it have been yielded.
+        size: the bytes that they have in the log.
+        arrival: when the leader got the first of these records, in ms; None before that record.
+        stable_end: where the committed records ended at the last fetch.
+        damage_end: the offset after the last damaged offset that was skipped, or 0.
+        is_at_damage: whether the reader has stopped before damaged offsets.
+        removed: the offsets from the first to the last record that compaction has removed.
+        compacted_below: as of the last fetch.
+        malformed: during `on_damage`, the header of the batch if only its records cannot be decoded.
+    """
+
+    def __init__(
+        self,
+        client: BatchClient,
+        topic: messages.Topic,
+        partition: int,
+        offset: int,
+        on_damage: Callable[[range], None],
+        *,
+        stops_at_damage: bool = False,
+        period: Period = ALWAYS,
+    ) -> None:
+        self.offset = offset
+        self.size = 0
+        self.arrival: int | None = None
+        self.stable_end = offset
+        self.damage_end = 0
+        self.is_at_damage = False
+        self.removed = range(0)
+        self.compacted_below = 0
+        self.malformed: BatchHeader | None = None
+        self._compacts = topic.settings["cleanup"] != "delete"
+        self._stops_at_damage = stops_at_damage
+        self._client = client
+        self._period = period
+        self._topic = topic
+        self._partition = partition
+        self._on_damage = on_damage
+        self._epoch = -1
+
+    def pieces(self, end: int, size_max: float = float("inf")) -> Iterator[list[Record]]:
+        """Yields the records before an offset, or up to an open transaction, or until `size` has reached a limit.
+
+        Raises:
+            OffsetOutOfRange, Diverged, TopicChanged: the log has changed since the offset was chosen.
+        """
+        piece: list[Record] = []
+        piece_bytes = 0
+        for records, size in self._batches(end, size_max):
+            piece += records
+            piece_bytes += size
+            if len(piece) >= PIECE_RECORDS or piece_bytes >= PIECE_BYTES:
+                if piece:
+                    yield piece
+                piece = []
+                piece_bytes = 0
+        if piece:
+            yield piece
+
+    def _batches(self, end: int, size_max: float) -> Iterator[tuple[list[Record], int]]:
+        """Yields each batch's records, and its uncompressed size."""
+        while self.offset < end and self.size < size_max:
+            first = self.offset
+            try:
+                yield from self._fetch(end, int(min(FETCH_BYTES, size_max - self.size)))
+            except ZBrokerError as error:
+                unreadable = unreadable_offsets(error, self.offset)
+                if unreadable is None:
+                    raise
+                self._epoch = -1
+                if self._stops_at_damage and self.arrival is not None:
+                    self.is_at_damage = True
+                    return
+                self.offset = unreadable.stop
+                self.damage_end = unreadable.stop
+                self._on_damage(unreadable)
+            if self.offset == first:
+                return
+
+    def _fetch(self, end: int, size: int) -> Iterator[tuple[list[Record], int]]:
+        """Yields the batches of one fetch. If a batch is malformed, `offset` stays at its beginning."""
+        first = self.offset
+        self.malformed = None
+        fetched = self._client.read(self._topic, self._partition, first, self._epoch, size=size)
+        self.stable_end = fetched.high_watermark
+        self.compacted_below = fetched.compacted_below
+        if fetched.next_offset <= first:
+            return
+        expected = first
+        for at, header in iter_batches(fetched.batches):
+            if header.base_offset >= end:
+                break
+            self.offset = max(first, header.base_offset)
+            self._note_removed(expected, header.base_offset)
+            expected = min(header.next_offset, end)
+            batch = Batch(fetched.batches, at, header)
+            if not self._period.needs(batch):
+                continue
+            try:
+                records = records_of(batch, self._topic.name, self._partition, first)
+            except ZBrokerError:
+                self.malformed = header
+                raise
+            if header.next_offset > end:
+                records = [record for record in records if record.offset < end]
+            if len(records) < expected - self.offset and not header.is_control and not is_blank(header):
+                absent = set(range(self.offset, expected)).difference(record.offset for record in records)
+                self._note_removed(min(absent), max(absent) + 1)
+            self.size += header.size
+            if records and self.arrival is None:
+                self.arrival = header.append_time
+            yield records, header.uncompressed_size
+        self.offset = min(fetched.next_offset, end)
+        self._epoch = fetched.next_epoch if fetched.next_offset <= end else -1
+        self._note_removed(expected, self.offset)
+
+    def _note_removed(self, first: int, end: int) -> None:
+        if first < end and (self._compacts or first < self.compacted_below):
+            self.removed = range(self.removed.start if self.removed else first, end)
+
+
+def append_time_at(client: BatchClient, topic: messages.Topic, partition: int, offset: int) -> int | None:
+    """Returns when the leader got the record at an offset, in ms, or None if there is no such record."""
+    return run_operation(client, lambda: find_arrival(topic, partition, offset))
