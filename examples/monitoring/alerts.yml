@@ -91,10 +91,13 @@ groups:
       - record: zbroker:group_lag:records
         expr: max by (job, group, topic, partition) (zbroker_group_lag)
       # Deleted records count too, or a short retention would hide a group that has stopped.
+      # The records that a running archive keeps for its next file do not count.
       - record: zbroker:group_uncommitted:records
         expr: |
           max by (job, group, topic, partition) (
-            (zbroker_group_lag + zbroker_group_deleted_records) or zbroker_group_lag
+            (zbroker_group_lag + zbroker_group_deleted_records)
+              or (zbroker_group_lag - zbroker_group_waiting_records)
+              or zbroker_group_lag
           )
       - record: zbroker:partition_end:records
         expr: max by (job, topic, partition) (zbroker_partition_high_watermark)

@@ -13,6 +13,7 @@ import pyarrow.parquet as pq
 import pytest
 from support.archives import Archive, archived, data_files
 from support.bridges import stored, wait_for_position
+from support.metrics import metrics_of
 from support.patience import PATIENCE
 from support.sites import running_site
 
@@ -136,6 +137,14 @@ def test_a_full_store_makes_the_bridge_wait(archive, topic, monkeypatch):
     assert "No space left on device; the bridge keeps trying" in archive.catch_up()
     assert archived(archive.folder) == [0, 1, 2]
     assert list(archive.root.rglob("*.draft")) == []
+
+
+def test_the_metrics_say_which_records_wait_for_the_next_file(archive, topic, admin, bridge, shared_node):
+    archive.record(0, 3)
+    bridge(*archive.arguments).ready()
+    series = f'zbroker_group_waiting_records{{group="{topic}",partition="0",topic="{topic}"}}'
+    wait_for(lambda: metrics_of(shared_node).get(series) == 3, PATIENCE, "the waiting records")
+    assert admin.describe_group(topic).lag == 3
 
 
 def test_a_share_that_is_not_mounted_is_noticed(archive, topic, admin, bridge):

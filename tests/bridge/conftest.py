@@ -18,7 +18,7 @@ _names = itertools.count()
 
 @pytest.fixture(scope="module")
 def shared_node(tmp_path_factory):
-    with running_node(tmp_path_factory.mktemp("node"), topics={"fsync": "never"}) as node:
+    with running_node(tmp_path_factory.mktemp("node"), http=True, topics={"fsync": "never"}) as node:
         yield node
 
 

@@ -182,6 +182,16 @@ def test_a_short_retention_does_not_hide_a_group_that_has_stopped(tmp_path):
     firing(tmp_path, [], {19: "", 22: "GroupBehind"}, more=more)
 
 
+def test_a_daily_archive_is_behind_only_once_it_has_stopped(tmp_path):
+    place = 'job="zbroker",topic="ovens",partition="0"'
+    more = [
+        (f"zbroker_partition_high_watermark{{{place}}}", "9000+100x60"),
+        (f'zbroker_group_lag{{{place},group="archive"}}', "9000+100x60"),
+        (f'zbroker_group_waiting_records{{{place},group="archive"}}', "8500+100x40 stale"),
+    ]
+    firing(tmp_path, [], {40: "", 48: "GroupBehind"}, more=more)
+
+
 def test_a_dead_node_is_critical_after_two_minutes(seen, tmp_path):
     firing(tmp_path, seen.degraded, {1: "", 3: "Unhealthy NodeUnreachable"})
 

@@ -6,12 +6,12 @@ import contextlib
 import subprocess
 import sys
 import time
-import urllib.request
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
+from support.metrics import metrics_of
 from support.patience import PATIENCE
 from support.rawclient import RawClient
 
@@ -198,12 +198,6 @@ def test_a_thousand_heartbeats_are_held_and_one_client_s_other_requests_are_take
         assert len(reply.members) == count
     assert isinstance(client.ask(ListGroups(), timeout=20), object)
     first.close()
-
-
-def metrics_of(node):
-    with urllib.request.urlopen(f"http://127.0.0.1:{node.http_port}/metrics") as page:
-        lines = page.read().decode().splitlines()
-    return {line.rpartition(" ")[0]: float(line.rpartition(" ")[2]) for line in lines if line[0] != "#"}
 
 
 def test_the_metrics_have_a_stopped_groups_lag_in_an_added_partition(shared, topic):

@@ -50,7 +50,7 @@ def commit(
     """Returns the records of what is committed, and the refused offsets, each with its error.
 
     Args:
-        stores_first_added: all nodes can keep `OffsetValue.first_added`.
+        stores_first_added: all nodes can keep `OffsetValue.first_added`, and so `waits_until`.
 
     Raises:
         MemberFenced: there is no such member, or it claims an epoch that it was never given. No earlier attempt has
@@ -100,8 +100,10 @@ def commit(
             mark = format_mark(count) if is_marked and position.partition == 0 else ""
             value = OffsetValue(
                 position.offset, position.leader_epoch, position.metadata or mark, wall, said_by, request.commit_number,
-                *_previous_commit(stands, said_by), run_time, count if stores_first_added else 0,
+                *_previous_commit(stands, said_by), run_time,
             )  # fmt: skip
+            if stores_first_added:
+                value = msgspec.structs.replace(value, first_added=count, waits_until=position.waits_until)
         records.append(OffsetRecord(key, value))
     return records, refused
 

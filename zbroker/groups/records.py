@@ -109,6 +109,7 @@ class OffsetValue(msgspec.Struct, frozen=True, omit_defaults=True):
             out by now can still be told whether its last commit was carried out.
         run_time: the cluster's run time when it was committed, ms: its age is counted from there.
         first_added: the topic's partition count at the group's first commit (`added_partitions`); 0 if not stored.
+        waits_until: the records below it wait on purpose, as for an archive's next file.
     """
 
     offset: int
@@ -121,6 +122,7 @@ class OffsetValue(msgspec.Struct, frozen=True, omit_defaults=True):
     previous_commit_number: int = -1
     run_time: int = 0
     first_added: int = 0
+    waits_until: int = 0
 
 
 class PendingValue(msgspec.Struct, frozen=True, omit_defaults=True):

@@ -24,7 +24,7 @@ from zbroker.plain.reads import Reader, place_of
 from zbroker.plain.replies import Frames, warning
 from zbroker.plain.tokens import Cursor, Member, format_token
 from zbroker.protocol import messages
-from zbroker.protocol.added_partitions import first_added_of
+from zbroker.protocol.added_partitions import first_added_of, format_mark
 from zbroker.serving.partitions import for_each
 from zbroker.serving.positions import Position
 from zbroker.topics import PARTITIONS_MAX
@@ -96,14 +96,14 @@ class Membership:
     async def _commit(self) -> None:
         cursor = self._cursor
         member = self._member
+        mark = format_mark(len(member.starts))  # a cursor does not know whether its coordinator is older than 0.8
         offsets = [
             messages.GroupOffset(
-                topic_id=cursor.topic_id, partition=number, offset=offset, leader_epoch=epoch,
-                first_added=len(member.starts),
+                topic_id=cursor.topic_id, partition=number, offset=offset, leader_epoch=epoch, metadata=mark
             )
             for number, (offset, _, _, epoch) in cursor.places.items()
             if number in member.uncommitted
-        ]  # fmt: skip
+        ]
         member.uncommitted = set()
         for part in split_list(offsets) if offsets else ():
             request = messages.CommitOffsets(

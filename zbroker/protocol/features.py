@@ -104,6 +104,7 @@ ADDED: dict[str, int] = {
     "StopService": 8,
     "AppendEntries.removed_until": REMOVED_TIMES_LEVEL,
     "OffsetValue.first_added": 10,
+    "OffsetValue.waits_until": 10,
 }
 """The level of everything that was added since: of a struct by its name, and of a field as `Struct.field`."""
 

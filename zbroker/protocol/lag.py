@@ -4,6 +4,10 @@ from __future__ import annotations
 
 from zbroker.topics import is_repartition_topic
 
+WAIT_RENEWAL_MS = 300_000
+WAIT_BELIEVED_MS = 3 * WAIT_RENEWAL_MS
+"""A commit's `waits_until` is repeated so often, and believed for so long. Then its reader is taken for dead."""
+
 
 def lag_and_deleted(topic: str, offset: int, log_start: int, high_watermark: int) -> tuple[int, int]:
     """Returns how many records from `offset` on can still be read, and how many have been deleted."""

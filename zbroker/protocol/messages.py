@@ -656,6 +656,9 @@ class GroupOffset(msgspec.Struct, omit_defaults=True, kw_only=True):
             "are read from their start if they have no offset; 0: not known. In a commit, only the first counts"
         ),
     ] = 0
+    waits_until: Annotated[
+        Uint, Meta(description="in a commit: the records below it wait on purpose, as for an archive's next file")
+    ] = 0
 
 
 class CommitOffsets(Message, tag_field="op", tag="commit_offsets"):

@@ -24,6 +24,7 @@ from zbroker.bridge.shared_group import client_id_of, watching_group
 from zbroker.bridge.topic_reader import COMMIT_INTERVAL_S, membership, wait_for_sink
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.admin.partition_history import PartitionHistory, find_topic
+from zbroker.client.consumer.consumer import commit_waiting
 from zbroker.client.consumer.late_records import LateRecordSearch
 from zbroker.client.periods import Period, stamps_records
 from zbroker.client.topic_patterns import matches
@@ -41,6 +42,7 @@ from zbroker.errors import (
     UnknownTopic,
     ZBrokerError,
 )
+from zbroker.protocol.lag import WAIT_RENEWAL_MS
 
 POLL_S = 0.2
 RETRY_FACTOR = 4
@@ -64,6 +66,7 @@ class ParquetSink:
         """The partitions that existed at the start. `--from` is not for later partitions."""
         self._owned: dict[TopicPartition, PartitionArchiver] = {}
         self._committed: dict[TopicPartition, int | None] = {}
+        self._renew_at: dict[TopicPartition, float] = {}
         self._waiting: dict[TopicPartition, tuple[str, range]] = {}
         """The topic's id and the offsets without a file, at the last look. They outlast the topic's deletion."""
         self._look_at: dict[str, float] = {}
@@ -226,6 +229,7 @@ class ParquetSink:
         for tp in partitions:
             self._owned.pop(tp, None)
             self._committed.pop(tp, None)
+            self._renew_at.pop(tp, None)
             self._job.waits.on_done(f"files of {tp.topic}")
 
     def _step(self, member: Consumer) -> None:
@@ -276,10 +280,11 @@ class ParquetSink:
                 continue
             if self._job.stopping.is_set():
                 raise Stopped
-            if archiver.is_due(description.id, part, limits):
-                is_behind |= not archiver.write_file()
+            is_on_time = not archiver.is_due(description.id, part, limits) or archiver.write_file()
+            is_behind |= not is_on_time
             self._waiting[tp] = (description.id, range(archiver.offset or 0, part.high_watermark))
-            self._commit(member, tp, archiver.offset)
+            if archiver.offset is not None:
+                self._commit(member, tp, range(archiver.offset, part.high_watermark if is_on_time else 0))
             self._job.note_call_progress()
         self._look_at[topic] = monotonic() + (0.0 if is_behind else limits.look_s)
 
@@ -292,11 +297,14 @@ class ParquetSink:
             if present_id is not None:
                 del self._waiting[tp]
 
-    def _commit(self, member: Consumer, tp: TopicPartition, offset: int | None) -> None:
-        if offset is not None and self._committed.get(tp) != offset:
+    def _commit(self, member: Consumer, tp: TopicPartition, waiting: range) -> None:
+        """Commits how far the files have got. Also says which records wait for the next file, for the lag's alert."""
+        is_renewal_due = bool(waiting) and monotonic() >= self._renew_at.get(tp, 0.0)
+        if is_renewal_due or self._committed.get(tp) != waiting.start:
             try:
                 with contextlib.suppress(NotOwned):
-                    member.commit({tp: offset}, COMMIT_INTERVAL_S)
-                    self._committed[tp] = offset
+                    commit_waiting(member, tp, waiting, COMMIT_INTERVAL_S)
+                    self._committed[tp] = waiting.start
+                    self._renew_at[tp] = monotonic() + WAIT_RENEWAL_MS / 1000 if waiting else 0.0
             except MemberFenced:  # only the first call after the removal raises it, and that need not be a poll
                 self._job.warn(_REMOVED)

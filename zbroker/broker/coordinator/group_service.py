@@ -24,12 +24,12 @@ from zbroker.groups import offsets, pending_offsets
 from zbroker.groups.classic import CLASSIC
 from zbroker.groups.coordinator import GroupRequest
 from zbroker.groups.expiry import OffsetsRetention
-from zbroker.groups.records import TOPIC
+from zbroker.groups.records import TOPIC, OffsetValue
 from zbroker.groups.state import Group
 from zbroker.groups.topic_catalog import CatalogTopic, TopicCatalog
 from zbroker.groups.validation import check_group
 from zbroker.metadata.quorum import MetadataQuorum
-from zbroker.protocol.lag import lag_and_deleted
+from zbroker.protocol.lag import WAIT_BELIEVED_MS, lag_and_deleted
 from zbroker.protocol.messages import (
     CommitOffsets,
     FetchOffsets,
@@ -52,6 +52,8 @@ class GroupLag(NamedTuple):
     partition: int
     lag: int
     deleted: int
+    waiting: int = 0
+    """The part of the lag that its reader holds back on purpose."""
 
 
 class GroupService(CoordinatorService[GroupShard]):
@@ -284,7 +286,14 @@ class GroupService(CoordinatorService[GroupShard]):
                 lag = deleted = 0  # a client that commits behind its last record stays before the transaction's marker
             elif deleted and not lag and _is_read(group, (topic_id, number)):
                 deleted = 0  # Kafka's clients go on behind deleted records, but commit only with their next record
-            yield GroupLag(group.name, partition.topic, number, lag, deleted)
+            waiting = _waiting(positions.get(number), self._quorum.cluster_clock.run_time)
+            yield GroupLag(group.name, partition.topic, number, lag, deleted, 0 if deleted else min(lag, waiting))
+
+
+def _waiting(position: OffsetValue | None, run_time: int) -> int:
+    if position is None or run_time - position.run_time > WAIT_BELIEVED_MS:
+        return 0
+    return max(0, position.waits_until - position.offset)
 
 
 def _is_read(group: Group, partition: tuple[str, int]) -> bool:

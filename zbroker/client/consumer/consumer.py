@@ -751,3 +751,10 @@ class PeriodConsumer(Consumer):
     """
 
     _reads_whole_period = True
+
+
+def commit_waiting(member: Consumer, tp: TopicPartition, waiting: range, timeout: float) -> None:
+    """Commits the first of some offsets, and tells the coordinator that their records wait on purpose."""
+    assert member._coordinator is not None
+    member._coordinator.committer.waits_until[tp] = waiting.stop
+    member.commit({tp: waiting.start}, timeout)

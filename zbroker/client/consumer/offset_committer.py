@@ -97,6 +97,8 @@ class OffsetCommitter:
     ) -> None:
         self.committed: dict[TopicPartition, int] = {}
         """Offsets that are known to be committed, or to be in a transaction, of the partitions that are held."""
+        self.waits_until: dict[TopicPartition, int] = {}
+        """Goes with the next commits; see `commit_waiting`."""
         self._membership = membership
         self._coordinator = coordinator
         self._network = network
@@ -201,7 +203,7 @@ class OffsetCommitter:
                 messages.GroupOffset(
                     topic_id=commit.topic_ids[tp], topic=tp.topic, partition=tp.partition,
                     offset=position.offset, leader_epoch=position.epoch,
-                    metadata=self._metadata_of(tp, commit.topic_ids[tp]),
+                    metadata=self._metadata_of(tp, commit.topic_ids[tp]), waits_until=self.waits_until.get(tp, 0),
                 )
                 for tp, position in commit.positions.items()
             ],

@@ -136,6 +136,11 @@ LABELLED_METRICS: dict[str, tuple[str, tuple[str, ...], Callable[[NodeMetrics], 
         ("group", "topic", "partition"),
         lambda node: ((lag.group, lag.topic, lag.partition, lag.deleted) for lag in node.lags if lag.deleted),
     ),
+    "group_waiting_records": (
+        "the part of the lag that a running archive keeps for its next file; absent if there is none",
+        ("group", "topic", "partition"),
+        lambda node: ((lag.group, lag.topic, lag.partition, lag.waiting) for lag in node.lags if lag.waiting),
+    ),
     "queue_jobs": (
         "jobs in each state, of the queues that this node coordinates",
         ("queue", "state"),
