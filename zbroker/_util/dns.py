@@ -8,6 +8,7 @@ answers: only a thread that nobody waits for may call it.
 
 from __future__ import annotations
 
+import errno
 import ipaddress
 import socket
 
@@ -25,6 +26,22 @@ def is_numeric(host: str) -> bool:
         ipaddress.ip_address(host)
     except ValueError:
         return False
+    return True
+
+
+def has_route(host: str) -> bool:
+    """Returns False if the system has no route to a numeric address, as without WiFi. Sends nothing, and never waits.
+
+    >>> has_route("127.0.0.1")
+    True
+    """
+    try:
+        found = socket.getaddrinfo(host, 1, type=socket.SOCK_DGRAM, flags=socket.AI_NUMERICHOST)
+        family, kind, _, _, address = found[0]
+        with socket.socket(family, kind) as unused:
+            unused.connect(address)
+    except OSError as error:
+        return error.errno not in (errno.ENETUNREACH, errno.EHOSTUNREACH, errno.ENETDOWN)
     return True
 
 

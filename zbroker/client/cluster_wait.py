@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from math import inf
 
+from zbroker.client.lasting_warning import REMIND_S
 from zbroker.client.logger import log
-from zbroker.client.network.metadata import WARN_INTERVAL
 from zbroker.errors import UnknownPartition, UnknownTopic, ZBrokerError
 
 
@@ -23,7 +23,7 @@ class ClusterWait:
 
     def note(self, reason: object, now: float) -> None:
         """Logs why the program waits, unless that was said a short while ago."""
-        if now >= self._said_at + WARN_INTERVAL:
+        if now >= self._said_at + REMIND_S:
             self._said_at = now
             log.warning("%s is waiting for the cluster: %s", self._who, reason)
 

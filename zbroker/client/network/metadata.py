@@ -23,6 +23,7 @@ from collections.abc import Callable, Iterable
 
 import msgspec
 
+from zbroker.client.lasting_warning import LastingWarning
 from zbroker.client.lineage import ancestors_of
 from zbroker.client.logger import log
 from zbroker.client.network.backoff import Backoff, RetryBackoff, earliest
@@ -54,8 +55,6 @@ UNRELATED_CHANGE_DELAY = 0.1
 """Seconds before a refresh for a change that concerns none of the client's topics."""
 ROLLED_BACK_AFTER = 3.0
 """Seconds for which a controller answers with older metadata before they count. A deposed one has resigned by then."""
-WARN_INTERVAL = 30.0
-"""Seconds between two warnings that no node answers."""
 UNKNOWN_TOPIC = UnknownTopic.code
 """The error of a topic that does not exist. After any other error another node may know the topic."""
 DEFAULT_MAX_BATCH = 4 << 20
@@ -146,7 +145,11 @@ class MetadataCache:
         self._backoff = Backoff(random)
         self.unreachable_reason = ""
         """Why no metadata arrive, for an error's sentence; empty while nodes answer."""
-        self._warn_at = -1e9
+        self.answered_at = -1e9
+        """When a node last answered the cache's own request."""
+        self.recovered_at = -1e9
+        """When a node last did so after a time in which none did."""
+        self._outage_warning = LastingWarning()
         network.disconnect_listener = self._on_disconnect
         network.connect_listener = self._on_connect
 
@@ -432,13 +435,14 @@ class MetadataCache:
         if not isinstance(outcome, messages.MetadataReply):
             self.unreachable_reason = f"no server answers ({self.describe_failures()})"
             if self._is_needed(now):
-                if now >= self._warn_at:
-                    self._warn_at = now + WARN_INTERVAL
-                    log.warning("%s; trying on", self.unreachable_reason)
+                self._outage_warning.note(f"{self.unreachable_reason}; trying on", now)
                 self.request_refresh(now, self._backoff.next())
             return
         if self.unreachable_reason:  # all nodes may have been down, and none could say so
             self.node_addresses.on_metadata(None, now)
+            self.recovered_at = now
+            self._outage_warning.end("a server answers again", now)
+        self.answered_at = now
         self.unreachable_reason = ""
         self._compare_epochs(outcome, address, now)
         self._backoff.reset()

@@ -22,6 +22,7 @@ from math import inf
 
 import msgspec
 
+from zbroker.client.lasting_warning import REMIND_S
 from zbroker.client.logger import log
 from zbroker.client.network.network_client import NetworkClient
 from zbroker.errors import ServersUnreachable
@@ -34,7 +35,6 @@ UNREACHABLE_GRACE = 3.0
 """Seconds for which a node must be unreachable, and up according to the controller, before that is an error."""
 FAILURE_MEMORY = 30.0
 """Seconds without an attempt after which earlier failures no longer count: the node may have been up meanwhile."""
-WARN_INTERVAL = 30.0
 
 
 class _NodeAddress(msgspec.Struct):
@@ -236,11 +236,11 @@ class NodeAddresses:
         override, node = entry.override, entry.node
         if override is not None and override != advertised and str(override) != node.internal_address and node.alive:
             if self._has_answered(override, node):
-                entry.warn_at = now + WARN_INTERVAL
+                entry.warn_at = now + REMIND_S
                 what = self._describe_failure(advertised, entry, among=str(override))
                 log.warning("%s is asked at %s: %s", node.name, override, what)
         elif (error := self.unreachable_error(advertised)) is not None:
-            entry.warn_at = now + WARN_INTERVAL
+            entry.warn_at = now + REMIND_S
             log.warning("%s", error)
 
     @staticmethod

@@ -31,7 +31,7 @@ from time import monotonic
 
 import zmq
 
-from zbroker._util.dns import is_numeric, resolve_host
+from zbroker._util.dns import has_route, is_numeric, resolve_host
 from zbroker._util.tcp_progress import TcpProgress
 from zbroker._util.zmq_calls import EVENTS, MORE, NOBLOCK, POLLIN, POLLOUT, send
 from zbroker.client.logger import log
@@ -273,8 +273,7 @@ class ClientSockets:
             elif event == zmq.EVENT_DISCONNECTED:
                 lost = "the connection was lost"
             elif event == zmq.EVENT_CONNECT_RETRIED:
-                slow = now - server.opened_at >= CONNECT_TIMEOUT / 1000
-                lost = lost or ("nobody answers" if slow else "the connection was refused")
+                lost = lost or _why_not_connected(server, now)
             elif event & _MONITORED_EVENTS:
                 lost = f"the server does not speak ZeroMQ as expected (event {value})"
                 is_closed = event == zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL and now - server.opened_at < HELD_MIN
@@ -571,6 +570,15 @@ class ClientSockets:
             self._flush_outbox(server, now)
         if server.subjects and server.sub is None:
             self._open_sub(server, now)
+
+
+def _why_not_connected(server: ServerSockets, now: float) -> str:
+    """Returns why a connection could not be made, which libzmq does not say."""
+    if not any(map(has_route, server.addresses)):
+        return "this machine has no network that leads there"
+    if now - server.opened_at >= CONNECT_TIMEOUT / 1000:
+        return "nobody answers"
+    return "the connection was refused"
 
 
 def resolve_in_background(host: str, on_resolved: Callable[[list[str] | str], object]) -> None:

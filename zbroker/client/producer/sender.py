@@ -139,7 +139,7 @@ class SenderContext:
                 accumulator.expedite_all, network, metadata, random,
             )  # fmt: skip
         self.identity = self.transactions or ProducerIdentity(network, metadata, random)
-        self.stalled = StalledPartitions()
+        self.stalled = StalledPartitions(metadata)
         self.finished: list[ProducerBatch] = []
         """Batches that have their outcome since the last `ProducerLoop.after_step`, in order."""
         self._slowed_at = -inf
@@ -265,7 +265,7 @@ class Sender:
         leader = metadata.leader(*self.tp)
         if leader is None or leader.address is None:
             metadata.refresh_urgently(now)
-            self._note_stalled("it has no leader", now)
+            self._note_stalled("it has no leader", now, is_answer=False)
             return deadline
         if leader is not self._leader:
             self._on_leader(leader)
@@ -422,9 +422,9 @@ class Sender:
         else:
             if isinstance(outcome, messages.ProduceReply) and outcome.slowed:
                 self._context.on_slowed(now)
-            self._on_appended(batch, outcome)
+            self._on_appended(batch, outcome, now)
 
-    def _on_appended(self, batch: ProducerBatch, reply: messages.Reply) -> None:
+    def _on_appended(self, batch: ProducerBatch, reply: messages.Reply, now: float) -> None:
         """A batch is in the log, or has left the socket if `acks` is none."""
         self.unacked.remove(batch)
         if self._replaced is not None:
@@ -434,8 +434,9 @@ class Sender:
             self._last_error = None
             self._probing = False
             self._retries.reset()
-        if self._context.stalled.reasons:
-            self._context.stalled.remove(self.tp)
+        stalled = self._context.stalled
+        if stalled.reasons or stalled.warned_of:
+            stalled.on_accepted(self.tp, now)
         self._out_of_order_count = 0
         if isinstance(reply, messages.ProduceReply):
             if reply.base_offset < self._acknowledged_end:
@@ -535,7 +536,7 @@ class Sender:
             metadata.on_not_leader(*self.tp, error.details, now)
         if is_leadership_change(error):
             metadata.refresh_urgently(now)
-        self._note_stalled(str(error).rstrip("."), now)
+        self._note_stalled(str(error).rstrip("."), now, is_answer=not is_leadership_change(error))
 
     def _give_up(self, batch: ProducerBatch, error: ZBrokerError) -> None:
         """The leader refuses a batch for good."""
@@ -665,9 +666,9 @@ class Sender:
         last = self._context.metadata.node_addresses.unreachable_error(address) or self._last_error
         self._context.fail(batch, self._context.timeout_error(batch, last))
 
-    def _note_stalled(self, reason: str, now: float) -> None:
+    def _note_stalled(self, reason: str, now: float, *, is_answer: bool) -> None:
         oldest = (self.unacked or self.unsent)[0]
-        self._context.stalled.add(self.tp, oldest.opened_at, reason, now)
+        self._context.stalled.add(self.tp, oldest.opened_at, reason, now, is_answer=is_answer)
 
     # The leader, and the identity there ---
 

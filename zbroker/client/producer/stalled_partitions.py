@@ -1,37 +1,64 @@
 """Partitions that take no records at present, and why. The log says so long before the records' time is up.
 
+If no node answers at all, the metadata's warning names that cause, and no partition is blamed.
+
 Pure, and without cost while partitions take records.
 """
 
 from __future__ import annotations
 
-from zbroker.client.logger import log
+from zbroker.client.lasting_warning import LastingWarning
+from zbroker.client.network.metadata import MetadataCache
 
 WARN_AFTER = 5.0
 """Seconds that a record has waited before the log warns. An election takes less."""
-WARN_INTERVAL = 30.0
 
 
 class StalledPartitions:
-    """By topic and partition, why records wait."""
+    """By topic and partition, why records wait.
 
-    def __init__(self) -> None:
+    Attributes:
+        warned_of: the partition that the log has named last, until it takes a record.
+    """
+
+    def __init__(self, metadata: MetadataCache) -> None:
         self.reasons: dict[tuple[str, int], str] = {}
-        self._warn_at = 0.0
+        self.warned_of: tuple[str, int] | None = None
+        self._metadata = metadata
+        self._warning = LastingWarning()
+        self._stalled_at = 0.0
+        """When the first of the partitions did not take its records."""
 
-    def add(self, tp: tuple[str, int], since: float, reason: str, now: float) -> None:
-        """A partition did not take its records; `since`: when its oldest batch was opened."""
+    def add(self, tp: tuple[str, int], since: float, reason: str, now: float, *, is_answer: bool) -> None:
+        """Notes that a partition did not take its records.
+
+        Args:
+            since: when its oldest batch was opened.
+            is_answer: the reason itself shows that a node answers.
+        """
+        if not self.reasons:
+            self._stalled_at = now
         self.reasons[tp] = reason
-        if now >= max(since + WARN_AFTER, self._warn_at):
-            self._warn_at = now + WARN_INTERVAL
-            log.warning("%s; trying on", self.describe())
+        metadata = self._metadata
+        if not is_answer and (metadata.unreachable_reason or metadata.answered_at < self._stalled_at):
+            return
+        has_waited = now >= max(since, metadata.recovered_at) + WARN_AFTER
+        if has_waited and self._warning.note(f"{self.describe()}; trying on", now):
+            self.warned_of = next(reversed(self.reasons))
+
+    def on_accepted(self, tp: tuple[str, int], now: float) -> None:
+        """Notes that a partition has taken a record."""
+        self.remove(tp)
+        if tp == self.warned_of:
+            self.warned_of = None
+            self._warning.end(f"{tp[0]}/{tp[1]} takes records again", now)
 
     def remove(self, tp: tuple[str, int]) -> None:
-        """The partition has taken a record, or has none waiting."""
+        """Notes that a partition has no records waiting."""
         self.reasons.pop(tp, None)
 
     def describe(self) -> str:
-        """The latest of them in a sentence; empty if there is none."""
+        """Returns the latest of them in a sentence; empty if there is none."""
         if not self.reasons:
             return ""
         (topic, partition), reason = next(reversed(self.reasons.items()))

@@ -31,11 +31,12 @@ import msgspec
 from zbroker._util.lease_limit import LEASES_MAX
 from zbroker.client.cluster_wait import ClusterWait, is_cluster_away
 from zbroker.client.held_back import open_transaction
+from zbroker.client.lasting_warning import REMIND_S
 from zbroker.client.logger import log
 from zbroker.client.network.backoff import RetryBackoff
 from zbroker.client.network.coordinator_locator import CoordinatorLocator
 from zbroker.client.network.loop_handler import LoopHandler
-from zbroker.client.network.metadata import WARN_INTERVAL, MetadataCache
+from zbroker.client.network.metadata import MetadataCache
 from zbroker.client.network.network_client import NetworkClient, ReplyOrError
 from zbroker.client.network.node_features import has_feature
 from zbroker.client.network.routed_request import RoutedRequest
@@ -427,7 +428,7 @@ class WorkerLoop(LoopHandler):
             self.end_all(never)  # the next demand tries again: a cut in the network looks like a wrong address
             return inf
         if now >= self._warn_at:
-            self._warn_at = now + WARN_INTERVAL
+            self._warn_at = now + REMIND_S
             reason = self.trouble() or "no reason is known"
             log.warning("the coordinator of queue %r does not answer (%s); trying on", self.settings.queue, reason)
         return min(self._locator.step(now) or inf, request.step(now) or inf, self._warn_at)

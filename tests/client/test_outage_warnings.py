@@ -1,0 +1,80 @@
+"""A client says once that it is cut off, reminds seldom, and says when it is over. In simulated time."""
+
+import errno
+import socket
+from unittest.mock import Mock
+
+import pytest
+from client.sim_clients import SimConsumer, SimProducer
+from client.sim_cluster import SimCluster
+from support.patience import PATIENCE
+
+from zbroker.client.lasting_warning import REMIND_S, LastingWarning
+from zbroker.client.logger import log
+from zbroker.client.network import sockets
+from zbroker.units import Address
+
+
+def warnings(caplog):
+    assert log.flush(PATIENCE)
+    lines = [record.getMessage() for record in caplog.records if record.levelname == "WARNING"]
+    caplog.clear()
+    return lines
+
+
+def start_producer(world):
+    SimProducer(world, delivery_timeout=3600).keep_sending(5)
+
+
+@pytest.mark.parametrize("state", ["dark", "down"])
+@pytest.mark.parametrize("start", [start_producer, SimConsumer])
+def test_ten_minutes_without_a_network_give_one_warning_and_one_at_the_end(start, state, caplog):
+    world = SimCluster(1)
+    start(world)
+    world.run_for(10)
+    warnings(caplog)
+    for node in world.nodes.values():
+        node.state = state
+    world.run_for(600)
+    for node in world.nodes.values():
+        node.state = "up"
+    world.run_for(60)
+    began, ended = warnings(caplog)
+    assert began.startswith("no server answers (")
+    assert ended == "a server answers again, after 10m"
+
+
+def test_a_partition_is_blamed_only_while_other_nodes_answer(caplog):
+    world = SimCluster(1)
+    start_producer(world)
+    world.run_for(10)
+    warnings(caplog)
+    leader = world.nodes[world.leaders[0].leader]
+    leader.state = "dark"
+    world.run_for(300)
+    leader.state = "up"
+    world.run_for(30)
+    began, ended = warnings(caplog)
+    assert began.startswith(f"t/0 takes no records now: {leader.address}")
+    assert ended.startswith("t/0 takes records again, after ")
+
+
+def test_a_lasting_trouble_gets_reminders_and_a_flapping_one_gets_few_warnings(caplog):
+    warnings(caplog)
+    lasting = LastingWarning()
+    flapping = LastingWarning()
+    for now in range(int(2.5 * REMIND_S)):
+        lasting.note("away", now)
+    assert warnings(caplog) == 3 * ["away"]
+    for now in range(60):
+        flapping.note("away", now)
+        flapping.end("back", now + 1)
+    assert warnings(caplog) == 2 * ["away", "back, after 1s"]
+
+
+def test_a_missing_network_is_not_called_a_refused_connection(monkeypatch):
+    server = sockets.ServerSockets(Address("127.0.0.1", 1))
+    server.addresses = ["127.0.0.1"]
+    assert sockets._why_not_connected(server, 0) == "the connection was refused"
+    monkeypatch.setattr(socket.socket, "connect", Mock(side_effect=OSError(errno.ENETUNREACH, "unreachable")))
+    assert sockets._why_not_connected(server, 0) == "this machine has no network that leads there"
