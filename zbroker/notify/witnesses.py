@@ -25,7 +25,7 @@ KNOWN_TO_SUBJECT = frozenset({
     "service_waiting", "unreachable",
 })  # fmt: skip
 """Codes whose subject is `NODE` or `SERVICE@NODE`. For a code in neither set, any node may be the witness."""
-MEMORY_S = {"disk_filling": 7200, "schema_violations": 3600}
+MEMORY_S = {"disk_filling": 7200, "schema_violations": 3600, "app_failing": 600, "bridge_failing": 600}
 """Findings that rest on what a node has seen in this time. The node keeps that only in memory."""
 RECOVERED_STATES = {"service_failing": ("running", "waiting"), "service_waiting": ("running",)}
 """Findings that a restart or a move hides, and the states in which a service does not have them."""
