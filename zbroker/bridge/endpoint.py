@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Literal, TypeVar
 
 from zbroker.bridge.settings import BridgeSettings
 from zbroker.bridge.waits import Waits
+from zbroker.client.lasting_warning import REMIND_S, describe_wait
 from zbroker.errors import UnknownPartition, UnknownTopic, ZBrokerError
 
 if TYPE_CHECKING:
@@ -23,7 +24,7 @@ TICK_S = 0.05
 """The longest that one step waits. Between steps, a bridge sees whether it is to stop."""
 RETRY_S = 0.5
 WAITING_REPORT_S = 30.0
-"""Seconds between two warnings that the bridge still waits for the same thing."""
+"""The least seconds between two warnings about the same subject."""
 DROP_REPORT_S = 1.0
 
 
@@ -83,6 +84,8 @@ class BridgeRun:
         self.stopping = threading.Event()
         self._has_said_ready = False
         self._warned_at: dict[str, float] = {}
+        self._waiting_since: dict[str, float] = {}
+        """When each wait began of which the bridge has warned."""
 
     def stop(self) -> None:
         """Has the bridge end within its timeout. For any thread."""
@@ -114,8 +117,17 @@ class BridgeRun:
 
     def note_waiting(self, subject: str, sentence: str) -> None:
         """Notes that the bridge cannot work now, for its log and its node. Call it for as long as that lasts."""
-        self.waits.on_failure(subject, sentence, monotonic(), self.messages)
-        self.warn_seldom(subject, sentence)
+        began_at = self.waits.on_failure(subject, sentence, monotonic(), self.messages)
+        is_known = self._warned_at.get(subject, -inf) >= began_at
+        self.warn_seldom(subject, sentence, REMIND_S if is_known else WAITING_REPORT_S)
+        if self._warned_at[subject] >= began_at:
+            self._waiting_since[subject] = began_at
+
+    def note_working(self, subject: str) -> None:
+        """Ends a wait of `note_waiting`, and says so if the bridge has warned of it."""
+        self.waits.on_success(subject)
+        if (began_at := self._waiting_since.pop(subject, None)) is not None:
+            self.warn(f"the bridge works again, after {describe_wait(monotonic() - began_at)}")
 
     @contextlib.contextmanager
     def calling(self, end: Literal["source", "sink"]) -> Iterator[None]:
@@ -167,7 +179,7 @@ class BridgeRun:
             except (Away, ZBrokerError) as error:
                 self.wait_out(error, subject)
             else:
-                self.waits.on_success(subject)
+                self.note_working(subject)
                 return result
         raise Stopped
 

@@ -290,6 +290,7 @@ class TopicReader:
                 self._delivered.note(backlog[:done])
             del backlog[:done]
             self._stalled_since = None
+            self._job.note_working("away")
         elif monotonic() >= self._stalled_since + TICK_S:
             self._watch_stall(self._stalled_since)
 
@@ -299,8 +300,14 @@ class TopicReader:
         self._job.note_progress(moved_at)
         if not self._sink.refusal:
             since = max(since, moved_at)
-        if monotonic() >= since + STALL_S:
-            self._job.note_waiting("away", f"{self._job.settings.sink} takes no records; the bridge waits for it")
+        if monotonic() < since + STALL_S:
+            return
+        sink = self._job.settings.sink
+        sentence = f"{sink} takes no records; the bridge waits for it"
+        if sink.kind == "topic":  # its producer logs the cause
+            self._job.waits.on_failure("away", sentence, monotonic(), self._job.messages)
+        else:
+            self._job.note_waiting("away", sentence)
 
     def _settle(self) -> None:
         """Waits for the outcome of what the sink has sent, so that whoever goes on need not repeat it."""

@@ -56,11 +56,13 @@ class Waits:
         """Notes that work is no longer due."""
         self._due.pop(subject, None)
 
-    def on_failure(self, subject: str, cause: str, now: float, messages: int) -> None:
-        """Notes a failed attempt. If its work is still due, the time for which it has hung belongs to the series."""
+    def on_failure(self, subject: str, cause: str, now: float, messages: int) -> float:
+        """Notes a failed attempt, and returns when its series began. The time for which its work has hung counts."""
         work = self._due.get(subject)
         stalled_at = now if work is None else work.moved_at
-        self._series[subject] = _Failures(self._first_at(subject, stalled_at, messages), now, cause, messages)
+        first_at = self._first_at(subject, stalled_at, messages)
+        self._series[subject] = _Failures(first_at, now, cause, messages)
+        return first_at
 
     def on_success(self, subject: str) -> None:
         """Ends a subject's series."""
