@@ -136,7 +136,7 @@ def test_offsets_hold_where_records_were_removed(source: NodeProcess, target: No
     create(source, "sales", partitions=2)
     with Producer(source.servers) as producer:
         for at in range(100):
-            producer.send("sales", b"%d" % at, partition=at % 2).result(30)
+            producer.send("sales", b"%d" % at, partition=at % 2, timestamp=1000 + at).result(30)
     with Admin(source.servers) as admin:
         admin.delete_records("sales", 0, 20)
         backup(source.servers, saved)
@@ -146,9 +146,27 @@ def test_offsets_hold_where_records_were_removed(source: NodeProcess, target: No
     assert report.removed_bytes > 0
     restore(target.servers, saved)
     assert ends(target.servers, "sales") == [(30, 50), (50, 50)]
+    with BatchClient(target.servers) as client:
+        (topic,) = client.metadata().topics
+        assert [client.read(topic, number, 50, size=1).removed_until for number in (0, 1)] == [1058, 1099]
     assert content(target.servers) == content(source.servers)
     with Producer(target.servers) as producer:
         assert producer.send("sales", b"x", partition=1).result(30).offset == 50
+
+
+def test_a_group_still_reads_a_partition_that_was_added_before_the_backup(source, target, saved):
+    create(source, "sales")
+    with Admin(source.servers) as admin:
+        admin.reset_group("billing", "latest", ["sales"])
+        admin.alter_topic("sales", partitions=2)
+    send(source, "sales", 10)
+    backup(source.servers, saved)
+    restore(target.servers, saved)
+    with Consumer(target.servers, "sales", group="billing", until_end=True) as consumer:
+        assert sorted(record.partition for record in consumer) == sorted(
+            number for number, (_, end) in enumerate(ends(target.servers, "sales")) for _ in range(end)
+        )
+    assert ends(target.servers, "sales")[1][1] > 0
 
 
 def test_what_the_cluster_removed_is_there_until_it_is_pruned(
