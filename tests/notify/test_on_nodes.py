@@ -346,6 +346,24 @@ def test_a_restart_before_the_right_is_granted_skips_no_alarm(tmp_path, node, ad
 
 
 @pytest.mark.long
+def test_a_restart_of_the_node_before_the_first_read_skips_no_alarm(tmp_path, node, admin, send, stack, start):
+    admin.create_topic("doors", 1)
+    table = "zbroker.notify.*"
+    admin.add_user("ada", tmp_path / "ada.key", read=table, write=table, manage=table, group="people*")
+    inbox = stack.enter_context(Webhook())
+    words = [inbox.url, "--topic", "doors", "--group", "people", "--after", "1s"]
+    copy = start(node.servers, *words, key=tmp_path / "ada.key")
+    wait_until_told(inbox, "cannot read topic doors")
+    send("doors", b"hatch", b"from a slow clock", timestamp=1_700_000_000_000)
+    copy.stop()
+    node.kill()
+    node.start(PATIENCE)
+    admin.allow("ada", read="doors")
+    start(node.servers, *words, key=tmp_path / "ada.key")
+    wait_until_told(inbox, "from a slow clock")
+
+
+@pytest.mark.long
 @pytest.mark.parametrize("deleted", [2, 3])
 def test_recipients_hear_once_of_records_deleted_before_they_were_sent(deleted, node, admin, send, stack, start):
     admin.create_topic("alarms", 1)
