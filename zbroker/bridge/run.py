@@ -14,12 +14,14 @@ from zbroker import TopicDescription, TopicPartition
 from zbroker._util.extras import missing_extra
 from zbroker.bridge.copy.sink import TopicSink
 from zbroker.bridge.endpoint import TICK_S, Away, BridgeError, BridgeRun, Sink, Stopped
+from zbroker.bridge.error_topic import bridge_name
 from zbroker.bridge.other_members import has_abandoned_partitions
 from zbroker.bridge.settings import BridgeSettings
 from zbroker.bridge.shared_group import watching_group
 from zbroker.bridge.source import Source
 from zbroker.bridge.source_watch import watching_source
 from zbroker.bridge.topic_reader import TopicReader, wait_for_sink
+from zbroker.bridge.topic_retry import retry_into_topic
 from zbroker.bridge.topic_writer import NAME_MAX, TopicWriter, describe_for_writing, sink_cluster
 from zbroker.bridge.zeromq.sinks import PubSink, PushSink, ReqSink
 from zbroker.bridge.zeromq.sources import PullSource, RepSource, SubSource
@@ -56,6 +58,22 @@ def run_bridge(job: BridgeRun) -> None:
             _run_into_topic(job, admin)
 
 
+def retry_bridge(job: BridgeRun) -> None:
+    """Delivers the records that a bridge has set aside, and ends. Raises if it cannot go on."""
+    settings = job.settings
+    with BatchClient(settings.servers, settings.timeout, key=settings.key) as admin, contextlib.suppress(Stopped):
+        if settings.sink.kind == "topic":
+            retry_into_topic(job, admin)
+        else:
+            from zbroker.bridge.sql.retry import retry_into_table
+
+            retry_into_table(job, admin)
+    if job.stopping.is_set():
+        job.unfinished = "the retry was stopped; repeat the command for the other records"
+    elif job.set_aside:
+        job.unfinished = f"records that still do not fit, and are in {settings.errors_to!r} again: {job.set_aside}"
+
+
 @contextlib.contextmanager
 def _reporting(job: BridgeRun) -> Iterator[None]:
     """Tells the nodes how many messages go to `--errors-to`, for the finding `bridge_failing`."""
@@ -63,7 +81,7 @@ def _reporting(job: BridgeRun) -> Iterator[None]:
     if (topic := settings.errors_to) is None:
         yield
         return
-    name = (job.name or settings.group or f"to {settings.sink}")[:NAME_MAX]
+    name = (job.name or bridge_name(settings))[:NAME_MAX]
 
     def count() -> Totals:
         failed = job.set_aside
@@ -235,4 +253,6 @@ def _new_sink(job: BridgeRun, admin: BatchClient) -> Sink:
         from zbroker.bridge.sql.sink import SqlSink
 
         return SqlSink(job, admin)
-    return {"push": PushSink, "pub": PubSink, "req": ReqSink}[kind](job)
+    if kind == "pub":
+        return PubSink(job, admin)
+    return {"push": PushSink, "req": ReqSink}[kind](job)

@@ -14,6 +14,23 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from zbroker import PartitionDescription, TopicPartition
+from zbroker.archive import files
+from zbroker.archive.columns import RAW_COLUMNS, Layout, declared_types
+from zbroker.archive.continuation import (
+    ArchiveEnd,
+    Continuation,
+    generations_before,
+    generations_of,
+    is_newer_than_archive,
+    positions_after,
+)
+from zbroker.archive.conversion import Converter, describe_misfits
+from zbroker.archive.coverage import continued, deleted_behind
+from zbroker.archive.file_writer import Spool
+from zbroker.archive.files import DataFile, Footer, Generation, encoding_of
+from zbroker.archive.folders import TopicArchive, is_archive
+from zbroker.archive.log_reader import LogReader, append_time_at
+from zbroker.archive.store import Store
 from zbroker.bridge.endpoint import Away, BridgeRun, HeldBack, Stopped
 from zbroker.bridge.parquet.schedule import Limits, bytes_behind
 from zbroker.bridge.resuming import find_open_topic, resume
@@ -24,23 +41,7 @@ from zbroker.client.lineage import Lineage
 from zbroker.client.positions import Position
 from zbroker.errors import UnknownGroup
 from zbroker.formats.times import now_ms
-from zbroker.history import files
-from zbroker.history.archive import TopicArchive, is_archive
-from zbroker.history.columns import RAW_COLUMNS, Layout, declared_types
-from zbroker.history.continuation import (
-    ArchiveEnd,
-    Continuation,
-    generations_before,
-    generations_of,
-    is_newer_than_archive,
-    positions_after,
-)
-from zbroker.history.conversion import Converter, describe_misfits
-from zbroker.history.coverage import continued, deleted_behind
-from zbroker.history.file_writer import Spool
-from zbroker.history.files import DataFile, Footer, Generation, encoding_of
-from zbroker.history.log_reader import LogReader, append_time_at
-from zbroker.history.store import Store
+from zbroker.protocol.unreadable import describe_unreadable
 
 CLOCK_TOLERANCE_S = 60.0
 COLUMN_WARNING_S = 3600.0
@@ -61,6 +62,7 @@ class NextFile:
     offset: int
     first: int
     generations: list[Generation]
+    earlier_until: int | None
 
     def footer(self, reader: LogReader, positions: tuple[Position, ...], misfits: Counter[str]) -> Footer:
         """Returns the file's footer, once its records have been read."""
@@ -69,9 +71,11 @@ class NextFile:
         generations = continued(self.generations, latest)
         encoding = encoding_of(self.history.topic)
         partitions = len(self.history.topic.partitions)
+        earlier_until = None if reader.damage_end else self.earlier_until  # nothing tells the damaged records' times
         return Footer(
-            positions, self.history.compacts, dict(misfits), generations, removed, reader.arrival, encoding, partitions
-        )
+            positions, self.history.compacts, dict(misfits), generations, removed, reader.arrival, encoding, partitions,
+            earlier_until, now_ms(),
+        )  # fmt: skip
 
 
 class PartitionArchiver:
@@ -195,7 +199,9 @@ class PartitionArchiver:
             self._report_deleted(found, first, history.start)
         self.offset = max(first, history.start)
         generations = generations_before(continuation.generation, archive, found, history.lineage)
-        return NextFile(history, continuation, number, max(offset, history.start), self.offset, generations)
+        earlier_until = archive_end.earlier_until(self.offset)
+        offset = max(offset, history.start)
+        return NextFile(history, continuation, number, offset, self.offset, generations, earlier_until)
 
     def _check_mounted(self) -> None:
         store = self._archive.store
@@ -206,7 +212,7 @@ class PartitionArchiver:
         """Returns where the first file of a partition begins."""
         known = self._known_offset()
         archive = self._archive
-        if known is None and is_newer_than_archive(archive, archive.partitions(), history.partition, history.lineage):
+        if known is None and is_newer_than_archive(archive, archive.partitions(), history.partition, history):
             return 0
         if self._start in (None, "earliest"):
             return history.start if known is None else min(history.start, known)
@@ -237,7 +243,7 @@ class PartitionArchiver:
     def _report_deleted(self, found: list[DataFile], first: int, start: int) -> None:
         """Reports the records between the files and the log, but not those that were reported before."""
         if deleted := deleted_behind(first, start, self._known_offset()):
-            report_deleted(self._job, *self._tp, deleted.start, deleted.stop)
+            report_deleted(self._job, self._tp, deleted)
             self._mark_lost(found, self._topic_id, deleted.stop)
 
     def _mark_lost(self, found: list[DataFile], topic_id: str, end: int) -> None:
@@ -320,7 +326,7 @@ class PartitionArchiver:
             self._job.warn_seldom(f"{layout.topic} {name}", describe_misfits(layout, name, count), COLUMN_WARNING_S)
 
     def _report_damage(self, offsets: range) -> None:
-        warning = f"offsets {offsets.start} to {offsets.stop - 1} of {self._place} are damaged, and are not archived"
+        warning = f"{describe_unreadable(*self._tp, offsets)}, and are not archived"
         if warning not in self._warnings:
             # No file covers an unreadable tail, so every run meets it again.
             counted_end = self._committed_offset() or 0

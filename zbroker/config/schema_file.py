@@ -1,0 +1,92 @@
+"""Reads a schema file, and refuses what JSON's or YAML's parser would silently misread."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import re
+import sys
+from collections.abc import Iterable
+from typing import Any, ClassVar, NoReturn
+
+import yaml
+
+from zbroker._util.encodings import detect_encoding
+from zbroker._util.text import format_count
+from zbroker.config.yaml_loader import Loader
+
+FILE_BYTES_MAX = 1 << 20
+
+_TAG = "tag:yaml.org,2002:"
+_SCALARS = {
+    "null": "~|null|Null|NULL|",
+    "bool": "true|True|TRUE|false|False|FALSE",
+    "int": "[-+]?(0|[1-9][0-9]*)|0x[0-9a-fA-F]+",
+    "float": r"[-+]?(([0-9]+\.[0-9]*|\.[0-9]+)([eE][-+]?[0-9]+)?|[0-9]+[eE][-+]?[0-9]+)",
+    "merge": "<<",
+}
+
+
+class _SchemaLoader(Loader):
+    """Reads scalars much as JSON does. In YAML 1.1, `on` is true, `010` is 8, `1:30` is 90, and `1e3` is text."""
+
+    yaml_implicit_resolvers: ClassVar[dict[Any, Any]] = {  # type: ignore[misc]
+        None: [(_TAG + name, re.compile(f"(?:{pattern})$")) for name, pattern in _SCALARS.items()]
+    }
+
+    def compose_mapping_node(self, anchor: Any) -> yaml.MappingNode:
+        node = super().compose_mapping_node(anchor)
+        _check_unique(str(key.value) for key, _ in node.value if isinstance(key, yaml.ScalarNode))
+        for key, _ in node.value:
+            if key.tag != _TAG + "merge" and isinstance(key, yaml.ScalarNode):
+                key.tag = _TAG + "str"  # JSON has no other keys
+        return node
+
+
+def read_schema(name: str) -> dict[str, Any]:
+    """Returns the schema in a file, or in standard input for `-`. Raises `ValueError`."""
+    try:
+        with contextlib.nullcontext(sys.stdin.buffer) if name == "-" else open(name, "rb") as file:
+            data = file.read(FILE_BYTES_MAX + 1)
+    except OSError as error:
+        raise ValueError(f"{name} cannot be read: {error.strerror}") from None
+    if len(data) > FILE_BYTES_MAX:
+        raise ValueError(f"{name} has more than {format_count(FILE_BYTES_MAX, 'byte')}; is it a schema?")
+    try:
+        text = data.decode(detect_encoding(data)).removeprefix("\ufeff")
+        document = parse_schema(text, is_json=name.endswith(".json"))
+    except (ValueError, RecursionError) as error:
+        raise ValueError(f"{name} cannot be read: {' '.join(str(error).split())}") from None
+    if not isinstance(document, dict):
+        raise ValueError(f'{name} has no schema; expected an object such as {{"type": "object"}}')
+    return document
+
+
+def parse_schema(text: str, *, is_json: bool) -> Any:
+    """Returns the document in a text that is JSON, or else YAML. Raises `ValueError`."""
+    try:
+        return json.loads(text, object_pairs_hook=_object_of, parse_constant=_refuse_constant)
+    except json.JSONDecodeError:
+        if is_json:
+            raise
+    try:
+        return yaml.load(text, _SchemaLoader)
+    except yaml.YAMLError as error:
+        raise ValueError(str(error)) from None
+
+
+def _object_of(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+    _check_unique(name for name, _ in pairs)
+    return dict(pairs)
+
+
+def _check_unique(names: Iterable[str]) -> None:
+    seen = set()
+    for name in names:
+        if name in seen:
+            raise ValueError(f"an object has the key {name[:100]!r} twice, and only the last would count; remove one")
+        seen.add(name)
+
+
+def _refuse_constant(name: str) -> NoReturn:
+    raise ValueError(f"{name} is no number in JSON; leave it out")
