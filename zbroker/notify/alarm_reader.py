@@ -15,7 +15,7 @@ from zbroker.notify.messages import as_readable
 from zbroker.notify.pacing import STAND_ASIDE_S
 from zbroker.notify.readers import RETRY_S, TopicReader
 from zbroker.notify.sender import Sender
-from zbroker.protocol.unreadable import describe_unreadable
+from zbroker.protocol.unreadable import describe_unreadable, find_gap
 
 
 class AlarmReader(TopicReader):
@@ -101,8 +101,8 @@ class AlarmReader(TopicReader):
     def _continue_at_log_start(self, consumer: Consumer, error: OffsetOutOfRange) -> None:
         topic, partition, offset, start = (error.details[name] for name in ("topic", "partition", "offset", "start"))
         place = f"{topic}/{partition}"
-        if offset < start:
-            text = f"offsets {offset} to {start - 1} of {place} were deleted before they were sent, and may be alarms"
+        if gap := find_gap(error, offset):
+            text = f"{gap.describe(place)} before they were sent, and may be alarms"
         else:
             text = f"{place} now ends before offset {offset}, so its records are sent again"
         self._context.warn(text)
