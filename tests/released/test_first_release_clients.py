@@ -83,7 +83,7 @@ def test_after_a_reconnection_without_hello_no_renamed_field_takes_its_default(n
     position = {"topic_id": node.topic_id, "offset": 3, "epoch": 0, "note": "mine"}
     assert "refused" not in ask(node, "commit_offsets", connection=b"5", group="g", offsets=[position])[0]
     (found,) = ask(node, "fetch_offsets", connection=b"5", group="g")[0]["offsets"]
-    assert found == position | {"topic": "t", "time": node.wall}
+    assert found == position | {"topic": "t", "time": node.wall, "first_added": 1}
 
 
 def test_a_bare_member_is_known_by_the_id_that_it_got_on_another_connection():

@@ -50,7 +50,9 @@ def sentences(digests=("", "", ""), **facts):
     nodes = ["hall", "store", "older"]
     entries = [[DeclaredService(name="ovens", nodes=nodes, is_shared=True, digest=digest)] for digest in digests]
     services = ServiceFacts(files=dict(zip(nodes, entries, strict=True)), **facts)
-    return "".join(problem.sentence for problem in services_differ(SimpleNamespace(services=services)))
+    return "".join(
+        problem.sentence for problem in services_differ(SimpleNamespace(services=services, is_deployed=False))
+    )
 
 
 @pytest.mark.parametrize(

@@ -1,6 +1,7 @@
 """A bridge that cannot work, from its failed attempts to the finding."""
 
 import contextlib
+from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
@@ -15,6 +16,7 @@ from zbroker.bridge import endpoint
 from zbroker.bridge.waits import Waits
 from zbroker.cli.commands import bridge
 from zbroker.cli.root import cli
+from zbroker.config.services import ServiceConfig
 from zbroker.metadata.health.service_checks import ServiceFacts, service_waiting
 from zbroker.node.services.launch import environment
 from zbroker.node.services.output import WAITING_SHOWN_S, Output
@@ -74,7 +76,7 @@ def test_a_wait_ends_with_its_process():
 
 @pytest.mark.parametrize(("command", "is_asked"), [("bridge", True), ("notify", True), ("work", False)])
 def test_a_node_asks_bridges_and_notify_for_reports(command, is_asked):
-    service = SimpleNamespace(name="one", is_zbroker=True, words=[command], folder="", key=None, env_file=None, env={})
+    service = ServiceConfig(name="one", is_zbroker=True, words=(command,), nodes=(), folder=Path(), file=Path())
     assert (REPORTS_VARIABLE in environment(service, {})) == is_asked
 
 
