@@ -243,6 +243,16 @@ def test_an_answer_that_does_not_come_is_not_waited_for_where_there_is_another_w
     assert leader(cluster) == TYPED
 
 
+def test_a_starting_node_that_has_refused_its_hello_is_not_looked_for_elsewhere() -> None:
+    """A key file may still name a machine's former address."""
+    cluster = client(typed="node2", servers=[TYPED, Address("10.0.0.99", 5550)])
+    exchange = cluster.node_addresses._network
+    exchange.send(TOLD, messages.Status(), lambda *_: None, now=1.0, timeout=10.0)
+    exchange.on_heard(TOLD)
+    cluster.step(1.0 + node_addresses.FALLBACK_DELAY)
+    assert leader(cluster) == TOLD
+
+
 def test_a_connection_that_stays_silent_counts_as_none() -> None:
     cluster = client()
     exchange = cluster.node_addresses._network

@@ -232,9 +232,7 @@ class NetworkClient:
             self.first_asked_at.pop(address, None)
             self.connect_listener(address, reply, now)
             return
-        if address not in self.hellos:
-            self.hellos[address] = HelloReply()
-            self.first_asked_at.pop(address, None)
+        self.on_heard(address)
         if type(reply) is ErrorReply:
             self.refusing.add(address)
         self._answered_ids[address] = reply.id
@@ -249,6 +247,12 @@ class NetworkClient:
             request.on_complete(request, error, None, now)
         else:
             request.on_complete(request, reply, body, now)
+
+    def on_heard(self, address: Address) -> None:
+        """Notes that a node is at an address, even if it has refused its hello, as a node does while it starts."""
+        if address not in self.hellos:
+            self.hellos[address] = HelloReply()
+            self.first_asked_at.pop(address, None)
 
     def on_sent(self, request_id: int, now: float) -> None:
         """The socket has taken a `oneway` request."""

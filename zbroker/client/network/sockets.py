@@ -207,7 +207,7 @@ class ClientSockets:
             elif isinstance(reply, messages.ErrorReply) and self._on_denied(server, reply, now):
                 return
             if reply.id == 0 and isinstance(reply, messages.ErrorReply):
-                network.hellos.setdefault(address, messages.HelloReply())
+                network.on_heard(address)
                 # To the hello. A node that is starting says so to every request too, which is then repeated.
                 say = log.debug if frames.from_error_reply(reply).retriable else log.warning
                 say("%s: %s refuses: %s", self._name, address, reply.message)
