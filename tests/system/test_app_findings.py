@@ -34,6 +34,7 @@ CASES = {
     "all are malformed, and rare": (lambda s: {"taken": 1, "malformed": 1} if s % 10 == 0 else {}, range(40, 200)),
     "a sender is wrong for a while": (lambda s: {"taken": 10, "malformed": 10 * (50 <= s < 100)}, range(55, 122)),
     "one in ten is malformed": (lambda s: {"taken": 10, "malformed": 1}, []),
+    "one key is malformed": (lambda s: {"taken": 4, "malformed": 1, "rejected_key": "oven" * (s < 50)}, range(74)),
     "a burst of malformed records": (lambda s: {"taken": 20, "malformed": 20 * (s == 50)}, []),
     "four are malformed, and nothing else comes": (lambda s: {"taken": 1, "malformed": 1} if s < 4 else {}, []),
     "a rare branch raises": (lambda s: {"taken": 1000, "raised": int(s in (10, 60, 90))}, range(90, 200)),
@@ -104,6 +105,15 @@ def test_a_report_makes_the_cluster_unhealthy_and_names_the_remedy():
     ]
     assert reply.has_unhealthy_finding
     assert all("secret" in one.sentence and "secret" not in without_data(one).sentence for one in reply.findings)
+
+
+def test_a_rejected_key_is_named_to_administrators_and_leaves_the_cluster_healthy():
+    parts = FailingParts()
+    parts.add(report(taken=40, malformed=10, rejected_key="oven-3", error="no celsius"), 0)
+    [finding] = run_checks(NODE_CHECKS, NodeFacts(node="hall", failing_parts=parts.failing(0)))
+    assert (finding.code, finding.unhealthy) == ("app_failing", False)
+    assert "'oven-3'" in finding.sentence
+    assert "oven-3" not in without_data(finding).sentence
 
 
 def test_an_app_that_a_deployment_has_left_stopped_is_one_finding_unless_its_owner_has_stopped_it():

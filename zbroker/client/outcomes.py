@@ -58,6 +58,7 @@ def _since(before: PartOutcomes, total: PartOutcomes) -> PartOutcomes:
     return PartOutcomes(
         name=total.name, taken=total.taken - before.taken, malformed=malformed, raised=raised,
         retried=total.retried - before.retried, is_typed=total.is_typed, error=error if malformed or raised else "",
+        rejected_key=total.rejected_key,
     )  # fmt: skip
 
 

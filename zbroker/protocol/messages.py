@@ -1446,6 +1446,7 @@ class PartOutcomes(msgspec.Struct, omit_defaults=True, frozen=True):
     retried: Annotated[Uint, Meta(description="records that it has been given again")] = 0
     is_typed: Annotated[bool, Meta(description="its functions get only records that fit a type")] = False
     error: Annotated[str, Meta(description="why a record was set aside", max_length=OUTCOME_ERROR_MAX)] = ""
+    rejected_key: Annotated[str, Meta(description="a key whose latest records are all malformed", max_length=255)] = ""
 
 
 class ReportOutcomes(Message, tag_field="op", tag="report_outcomes"):

@@ -278,4 +278,20 @@ def test_a_pipeline_counts_its_malformed_records_apart_from_its_exceptions():
     send(test, [1, 2, "{", 3, 4])
     counts = {name: msgspec.structs.astuple(one) for name, one in test.manager.outcomes.items()}
     assert (counts["all"][:3], counts["alarms"][:3]) == ((5, 1, 0), (5, 1, 2))
-    assert counts["alarms"][-1].startswith("AttributeError: celcius, in check")
+    assert counts["alarms"][4].startswith("AttributeError: celcius, in check")
+
+
+def test_a_key_is_named_while_all_its_records_are_malformed():
+    test = two_pipelines(Typo(lambda value: value == 3)).simulate()
+
+    def worst_after(values):
+        for number, value in enumerate(values):
+            test.send("in", number, key="well", run=False)
+            test.send("in", value, key="oven-3", run=False)
+        test.run()
+        return {one.keys.worst() for one in test.manager.outcomes.values()}
+
+    assert worst_after(["{"] * 9) == {""}
+    assert worst_after(["{"]) == {"oven-3"}
+    assert worst_after([1]) == {""}
+    assert worst_after(["{", "{", 1] * 10) == {""}

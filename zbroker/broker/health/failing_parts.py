@@ -7,9 +7,10 @@ a part fails when                      until
 ====================================== ===============================================================
 most of its latest records have failed a quarter of them at most fail
 its functions keep raising             its records are retried: the next exception may be hours away
+all records of one key are malformed   no worker names such a key any more
 ====================================== ===============================================================
 
-Both end when another program starts, when the reports end, and after a day without a failure.
+All end when another program starts, when the reports end, and after a day without a failure.
 """
 
 from __future__ import annotations
@@ -33,6 +34,8 @@ UNTYPED_RAISED_MIN = 10
 QUIET_MS = 24 * 3_600_000
 RETRY_GAP_MS = 3000
 """Closer reports are of one retry, whose last records must not erase the failures of its first."""
+KEY_MS = 25_000
+"""For how long a rejected key counts. Its worker repeats it, and the reports of other workers lack it."""
 UNHEARD_MS = 60_000
 """Several times as long as an idle part takes between two reports, and longer than its restart."""
 PARTS_MAX = 5000
@@ -61,8 +64,11 @@ class _Count:
         self.error = ""
         self.fails_mostly = False
         self.keeps_raising = False
+        self._key = ""
+        self._key_at = now
         self._raised = 0
         self._failed_at = now
+        self._set_aside_at = now
         self._retry_ends_at = now
         self._samples: deque[_Sample] = deque()
 
@@ -72,8 +78,12 @@ class _Count:
             self._begin_again(now)
         if part.retried:
             self._retry_ends_at = now + RETRY_GAP_MS
+        if part.rejected_key:
+            self._key = part.rejected_key
+            self._key_at = now
         failed = part.malformed + part.raised
         if failed:
+            self._set_aside_at = now
             self._failed_at = now
             self._raised += part.raised
             if part.raised or not self._raised:  # a malformed record must not hide the program's mistake
@@ -82,6 +92,11 @@ class _Count:
         if part.taken or failed:
             self._add_sample(_Sample(now, part.taken, failed))
             self._judge_share(now)
+
+    def rejected_key(self, now: int) -> str:
+        """Returns the key whose records are all malformed; empty if there is none, or if a larger failure is known."""
+        is_past = now >= min(self._key_at + KEY_MS, self._set_aside_at + QUIET_MS)
+        return "" if is_past or self.fails_mostly or self.keeps_raising else self._key
 
     def _begin_again(self, now: int) -> None:
         self._raised = 0
@@ -145,7 +160,7 @@ class FailingParts:
         """Returns the parts that fail, and forgets those that no longer report. Call it regularly."""
         self._counts = {key: count for key, count in self._counts.items() if now < count.heard_at + UNHEARD_MS}
         return sorted(
-            FailingPart(key.app, key.name, key.topic, count.fails_mostly, count.error)
+            FailingPart(key.app, key.name, key.topic, count.fails_mostly, count.error, count.rejected_key(now))
             for key, count in self._counts.items()
-            if count.fails_mostly or count.keeps_raising
+            if count.fails_mostly or count.keeps_raising or count.rejected_key(now)
         )

@@ -14,10 +14,14 @@ PIPELINES_NAMED = 3
 
 
 def app_failing(facts: NodeFacts) -> Iterator[Problem]:
-    """Yields each app with pipelines that set most records aside, or whose functions keep raising."""
+    """Yields each app with pipelines that set most records aside, or all of one key, or that keep raising."""
     apps = groupby((part for part in facts.failing_parts if part.app), lambda part: part.app)
     for app, found in islice(apps, NAMED_MAX):
-        pipelines = list(found)
+        parts = list(found)
+        pipelines = [part for part in parts if not part.key]
+        if not pipelines:
+            yield _rejected_key(parts[0])
+            continue
         clauses = [f"its pipeline {part.name} {_describe(part)}" for part in pipelines[:PIPELINES_NAMED]]
         if unnamed := pipelines[PIPELINES_NAMED:]:
             clauses.append(f"{len(unnamed)} more of its pipelines fail")
@@ -28,6 +32,17 @@ def app_failing(facts: NodeFacts) -> Iterator[Problem]:
             "what else has caused the error. Then retry the records",
             command_line("app retry", app),
         )
+
+
+def _rejected_key(part: FailingPart) -> Problem:
+    return Problem(
+        part.app,
+        f"the app {part.app} cannot read any of the latest records with the key {part.key!r}: its pipeline {part.name} "
+        f"sets them aside in the topic {part.topic} ({part.error}). Correct that sender. Or let the program accept "
+        "such records, and retry them",
+        command_line("app retry", part.app),
+        is_warning=True,
+    )
 
 
 def bridge_failing(facts: NodeFacts) -> Iterator[Problem]:

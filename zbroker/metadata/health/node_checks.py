@@ -95,6 +95,8 @@ class FailingPart(NamedTuple):
     topic: str
     fails_mostly: bool
     error: str
+    key: str = ""
+    """Set if only the records of this key fail, and all of them."""
 
 
 class NodeFacts(msgspec.Struct, kw_only=True):

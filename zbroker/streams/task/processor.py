@@ -317,6 +317,8 @@ class Processor:
         last_origin = self._last_origin
         if present := self._stamped(source, events):
             self._last_origin = present.origins[-1]
+            if source.planned.source is not None:
+                self._outcomes.keys.on_wellformed(present.origins)
             self.tree.process(target, source.planned.side, present)
         kept, self._in_slice = self._in_slice, Events()
         source.take(len(kept))
@@ -345,6 +347,7 @@ class Processor:
             self._ends_here = decoded
             if not decoded:
                 self._malformed.add(origin)
+                self._outcomes.keys.on_malformed(origin)
             return 1
         self.error = self._failure(origin, self._errors[origin], Skip("input", source.name, source.offset + 1))
         self._ends_here = True

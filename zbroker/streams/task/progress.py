@@ -11,6 +11,7 @@ import msgspec
 
 from zbroker.errors import AppFailed
 from zbroker.streams.events import NO_TIME
+from zbroker.streams.task.rejected_keys import RejectedKeys
 from zbroker.version import written_by
 
 FORMAT = 3
@@ -194,13 +195,14 @@ class Counts(msgspec.Struct, array_like=True):
 
 
 class Outcomes(msgspec.Struct):
-    """The records of one pipeline since its worker has started. The fields are those of `messages.PartOutcomes`."""
+    """The records of one pipeline since its worker has started. They are reported as `messages.PartOutcomes`."""
 
     taken: int = 0
     malformed: int = 0
     raised: int = 0
     retried: int = 0
     error: str = ""
+    keys: RejectedKeys = msgspec.field(default_factory=RejectedKeys)
 
 
 class RateMeter:

@@ -15,7 +15,7 @@ from zbroker.client.admin.batch_client import StreamsClient
 from zbroker.client.consumer.consumer import Consumer
 from zbroker.client.outcomes import OutcomeReports, Totals, reporting_outcomes
 from zbroker.protocol.messages import PartOutcomes
-from zbroker.streams.task.progress import TaskSettings
+from zbroker.streams.task.progress import Outcomes, TaskSettings
 from zbroker.streams.task.task_manager import TaskManager
 from zbroker.streams.topology import Pipeline
 from zbroker.streams.worker.host import ClusterHost, log
@@ -55,14 +55,18 @@ def check_start(pipelines: list[Pipeline], servers: str | None, key: str | None)
 def totals(pipelines: list[Pipeline], manager: TaskManager) -> Totals:
     """Returns the counts of the pipelines that set records aside. Any other pipeline stops at its first failure."""
     return {
-        (pipeline.on_error, pipeline.name): PartOutcomes(
-            name=pipeline.name,
-            is_typed=all(source.is_typed for source in pipeline.sources if not source.is_table),
-            **msgspec.structs.asdict(manager.outcomes[pipeline.name]),
-        )
+        (pipeline.on_error, pipeline.name): _report(pipeline, manager.outcomes[pipeline.name])
         for pipeline in pipelines
         if pipeline.on_error
     }
+
+
+def _report(pipeline: Pipeline, counts: Outcomes) -> PartOutcomes:
+    return PartOutcomes(
+        name=pipeline.name, taken=counts.taken, malformed=counts.malformed, raised=counts.raised,
+        retried=counts.retried, error=counts.error, rejected_key=counts.keys.worst(),
+        is_typed=all(source.is_typed for source in pipeline.sources if not source.is_table),
+    )  # fmt: skip
 
 
 class Worker:

@@ -1,0 +1,53 @@
+"""Finds a sender whose records are all malformed, among many senders whose records are well-formed. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import NamedTuple
+
+from zbroker.streams.events import Origin
+
+IN_A_ROW = 10
+"""Fewer malformed records of one key may be a sensor that warms up."""
+KEYS_MAX = 1000
+KEY_SHOWN = 100
+
+
+class _Run(NamedTuple):
+    length: int
+    last: Origin
+
+
+class RejectedKeys:
+    """Counts each key's malformed records since its last well-formed record. A task may repeat its records."""
+
+    def __init__(self) -> None:
+        self._runs: dict[bytes, _Run] = {}
+
+    def on_malformed(self, origin: Origin) -> None:
+        """Counts a record, unless it has no key or was counted before."""
+        if origin.key is None:
+            return
+        run = self._runs.pop(origin.key, None)
+        if run is None:
+            run = _Run(1, origin)
+        elif origin.offset > run.last.offset or origin.topic != run.last.topic:
+            run = _Run(run.length + 1, origin)
+        self._runs[origin.key] = run
+        if len(self._runs) > KEYS_MAX:
+            del self._runs[next(iter(self._runs))]
+
+    def on_wellformed(self, origins: Iterable[Origin]) -> None:
+        """Ends the runs of these records' keys."""
+        if runs := self._runs:
+            for origin in origins:
+                if origin.key in runs and runs[origin.key].last.topic == origin.topic:
+                    del runs[origin.key]
+
+    def worst(self) -> str:
+        """Returns the key with the longest run, if that run is long enough. Any thread may call it."""
+        runs = self._runs.copy()
+        key = max(runs, key=lambda key: runs[key].length, default=None)
+        if key is None or runs[key].length < IN_A_ROW:
+            return ""
+        return key[:KEY_SHOWN].decode(errors="replace")
