@@ -291,10 +291,17 @@ class ProblemTracker:
         for name, entry in shared.items():
             if name not in self.ledger or self.ledger[name].serial < entry.serial:
                 self._enter(name, entry, is_old=is_first)
+                if name.code == "node_down" and not is_first:
+                    self._forget_untold_outage()
         self._age_watches()
         self._confirm_local_problems()
         # This also fills a new table, as after a restore.
         self._unsaved = {name for name, entry in self.ledger.items() if shared.get(name) != entry}
+
+    def _forget_untold_outage(self) -> None:
+        """Drops an outage that only this copy has seen: another copy had a cluster, and has reported a lost node."""
+        if UNAVAILABLE not in self.ledger or not self.ledger[UNAVAILABLE].is_open:
+            self._episodes.pop(UNAVAILABLE, None)
 
     def _age_watches(self) -> None:
         """Counts the time since the last merge for each watch with open problems, and renews this copy's watches."""
