@@ -283,6 +283,21 @@ def test_a_service_that_failed_before_is_watched_only_if_it_changes(site):
     assert watch.recovering_services(health(replace(copy, pid=7, age=9.0))) == {"archive"}
 
 
+def test_a_service_that_failed_before_may_fail_again_on_a_node_with_the_old_files(site):
+    def failing(*subjects):
+        return health(findings=[Finding("service_failing", subject, subject, "", True) for subject in subjects])
+
+    site.append("shared/keys/db.env")
+    now = failing("archive@a", "archive@b", "other@b")
+    assert list(watch.node_problems(site.plan().steps, failing("archive@a"), now, is_last=False)) == ["other@b"]
+
+
+def test_one_senders_rejected_records_do_not_fail_a_deployment():
+    one_key, most = (health(findings=[Finding("app_failing", "ovens", "", "", is_bad)]) for is_bad in (False, True))
+    assert watch.failing_parts(health(), one_key, ["ovens"]) == []
+    assert watch.failing_parts(one_key, most) == most.findings
+
+
 def test_a_service_that_escapes_to_a_node_with_the_old_files_has_failed(site):
     site.append("shared/keys/db.env")
     steps = site.plan().steps

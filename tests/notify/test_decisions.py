@@ -300,6 +300,15 @@ def test_a_service_is_resolved_only_once_it_has_recovered(code, state, recovery,
     assert site.titles[1:] == [f"resolved: {code} camera@node3"]
 
 
+def test_a_service_that_has_recovered_before_it_was_news_is_not_reported():
+    site = Site(1)
+    site.run(MINUTE, cluster(Finding("service_failing", "camera@node3", "wrong", "", True), nodes=UP))
+    running = ServiceDescription("camera", "node3", "running", age=30, restarts=5)
+    site.run(10 * MINUTE, cluster(nodes=UP, services=[running]))
+    site.run(90, cluster(Finding("service_failing", "camera@node3", "wrong", "", True), nodes=UP))
+    assert site.titles == []
+
+
 @pytest.mark.parametrize("name", ["disk_filling node3", "schema_violations sales"])
 def test_a_restarted_node_gets_time_to_notice_a_finding_again(name):
     site = Site(1)
@@ -329,6 +338,19 @@ def test_a_copy_that_was_cut_off_reports_no_present_outage():
     site.run(10 * MINUTE, WELL)
     assert site.titles == ["resolved: unavailable"]
     assert "its own machine may have been cut off" in site.body(0)
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_an_unplugged_machine_is_one_problem_although_its_copy_saw_an_outage(seed):
+    site = Site(seed=seed)
+    site.run(MINUTE, WELL)
+    unplugged = site.copies.pop()
+    for second in range(PROBE_S, 4 * MINUTE, PROBE_S):
+        unplugged.tracker.observe(NO_ANSWER, site.now + second, datetime.fromtimestamp(site.now + second, UTC))
+    site.run(4 * MINUTE, cluster(down("node3")))
+    site.copies.append(unplugged)
+    site.run(10 * MINUTE, WELL)
+    assert site.titles == ["node_down node3", "resolved: node_down node3"]
 
 
 def test_a_node_that_a_single_copy_cannot_reach_is_not_resolved_by_the_others(site):

@@ -6,11 +6,14 @@ from zoneinfo import ZoneInfo
 import pytest
 
 from zbroker._util.service_reports import encode_report
+from zbroker.broker.services.failures import Failures
+from zbroker.metadata.health.service_checks import FailingService
 from zbroker.node.services import launch
 from zbroker.node.services.history import Exit, History
 from zbroker.node.services.last_runs import LastRuns
 from zbroker.node.services.output import BURST_LINES, LINE_MAX, Output
 from zbroker.node.services.schedule import LastRun, Schedule
+from zbroker.protocol.messages import ServiceCopy
 
 BERLIN = ZoneInfo("Europe/Berlin")
 DAY = 86_400
@@ -80,17 +83,34 @@ def test_a_service_that_runs_for_five_minutes_between_its_ends_does_not_fail():
         assert not history.is_failing
 
 
-@pytest.mark.parametrize("ran_s", [1, 200, 299])
-def test_three_ends_fail_until_five_minutes_of_running(ran_s):
+@pytest.mark.parametrize(
+    ("runs_s", "recovery_s"), [((1, 1, 9), 30), ((1, 10, 1), 300), ((200, 200, 200), 300), ((299, 1, 1), 300)]
+)
+def test_three_ends_fail_until_the_service_has_run_for_much_longer(runs_s, recovery_s):
     history = History()
-    for number in range(3):
+    for number, ran_s in enumerate(runs_s):
         assert not history.is_failing
         history.on_running(ran_s)
         history.on_exit(Exit(0, number * ran_s), is_scheduled=False)
-    history.on_running(299)
+    history.on_running(recovery_s - 1)
     assert history.is_failing
-    history.on_running(300)
+    history.on_running(recovery_s)
     assert not history.is_failing
+
+
+@pytest.mark.parametrize("ends_at_start", [True, False])
+@pytest.mark.parametrize("place", ["here", "elsewhere"])
+def test_a_start_that_succeeds_on_any_node_ends_only_a_failure_to_start(place, ends_at_start):
+    failures = Failures()
+    failing = [FailingService("archive", "ended with status 1", is_scheduled=False, ends_at_start=ends_at_start)]
+    for _ in range(2):
+        failures.update({"archive": "1"}, [], failing, (), ())
+    running = ServiceCopy(name="archive", state="running", pid=7, age=30_000)
+    if place == "here":
+        failures.update({"archive": "1"}, [running], [], (), ())
+    else:
+        failures.update({"archive": "1"}, [], [], (), ["archive"])
+    assert ("archive" in failures.unresolved) != ends_at_start
 
 
 def test_a_move_does_not_hide_that_a_service_keeps_ending():

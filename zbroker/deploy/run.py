@@ -225,7 +225,7 @@ class Deployment:
             if finding.command:
                 self._terminal.say(f"  {finding.command}")
         for name in sorted(watch.recovering_services(now)):
-            self._terminal.say(f"The service {name} runs now. Its finding ends when it has run for five minutes.")
+            self._terminal.say(f"The service {name} runs now. Its finding ends within five minutes.")
         for name in sorted(watch.changed_but_stopped(rollout.plan.steps, now)):
             self._terminal.say(f"The service {name} stays stopped; `zbroker service start {name}` starts it.")
         for copy in watch.unsteady_services(rollout.plan.steps, rollout.before, now):

@@ -150,6 +150,8 @@ def node_problems(steps: Sequence[Step], before: Health, now: Health, *, is_last
         elif any(name in each.missing and each.leader and not each.moving for each in now.cluster.unhealthy):
             yield f"{name} is not in sync"
     known = {(finding.code, finding.subject) for finding in before.findings}
+    # A failing service moves on, and fails again on nodes that lack the correction. `unsteady_services` judges it.
+    known |= {("service_failing", f"{name}@{node}") for name in _failed(before) for node in now.live_nodes}
     ignored = {*_FOR_THE_OWNER, *_NOT_DOING_ITS_JOB, *(() if is_last else _WHILE_ROLLING)}
     for finding in now.findings:
         is_new = before.has_controller and (finding.code, finding.subject) not in known
@@ -159,9 +161,10 @@ def node_problems(steps: Sequence[Step], before: Health, now: Health, *, is_last
 
 def failing_parts(before: Health, now: Health, changed_apps: Collection[str] = ()) -> list[Finding]:
     """Returns the findings about apps and bridges that do not do their job, if they are new or of a changed app."""
-    known = {(finding.code, finding.subject) for finding in before.findings}
+    known = {(finding.code, finding.subject) for finding in before.findings if finding.unhealthy}
     known -= {("app_failing", app) for app in changed_apps}
-    return [each for each in now.findings if each.code in _NOT_DOING_ITS_JOB and (each.code, each.subject) not in known]
+    failing = [each for each in now.findings if each.code in _NOT_DOING_ITS_JOB and each.unhealthy]
+    return [each for each in failing if (each.code, each.subject) not in known]
 
 
 def unsteady_services(steps: Sequence[Step], before: Health, now: Health) -> list[ServiceDescription]:
@@ -194,6 +197,12 @@ def _broken(health: Health) -> set[str]:
     return {copy.name for copy in health.services if copy.state in ("failing", "restarting") and not _is_steady(copy)}
 
 
+def _failed(health: Health) -> set[str]:
+    """Returns the services that fail, or have failed on some node."""
+    subjects = [finding.subject for finding in health.findings if finding.code == "service_failing"]
+    return _broken(health) | {subject.rpartition("@")[0] for subject in subjects}
+
+
 def _watched(steps: Sequence[Step], before: Health, now: Health) -> list[ServiceDescription]:
     broken = _broken(before)
     watched = set()
@@ -214,7 +223,7 @@ def keeps_exiting(copy: ServiceDescription, first: Health) -> bool:
 def _is_steady(copy: ServiceDescription) -> bool:
     if copy.schedule or copy.state in ("standby", "stopped"):
         return True
-    # A repaired service keeps the state `failing` for minutes, so only its process counts.
+    # A repaired service keeps the state `failing` for a while, so only its process counts.
     return copy.pid is not None and (copy.age or 0) >= STEADY_S
 
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING
 
-from zbroker._util.service_reports import FAILING_WINDOW_S
+from zbroker._util.service_reports import FAILING_ENDS, FAILING_WINDOW_S, RECOVERED_S
 
 if TYPE_CHECKING:
     from zbroker.client.records import ClusterDescription, ServiceDescription
@@ -73,4 +73,7 @@ def _has_recovered(code: str, subject: str, services: Sequence[ServiceDescriptio
     copies = [copy for copy in known if copy.name == name and (copy.one_of or copy.node == node)]
     if not copies or any(copy.schedule or copy.state == "stopped" for copy in copies):
         return True
-    return any(copy.state in RECOVERED_STATES[code] and (copy.age or 0) >= FAILING_WINDOW_S for copy in copies)
+    # A witness that still has its count of restarts has not forgotten the failure, and so has ended the finding itself.
+    remembers = any(copy.node == node and (copy.restarts or 0) >= FAILING_ENDS - 1 for copy in copies)
+    needed_s = RECOVERED_S if remembers and code == "service_failing" else FAILING_WINDOW_S
+    return any(copy.state in RECOVERED_STATES[code] and (copy.age or 0) >= needed_s for copy in copies)

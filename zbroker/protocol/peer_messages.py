@@ -709,6 +709,7 @@ class ServiceReport(PeerMessage, tag="service_report"):
         contents: the known fingerprints of each service that the sender may run, by part. A part's first word is for
             people. Only the same parts are compared, and no client is shown a fingerprint.
         outdated: the services whose files have changed since the sender started its copy.
+        started: the `one_of` services that have got past their start on the sender, and do not fail there.
     """
 
     services: list[DeclaredService] = []
@@ -717,6 +718,7 @@ class ServiceReport(PeerMessage, tag="service_report"):
     outcomes: dict[str, ServiceOutcome] = {}
     contents: dict[str, dict[str, str]] = {}
     outdated: list[str] = []
+    started: list[str] = []
 
 
 class ServiceGrant(PeerMessage, tag="service_grant"):

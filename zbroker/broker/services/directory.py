@@ -153,7 +153,7 @@ class ServiceDirectory:
             self._keep_lease(now)
         levels = self._peers.feature_levels()
         self._note_failures(self.host, own.services, levels)
-        with_outcomes = replace(own, outcomes=self._failures.outcomes)
+        with_outcomes = replace(own, outcomes=self._failures.outcomes, started=self._failures.started)
         self.on_message(node, self._settings.incarnation, with_outcomes, now)
         for_older = replace(own, contents={}, outdated=[])
         for peer in self._peers.alive():
@@ -243,13 +243,15 @@ class ServiceDirectory:
 
     def _note_failures(self, host: ServiceHost, services: Sequence[DeclaredService], levels: dict[str, int]) -> None:
         steady: set[str] = set()
+        started: set[str] = set()
         for peer in self._reports.keys() & self._peers.alive():
             report = self._reports[peer]
             steady.update(name for name, outcome in report.outcomes.items() if outcome == "steady")
+            started.update(report.started)
             if levels[peer] < SERVICE_OUTCOMES_LEVEL:
                 steady.update(report.held)  # it never reports an outcome, so the finding would never end
         digests = {each.name: each.digest for each in services if each.one_of and not self._is_stopped(each.name)}
-        self._failures.update(digests, host.copies(include_output=False), host.failing(), steady)
+        self._failures.update(digests, host.copies(include_output=False), host.failing(), steady, started)
 
     def copies(self, *, include_output: bool) -> list[messages.ServiceCopy]:
         """Returns the state of each service that this node runs or may run."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
 
-from zbroker._util.service_reports import FAILING_WINDOW_S
+from zbroker._util.service_reports import FAILING_WINDOW_S, RECOVERED_S
 from zbroker.metadata.health.service_checks import FailingService
 from zbroker.protocol.messages import ServiceCopy
 from zbroker.protocol.peer_messages import ServiceOutcome
@@ -18,11 +18,13 @@ class Failures:
 
     Attributes:
         outcomes: what the node reports to the other nodes, by service.
+        started: the services that have run here for `RECOVERED_S` and do not fail. The node reports these too.
         unresolved: the failures of services that have not run steadily on any node since, by service.
     """
 
     def __init__(self) -> None:
         self.outcomes: dict[str, ServiceOutcome] = {}
+        self.started: list[str] = []
         self.unresolved: dict[str, FailingService] = {}
         self._digests: Mapping[str, str] = {}
 
@@ -32,6 +34,7 @@ class Failures:
         copies: Sequence[ServiceCopy],
         failing: Sequence[FailingService],
         steady_elsewhere: Collection[str],
+        started_elsewhere: Collection[str],
     ) -> None:
         """Takes the present state of the node's copies.
 
@@ -53,10 +56,14 @@ class Failures:
                 outcomes[name] = "failed"
         self._digests = digests
         self.outcomes = outcomes
+        self.started = [name for name in digests if ages.get(name, 0) >= RECOVERED_S * 1000 and name not in failures]
+        started = {*self.started, *started_elsewhere}
         self.unresolved = {
             name: failure
             for name, failure in (self.unresolved | failures).items()
-            if has_failed(outcomes.get(name)) and name not in steady_elsewhere
+            if has_failed(outcomes.get(name))
+            and name not in steady_elsewhere
+            and not (failure.ends_at_start and name in started)
         }
 
 

@@ -11,7 +11,6 @@ from typing import NamedTuple, Protocol
 
 import msgspec
 
-from zbroker._util.service_reports import FAILING_WINDOW_S
 from zbroker._util.text import command_line
 from zbroker.metadata.health.problem import DEPLOY, Problem
 from zbroker.protocol.peer_messages import DeclaredService
@@ -27,6 +26,7 @@ class FailingService(NamedTuple):
     last_exit: str
     is_scheduled: bool
     is_hanging: bool = False
+    ends_at_start: bool = False
 
 
 class ServiceFacts(msgspec.Struct, frozen=True):
@@ -72,7 +72,7 @@ def _with_advice(facts: _Facts, subject: str, what: str, by_hand: str, command: 
 
 def service_failing(facts: _Facts) -> Iterator[Problem]:
     """Yields this node's services that fail."""
-    for name, last_exit, is_scheduled, is_hanging in facts.services.failing:
+    for name, last_exit, is_scheduled, is_hanging, _ in facts.services.failing:
         if is_scheduled:
             sentence = f"the last scheduled run of the service {name} on {facts.node} {last_exit}"
         elif is_hanging:
@@ -89,7 +89,7 @@ def service_failing(facts: _Facts) -> Iterator[Problem]:
         yield Problem(
             f"{failure.name}@{facts.node}",
             f"the service {failure.name} has failed on {facts.node}, where it {failure.last_exit}. It has not yet run "
-            f"for {FAILING_WINDOW_S / 60:.0f} minutes on any node since. Look at its output",
+            "steadily on any node since. Look at its output",
             command_line("service describe", failure.name),
         )
 

@@ -5,10 +5,7 @@ from __future__ import annotations
 import signal
 from typing import NamedTuple
 
-from zbroker._util.service_reports import FAILING_WINDOW_S
-
-FAILING_ENDS = 3
-"""So many ends are a failure, unless the service has run for `FAILING_WINDOW_S` in between."""
+from zbroker._util.service_reports import BRIEF_RUN_S, FAILING_ENDS, FAILING_WINDOW_S, RECOVERED_S
 
 
 class Exit(NamedTuple):
@@ -52,7 +49,10 @@ class History:
     def __init__(self) -> None:
         self.last_exit: Exit | None = None
         self.is_failing = False
+        self.ends_at_start = True
+        """Whether each end since the last recovery has come after a brief run."""
         self._ends = 0
+        self._ran_s = 0.0
 
     def on_exit(self, end: Exit, *, is_scheduled: bool) -> None:
         """Notes an end. For a service that should always run, status 0 is an end like any other."""
@@ -60,13 +60,16 @@ class History:
         if is_scheduled:
             self.is_failing = not end.is_success
             return
+        self.ends_at_start = self.ends_at_start and self._ran_s < BRIEF_RUN_S
+        self._ran_s = 0.0
         self._ends += 1
         if self._ends >= FAILING_ENDS:
             self.is_failing = True
 
     def on_running(self, seconds: float) -> None:
         """Notes for how long a service that should always run has been running."""
-        if seconds >= FAILING_WINDOW_S:
+        self._ran_s = seconds
+        if seconds >= (RECOVERED_S if self.ends_at_start else FAILING_WINDOW_S):
             self.forgive()
 
     def on_standby(self) -> None:
@@ -76,4 +79,5 @@ class History:
     def forgive(self) -> None:
         """Ends a failure."""
         self.is_failing = False
+        self.ends_at_start = True
         self._ends = 0

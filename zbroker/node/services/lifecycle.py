@@ -139,7 +139,8 @@ class Lifecycle:
         if hang := self._hang(orders, now):
             return FailingService(self._name, hang, is_scheduled, is_hanging=True)
         if self.history.is_failing:
-            return FailingService(self._name, str(self.history.last_exit), is_scheduled)
+            history = self.history
+            return FailingService(self._name, str(history.last_exit), is_scheduled, ends_at_start=history.ends_at_start)
         return None
 
     def is_start_hanging(self, now: float) -> bool:
