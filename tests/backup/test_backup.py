@@ -488,6 +488,8 @@ def test_a_folder_of_another_cluster_is_left_alone(
         backup(source.servers, tmp_path / "target")
     with pytest.raises(BackupError, match="is not a backup"):
         restore(target.servers, tmp_path / "target")
+    with pytest.raises(BackupError, match=r"there is no folder .* on this computer"):
+        restore(target.servers, tmp_path / "nas")
 
 
 @pytest.mark.parametrize("damage", ["missing", "short", "flipped", "manifest"])

@@ -33,6 +33,8 @@ def files(folder):
 def test_each_folder_is_whole_wherever_it_is_put(tmp_path):
     status, said = init(tmp_path / "my plant", *THREE, "--name", "2024")
     assert status == 0, said
+    assert said.splitlines()[1:] == [f"zbroker cluster deploy '{tmp_path}/my plant'"]
+    said = (tmp_path / "my plant" / "by-hand.txt").read_text()
     assert f"scp -rp '{tmp_path}/my plant/hall' 10.0.0.1:" in said
     assert "On store.lan, with the TCP ports 6000 to 6003 open" in said
     keys = set()
@@ -114,6 +116,7 @@ def test_only_the_unit_of_a_node_on_a_low_port_may_listen_on_one(tmp_path):
 def test_each_process_gets_a_whole_folder_and_ports_of_its_own(tmp_path):
     status, said = init(tmp_path, *THREE, "--node", "near=10.0.0.4:9080", "--processes", "3")
     assert status == 0, said
+    said = (tmp_path / "by-hand.txt").read_text()
     assert "On store.lan, with the TCP ports 6000 to 6003, 6010 to 6013, 6020 to 6023 open" in said
     assert "enable --now zbroker-hall-1.service zbroker-hall-2.service zbroker-hall-3.service" in said
     assert f"scp -rp {tmp_path}/hall-1 {tmp_path}/hall-2 {tmp_path}/hall-3 10.0.0.1:" in said

@@ -2,6 +2,8 @@
 
 import re
 import shutil
+import subprocess
+import sys
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -128,6 +130,17 @@ def test_only_a_loss_needs_consent(read, text, risk):
     assert [risk in each for each in changes.risks] == ([True] if risk else [])
 
 
+@pytest.mark.parametrize(
+    ("topic", "is_asked"),
+    [("reading", True), ("Readings", True), ("readings", False), ("reading*", False), ("orders", False)],
+)
+def test_a_new_right_on_a_misspelt_topic_is_asked_about_once(read, topic, is_asked):
+    wanted = read(f"topics: {{readings: }}\nusers: {{oven: {{write: ['{topic}']}}}}")
+    risks = compare(wanted, Present(nodes=1, users={})).risks
+    assert ["Did you mean 'readings'?" in risk for risk in risks] == [True] * is_asked
+    assert not compare(wanted, Present(nodes=1, users={"oven": wanted.users[0]})).risks
+
+
 def test_old_services_keep_their_rights_until_they_have_stopped(read):
     assert compare(interim(read("users: {}"), PRESENT), PRESENT).lines == []
     wanted = read("topics: {n: {replicas: 4}}\nusers: {old: {write: [t]}}")
@@ -181,6 +194,11 @@ def test_a_folder_that_is_made_from_an_old_key_awaits_a_restore(plant):
     assert provide(Path("again"), None, is_new=True)[0].awaits_restore
 
 
+def run_produce(*words):
+    command = [sys.executable, "-m", "zbroker", "produce", *words]
+    return subprocess.run(command, input="1", capture_output=True, text=True, timeout=PATIENCE, check=False).stderr
+
+
 @pytest.mark.slow
 @pytest.mark.keyless("the folder has its own key")
 def test_apply_makes_the_cluster_match_and_asks_before_a_loss(plant, tmp_path):
@@ -200,6 +218,8 @@ def test_apply_makes_the_cluster_match_and_asks_before_a_loss(plant, tmp_path):
         assert admin.describe_queue("tickets").settings["attempts"] == 3
         with Producer(node.servers, key="keys/oven-7.key") as producer:
             producer.send("readings", b'{"celsius": 20}').result(PATIENCE)
+        refused = run_produce("alarms", "--servers", node.servers, "--key", "keys/oven-7.key")
+        assert "user allow oven-7 --write alarms" in refused
         assert apply(PLANT) == "zbroker: the cluster matches resources.yaml\n"
 
         assert "resources.yaml:5:" in apply(PLANT.replace("[celsius]", "[kelvin]"), status=1)
@@ -241,7 +261,7 @@ def test_a_new_cluster_gets_everything_back_while_a_device_writes(plant, tmp_pat
                 assert provide(plant, client, is_new=True)[0].awaits_restore
                 assert provide(plant, client)[0].awaits_restore
                 count = len(stored)
-                restore(node.servers, "saved")
+                assert restore(node.servers, "saved").is_other_cluster
                 wait_for(lambda: len(stored) > count, PATIENCE, "the device's return")
                 assert records()[: len(saved)] == saved
                 assert {(each.partition, each.offset) for each in client.committed("archive")} == positions != set()

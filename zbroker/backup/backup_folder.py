@@ -100,6 +100,11 @@ class BackupFolder:
     def _check(self, create: bool) -> None:
         if (self.path / manifests.NAME).exists():
             return
+        if not self.path.exists():
+            raise BackupError(
+                f"there is no folder {self.path} on this computer; run the command on the machine that has the "
+                "backup, or mount or copy its folder"
+            )
         if not self.path.is_dir() or not create:
             raise BackupError(
                 f"{self.path} is not a backup: it has no {manifests.NAME}; give the folder that `zbroker backup` wrote"

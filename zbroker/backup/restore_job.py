@@ -101,6 +101,7 @@ class RestoreReport(msgspec.Struct):
         notes: informational messages.
         damaged: with `dry_run`, a message for each file that is damaged or missing.
         refused: with `dry_run`, the reason why the restore would be refused. Empty if it would succeed.
+        is_other_cluster: whether the cluster differs from the cluster that was backed up.
     """
 
     cluster: str
@@ -112,6 +113,7 @@ class RestoreReport(msgspec.Struct):
     notes: list[str] = []
     damaged: list[str] = []
     refused: str = ""
+    is_other_cluster: bool = False
     users: int = 0
     apps: list[str] = []
     queues: int = 0
@@ -240,6 +242,7 @@ class _RestoreJob:
             return report
         report.groups, report.queues, report.users = len(groups), len(queues.queues), len(users)
         report.notes += queues.notes
+        report.is_other_cluster = self._client.metadata().cluster_id != manifest.cluster_id
         if plans and not patterns:
             report.notes += _note_own_topics(self._client.metadata(), manifest)
         is_complete = bool(chosen) and not plans  # a service may have been started on purpose since

@@ -173,6 +173,8 @@ def _print_restore(folder: Path, names: tuple[str, ...], report: RestoreReport, 
         f"{format_count(report.groups, 'group')}"
     )
     if not dry_run:
+        if report.is_other_cluster and not names:
+            print_info(f"{folder} stays the old cluster's backup; give your regular `zbroker backup` a new folder")
         print_info(f"restored {what}")
         return
     for sentence in report.damaged:

@@ -7,10 +7,12 @@ from pathlib import Path
 
 import click
 
-from zbroker._util.text import quote_word
+from zbroker._util.text import command_line, quote_word
 from zbroker.cli.parsing import LocalPath, ParsedText, WholeNumber, epilog
 from zbroker.cli.terminal import print_line
 from zbroker.units import Address, format_size
+
+BY_HAND = "by-hand.txt"
 
 
 def _parse_node(text: str) -> tuple[str, Address]:
@@ -57,7 +59,7 @@ def init(
 
     DIR/NAME gets node.yaml, cluster.yaml, cluster.key and a systemd unit. DIR/shared is for the files of all nodes,
     and DIR/resources.yaml for topics, queues and users. Nothing is overwritten. Continue with `zbroker cluster
-    deploy DIR`, or with the printed steps.
+    deploy DIR`, or with the steps in DIR/by-hand.txt.
 
     The unit runs as the user zbroker, and expects the folder at /var/lib/zbroker/NAME. It first looks for the zbroker
     command at the path that the command has now, and then in /opt/zbroker/.venv/bin, /usr/local/bin and /usr/bin.
@@ -69,15 +71,16 @@ def init(
     if name is None:
         name = name_after(folder)
     write_folders(folder, name, all_nodes, read_cluster_key(key) if key else None, spread=processes > 1)
-    for line in _instructions(folder, all_nodes):
-        print_line(line)
+    steps = folder / BY_HAND
+    steps.write_text("".join(f"{line}\n" for line in _instructions(folder, all_nodes)), encoding="utf-8")
+    print_line(f"# Wrote {folder}. This command installs the nodes over ssh; without ssh or systemd, follow {steps}.")
+    print_line(command_line("cluster deploy", folder))
 
 
 def _instructions(folder: Path, nodes: Sequence[tuple[str, Address]]) -> Iterator[str]:
     from zbroker.config.cluster_folders import by_machine, program_folders
 
     machines = by_machine(nodes)
-    yield f"# With ssh and systemd, `zbroker cluster deploy {quote_word(str(folder))}` installs the nodes. Or by hand:"
     yield "# Here: copy each folder to its machine."
     for machine in machines:
         host = machine[0][1].host

@@ -221,16 +221,21 @@ def produce(
     check_file_options(how, is_csv=as_csv, is_jsonl=jsonl)
     check_separator(separator, null)
     from zbroker import Producer, job_headers
+    from zbroker.errors import Forbidden
     from zbroker.formats.record_format import RecordSplitter
     from zbroker.formats.text_input import TextDecoder
     from zbroker.schemas.encodings import has_packed_numbers
+    from zbroker.security.rights import forbidden
 
     headers = job_headers(**(delay or not_before or {}))
     log_to_stderr()
     if sys.stdin is None:
         raise click.ClickException("standard input is closed, but records are read from it")
     with open_admin(servers, timeout) as admin:  # this also checks that a server answers and has the topic
-        described = admin.describe_topic(topic)
+        try:
+            described = admin.describe_topic(topic)
+        except Forbidden as error:  # the user has no right on the topic, and the right to read would not help
+            raise forbidden(str(error.details["user"]), "write", topic) from None
     if how["time_fields"] and described.settings.get("timestamp") == "append":
         print_error(
             f"topic {topic} has timestamp=append, so records get their time of arrival instead of --time-field",

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import difflib
 import json
 from collections.abc import Iterator, Mapping, Sequence
 
@@ -18,6 +19,8 @@ from zbroker.queue_settings import QueueSettings
 from zbroker.security.rights import RIGHTS
 
 Settings = Mapping[str, int | str]
+TYPO_SIMILARITY = 0.8
+"""One wrong letter in five."""
 
 
 class Present(msgspec.Struct, frozen=True, kw_only=True):
@@ -69,6 +72,7 @@ def compare(wanted: Resources, present: Present) -> Changes:
         _compare_queue(queue, present.queues.get(queue.name), changes)
     if wanted.users is not None and present.users is not None:
         _compare_users(wanted.users, present.users, changes)
+        changes.risks += _misspelt_rights(wanted.users, present.users, known)
     return changes
 
 
@@ -191,3 +195,15 @@ def _compare_users(wanted: Sequence[User], found: Mapping[str, User], changes: C
         changes.lines += [f"{line[0]} user {line[2:]}".removesuffix(": (user)") for line in lines]
     if removed := sorted(found.keys() - {user.name for user in wanted}):
         changes.risks.append(f"These users will be removed, and lose their keys for good: {', '.join(removed)}.")
+
+
+def _misspelt_rights(wanted: Sequence[User], found: Mapping[str, User], known: Sequence[str]) -> Iterator[str]:
+    """Yields each new right on a missing topic whose name is close to a topic's. Any other topic may come later."""
+    for user in wanted:
+        for right in ("read", "write", "manage"):
+            granted = getattr(found[user.name], right) if user.name in found else ()
+            for name in getattr(user, right):
+                if name in known or name in granted or "*" in name:
+                    continue
+                for near in difflib.get_close_matches(name.lower(), known, n=1, cutoff=TYPO_SIMILARITY):
+                    yield f"The user {user.name} gets to {right} {name!r}, which is no topic. Did you mean {near!r}?"
