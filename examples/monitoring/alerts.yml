@@ -104,10 +104,11 @@ groups:
 
       # The group has not yet committed what the partition had 15 minutes ago. So one rule fits a topic with a record
       # an hour and one with thousands a second, and a group that has stopped as well as one that is too slow.
+      # The groups of `zbroker produce --once` read nothing.
       - alert: ZbrokerGroupBehind
         expr: |
           count by (job, group, topic) (
-            zbroker:group_uncommitted:records
+            zbroker:group_uncommitted:records{group!~"once:.*"}
               > on (job, topic, partition) group_left ()
             clamp_min(zbroker:partition_end:records - zbroker:partition_end:records offset 15m, 0)
           )

@@ -42,7 +42,14 @@ def read(data, *, as_json=False, separator=None, text=False, chunk=1 << 20):
     else:
         send = produce._choose_format(separator, text=text)
         prepare = TextDecoder().feed if text else None
-        produce._send_all(source, RecordSplitter(b"\n", LIMIT), sink, send, prepare, lambda *_: None)
+        produce._send_all(
+            produce._chunks(source, produce.READ_SIZE),
+            RecordSplitter(b"\n", LIMIT),
+            sink,
+            send,
+            prepare,
+            lambda *_: None,
+        )
     return sink.records, sink.problems
 
 

@@ -573,3 +573,33 @@ def test_rows_get_the_encoding_of_the_schema():
     sink = read(f'[{{"a":1}},{{"a":{2**70}}},{{"a":3}}]', is_csv=False, skips=True, schema=schema, key_field="a")
     assert sink.records == [(b"1", None, b"\x81\xa1a\x01"), (b"3", None, b"\x81\xa1a\x03")]
     assert "cannot hold it" in sink.problems[1]
+
+
+@pytest.mark.parametrize(("delimiter", "mark"), [(",", "."), (";", ","), ("\t", "."), (" ", ".")])
+@pytest.mark.parametrize("names", [("1", "2", "3"), ("north wall", "door", "roof")])
+def test_row_names_of_r_get_a_column_of_their_own(delimiter, mark, names):
+    rows = [['"celsius"', '"state"'], *([f'"{name}"', f"20{mark}5", '"on"'] for name in names)]
+    sink = read("".join(delimiter.join(row) + "\r\n" for row in rows))
+    assert [(str(value.pop("index")), value) for value in sink.values] == [
+        (name, {"celsius": 20.5, "state": "on"}) for name in names
+    ]
+    assert any("row names" in note for note in sink.notes)
+
+
+@pytest.mark.parametrize(
+    "text", ["a,b\n1,20,41\n2,21,42\n", '"a","b"\n"1","20","41"\n"2","21","42"\n', '"a","b"\n"x",20,41\n"x",21,42\n']
+)
+def test_a_header_that_lacks_its_first_or_its_last_name_is_refused_with_advice_for_both(text):
+    with pytest.raises(BadInput, match=r"name the column.*first column.*--header-line 1 --columns index,a,b"):
+        read(text)
+    assert [value["a"] for value in read(text, header_line=1, columns=("index", "a", "b")).values] == [20, 21]
+
+
+def test_one_error_names_all_mixed_columns():
+    text = "a,b c,d,e\n1,1,1,1\n2,2,2,2\n3,off,3,3\n4,4,4,?\nERR,5,5,5\n"
+    with pytest.raises(BadInput) as caught:
+        read(text)
+    assert str(caught.value).startswith("line 4: 'b c' has 'off' among numbers")
+    assert "'e' has '?' among numbers (line 5), 'a' has 'ERR' among numbers (line 6)" in str(caught.value)
+    assert str(caught.value).endswith("add --text-field a --text-field 'b c' --text-field e")
+    assert len(read(text, text_fields=("a", "b c", "e")).values) == 5

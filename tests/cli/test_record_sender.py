@@ -12,14 +12,12 @@ import pytest
 from zbroker import Producer
 from zbroker.cli import terminal
 from zbroker.cli.commands.produce import (
-    REPORTED_MAX,
-    RecordFailed,
-    RecordSender,
     _choose_format,
     _run,
     _send_all,
     _send_json,
 )
+from zbroker.cli.record_sender import REPORTED_MAX, RecordFailed, RecordSender
 from zbroker.client.logger import log
 from zbroker.client.producer.delivery import DeliveryGroup
 from zbroker.errors import DeliveryTimeout, MessageTooLarge, ZBrokerError
@@ -87,7 +85,7 @@ class Run:
                 _send_json(io.BytesIO(data), self.sender, 6 * LIMIT, lambda *_: None)
             else:
                 splitter = RecordSplitter(b"\n", LIMIT)
-                _send_all(io.BytesIO(data), splitter, self.sender, _choose_format(separator), None, lambda *_: None)
+                _send_all(filter(None, [data]), splitter, self.sender, _choose_format(separator), None, lambda *_: None)
             self.sender.count_done()
         except RecordFailed as failure:
             self.failure = failure.message

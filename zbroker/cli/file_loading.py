@@ -5,21 +5,29 @@ from __future__ import annotations
 import os
 import stat
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import replace
+from functools import partial
 from itertools import chain
-from typing import BinaryIO, Protocol
+from typing import TYPE_CHECKING, BinaryIO, Protocol
 
 from zbroker._util.readiness import wait_until_ready
 from zbroker.formats.csv_input import CsvReader
 from zbroker.formats.file_text import read_text
+from zbroker.formats.growing import TEXT_ENDS
 from zbroker.formats.json_input import JsonLinesReader
 from zbroker.formats.rows import BadInput, ReadOptions, Rows
 from zbroker.formats.values import encode
 from zbroker.protocol.messages import TopicSchema
 
+if TYPE_CHECKING:
+    from zbroker.cli.file_once import OnceSender
+
 READ_SIZE = 1 << 18
 PIPE_CHECKED = 4 << 20
 """Bytes at the start of a pipe that are checked like a file, unless it pauses."""
 PAUSE_S = 1.0
+SHORT_PAUSE_S = 0.05
+"""A pipe that is silent for so long may stay so."""
 
 Advance = Callable[[int, int], None]
 """Shows progress: so many more bytes, and so many more records."""
@@ -58,42 +66,70 @@ def load(
     checked: Callable[[int], None],
     *,
     is_csv: bool,
+    once: OnceSender | None = None,
 ) -> None:
     """Sends the whole input.
 
     Args:
         checked: is told how many bytes are checked.
+        once: the sender again, if it leaves out the loaded rows.
 
     Raises:
         BadInput: the input cannot be read on, or has a bad row that is not to be skipped.
     """
+    if once:
+        options = replace(options, may_grow=not once.is_finished, column_types=once.loaded.column_types)
     reader = CsvReader(options, sender.limit, sender.note) if is_csv else JsonLinesReader(options, sender.limit)
+    if once and isinstance(reader, CsvReader):
+        once.column_types = reader.column_types
+    decode = partial(read_text, encoding=options.encoding, note=sender.note)
+
+    def texts(chunks: Iterable[bytes], *, commits: bool) -> Iterable[str]:
+        if once is None:
+            return decode(chunks)
+        return once.follow(chunks, decode, "\n", ends=TEXT_ENDS, encoding=options.encoding, commits=commits)
+
+    def check(chunks: Iterable[bytes]) -> None:
+        _check(reader, texts(chunks, commits=False), sender, once.loaded.last_line if once else 0)
+
     if _is_file(source):
         start = source.tell()
-        _check(reader.check(read_text(_chunks(source, checked), options.encoding, sender.note)), sender)
+        check(_chunks(source, checked))
         size = source.tell() - start  # an instrument may still be writing to the file
         source.seek(start)
         chunks, is_checked = _chunks(source, size=size), True
     else:
         first, is_checked = _start_of_pipe(source)
         if is_checked:
-            _check(reader.check(read_text(filter(None, [first]), options.encoding, sender.note)), sender)
+            check(filter(None, [first]))
         chunks = chain(filter(None, [first]), () if is_checked else _chunks(source))
-    texts = read_text(_counted(chunks, advance), options.encoding, sender.note)
     is_empty = True
-    for rows in reader.read(texts, is_checked=is_checked):
+    for rows in reader.read(texts(_counted(chunks, advance), commits=True), is_checked=is_checked):
         _send(rows, sender, options.schema)
         sender.count_done()
         advance(0, len(rows.values))
         is_empty = is_empty and not (rows.values or rows.problems)
+    if once and reader.unfinished_line:
+        once.note_unfinished(f"the row in line {reader.unfinished_line} has no end")
     if is_empty:
         sender.note("the input has no rows")
 
 
-def _check(findings: Iterable[dict[int, str]], sender: Sender) -> None:
-    for problems in findings:
-        if problems and not sender.skips:
-            raise BadInput(*min(problems.items()))
+def would_wait(source: BinaryIO) -> bool:
+    """Returns whether the next read of the input may take long."""
+    if _is_file(source):
+        return False
+    return os.name != "posix" or not wait_until_ready([source], [], SHORT_PAUSE_S)[0]
+
+
+def _check(reader: CsvReader | JsonLinesReader, texts: Iterable[str], sender: Sender, loaded_lines: int) -> None:
+    """Reads the whole input. Raises at a bad row that is neither loaded nor to be skipped."""
+    for problems in reader.check(texts):
+        new = [(line, problem) for line, problem in problems.items() if line > loaded_lines]
+        if new and not sender.skips:
+            raise BadInput(*min(new))
+    if isinstance(reader, CsvReader) and not sender.skips:
+        reader.refuse_misfits(loaded_lines)
 
 
 def _send(rows: Rows, sender: Sender, schema: TopicSchema | None) -> None:

@@ -127,7 +127,7 @@ _OPTIONS = (
 
 
 def file_options(command: _Command) -> _Command:
-    """Adds an option for each attribute of `ReadOptions`."""
+    """Adds an option for each attribute of `ReadOptions` that users set."""
     for option in reversed(_OPTIONS):
         command = option(command)
     return command

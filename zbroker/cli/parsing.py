@@ -236,7 +236,8 @@ def _use_key(ctx: click.Context, _param: click.Parameter, file: str | None) -> N
     """Names the key file in the environment, where all clients of this process and its children look for it."""
     if file and ctx.info_name == "produce" and not (os.path.exists(file) or file.endswith(".key")):
         raise click.UsageError(
-            "--key takes a key file, and there is no such file; for records' keys, use --key-separator"
+            "--key takes a key file, and there is no such file; to give all records one key, use --record-key. "
+            "For a key from each record, use --key-field or --key-separator"
         )
     if file is not None:
         before = os.environ.get("ZBROKER_KEY", "")

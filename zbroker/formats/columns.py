@@ -37,6 +37,16 @@ _PLAIN = {mark: re.compile(rf"(?>(?>{_INTEGER}(?>[{mark}][0-9]++)?+)?+\n)*+") fo
 _PROTECTED = re.compile(rf"""="([^"]*)"|'((?:{FORMULA.pattern}).*)""", re.DOTALL)
 """Text that was protected from a spreadsheet."""
 
+_TYPE_CODES: dict[str, tuple[type | None, str | None]] = {
+    "?": (None, None),
+    "t": (str, None),
+    "b": (bool, None),
+    "n": (float, None),
+    ".": (float, "."),
+    ",": (float, ","),
+}
+"""What a column holds, and its decimal mark. The checkpoints of `produce --once` store these letters."""
+
 _SPECIAL = bytes(range(32)).replace(b"\n", b"") + b"\"'\\"
 """What JSON escapes, and what protected text begins with."""
 _AS_LIST = bytes.maketrans(b",\n", b".,")
@@ -108,6 +118,8 @@ class Column:
         self.holds = holds
         self.mark = mark
         self._is_stated = holds is not None
+        self._is_kept = False
+        """Whether the type comes from an earlier reading."""
         self._note = note
         self._counts: Counter[Kind] = Counter()
         self._first: dict[Kind, tuple[int, str]] = {}
@@ -116,10 +128,23 @@ class Column:
         self._is_measured = False
         """Whether a cell that is certainly a number has a sign, a fraction or an exponent."""
 
+    @property
+    def type_code(self) -> str:
+        """A letter for what is decided so far."""
+        decided = self.holds, self.mark if self.holds is float else None
+        return next(code for code, meaning in _TYPE_CODES.items() if meaning == decided)
+
+    def keep_type(self, code: str) -> None:
+        """Takes the `type_code` of an earlier reading, as far as nothing else is stated."""
+        holds, mark = _TYPE_CODES[code]
+        self._is_kept = holds is not None
+        self.holds = self.holds or holds
+        self.mark = self.mark or mark
+
     def observe(self, cells: Sequence[str], lines: Sequence[int]) -> None:
         """Takes note of some cells."""
         is_settled = self.holds is bool or (self.holds is float and self.mark)
-        if self.holds is str or (is_settled and not self._is_stated):
+        if self.holds is str or (is_settled and not (self._is_stated or self._is_kept)):
             return
         joined = "\n".join(cells) + "\n"
         if joined.count("\n") == len(cells) and (common := self._common_kind(joined)) and common in self._first:

@@ -6,8 +6,10 @@ import csv
 import io
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain
+from operator import itemgetter
 from typing import TYPE_CHECKING, NamedTuple
 
+from zbroker._util.text import quote_word
 from zbroker.formats import columns
 from zbroker.formats.columns import Column, unprotected
 from zbroker.formats.csv_layout import INDEX, SAMPLE_LINES, Layout, find_layout, skip
@@ -47,12 +49,16 @@ class CsvReader:
 
     Args:
         limit: the most bytes of a record.
+
+    Attributes:
+        unfinished_line: with `may_grow`, the line of a last row whose quote is open, or 0.
     """
 
     def __init__(self, options: ReadOptions, limit: int, note: Note) -> None:
         self._options = options
         self._limit = limit
         self._note = note
+        self.unfinished_line = 0
         self._layout: Layout | None = None
         self._columns: list[Column] = []
         self._key: int | None = None
@@ -62,7 +68,7 @@ class CsvReader:
         csv.field_size_limit(max(limit, csv.field_size_limit()))
 
     def check(self, texts: Iterable[str]) -> Iterator[dict[int, str]]:
-        """Learns the columns' types from the whole input, and yields the problems that it finds."""
+        """Learns the columns' types from the whole input, and yields the problems of rows and times."""
         times = TimeReader(self._options)
         for block in self._blocks(texts, is_whole=True):
             self._observe(block)
@@ -71,7 +77,25 @@ class CsvReader:
                 times.check_all(self._times(block), keys, block.lines, block.problems)
             yield block.problems
         self._decide()
-        yield {line: problem for column in reversed(self._columns) for line, problem in column.problems().items()}
+
+    def refuse_misfits(self, after_line: int) -> None:
+        """Raises `BadInput` if `check` has found cells that do not fit their columns. The error names each column."""
+        found = []
+        for column in self._columns:
+            if problems := [one for one in column.problems().items() if one[0] > after_line]:
+                found.append((*min(problems), column.name))
+        if not found:
+            return
+        (line, problem, _), *others = sorted(found, key=itemgetter(0))
+        if others:
+            listed = ", ".join(f"{cause.partition('; ')[0]} (line {at})" for at, cause, _ in others)
+            options = " ".join(f"--text-field {quote_word(name)}" for _, _, name in found)
+            problem += f". Also, {listed}; to keep all these columns as text, add {options}"
+        raise BadInput(line, problem)
+
+    def column_types(self) -> str:
+        """Returns a letter for each column's type so far."""
+        return "".join(column.type_code for column in self._columns)
 
     def read(self, texts: Iterable[str], *, is_checked: bool) -> Iterator[Rows]:
         """The records. Without `check`, a column gets its type from the first block in which it has values."""
@@ -132,7 +156,7 @@ class CsvReader:
                 taken = min(len(lines), max(0, self._layout.header.end + 1 - first))
                 taken, skipped = self._skip(lines, taken, first, skipped)
                 while taken < len(lines):
-                    block, used = self._parse(lines, taken, first, is_end=text is None)
+                    block, used = self._parse(lines, taken, first, is_end=text is None and not self._options.may_grow)
                     doubts = self._layout.doubts
                     block.problems.update((line, doubts[line]) for line in doubts if line in block.lines)
                     yield block
@@ -142,6 +166,7 @@ class CsvReader:
             pending, first = "".join(lines[taken:]) + pending, first + taken
             if len(pending) > 2 * self._limit:
                 raise BadInput(first, f"the row has no end within {2 * self._limit:,} characters; is a quote missing?")
+        self.unfinished_line = first if self._layout and pending.strip() else 0
 
     @property
     def _header_lines(self) -> int:
@@ -180,6 +205,9 @@ class CsvReader:
         holds |= {places[name]: str for name in options.text_fields}
         self._layout = layout
         self._columns = [Column(name, holds.get(at), options.decimal, self._note) for at, name in enumerate(names)]
+        if len(options.column_types) == len(names):
+            for column, code in zip(self._columns, options.column_types, strict=True):
+                column.keep_type(code)
         self._key = places[options.key_field] if options.key_field else None
         self._time = [places[name] for name in options.time_fields]
         for note in layout.notes:
@@ -281,6 +309,11 @@ class CsvReader:
                     if at >= width
                     else "give it one, or check --header-line"
                 )
+                if len(cells) == width + 1 and (header := self._layout.header.line):
+                    advice += (
+                        f". If the first column has row names, and is the one without a name, give --header-line "
+                        f"{header} --columns {quote_word(','.join([INDEX, *names[:width]]))}"
+                    )
                 raise ValueError(f"found {shown(cell)} in column {at + 1}, which has no name in the header; {advice}")
         if len(cells) < width:
             if len(cells) == 1 or not is_whole:

@@ -10,9 +10,9 @@ from dataclasses import replace
 from itertools import pairwise, takewhile
 from typing import NamedTuple
 
-from zbroker.formats.cells import Kind, kind_of
+from zbroker.formats.cells import NUMBERS, Kind, kind_of
 from zbroker.formats.csv_doubts import is_above_values, refuse_spaces, rows_in_doubt
-from zbroker.formats.csv_sample import Row, filled, is_data, is_value, read_rows, recurs
+from zbroker.formats.csv_sample import Row, filled, is_data, is_time, is_value, read_rows, recurs
 from zbroker.formats.rows import BadInput, ReadOptions, folded, shown
 
 DELIMITERS = "\t;|,"
@@ -66,6 +66,10 @@ def find_layout(lines: Sequence[str], options: ReadOptions) -> Layout | None:
         if not any(map(str.strip, lines[1:])):
             return None
         options = _for_toa5(lines, options)
+    if (with_row_names := _for_row_names(lines, options)) is not None:
+        layout = find_layout(lines, with_row_names)
+        note = f"the header has no name for the first column, as with R's row names; it is called {INDEX!r}"
+        return layout and layout._replace(notes=[note, *layout.notes])
     tables = {each: read_rows(lines, each, options.header_line or 1) for each in options.delimiter or DELIMITERS}
     if not all(tables.values()):
         if options.header_line:
@@ -100,6 +104,36 @@ def _for_toa5(lines: list[str], options: ReadOptions) -> ReadOptions:
     if options.skip_rows is None:
         options = replace(options, skip_rows=len(not_data) - 1)
     return replace(options, header_line=2)
+
+
+def _for_row_names(lines: list[str], options: ReadOptions) -> ReadOptions | None:
+    """Returns the options for a table of R's `write.table`, or None if the table may be something else.
+
+    R quotes all names. Each row has one cell more than the header, and begins with a name that no other row has.
+    """
+    first = options.header_line or 1
+    if options.columns or len(lines) <= first or not lines[first - 1].startswith('"'):
+        return None
+    for delimiter in options.delimiter or DELIMITERS + " ":
+        header, *body = read_rows(lines, delimiter, first) or [Row(0, 0, [])]
+        is_quoted = lines[first - 1].strip() == delimiter.join(f'"{name}"' for name in header.cells)
+        if not (body and is_quoted and all(header.cells)):
+            continue
+        whole = body if len(lines) < SAMPLE_LINES else body[:-1]  # the sample may end within a row
+        are_wider = all(len(row.cells) == len(header.cells) + 1 for row in whole) and any(
+            row.cells[-1] for row in whole
+        )
+        names = [row.cells[0] for row in whole]
+        are_names = len(set(names)) == len(names) and not any(map(is_time, names))
+        if are_wider and are_names and all(_begins_with_row_name(lines[row.line - 1], row) for row in whole):
+            return replace(options, delimiter=delimiter, header_line=first, columns=(INDEX, *header.cells))
+    return None
+
+
+def _begins_with_row_name(line: str, row: Row) -> bool:
+    """Returns whether the first cell is quoted as R does it. Other programs quote all cells, even numbers."""
+    has_quoted_number = any(kind_of(cell) in NUMBERS and f'"{cell}"' in line[1:] for cell in row.cells[1:])
+    return line.startswith('"') and not has_quoted_number
 
 
 def _notes_on_guesses(header: Row, body: list[Row], options: ReadOptions) -> list[str]:

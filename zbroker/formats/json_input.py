@@ -21,11 +21,15 @@ class JsonLinesReader:
 
     Args:
         limit: the most bytes of a record.
+
+    Attributes:
+        unfinished_line: with `may_grow`, the line of a last object that has no end, or 0.
     """
 
     def __init__(self, options: ReadOptions, limit: int) -> None:
         self._options = options
         self._limit = limit
+        self.unfinished_line = 0
         self._named = (*options.time_fields, *filter(None, [options.key_field]))
         rename = {f"field{at}": name for at, name in enumerate(dict.fromkeys(self._named))}
         try:
@@ -45,7 +49,7 @@ class JsonLinesReader:
 
     def _rows(self, texts: Iterable[str], *, only_problems: bool) -> Iterator[Rows]:
         splitter, times = Splitter(4 * self._limit, compact=True), TimeReader(self._options)
-        for text in chain(texts, [None]):
+        for text in chain(texts, [] if self._options.may_grow else [None]):
             pieces = splitter.feed(text)
             rows = _by_index(pieces)
             if rows.values and self._named:
@@ -56,6 +60,7 @@ class JsonLinesReader:
                     n: problem for n, value in zip(rows.lines, rows.values, strict=True) if len(value) > self._limit
                 }
             yield from rows.by_line(pieces.lines)
+        self.unfinished_line = splitter.unfinished_line
 
     def _with_fields(self, rows: Rows, times: TimeReader, *, only_problems: bool) -> Rows:
         texts: dict[str, Sequence[str | None]]

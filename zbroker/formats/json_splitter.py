@@ -76,6 +76,11 @@ class Splitter:
         """Of that list, so far."""
         self._resume: re.Pattern[str] | None = None
 
+    @property
+    def unfinished_line(self) -> int:
+        """The line of an object that has begun and not ended, or 0."""
+        return self._line if self._pending.strip() and not self._resume else 0
+
     def feed(self, more: str | None) -> Pieces:
         """Returns the pieces that are complete. None is the end of the input."""
         text = self._pending + (more or "")

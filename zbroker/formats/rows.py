@@ -40,6 +40,10 @@ class ReadOptions:
     skip_rows: int | None = None
     schema: TopicSchema | None = None
     """The topic's schema, which has the types of the columns that no option names."""
+    may_grow: bool = False
+    """Whether a last row that has no end, such as one with an open quote, is left for a later reading."""
+    column_types: str = ""
+    """From an earlier reading, as `CsvReader.column_types` gives them. Options and the schema come first."""
 
 
 @dataclass

@@ -91,6 +91,11 @@ class JsonReader:
         self._decoder = codecs.getincrementaldecoder("utf-8")("surrogateescape")  # a bad byte spoils only its record
         self._splitter = Splitter(limit, compact=False)
 
+    @property
+    def unfinished_line(self) -> int:
+        """The line of an object that has begun and not ended, or 0."""
+        return self._splitter.unfinished_line
+
     def feed(self, chunk: bytes) -> Iterator[tuple[int, InputRecord | str]]:
         """Returns the records that end in this chunk, or what is wrong with them, each with its first line's number.
 

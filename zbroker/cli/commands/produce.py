@@ -11,8 +11,8 @@ import re
 import stat
 import sys
 import time
-from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import ExitStack, nullcontext
 from functools import partial
 from itertools import chain
 from typing import TYPE_CHECKING, Any, BinaryIO, Literal
@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any, BinaryIO, Literal
 import click
 
 from zbroker import units
-from zbroker.cli.errors import error_sentence, with_advice
+from zbroker.cli.errors import error_sentence
 from zbroker.cli.file_options import check_file_options, file_options
 from zbroker.cli.formatting import format_count, format_size
 from zbroker.cli.parsing import (
@@ -35,6 +35,7 @@ from zbroker.cli.parsing import (
     parse_seconds,
     separator_option,
 )
+from zbroker.cli.record_sender import RecordFailed, RecordSender
 from zbroker.cli.terminal import (
     Interrupted,
     ShowProgress,
@@ -45,22 +46,14 @@ from zbroker.cli.terminal import (
     progress_bar,
     stop_client_log,
 )
-from zbroker.errors import (
-    InvalidRecord,
-    InvalidRequest,
-    InvalidTimestamp,
-    MessageTooLarge,
-    SerializationError,
-    UnknownPartition,
-    ZBrokerError,
-)
+from zbroker.errors import ZBrokerError
 from zbroker.formats.escapes import escape_bytes
 from zbroker.formats.times import parse_moment
 
 if TYPE_CHECKING:
     from zbroker import Producer
-    from zbroker.client.producer.delivery import Delivery, DeliveryGroup
-    from zbroker.formats.record_format import InputRecord, RecordSplitter
+    from zbroker.cli.file_once import OnceSender
+    from zbroker.formats.record_format import RecordSplitter
     from zbroker.protocol.messages import TopicSchema
 
 READ_SIZE = 1 << 20
@@ -74,31 +67,13 @@ FILE_BUFFER = 16 << 20
 JSON_OVERHEAD_MAX = 6
 """Bytes that one byte of a record takes at most in JSON, as in `\\u0000`."""
 
-BATCH_OVERHEAD = 1024
-"""Bytes of a batch beside its record's key and value, rounded up."""
-
 INTERRUPT_TIMEOUT_S = 1.0
 """How long records may still be acknowledged after Ctrl-C."""
 
 STOP_TIMEOUT_S = 5.0
 """The same after SIGTERM. Service managers commonly wait 10 s before they kill."""
 
-REPORTED_MAX = 10
-"""Skipped records that are reported. The others are only counted."""
-
-JOB_HEADERS = ("zbroker-delay", "zbroker-not-before")
-
-RECORD_ERRORS = (
-    InvalidRecord,
-    InvalidRequest,
-    InvalidTimestamp,
-    MessageTooLarge,
-    SerializationError,
-    UnknownPartition,
-)
-"""Errors of a single record: the next one may be accepted."""
-
-SendRecords = Callable[["RecordSender", int, list[bytes]], None]
+SendRecords = Callable[[RecordSender, int, list[bytes]], None]
 """Sends the records of a chunk. The number is the first record's, counted from 1."""
 
 Advance = Callable[[int, int], None]
@@ -117,12 +92,25 @@ def _read_not_before(text: str) -> dict[str, Any]:
         raise ValueError(f"found {text!r}, expected a time such as 2027-01-04T06:00 or 2027-01-04T05:00Z") from None
 
 
+def _read_record_key(text: str) -> bytes:
+    if not text:
+        raise ValueError("found nothing, expected a key such as room1")
+    return os.fsencode(text)
+
+
+def _read_input_name(text: str) -> str:
+    if not text.strip() or not text.isprintable() or text.startswith("--"):
+        raise ValueError(f"found {text!r}, expected a name for the input, such as its file's name")
+    return text
+
+
 @click.command(
     epilog=epilog(
         "seq 10 | zbroker produce numbers",
         r"zbroker produce sales --key-separator '\t' < sales.tsv",
         """echo '{"key": "k", "value": "v", "headers": [["a", "b"]]}' | zbroker produce sales --json""",
         "zbroker produce readings --csv --key-field sensor --time-field time < readings.csv",
+        "zbroker produce rooms --csv --record-key room1 --once room1.csv < room1.csv",
         "echo cat.jpg | zbroker produce photos --delay 10s",
     )
 )
@@ -133,6 +121,16 @@ def _read_not_before(text: str) -> dict[str, Any]:
 @click.option("--text", is_flag=True, help="Read text as editors and spreadsheets save it, not bytes.")
 @click.option("--csv", "as_csv", is_flag=True, help="Read a table: each row becomes a JSON object.")
 @click.option("--jsonl", is_flag=True, help="Each JSON object is a value: one per line, indented, or in a list.")
+@click.option("--record-key", metavar="TEXT", type=ParsedText(_read_record_key), help="Give all records this key.")
+@click.option(
+    "--once",
+    "input_name",
+    metavar="NAME",
+    type=ParsedText(_read_input_name),
+    help="Store each row of the input called NAME once: a repeated command stores only new rows.",
+)
+@click.option("--finished", is_flag=True, help="With --once, also load a last line that has no line end.")
+@click.option("--accept-changes", is_flag=True, help="With --once, continue although loaded rows were edited.")
 @file_options
 @click.option(
     "--delay",
@@ -184,6 +182,10 @@ def produce(
     text: bool,
     as_csv: bool,
     jsonl: bool,
+    record_key: bytes | None,
+    input_name: str | None,
+    finished: bool,
+    accept_changes: bool,
     delay: dict[str, Any] | None,
     not_before: dict[str, Any] | None,
     acks: Literal["all", "leader", "none"],
@@ -209,6 +211,9 @@ def produce(
     line are loaded, unless the bad object has unbalanced quotes or braces. A space is never detected as the delimiter.
     Quoted cells, and times that are not ISO 8601, take longer to load.
 
+    With --once, the command can be killed or repeated, and the input can grow. New rows get the column types of the
+    first load. If two commands load the same NAME into a topic, the newer command takes over.
+
     At the start, a node must answer within --timeout. After that, the command retries each record for
     --delivery-timeout, so it survives restarts of nodes. The exit status is 0 only if every record was acknowledged.
     """
@@ -218,12 +223,12 @@ def produce(
     check_exclusive(delay=delay, not_before=not_before)
     for other in ({"json": as_json}, {"text": text}, {"null": null}, {"key_separator": separator}):
         check_exclusive(csv=as_csv, jsonl=jsonl, **other)
+    check_exclusive(record_key=record_key, key_field=how["key_field"], key_separator=separator)
+    _check_once_options(input_name, acks, finished=finished, accept_changes=accept_changes)
     check_file_options(how, is_csv=as_csv, is_jsonl=jsonl)
     check_separator(separator, null)
     from zbroker import Producer, job_headers
     from zbroker.errors import Forbidden
-    from zbroker.formats.record_format import RecordSplitter
-    from zbroker.formats.text_input import TextDecoder
     from zbroker.schemas.encodings import has_packed_numbers
     from zbroker.security.rights import forbidden
 
@@ -245,36 +250,63 @@ def produce(
     if sys.stdin.isatty() and sys.stderr.isatty():
         print_info("type one record per line; Ctrl-D ends the input")
     is_file = as_csv or jsonl
-    buffer: dict[str, Any] = {"buffer_bytes": max(FILE_BUFFER, 2 * limit)} if is_file else {}
-    producer = Producer(servers, acks=acks, compression=compression, delivery_timeout=delivery_timeout, **buffer)
-    unit = "line" if is_file else "record"
-    sender = RecordSender(
-        producer, topic, limit=limit, skip=on_error == "skip", report=print_info, unit=unit, headers=headers
-    )
-    if is_file:
-        _run(producer, sender, partial(_send_file, sender, how | {"schema": described.schema}, as_csv), timeout)
-        return
-    if as_json:
-        longest = limit * JSON_OVERHEAD_MAX + (64 << 10)
-        _run(
-            producer,
-            sender,
-            lambda show: _send_json(sys.stdin.buffer, sender, longest, _count_progress(show), described.schema),
-            timeout,
-        )
-        return
-    if has_packed_numbers(described.schema):
+    if not (is_file or as_json) and has_packed_numbers(described.schema):
         print_error(
             f"the schema of topic {topic} reads values as MessagePack, so the line 5 means 53; to send numbers, use "
             '--json with lines such as {"value": 5}',
             kind="warning",
         )
-    # A record that the splitter cuts must still be too large without its separator.
-    splitter = RecordSplitter(b"\0" if null else b"\n", limit + len(separator or b""))
-    prepare = TextDecoder().feed if text else None if null else _warn_of_surprises()
-    send = _choose_format(separator, text=text)
-    send_all = partial(_send_all, sys.stdin.buffer, splitter, sender, send, prepare)
-    _run(producer, sender, lambda show: send_all(_count_progress(show)), timeout)
+    buffer: dict[str, Any] = {"buffer_bytes": max(FILE_BUFFER, 2 * limit)} if is_file else {}
+    connect = partial(
+        Producer, servers, acks=acks, compression=compression, delivery_timeout=delivery_timeout, **buffer
+    )
+    sending: dict[str, Any] = {
+        "limit": limit,
+        "skip": on_error == "skip",
+        "report": print_info,
+        "unit": "line" if is_file else "record",
+        "headers": headers,
+        "key": record_key,
+    }
+    once: OnceSender | None = None
+
+    def send_all(show: ShowProgress) -> None:
+        with once.loading() if once else nullcontext():
+            if is_file:
+                _send_file(sender, how | {"schema": described.schema}, as_csv, show, once)
+            elif as_json:
+                longest = limit * JSON_OVERHEAD_MAX + (64 << 10)
+                _send_json(sys.stdin.buffer, sender, longest, _count_progress(show), described.schema, once)
+            else:
+                _send_lines(sender, separator, _count_progress(show), once, null=null, text=text)
+
+    with ExitStack() as clients:
+        if input_name is None:
+            producer = connect()
+            sender = RecordSender(producer, topic, **sending)
+        else:
+            from zbroker.cli import file_checkpoints, file_loading, file_once
+            from zbroker.client.admin.batch_client import BatchClient
+
+            client = clients.enter_context(BatchClient(servers, timeout=delivery_timeout))
+            checkpoints = file_checkpoints.Checkpoints(client, topic, input_name)
+            producer = connect(transactional_id=checkpoints.group)
+            sender = once = file_once.OnceSender(
+                producer,
+                checkpoints,
+                is_finished=finished,
+                accepts_changes=accept_changes,
+                would_wait=partial(file_loading.would_wait, sys.stdin.buffer),
+                **sending,
+            )
+        _run(producer, sender, send_all, timeout)
+
+
+def _check_once_options(name: str | None, acks: str, *, finished: bool, accept_changes: bool) -> None:
+    if name is None and (finished or accept_changes):
+        raise click.UsageError(f"{'--finished' if finished else '--accept-changes'} needs --once")
+    if name is not None and acks != "all":
+        raise click.UsageError(f"--once and --acks {acks} cannot be used together")
 
 
 def _run(producer: Producer, sender: RecordSender, send_all: Callable[[ShowProgress], None], timeout: float) -> None:
@@ -323,8 +355,49 @@ def _finish(producer: Producer, timeout: float) -> str:
 # Input --------------------------------------------------------------------------------------------
 
 
+def _chunks(source: BinaryIO, size: int) -> Iterator[bytes]:
+    """Returns the input in chunks, each as soon as it is there."""
+    read: Callable[[int], bytes] = getattr(source, "read1", source.read)
+    return iter(partial(read, size), b"")
+
+
+def _follow_text(once: OnceSender, chunks: Iterable[bytes]) -> Iterator[bytes]:
+    """Returns the whole lines of a text, as UTF-8 with LF."""
+    from zbroker.formats.growing import TEXT_ENDS
+    from zbroker.formats.record_format import BOM
+    from zbroker.formats.text_input import TextDecoder
+
+    def decode(lines: Iterable[bytes]) -> Iterator[bytes]:
+        decoder = TextDecoder()
+        for number, chunk in enumerate(chain(lines, [b""])):
+            try:
+                data = decoder.feed(chunk)
+            except ValueError as problem:
+                raise RecordFailed(str(problem)) from None
+            yield data if number else data.removeprefix(BOM)
+
+    return once.follow(chunks, decode, b"\n", ends=TEXT_ENDS, encoding=None)
+
+
+def _send_lines(
+    sender: RecordSender, separator: bytes | None, advance: Advance, once: OnceSender | None, *, null: bool, text: bool
+) -> None:
+    """Sends standard input, one record per line."""
+    from zbroker.formats.record_format import RecordSplitter
+    from zbroker.formats.text_input import TextDecoder
+
+    end = b"\0" if null else b"\n"
+    chunks = _chunks(sys.stdin.buffer, READ_SIZE)
+    if once:
+        chunks = _follow_text(once, chunks) if text else once.follow(chunks, iter, end, ends=(end,), encoding="ascii")
+    # A record that the splitter cuts must still be too large without its separator.
+    splitter = RecordSplitter(end, sender.limit + len(separator or b""))
+    prepare = TextDecoder().feed if text else None if null else _warn_of_surprises()
+    _send_all(chunks, splitter, sender, _choose_format(separator, text=text), prepare, advance)
+
+
 def _send_all(
-    source: BinaryIO,
+    chunks: Iterable[bytes],
     splitter: RecordSplitter,
     sender: RecordSender,
     send: SendRecords,
@@ -336,16 +409,13 @@ def _send_all(
     Args:
         prepare: gets each chunk, and an empty one at the end; returns what is to be cut into records.
     """
-    read: Callable[[int], bytes] = getattr(source, "read1", source.read)
-    number, is_end = 1, False
-    while not is_end:
-        chunk = read(READ_SIZE)
-        is_end = not chunk
+    number = 1
+    for chunk in chain(chunks, [b""]):
         try:
             records = splitter.feed(chunk if prepare is None else prepare(chunk))
         except ValueError as problem:
             raise RecordFailed(f"from record {number} on: {problem}") from None
-        if is_end:
+        if not chunk:
             records += splitter.finish()
         if records:
             send(sender, number, records)
@@ -354,7 +424,9 @@ def _send_all(
         advance(len(chunk), len(records))
 
 
-def _send_file(sender: RecordSender, how: dict[str, Any], is_csv: bool, show: ShowProgress) -> None:
+def _send_file(
+    sender: RecordSender, how: dict[str, Any], is_csv: bool, show: ShowProgress, once: OnceSender | None
+) -> None:
     from zbroker.cli.file_loading import load
     from zbroker.formats.rows import BadInput, ReadOptions
 
@@ -364,7 +436,7 @@ def _send_file(sender: RecordSender, how: dict[str, Any], is_csv: bool, show: Sh
         show(f"checking, {format_size(size)}", size, total)
 
     try:
-        load(sys.stdin.buffer, sender, ReadOptions(**how), _count_progress(show), checked, is_csv=is_csv)
+        load(sys.stdin.buffer, sender, ReadOptions(**how), _count_progress(show), checked, is_csv=is_csv, once=once)
     except BadInput as problem:
         raise RecordFailed(str(problem)) from None
 
@@ -431,15 +503,23 @@ def _send_keyed(separator: bytes, sender: RecordSender, number: int, records: li
 
 
 def _send_json(
-    source: BinaryIO, sender: RecordSender, longest: int, advance: Advance, schema: TopicSchema | None = None
+    source: BinaryIO,
+    sender: RecordSender,
+    longest: int,
+    advance: Advance,
+    schema: TopicSchema | None = None,
+    once: OnceSender | None = None,
 ) -> None:
     """Sends the whole input of `--json`. `longest` is the most bytes of a record's JSON."""
     from zbroker.formats.text_input import JsonReader
 
     reader = JsonReader(longest, schema)
-    read: Callable[[int], bytes] = getattr(source, "read1", source.read)
+    chunks = _chunks(source, JSON_READ_SIZE)
+    if once:
+        chunks = _follow_text(once, chunks)
+    may_grow = once is not None and not once.is_finished
     number = 0
-    for chunk in chain(iter(partial(read, JSON_READ_SIZE), b""), [b""]):
+    for chunk in chain(chunks, [] if may_grow else [b""]):
         try:
             records = reader.feed(chunk)
         except ValueError as problem:
@@ -453,185 +533,8 @@ def _send_json(
                 sender.send(number, record)
         sender.count_done()
         advance(len(chunk), count)
-
-
-# Outcomes -----------------------------------------------------------------------------------------
-
-
-class RecordFailed(click.ClickException):
-    """A record was not delivered, which ends the command."""
-
-
-class RecordSender:
-    """Sends records to one topic, and counts what became of them.
-
-    Args:
-        limit: the largest size of a record, in bytes.
-        skip: whether to leave out a record that is refused. Otherwise it ends the command.
-        report: gets a sentence about each skipped record.
-        unit: what the numbers of records count, for messages.
-        headers: of `job_headers`, for every record. They take the place of a record's own delay.
-    """
-
-    def __init__(
-        self,
-        producer: Producer,
-        topic: str,
-        *,
-        limit: int,
-        skip: bool,
-        report: Callable[[str], None],
-        unit: str = "record",
-        headers: Sequence[tuple[str, bytes]] = (),
-    ) -> None:
-        self._headers = headers
-        self._producer = producer
-        self._topic = topic
-        self.limit = limit
-        self.skips = skip
-        self._unit = unit
-        self._report = report
-        self._noted: set[str] = set()
-        self._in_flight: deque[tuple[Sequence[int], Delivery | DeliveryGroup]] = deque()
-        self.acknowledged = 0
-        self.undelivered = 0
-        """Records that are certainly not in the log."""
-        self.unknown = 0
-        """Records that may be in the log."""
-
-    def send_many(
-        self,
-        numbers: Sequence[int],
-        values: Sequence[bytes],
-        keys: Sequence[bytes | None] | None,
-        times: Sequence[int] | None = None,
-    ) -> None:
-        """Sends records without headers of their own and partitions. `numbers` are the records' numbers."""
-        if not values:
-            return
-        largest = len(max(values, key=len))
-        if keys:
-            largest += max(map(len, filter(None, keys)), default=0)
-        if largest + BATCH_OVERHEAD <= self.limit:
-            try:
-                more: dict[str, Any] = {"timestamps": times} if times else {}
-                if self._headers:
-                    more["headers"] = self._headers
-                delivery = self._producer.send_many(self._topic, values, keys, **more)
-            except KeyboardInterrupt:
-                self.unknown += len(values)  # some of them may be in the log
-                raise
-            self._in_flight.append((numbers, delivery))
-            return
-        from zbroker.formats.record_format import InputRecord
-
-        # One by one: if a record is refused, `send_many` does not say which.
-        for at, number in enumerate(numbers):
-            self.send(
-                number,
-                InputRecord(None if keys is None else keys[at], values[at], timestamp=times[at] if times else None),
-            )
-
-    def send(self, number: int, record: InputRecord) -> None:
-        """Sends a record."""
-        if record.warning:
-            self.note(f"warning: {record.warning}")
-        headers: Sequence[tuple[str, bytes | None]] = record.headers
-        if self._headers:
-            headers = [*(pair for pair in headers if pair[0] not in JOB_HEADERS), *self._headers]
-        try:
-            if len(record.value or b"") + len(record.key or b"") > self.limit:
-                largest = units.format_size(self.limit)
-                raise MessageTooLarge(f"it is too large: topic {self._topic!r} takes at most {largest} (max_batch)")
-            delivery = self._producer.send(
-                self._topic,
-                record.value,
-                record.key,
-                partition=record.partition,
-                timestamp=record.timestamp,
-                headers=headers,
-            )
-        except KeyboardInterrupt:
-            self.unknown += 1
-            raise
-        except ZBrokerError as error:
-            self.undelivered += 1
-            self._skip_or_fail(number, error)
-            return
-        self._in_flight.append(((number,), delivery))
-
-    def note(self, sentence: str) -> None:
-        """Reports something about the input, once."""
-        if sentence not in self._noted:
-            self._noted.add(sentence)
-            self._report(sentence)
-
-    def reject(self, number: int, problem: str) -> None:
-        """Counts a record that cannot be sent, and skips it or ends the command."""
-        self.undelivered += 1
-        if not self.skips:
-            raise RecordFailed(f"{self._unit} {number}: {problem}")
-        self._report_skipped(number, problem)
-
-    def count_done(self) -> None:
-        """Counts the records whose outcome is known by now.
-
-        Raises:
-            RecordFailed: a record was not delivered, and cannot be skipped.
-        """
-        while self._in_flight and self._in_flight[0][1].done():
-            numbers, delivery = self._in_flight.popleft()
-            for position, error in self._count(numbers, delivery):
-                self._skip_or_fail(numbers[position], error)
-
-    def summary(self) -> str:
-        """What became of all records. Those that are still in flight count as unknown."""
-        while self._in_flight:
-            self._count(*self._in_flight.popleft())
-        parts = [f"{format_count(self.acknowledged, 'record')} acknowledged"]
-        if self.undelivered:
-            parts.append(f"{self.undelivered:,} not delivered")
-        if self.unknown:
-            parts.append(f"{self.unknown:,} of unknown outcome")
-        return ", ".join(parts)
-
-    @property
-    def is_complete(self) -> bool:
-        """Whether all records are acknowledged."""
-        return not (self._in_flight or self.undelivered or self.unknown)
-
-    def _count(self, numbers: Sequence[int], delivery: Delivery | DeliveryGroup) -> list[tuple[int, ZBrokerError]]:
-        """Counts the outcomes of a delivery, and returns its errors with the positions of their records."""
-        delivered, errors = _outcomes(delivery)
-        unknown = sum(error.outcome_unknown for _, error in errors)
-        self.acknowledged += delivered
-        self.undelivered += len(errors) - unknown
-        self.unknown += len(numbers) - delivered - len(errors) + unknown
-        return errors
-
-    def _skip_or_fail(self, number: int, error: ZBrokerError) -> None:
-        if not self.skips or not isinstance(error, RECORD_ERRORS):
-            raise RecordFailed(f"{self._unit} {number}: {with_advice(error)}")
-        self._report_skipped(number, str(error).rstrip("."))
-
-    def _report_skipped(self, number: int, problem: str) -> None:
-        skipped = self.undelivered + self.unknown
-        if skipped <= REPORTED_MAX:
-            self._report(f"{self._unit} {number} skipped: {problem}")
-        elif skipped == REPORTED_MAX + 1:
-            self._report("more records are skipped; they are counted at the end")
-
-
-def _outcomes(delivery: Delivery | DeliveryGroup) -> tuple[int, list[tuple[int, ZBrokerError]]]:
-    """How many records are in the log by now, and the errors of others with their positions."""
-    from zbroker.client.producer.delivery import DeliveryGroup
-
-    if isinstance(delivery, DeliveryGroup):
-        return delivery.outcomes()
-    if not delivery.done():
-        return 0, []
-    error = delivery.exception(0)
-    return (1, []) if error is None else (0, [(0, error)])
+    if once and reader.unfinished_line:
+        once.note_unfinished(f"the object in line {reader.unfinished_line} has no end")
 
 
 # Progress -----------------------------------------------------------------------------------------

@@ -65,7 +65,7 @@ class BulkSend:
         self.buffer_full = False
         """Whether `advance` ended because the buffer was full."""
         self._steps = self._run()
-        plain = timestamp is None and on_delivery is None and partition is None
+        plain = timestamp is None and on_delivery is None and (partition is None or keys is None)
         self._plain = plain and (keys is None or None not in keys)
 
     def advance(self, until: float = inf) -> bool:
@@ -81,10 +81,19 @@ class BulkSend:
             length = self._slice_length(self._values)
             for first in range(0, len(self._values), length):
                 part = self._values[first : first + length]
-                yield from self._append_slice(None, None, part, None, range(first, first + len(part)))
+                yield from self._without_keys(part, range(first, first + len(part)))
         else:
             for first in range(0, len(self._values), SORTED_AT_ONCE):
                 yield from self._by_key(first)
+
+    def _without_keys(self, values: Sequence[bytes | None], positions: range) -> Iterator[None]:
+        if self._partition is None:
+            return self._append_slice(None, None, values, None, positions)
+        with self._accumulator.lock:
+            batches = self._accumulator.batches_of(self._topic)
+        if not batches.partitions_known:  # until then, the batch has to remember each record's partition
+            return self._one_by_one(positions)
+        return self._append_slice(batches, self._partition, values, None, positions)
 
     def _slice_length(self, values: Sequence[bytes | None]) -> int:
         """How many values make a slice, judging by the size of the first."""

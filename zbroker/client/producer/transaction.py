@@ -484,6 +484,14 @@ class Transaction(BaseTransaction):
         """
         run(self._await_call, (), self._commit_offsets, consumer, offsets)
 
+    def _commit_offsets_with(self, commit: Callable[[offset_committer.Transaction], None]) -> None:
+        """Calls a function that adds offsets to this transaction without a consumer. Any error aborts."""
+        state = self._state
+        manager = self._shared.manager
+        state.has_offsets = True
+        ids = manager.transactional_id, manager.producer_id, manager.producer_epoch
+        self._call((), commit, offset_committer.Transaction(*ids, has_failed=lambda: state.error is not None))
+
     def __enter__(self) -> Transaction:
         try:
             run(self._enter)

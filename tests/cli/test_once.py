@@ -1,0 +1,236 @@
+"""`produce --once` and `--record-key` against a real node, with the command in this process."""
+
+import itertools
+import json
+import random
+
+import pytest
+from click.testing import CliRunner
+from support.patience import PATIENCE
+
+from zbroker import Admin, Consumer
+from zbroker.backup import backup, backup_job, restore
+from zbroker.cli.commands import produce as command
+from zbroker.formats.growing import TEXT_ENDS, whole_lines
+from zbroker.testing.nodes import running_node
+
+pytestmark = pytest.mark.slow
+
+NUMBERS = itertools.count()
+
+
+@pytest.fixture(scope="module")
+def admin(tmp_path_factory):
+    with running_node(tmp_path_factory.mktemp("node")) as node, Admin(node.servers, PATIENCE) as client:
+        client.address = node.servers
+        yield client
+
+
+@pytest.fixture(autouse=True)
+def _keep_the_log(monkeypatch):
+    monkeypatch.setattr(command, "log_to_stderr", lambda: None)
+    monkeypatch.setattr(command, "stop_client_log", lambda: None)
+
+
+class Topic:
+    def __init__(self, admin, **settings):
+        self.admin = admin
+        self.name = f"once-{next(NUMBERS)}"
+        admin.create_topic(self.name, **settings)
+
+    def load(self, data, *options, status=0, name="logger"):
+        """Returns what the command says."""
+        arguments = [self.name, "--servers", self.admin.address, *(["--once", name] if name else []), *options]
+        done = CliRunner().invoke(command.produce, arguments, input=data, catch_exceptions=False)
+        assert done.exit_code == status, done.output
+        return done.output
+
+    def records(self):
+        with Consumer(self.admin.address, self.name, start="earliest", until_end=True) as consumer:
+            return list(consumer)
+
+    def values(self):
+        return [json.loads(record.value) for record in self.records()]
+
+
+@pytest.fixture
+def topic(admin):
+    return Topic(admin)
+
+
+TABLE = 'n;note\n1,5;ö\n2,5;"two\nlines"\n3,5;€\n'
+OBJECTS = [{"n": 1.5, "note": "ö"}, {"n": 2.5, "note": "two\nlines"}, {"n": 3.5, "note": "€"}]
+LINES = "".join(json.dumps(each, ensure_ascii=False) + "\n" for each in OBJECTS)
+INPUTS = {
+    "csv": (TABLE.encode(), ["--csv"]),
+    "csv-utf-16": (TABLE.replace("\n", "\r\n").encode("utf-16"), ["--csv"]),
+    "jsonl": (LINES.encode(), ["--jsonl"]),
+    "list": (json.dumps(OBJECTS, indent=1).encode() + b"\n", ["--jsonl"]),
+    "json": ("".join(json.dumps({"value": each}, indent=1) + "\n" for each in OBJECTS).encode(), ["--json"]),
+    "bytes": (LINES.encode(), []),
+    "text": (LINES.replace("\n", "\r\n\r\n").encode("utf-8-sig"), ["--text"]),
+    "null": (LINES.replace("\n", "\0").encode(), ["--null"]),
+}
+
+
+@pytest.mark.parametrize("form", INPUTS)
+@pytest.mark.parametrize("cuts", [4, pytest.param(None, marks=pytest.mark.long)])
+def test_an_input_that_grows_by_any_bytes_is_stored_once(admin, form, cuts):
+    data, options = INPUTS[form]
+    topic = Topic(admin, partitions=3)
+    for size in sorted(random.Random(form).sample(range(len(data)), cuts or len(data))):
+        topic.load(data[:size], *options)
+    assert topic.load(data, *options) == ""
+    assert topic.load(data, *options) == ""
+    assert topic.values() == OBJECTS
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-16", "utf-16-be", "utf-32"])
+def test_lines_are_cut_only_at_whole_line_ends(encoding):
+    data = "ab\u0a41\u4100\r\nb\u010a\nrest\u0a41\u4100".encode(encoding)
+    for size in (1, 3, 100):
+        chunks = [data[at : at + size] for at in range(0, len(data), size)]
+        found = b"".join(whole_lines(chunks, TEXT_ENDS, None, lambda: False))
+        assert found.decode(encoding) == "ab\u0a41\u4100\r\nb\u010a\n"
+
+
+@pytest.mark.parametrize(("options", "head"), [(["--csv"], "n\n"), ([], "")])
+def test_a_last_line_waits_until_it_ends_or_the_input_is_finished(topic, options, head):
+    assert "add --finished" in topic.load(head + "1\n2", *options)
+    assert len(topic.values()) == 1
+    topic.load(head + "1\n25", *options, "--finished")
+    assert topic.load(head + "1\n25", *options) == ""
+    assert "has changed" in topic.load(head + "1\n257\n", *options, status=1)
+    topic.load(head + "1\n25\n3\n", *options)
+    assert topic.values() == [{"n": n} if head else n for n in (1, 25, 3)]
+
+
+def test_a_row_with_an_open_quote_waits(topic):
+    assert "the row in line 3 has no end" in topic.load('n,note\n1,a\n2,"b\n', "--csv")
+    assert topic.values() == [{"n": 1, "note": "a"}]
+
+
+def test_new_rows_get_the_types_of_the_first_load(topic):
+    text = "id,celsius,late\nA,1,\n"
+    topic.load(text, "--csv")
+    text += "7,2,5\n8,3,6\n"
+    topic.load(text, "--csv")
+    text += "9,007,7\n"
+    assert "line 5: 'celsius' has '007' among numbers" in topic.load(text, "--csv", status=1)
+    topic.load(text, "--csv", "--text-field", "celsius")
+    rows = [tuple(value.values()) for value in topic.values()]
+    assert rows == [("A", 1, None), ("7", 2, 5), ("8", 3, 6), ("9", "007", 7)]
+
+
+def test_a_changed_input_is_refused_and_each_way_on_works(topic):
+    topic.load("n\n1\n2\n", "--csv")
+    assert topic.load("\ufeffn\r\n1\r\n2\r\n", "--csv") == ""  # only saved in another way
+    assert "shorter" in topic.load("n\n1\n", "--csv", status=1)
+    assert "has an option changed" in topic.load("n\n1\n2\n3\n", "--csv", "--skip-rows", "1", status=1)
+    said = topic.load("n\n9\n2\n3\n", "--csv", status=1)
+    assert "--accept-changes" in said
+    assert "a new name" in said
+    topic.load("n\n9\n2\n3\n", "--csv", "--accept-changes")
+    topic.load("n\n9\n2\n3\n4\n", "--csv")
+    topic.load("n\n5\n", "--csv", name="next")
+    assert topic.values() == [{"n": n} for n in (1, 2, 3, 4, 5)]
+
+
+def test_a_skipped_row_is_reported_only_once(topic):
+    text = "id,n\n1,1\n2,2\n3,ERR\n4,3\n"
+    assert "3 records stored, 1 skipped" in topic.load(text, "--csv", "--on-error", "skip", status=1)
+    assert topic.load(text + "5,4\n", "--csv") == ""
+    assert [value["n"] for value in topic.values()] == [1, 2, 3, 4]
+
+
+def test_a_row_that_the_schema_refuses_is_named_and_can_be_skipped(admin, topic):
+    admin.set_schema(topic.name, {"properties": {"n": {"type": "integer", "maximum": 5}}})
+    said = topic.load("n\n1\n9\n2\n", "--csv", status=1)
+    assert "line 3: " in said
+    assert "(0 records stored)" in said
+    assert "line 3 skipped" in topic.load("n\n1\n9\n2\n", "--csv", "--on-error", "skip", status=1)
+    assert topic.values() == [{"n": 1}, {"n": 2}]
+
+
+def test_a_recreated_topic_starts_afresh(admin, topic):
+    topic.load("1\n2\n")
+    admin.delete_topic(topic.name)
+    admin.create_topic(topic.name)
+    topic.load("3\n")
+    assert topic.values() == [3]
+
+
+def rows(count):
+    return "room,n\n" + "".join(f"{'' if n % 7 == 0 else f'r{n % 5}'},{n}\n" for n in range(count))
+
+
+@pytest.mark.parametrize("before", [0, 10])
+def test_a_restored_topic_continues_after_its_last_row(admin, tmp_path, monkeypatch, before):
+    """Loads go on during the backup, so each partition is saved at another row, and later than the checkpoint."""
+    topic = Topic(admin, partitions=3)
+    options = "--csv", "--key-field", "room"
+    topic.load(rows(before), *options)
+    counts = iter([20, 21, 40])
+
+    def load_before_each(jobs, _stop):
+        for job in jobs:
+            count = next(counts)
+            topic.load(rows(count), *options)
+            topic.load(f"room,n\nr1,{-count}\n", *options, name=f"other{count}")
+            job()
+
+    monkeypatch.setattr(backup_job, "run_parallel", load_before_each)
+    assert not backup(admin.address, tmp_path / "saved", [topic.name]).problems
+    topic.load(rows(50), *options)
+    admin.delete_topic(topic.name)
+    restore(admin.address, tmp_path / "saved", [topic.name])
+    assert 20 < sum(value["n"] >= 0 for value in topic.values()) < 40
+    assert "more rows of 'logger' are loaded" in topic.load(rows(15), *options, status=1)
+    topic.load(rows(60), *options)
+    topic.load(rows(61), *options)
+    values = [value for value in topic.values() if value["n"] >= 0]
+    assert sorted(value["n"] for value in values) == list(range(61))
+    for room in {value["room"] for value in values}:
+        numbers = [value["n"] for value in values if value["room"] == room]
+        assert numbers == sorted(numbers)
+
+
+def test_a_reset_of_the_group_repeats_no_row(admin, topic):
+    topic.load("1\n2\n")
+    topic.load("1\n2\n3\n4\n")
+    admin.reset_group(f"once:{topic.name}:logger", "earliest")
+    topic.load("1\n2\n3\n4\n5\n")
+    assert topic.values() == [1, 2, 3, 4, 5]
+
+
+def test_many_rows_without_keys_keep_their_order_in_one_partition(admin):
+    topic = Topic(admin, partitions=4)
+    topic.load("".join(f"{n}\n" for n in range(200_000)))
+    records = topic.records()
+    assert [int(record.value) for record in records] == list(range(200_000))
+    assert len({record.partition for record in records}) == 1
+
+
+@pytest.mark.parametrize("name", [None, "logger"])
+@pytest.mark.parametrize("form", ["csv", "json", "bytes"])
+def test_record_key_is_the_key_of_all_records(topic, form, name):
+    data, options = INPUTS[form]
+    topic.load(data, *options, "--record-key", "Süd 1", name=name)
+    assert [record.key for record in topic.records()] == ["Süd 1".encode()] * 3
+
+
+@pytest.mark.parametrize(
+    ("options", "said"),
+    [
+        (["--key", "room1"], "use --record-key"),
+        (["--csv", "--record-key", "a", "--key-field", "b"], "cannot be used together"),
+        (["--record-key", ""], "expected a key"),
+        (["--finished"], "--finished needs --once"),
+        (["--once", "--csv"], "expected a name"),
+        (["--once", "a", "--acks", "none"], "cannot be used together"),
+    ],
+)
+def test_options_that_cannot_work_are_refused(options, said):
+    done = CliRunner().invoke(command.produce, ["rooms", *options], input="")
+    assert done.exit_code == 2
+    assert said in done.output

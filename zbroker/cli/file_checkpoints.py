@@ -1,0 +1,204 @@
+"""Where `produce --once` continues: stores its checkpoints, and finds the rows that a topic has beyond one.
+
+A checkpoint is the metadata of a group's offset, and is committed in one transaction with its rows. So it ends with its
+topic, and is in every backup. But a backup saves groups before records, and each partition at another moment. Hence
+each record also has a label, which tells what a restored topic has beyond the restored checkpoint.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass
+from functools import partial
+from typing import NamedTuple
+
+import msgspec
+
+from zbroker.client.admin.batch_client import BatchClient
+from zbroker.client.admin.operations import ask
+from zbroker.client.admin.partition_history import PartitionHistory, find_topic, run_operation
+from zbroker.client.admin.requests import GroupCoordinator
+from zbroker.client.consumer.offset_committer import Transaction
+from zbroker.client.lineage import ancestors_of
+from zbroker.client.producer.partitioner import partition_of
+from zbroker.client.records import Record
+from zbroker.errors import InvalidRequest, error_from_code
+from zbroker.protocol import messages
+
+LABEL = "zbroker-once"
+"""The header `NAME:ROW`. Rows that are sent together all have the number of the first."""
+
+GROUP_MAX = 255
+COLUMNS_MAX = 3500
+"""Columns whose types fit into an offset's metadata."""
+
+
+class Checkpoint(msgspec.Struct, frozen=True):
+    """How much of an input is loaded.
+
+    Attributes:
+        rows: how many rows are stored or were skipped.
+        last_line: where the last of these rows begins.
+        size: the bytes that were read by then. Text counts as UTF-8 with LF.
+        crc: the CRC-32 of those bytes.
+        column_types: as `Column.type_code` gives them.
+        topic_id: differs from the topic's id after a restore.
+        offsets_sum: of the group's offsets. A backup that lacks records lowers the offsets.
+    """
+
+    rows: int = 0
+    last_line: int = 0
+    size: int = 0
+    crc: int = 0
+    column_types: str = ""
+    topic_id: str = ""
+    offsets_sum: int = 0
+
+
+@dataclass
+class LastRun:
+    """A partition's last rows: the first `count` of its rows from row `first` on."""
+
+    first: int
+    count: int
+
+
+class Start(NamedTuple):
+    """What a topic has of an input.
+
+    Attributes:
+        rows: how many rows need not be sent, whatever their partition.
+        runs: by partition, where it has more rows than that.
+        partition_count: of the topic that got those rows.
+        has_expired: whether a checkpoint has expired.
+    """
+
+    checkpoint: Checkpoint
+    rows: int
+    runs: dict[int, LastRun]
+    partition_count: int
+    has_expired: bool = False
+
+    def is_stored(self, row: int, partition: int) -> bool:
+        """Returns whether a partition has a row beyond `rows`. Ask once for each valid row, in order."""
+        run = self.runs.get(partition)
+        if run is None:
+            return False
+        if row >= run.first:
+            run.count -= 1
+            if not run.count:
+                del self.runs[partition]
+        return True
+
+
+def group_of(topic: str, name: str) -> str:
+    """Returns the group of an input's checkpoint, which is also the transactional id of its loads."""
+    return f"once:{topic}:{name}"
+
+
+def label(name: str, row: int) -> tuple[str, bytes]:
+    """Returns the header of rows that are sent together, from a row on."""
+    return LABEL, f"{name}:{row}".encode()
+
+
+def find_last_run(name: str, newest_first: Iterable[Record], lowest_offset: int) -> LastRun | None:
+    """Returns an input's last rows among a partition's records."""
+    run = None
+    wanted = name.encode()
+    for record in newest_first:
+        if record.offset < lowest_offset:
+            break
+        text = dict(record.headers).get(LABEL) if record.headers else None
+        found, _, row = (text or b"").rpartition(b":")
+        if found != wanted or not row.isdigit():
+            continue
+        run = run or LastRun(int(row), 0)
+        if run.first != int(row):
+            break
+        run.count += 1
+    return run
+
+
+class Checkpoints:
+    """The checkpoints of one input in one topic."""
+
+    def __init__(self, client: BatchClient, topic: str, name: str) -> None:
+        self.name = name
+        self.group = group_of(topic, name)
+        if len(self.group) > GROUP_MAX:
+            raise InvalidRequest(f"the names of the topic and of --once may have {GROUP_MAX - 6} characters together")
+        self.topic = find_topic(client, topic)
+        self._client = client
+        client.check_commit_right(self.group, [topic])
+
+    def partition_for(self, key: bytes | None, count: int | None = None) -> int:
+        """Returns a row's partition. Rows without a key share one, which keeps their order."""
+        return partition_of(self.name.encode() if key is None else key, count or len(self.topic.partitions))
+
+    def find_start(self) -> Start:
+        """Returns where to continue. Call it only once earlier loads are fenced."""
+        reply = self._fetch_offsets()
+        offsets = {one.partition: one.offset for one in reply.offsets if one.offset >= 0}
+        checkpoint = _decode(next(one.metadata for one in reply.offsets if one.partition == 0))
+        count = len(self.topic.partitions)
+        if checkpoint.topic_id == self.topic.topic_id:
+            return Start(checkpoint, checkpoint.rows, {}, count)
+        ancestors = ancestors_of(self.topic)
+        has_expired = any(one.topic == self.topic.name for one in reply.expired)
+        if not (ancestors or has_expired or offsets):
+            return Start(checkpoint, 0, {}, count)
+        if ancestors and not has_expired:
+            count = len(ancestors[-1].end_offsets) or count  # partitions may have been added since
+        if checkpoint.topic_id and sum(offsets.values()) >= checkpoint.offsets_sum:
+            return Start(checkpoint, checkpoint.rows, self._last_runs(offsets), count)
+        return Start(checkpoint, 0, self._last_runs({}), count, has_expired)
+
+    def commit(self, checkpoint: Checkpoint, transaction: Transaction) -> None:
+        """Adds a checkpoint to a transaction, all of whose records are acknowledged."""
+        if len(checkpoint.column_types) > COLUMNS_MAX:
+            raise InvalidRequest(f"--once takes at most {COLUMNS_MAX:,} columns; convert the table, and use --jsonl")
+        name, topic_id = self.topic.name, self.topic.topic_id
+        ends = self._client.offsets(name)
+        checkpoint = msgspec.structs.replace(checkpoint, topic_id=topic_id, offsets_sum=sum(ends.values()))
+        text = msgspec.json.encode(checkpoint).decode()
+        offsets = [
+            messages.GroupOffset(
+                topic=name, topic_id=topic_id, partition=partition, offset=end, metadata="" if partition else text
+            )
+            for partition, end in ends.items()
+        ]
+        request = messages.CommitOffsets(
+            group=self.group,
+            offsets=offsets,
+            transaction=transaction.transactional_id,
+            producer_id=transaction.producer_id,
+            producer_epoch=transaction.producer_epoch,
+            adds=True,
+        )
+        commit = partial(ask, request, messages.CommitOffsetsReply, GroupCoordinator(self.group))
+        if refused := run_operation(self._client, commit).refused:
+            raise error_from_code(refused[0].error or "internal", f"topic {name!r} was deleted during the load", {})
+
+    def _fetch_offsets(self) -> messages.FetchOffsetsReply:
+        """Returns the group's offsets. Naming them makes the request wait for a transaction that is ending."""
+        numbers = list(range(len(self.topic.partitions)))
+        wanted = messages.TopicPartitions(topic=self.topic.name, topic_id=self.topic.topic_id, partitions=numbers)
+        request = messages.FetchOffsets(group=self.group, partitions=[wanted])
+        fetch = partial(ask, request, messages.FetchOffsetsReply, GroupCoordinator(self.group))
+        return run_operation(self._client, fetch)
+
+    def _last_runs(self, lowest_offsets: dict[int, int]) -> dict[int, LastRun]:
+        runs = {}
+        for partition, end in self._client.offsets(self.topic.name, isolation="committed").items():
+            records = PartitionHistory(self._client, self.topic, partition).records_before(end)
+            if run := find_last_run(self.name, records, lowest_offsets.get(partition, 0)):
+                runs[partition] = run
+        return runs
+
+
+def _decode(metadata: str) -> Checkpoint:
+    """Returns a stored checkpoint. A reset of the group leaves none, and then the labels decide."""
+    try:
+        return msgspec.json.decode(metadata, type=Checkpoint)
+    except msgspec.DecodeError:
+        return Checkpoint()

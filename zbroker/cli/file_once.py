@@ -1,0 +1,320 @@
+"""`produce --once`: sends the rows of an input that its topic does not have yet.
+
+Each run reads the input from its start, and counts its rows. New rows go into transactions, each with a checkpoint
+(`file_checkpoints`). The transactional id comes from the input's name, so a newer run fences an older one.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from functools import partial
+from typing import Any, AnyStr
+
+import msgspec
+
+from zbroker.cli.errors import with_advice
+from zbroker.cli.file_checkpoints import LABEL, Checkpoint, Checkpoints, Start, label
+from zbroker.cli.formatting import format_count
+from zbroker.cli.record_sender import RECORD_ERRORS, RecordFailed, RecordSender
+from zbroker.client.producer.producer import Producer
+from zbroker.client.producer.transaction import Transaction
+from zbroker.errors import ProducerFenced, TransactionAborted, ZBrokerError
+from zbroker.formats.growing import Fingerprint, whole_lines
+from zbroker.formats.record_format import InputRecord
+
+COMMIT_INTERVAL_S = 1.0
+"""Readers of the topic wait for each commit, and a killed run loses its work since the last one."""
+
+
+class OnceSender(RecordSender):
+    """A `RecordSender` that leaves out the loaded rows. Use it within `loading`, and pass the input through `follow`.
+
+    Args:
+        is_finished: whether a last line without a line end is loaded.
+        accepts_changes: whether to continue by the count of rows, even if the loaded part has changed.
+        would_wait: returns whether the next read of the input may take long.
+        options: those of `RecordSender`.
+
+    Attributes:
+        column_types: returns the types of a table's columns so far. The reader of the input sets it.
+    """
+
+    def __init__(
+        self,
+        producer: Producer,
+        checkpoints: Checkpoints,
+        *,
+        is_finished: bool,
+        accepts_changes: bool,
+        would_wait: Callable[[], bool],
+        **options: Any,
+    ) -> None:
+        super().__init__(producer, checkpoints.topic.name, **options)
+        self.is_finished = is_finished
+        self.column_types: Callable[[], str] = str
+        self._transactional = producer
+        self._checkpoints = checkpoints
+        self._accepts_changes = accepts_changes
+        self._would_wait = would_wait
+        self._start = Start(Checkpoint(), 0, {}, 1)
+        self._fingerprint = Fingerprint()
+        self._block = ExitStack()
+        self._transaction: Transaction | None = None
+        self._commit_due = 0.0
+        self._rows = 0
+        self._last_line = 0
+        self._committed_rows = 0
+        self._stored = 0
+        self._found = 0
+        """Rows that the topic had already, or that an earlier run has skipped."""
+
+    @property
+    def loaded(self) -> Checkpoint:
+        """The checkpoint of the earlier runs."""
+        return self._start.checkpoint
+
+    # The input ------------------------------------------------------------------------------------
+
+    def follow(
+        self,
+        chunks: Iterable[bytes],
+        decode: Callable[[Iterable[bytes]], Iterable[AnyStr]],
+        line_end: AnyStr,
+        *,
+        ends: tuple[bytes, ...],
+        encoding: str | None,
+        commits: bool = True,
+    ) -> Iterator[AnyStr]:
+        """Yields the input's whole lines, and commits in between. The caller sends each part before it asks again.
+
+        Args:
+            decode: turns the bytes into what is compared, so that the way in which a text is saved does not count.
+            line_end: in decoded form. It is added to a last line that is loaded without one.
+            ends: as for `whole_lines`.
+            encoding: as for `whole_lines`.
+            commits: False for a pass that only checks.
+
+        Raises:
+            RecordFailed: the loaded part has changed.
+        """
+        fingerprint = Fingerprint() if self._accepts_changes else Fingerprint(self.loaded.size, self.loaded.crc)
+        self._fingerprint = fingerprint
+
+        def lines() -> Iterator[bytes]:
+            for part in whole_lines(chunks, ends, encoding, self._takes_last_line):
+                if part:
+                    yield part
+                if commits:
+                    self._commit_if_due()
+
+        for text in _with_last_end(decode(lines()), line_end):
+            fingerprint.add(text.encode() if isinstance(text, str) else text)
+            if fingerprint.matches is False:
+                raise self._changed("has changed")
+            yield text
+        if not fingerprint.matches:
+            raise self._changed("has changed: the input is shorter")
+
+    def note_unfinished(self, what: str) -> None:
+        """Says that the end of the input waits for a later run."""
+        self.note(f"{what}, so it waits for the next run; if the input is complete, add --finished to load it")
+
+    def _takes_last_line(self) -> bool:
+        was_loaded = self._fingerprint.matches is None  # by a run with --finished, or else the input has changed
+        if self.is_finished or was_loaded:
+            return True
+        self.note_unfinished("the last line has no line end")
+        return False
+
+    def _changed(self, how: str) -> RecordFailed:
+        return RecordFailed(
+            f"the part of {self._checkpoints.name!r} that is already loaded {how}. If this is a new file, give --once "
+            f"a new name. If you have only corrected loaded rows, add --accept-changes, which continues after row "
+            f"{self.loaded.rows:,} and leaves the stored rows as they are"
+        )
+
+    # Rows -----------------------------------------------------------------------------------------
+
+    def send_many(
+        self,
+        numbers: Sequence[int],
+        values: Sequence[bytes],
+        keys: Sequence[bytes | None] | None,
+        times: Sequence[int] | None = None,
+    ) -> None:
+        """Sends those of some rows that are new."""
+        if (old := min(len(values), self._start.rows - self._rows)) > 0:
+            self._count_rows(numbers[:old])
+            self._found += old
+            numbers, values = numbers[old:], values[old:]
+            keys = keys and keys[old:]
+            times = times and times[old:]
+        if not values:
+            return
+        keys = self._keys_of(values, keys)
+        has_some_keys = keys is not None and None in keys
+        if self._start.runs or has_some_keys or not self._fit_batches(values, keys) or self._refusal(values, keys):
+            self._send_each(numbers, values, keys, times)
+            return
+        header = label(self._checkpoints.name, self._rows + 1)
+        self._count_rows(numbers)
+        partition = self._checkpoints.partition_for(None) if keys is None else None
+        self._send_together(numbers, values, keys, times, [*self._headers, header], partition)
+
+    def send(self, number: int, record: InputRecord) -> None:
+        """Sends a row if it is new."""
+        key = record.key if self._key is None else self._key
+        if problem := self._refusal([record.value], [key]):
+            self.reject(number, problem)
+            return
+        self._count_rows([number])
+        earlier_partition = self._partition_of(record, key, self._start.partition_count)
+        if self._rows <= self._start.rows or self._start.is_stored(self._rows, earlier_partition):
+            self._found += 1
+            return
+        own = [header for header in record.headers if header[0] != LABEL]
+        headers = (*own, label(self._checkpoints.name, self._rows))
+        partition = self._partition_of(record, key) if key is None else record.partition
+        super().send(number, msgspec.structs.replace(record, headers=headers, partition=partition))
+
+    def reject(self, number: int, problem: str) -> None:
+        """Skips a bad row or ends the command, unless an earlier run has skipped the row."""
+        self._count_rows([number])
+        if self._rows <= self.loaded.rows:
+            self._found += 1
+        else:
+            super().reject(number, problem)
+
+    def _partition_of(self, record: InputRecord, key: bytes | None, count: int | None = None) -> int:
+        return self._checkpoints.partition_for(key, count) if record.partition is None else record.partition
+
+    def _count_rows(self, lines: Sequence[int]) -> None:
+        """Counts rows. Raises if the last loaded row is in another line now, since the count would mislead."""
+        at = self.loaded.rows - self._rows - 1
+        if 0 <= at < len(lines) and lines[at] != self.loaded.last_line and not self._accepts_changes:
+            raise self._read_differently()
+        self._rows += len(lines)
+        self._last_line = lines[-1]
+
+    def _read_differently(self) -> RecordFailed:
+        return self._changed("has other rows now; has an option changed that says how to read it? Then change it back")
+
+    def _refusal(self, values: Sequence[bytes | None], keys: Sequence[bytes | None] | None) -> str:
+        """Returns why a node would refuse a row that is to be skipped. A refusal would abort the whole transaction."""
+        if not self.skips:
+            return ""
+        topic = self._checkpoints.topic
+        if "compact" in str(topic.settings["cleanup"]) and (keys is None or None in keys):
+            return f"it has no key, which the compacted topic {topic.name!r} requires"
+        if topic.schema is None or topic.schema.mode != "refuse":
+            return ""
+        from zbroker.schemas.checker import checker_of
+
+        checker = checker_of(topic.schema)
+        if misfits := checker.misfits(values):
+            return f"it does not fit the schema of topic {topic.name!r}: {checker.explain(values[misfits[0]] or b'')}"
+        return ""
+
+    # Transactions ---------------------------------------------------------------------------------
+
+    @contextmanager
+    def loading(self) -> Iterator[None]:
+        """Finds where to continue, and commits at the end. An error aborts what was sent since the last commit."""
+        try:
+            with self._block:
+                self._begin()  # first, because it fences earlier runs, and ends their transactions
+                self._start = self._checkpoints.find_start()
+                self._committed_rows = self.loaded.rows
+                if self._start.has_expired and not self._start.runs:
+                    self.note(f"{self._checkpoints.name!r} and its records have expired, so all rows are loaded again")
+                yield
+                self._check_end()
+                self._commit()  # also without new rows, so that the checkpoint does not expire
+        except ZBrokerError as error:
+            raise self._failure(error) from error
+
+    def _check_end(self) -> None:
+        stored = max((run.first + run.count - 1 for run in self._start.runs.values()), default=self.loaded.rows)
+        if self._rows < max(stored, self.loaded.rows):
+            raise RecordFailed(
+                f"the input has {format_count(self._rows, 'row')}, but more rows of {self._checkpoints.name!r} are "
+                "loaded. Use the options of the earlier loads; if this is a new file, give --once a new name"
+            )
+
+    def _begin(self) -> None:
+        self._transaction = self._block.enter_context(self._transactional.transaction())
+        self._producer = self._transaction
+        self._commit_due = 0.0
+
+    def _commit_if_due(self) -> None:
+        # Until the input has passed all that is stored, a checkpoint would forget a part of it.
+        if self._rows <= self._committed_rows or self._start.runs or not self._fingerprint.matches:
+            return
+        now = time.monotonic()
+        self._commit_due = self._commit_due or now + COMMIT_INTERVAL_S
+        if now >= self._commit_due or self._would_wait():
+            self._commit()
+            self._begin()
+
+    def _commit(self) -> None:
+        assert self._transaction is not None
+        self._transactional.flush()
+        self.count_done()
+        checkpoint = Checkpoint()  # until there is a row, a title or a header may still be corrected
+        if self._rows:
+            read = self._fingerprint
+            checkpoint = Checkpoint(self._rows, self._last_line, read.size, read.crc, self.column_types())
+        self._transaction._commit_offsets_with(partial(self._checkpoints.commit, checkpoint))
+        self._block.close()
+        self._committed_rows = self._rows
+        self._stored = self.acknowledged
+
+    # Outcomes -------------------------------------------------------------------------------------
+
+    def count_done(self) -> None:
+        """Counts the acknowledged records. Raises if a record has failed, because that aborts its transaction."""
+        while self._in_flight and self._in_flight[0][1].done():
+            numbers, delivery = self._in_flight[0]
+            if errors := self._count(numbers, delivery):
+                raise errors[0][1]
+            self._in_flight.popleft()
+
+    def _skip_or_fail(self, number: int, error: ZBrokerError) -> None:
+        if not isinstance(error, RECORD_ERRORS):
+            raise error
+        super()._skip_or_fail(number, error)
+
+    def _failure(self, error: ZBrokerError) -> RecordFailed:
+        """Returns the error for the user. If a refused row has aborted the transaction, the error names that row."""
+        if isinstance(error, ProducerFenced):
+            return RecordFailed(f"a newer command has taken over the load of {self._checkpoints.name!r}")
+        failed = [(numbers[at], one) for numbers, sent in self._in_flight for at, one in self._count(numbers, sent)]
+        if cause := next((cause for _, cause in failed if isinstance(cause, RECORD_ERRORS)), None):
+            refused_batch = [number for number, other in failed if other is cause]
+            number = refused_batch[min(cause.details.get("indexes", [0])[0], len(refused_batch) - 1)]
+            return RecordFailed(f"{self._unit} {number}: {with_advice(cause)}")
+        if isinstance(error, TransactionAborted) and error.details.get("reason") == "timeout":
+            return RecordFailed("the cluster has given up waiting for the last rows; run the command again")
+        return RecordFailed(with_advice(error))
+
+    def summary(self) -> str:
+        """What this run has stored. Records of an aborted transaction do not count."""
+        parts = [f"{format_count(self._stored, 'record')} stored"]
+        if self._transaction is not None and self._transaction.outcome == "unknown":
+            parts.append(f"{self.acknowledged - self._stored:,} of unknown outcome, which the next run settles")
+        if self._found:
+            parts.append(f"{self._found:,} loaded before")
+        if self.undelivered and self._transaction is not None and self._transaction.outcome == "committed":
+            parts.append(f"{self.undelivered:,} skipped")
+        return ", ".join(parts)
+
+
+def _with_last_end(texts: Iterable[AnyStr], line_end: AnyStr) -> Iterator[AnyStr]:
+    """Yields the texts that are not empty, and then a line end if the last one has none."""
+    last = line_end
+    for last in filter(None, texts):
+        yield last
+    if not last.endswith(line_end):
+        yield line_end

@@ -1,0 +1,256 @@
+"""Sends the records of `zbroker produce` to a topic, and counts what became of them."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from zbroker import units
+from zbroker.cli.errors import with_advice
+from zbroker.cli.formatting import format_count
+from zbroker.errors import (
+    InvalidRecord,
+    InvalidRequest,
+    InvalidTimestamp,
+    MessageTooLarge,
+    SerializationError,
+    UnknownPartition,
+    ZBrokerError,
+)
+
+if TYPE_CHECKING:
+    from zbroker import Producer
+    from zbroker.client.producer.delivery import Delivery, DeliveryGroup
+    from zbroker.client.producer.transaction import Transaction
+    from zbroker.formats.record_format import InputRecord
+
+BATCH_OVERHEAD = 1024
+"""Bytes of a batch beside its record's key and value, rounded up."""
+
+REPORTED_MAX = 10
+"""Skipped records that are reported. The others are only counted."""
+
+JOB_HEADERS = ("zbroker-delay", "zbroker-not-before")
+
+RECORD_ERRORS = (
+    InvalidRecord,
+    InvalidRequest,
+    InvalidTimestamp,
+    MessageTooLarge,
+    SerializationError,
+    UnknownPartition,
+)
+"""Errors of a single record: the next one may be accepted."""
+
+
+class RecordFailed(click.ClickException):
+    """A record was not delivered, which ends the command."""
+
+
+class RecordSender:
+    """Sends records to one topic, and counts what became of them.
+
+    Args:
+        limit: the largest size of a record, in bytes.
+        skip: whether to leave out a record that is refused. Otherwise it ends the command.
+        report: gets a sentence about each skipped record.
+        unit: what the numbers of records count, for messages.
+        headers: of `job_headers`, for every record. They take the place of a record's own delay.
+        key: the key of every record, in place of its own.
+    """
+
+    def __init__(
+        self,
+        producer: Producer,
+        topic: str,
+        *,
+        limit: int,
+        skip: bool,
+        report: Callable[[str], None],
+        unit: str = "record",
+        headers: Sequence[tuple[str, bytes]] = (),
+        key: bytes | None = None,
+    ) -> None:
+        self._headers = headers
+        self._key = key
+        self._producer: Producer | Transaction = producer
+        self._topic = topic
+        self.limit = limit
+        self.skips = skip
+        self._unit = unit
+        self._report = report
+        self._noted: set[str] = set()
+        self._in_flight: deque[tuple[Sequence[int], Delivery | DeliveryGroup]] = deque()
+        self.acknowledged = 0
+        self.undelivered = 0
+        """Records that are certainly not in the log."""
+        self.unknown = 0
+        """Records that may be in the log."""
+
+    def send_many(
+        self,
+        numbers: Sequence[int],
+        values: Sequence[bytes],
+        keys: Sequence[bytes | None] | None,
+        times: Sequence[int] | None = None,
+    ) -> None:
+        """Sends records without headers of their own and partitions. `numbers` are the records' numbers."""
+        if not values:
+            return
+        keys = self._keys_of(values, keys)
+        if self._fit_batches(values, keys):
+            self._send_together(numbers, values, keys, times, self._headers)
+        else:
+            self._send_each(numbers, values, keys, times)
+
+    def _keys_of(self, values: Sequence[bytes], keys: Sequence[bytes | None] | None) -> Sequence[bytes | None] | None:
+        return keys if self._key is None else [self._key] * len(values)
+
+    def _fit_batches(self, values: Sequence[bytes], keys: Sequence[bytes | None] | None) -> bool:
+        """Returns whether no record can be too large."""
+        largest = len(max(values, key=len))
+        if keys:
+            largest += max(map(len, filter(None, keys)), default=0)
+        return largest + BATCH_OVERHEAD <= self.limit
+
+    def _send_together(
+        self,
+        numbers: Sequence[int],
+        values: Sequence[bytes],
+        keys: Sequence[bytes | None] | None,
+        times: Sequence[int] | None,
+        headers: Sequence[tuple[str, bytes]],
+        partition: int | None = None,
+    ) -> None:
+        more: dict[str, Any] = {"timestamps": times} if times else {}
+        if headers:
+            more["headers"] = headers
+        if partition is not None:
+            more["partition"] = partition
+        try:
+            delivery = self._producer.send_many(self._topic, values, keys, **more)
+        except KeyboardInterrupt:
+            self.unknown += len(values)  # some of them may be in the log
+            raise
+        self._in_flight.append((numbers, delivery))
+
+    def _send_each(
+        self,
+        numbers: Sequence[int],
+        values: Sequence[bytes],
+        keys: Sequence[bytes | None] | None,
+        times: Sequence[int] | None,
+    ) -> None:
+        """Sends records one by one: if a record is refused, `send_many` does not say which."""
+        from zbroker.formats.record_format import InputRecord
+
+        for at, number in enumerate(numbers):
+            self.send(
+                number,
+                InputRecord(None if keys is None else keys[at], values[at], timestamp=times[at] if times else None),
+            )
+
+    def send(self, number: int, record: InputRecord) -> None:
+        """Sends a record."""
+        if record.warning:
+            self.note(f"warning: {record.warning}")
+        headers: Sequence[tuple[str, bytes | None]] = record.headers
+        if self._headers:
+            headers = [*(pair for pair in headers if pair[0] not in JOB_HEADERS), *self._headers]
+        key = record.key if self._key is None else self._key
+        try:
+            if len(record.value or b"") + len(key or b"") > self.limit:
+                largest = units.format_size(self.limit)
+                raise MessageTooLarge(f"it is too large: topic {self._topic!r} takes at most {largest} (max_batch)")
+            delivery = self._producer.send(
+                self._topic,
+                record.value,
+                key,
+                partition=record.partition,
+                timestamp=record.timestamp,
+                headers=headers,
+            )
+        except KeyboardInterrupt:
+            self.unknown += 1
+            raise
+        except ZBrokerError as error:
+            self.undelivered += 1
+            self._skip_or_fail(number, error)
+            return
+        self._in_flight.append(((number,), delivery))
+
+    def note(self, sentence: str) -> None:
+        """Reports something about the input, once."""
+        if sentence not in self._noted:
+            self._noted.add(sentence)
+            self._report(sentence)
+
+    def reject(self, number: int, problem: str) -> None:
+        """Counts a record that cannot be sent, and skips it or ends the command."""
+        self.undelivered += 1
+        if not self.skips:
+            raise RecordFailed(f"{self._unit} {number}: {problem}")
+        self._report_skipped(number, problem)
+
+    def count_done(self) -> None:
+        """Counts the records whose outcome is known by now.
+
+        Raises:
+            RecordFailed: a record was not delivered, and cannot be skipped.
+        """
+        while self._in_flight and self._in_flight[0][1].done():
+            numbers, delivery = self._in_flight.popleft()
+            for position, error in self._count(numbers, delivery):
+                self._skip_or_fail(numbers[position], error)
+
+    def summary(self) -> str:
+        """What became of all records. Those that are still in flight count as unknown."""
+        while self._in_flight:
+            self._count(*self._in_flight.popleft())
+        parts = [f"{format_count(self.acknowledged, 'record')} acknowledged"]
+        if self.undelivered:
+            parts.append(f"{self.undelivered:,} not delivered")
+        if self.unknown:
+            parts.append(f"{self.unknown:,} of unknown outcome")
+        return ", ".join(parts)
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether all records are acknowledged."""
+        return not (self._in_flight or self.undelivered or self.unknown)
+
+    def _count(self, numbers: Sequence[int], delivery: Delivery | DeliveryGroup) -> list[tuple[int, ZBrokerError]]:
+        """Counts the outcomes of a delivery, and returns its errors with the positions of their records."""
+        delivered, errors = _outcomes(delivery)
+        unknown = sum(error.outcome_unknown for _, error in errors)
+        self.acknowledged += delivered
+        self.undelivered += len(errors) - unknown
+        self.unknown += len(numbers) - delivered - len(errors) + unknown
+        return errors
+
+    def _skip_or_fail(self, number: int, error: ZBrokerError) -> None:
+        if not self.skips or not isinstance(error, RECORD_ERRORS):
+            raise RecordFailed(f"{self._unit} {number}: {with_advice(error)}")
+        self._report_skipped(number, str(error).rstrip("."))
+
+    def _report_skipped(self, number: int, problem: str) -> None:
+        skipped = self.undelivered + self.unknown
+        if skipped <= REPORTED_MAX:
+            self._report(f"{self._unit} {number} skipped: {problem}")
+        elif skipped == REPORTED_MAX + 1:
+            self._report("more records are skipped; they are counted at the end")
+
+
+def _outcomes(delivery: Delivery | DeliveryGroup) -> tuple[int, list[tuple[int, ZBrokerError]]]:
+    """How many records are in the log by now, and the errors of others with their positions."""
+    from zbroker.client.producer.delivery import DeliveryGroup
+
+    if isinstance(delivery, DeliveryGroup):
+        return delivery.outcomes()
+    if not delivery.done():
+        return 0, []
+    error = delivery.exception(0)
+    return (1, []) if error is None else (0, [(0, error)])
