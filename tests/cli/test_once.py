@@ -3,14 +3,17 @@
 import itertools
 import json
 import random
+from functools import partial
 
 import pytest
 from click.testing import CliRunner
 from support.patience import PATIENCE
 
-from zbroker import Admin, Consumer
+from zbroker import Admin, Consumer, Producer, ProducerFenced
 from zbroker.backup import backup, backup_job, restore
 from zbroker.cli.commands import produce as command
+from zbroker.cli.file_checkpoints import Checkpoint, Checkpoints
+from zbroker.client.admin.batch_client import BatchClient
 from zbroker.formats.growing import TEXT_ENDS, whole_lines
 from zbroker.testing.nodes import running_node
 
@@ -193,6 +196,22 @@ def test_a_restored_topic_continues_after_its_last_row(admin, tmp_path, monkeypa
     for room in {value["room"] for value in values}:
         numbers = [value["n"] for value in values if value["room"] == room]
         assert numbers == sorted(numbers)
+
+
+def test_a_run_does_not_wait_for_the_open_transaction_of_a_killed_run(admin, topic):
+    with BatchClient(admin.address, PATIENCE) as client:
+        checkpoints = Checkpoints(client, topic.name, "logger")
+
+        def load_within_an_open_transaction(producer):
+            with producer.transaction() as transaction:
+                transaction.send(topic.name, b"9").result(PATIENCE)
+                transaction._commit_offsets_with(partial(checkpoints.commit, Checkpoint(rows=1, last_line=1)))
+                topic.load("1\n2\n")
+
+        killed = Producer(admin.address, transactional_id=checkpoints.group, transaction_timeout=600)
+        with killed, pytest.raises(ProducerFenced):
+            load_within_an_open_transaction(killed)
+    assert topic.values() == [1, 2]
 
 
 def test_a_reset_of_the_group_repeats_no_row(admin, topic):

@@ -129,14 +129,14 @@ class Checkpoints:
             raise InvalidRequest(f"the names of the topic and of --once may have {GROUP_MAX - 6} characters together")
         self.topic = find_topic(client, topic)
         self._client = client
-        client.check_commit_right(self.group, [topic])
 
     def partition_for(self, key: bytes | None, count: int | None = None) -> int:
         """Returns a row's partition. Rows without a key share one, which keeps their order."""
         return partition_of(self.name.encode() if key is None else key, count or len(self.topic.partitions))
 
     def find_start(self) -> Start:
-        """Returns where to continue. Call it only once earlier loads are fenced."""
+        """Returns where to continue. Call it only once earlier loads are fenced: it waits for their transactions."""
+        self._client.check_commit_right(self.group, [self.topic.name])
         reply = self._fetch_offsets()
         offsets = {one.partition: one.offset for one in reply.offsets if one.offset >= 0}
         checkpoint = _decode(next(one.metadata for one in reply.offsets if one.partition == 0))
