@@ -185,7 +185,7 @@ def test_what_the_cluster_removed_is_there_until_it_is_pruned(
         producer.send("sales", b"2").result(30)
     report = backup(source.servers, saved)
     assert any("topic old was deleted" in sentence for sentence in report.notes)
-    assert any("offsets 1 to 1 of sales/0 were removed" in sentence for sentence in report.notes)
+    assert any("offsets 1 to 1 of sales/0 were deleted" in sentence for sentence in report.notes)
 
     restore(target.servers, saved, removed=True)
     assert [record[1] for record in records(target.servers, "sales")] == [0, 2]
