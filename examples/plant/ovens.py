@@ -13,7 +13,7 @@ class Reading(Struct):
 
 app = App("ovens", on_error="rejected")
 readings = app.stream("readings", Reading)
-readings.window(tumbling("1m", grace="5s")).aggregate(celsius=mean("celsius")).to("averages")
+readings.window(tumbling("1m", grace="5s"), timestamp="start").aggregate(celsius=mean("celsius")).to("averages")
 
 
 @app.each(readings, to="alarms")

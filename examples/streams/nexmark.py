@@ -63,7 +63,7 @@ bids.filter(lambda bid: bid.auction in {1007, 1020, 2001, 2019, 2087}).map(lambd
     auctions.key("id")
     .join(bids.key("auction"), after=LONGEST_AUCTION, grace=GRACE)
     .filter(lambda pair: pair.right.date_time <= pair.left.expires)
-    .window(session(LONGEST_AUCTION))
+    .window(session(LONGEST_AUCTION), timestamp="start")
     .aggregate(category=first(lambda pair: pair.left.category), price=greatest(lambda pair: pair.right.price))
     .key("category")
     .aggregate(category=first("category"), average=mean("price"))
@@ -74,10 +74,10 @@ bids.filter(lambda bid: bid.auction in {1007, 1020, 2001, 2019, 2087}).map(lambd
 # The auctions with most bids in the last ten seconds, every two seconds.
 (
     bids.key("auction")
-    .window(hopping("10s", every="2s", grace=GRACE))
+    .window(hopping("10s", every="2s", grace=GRACE), timestamp="start")
     .aggregate(auction=first("auction"), bids=count())
     .key("start")
-    .window(tumbling("2s"))
+    .window(tumbling("2s"), timestamp="start")
     .aggregate(hottest=top(1, by="bids", ties=True))
     .flat_map(lambda window: [[row["start"], row["auction"], row["bids"]] for row in window["hottest"]])
     .to("q5")
@@ -86,21 +86,21 @@ bids.filter(lambda bid: bid.auction in {1007, 1020, 2001, 2019, 2087}).map(lambd
 # The highest bid of each ten seconds.
 (
     bids.key(lambda _: "all")
-    .window(ten_seconds)
+    .window(ten_seconds, timestamp="start")
     .aggregate(price=greatest("price"))
     .map(lambda window: [window["start"], window["price"]])
     .to("q7")
 )
 
 # Persons who open an auction in the ten seconds in which they register.
-newcomers = persons.key("id").window(ten_seconds).aggregate(id=first("id"), name=first("name"))
-sellers = auctions.key("seller").window(ten_seconds).aggregate(auctions=count())
+newcomers = persons.key("id").window(ten_seconds, timestamp="start").aggregate(id=first("id"), name=first("name"))
+sellers = auctions.key("seller").window(ten_seconds, timestamp="start").aggregate(auctions=count())
 newcomers.join(sellers, within="0s").map(lambda pair: [pair.left["id"], pair.left["name"], pair.left["start"]]).to("q8")
 
 # The sessions of each bidder.
 (
     bids.key("bidder")
-    .window(session("10s", grace=GRACE))
+    .window(session("10s", grace=GRACE), timestamp="start")
     .aggregate(bidder=first("bidder"), last=last("date_time"), bids=count())
     .map(lambda visit: [visit["bidder"], visit["start"], visit["last"], visit["bids"]])
     .to("q11")

@@ -21,7 +21,7 @@ class Reading(Struct):
 app = App("sensors", on_error="bad-readings")
 readings = app.stream("readings", Reading)
 
-minutes = readings.window(tumbling("1m", grace="5s"))
+minutes = readings.window(tumbling("1m", grace="5s"), timestamp="start")
 minutes.aggregate(readings=count(), mean=mean("celsius"), peak=greatest("celsius")).to("minute-averages")
 
 

@@ -3,5 +3,5 @@
 from zbroker.streams import App, count, mean, tumbling
 
 app = App("oven-averages")
-windows = app.stream("ovens").window(tumbling("10s"))
+windows = app.stream("ovens").window(tumbling("10s"), timestamp="start")
 windows.aggregate(readings=count(), celsius=mean("celsius")).to("averages")

@@ -45,7 +45,8 @@ class App:
     """A stream processing app. It reads topics, processes each record exactly once, and writes the results to topics.
 
         app = App("spending", "localhost:5550")
-        app.stream("orders").key("user").window(tumbling("1m")).aggregate(spent=total("amount")).to("spent")
+        minutes = app.stream("orders").key("user").window(tumbling("1m"), timestamp="start")
+        minutes.aggregate(spent=total("amount")).to("spent")
 
         if __name__ == "__main__":
             app.run()

@@ -31,6 +31,7 @@ class Origin(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, g
         ends_window: whether the event's time is the end of a window. A later window takes it for the ms before.
         result: the name of the result that the event was made of, if that may be corrected (`operators.corrections`).
         withdraws: whether the event has no value, and takes back all earlier events with that name.
+        stamp: the timestamp that topics and functions see, if that is not the event's time: the start of its window.
     """
 
     topic: str
@@ -47,6 +48,7 @@ class Origin(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, g
     ends_window: bool = False
     result: bytes = b""
     withdraws: bool = False
+    stamp: int | None = None
 
     def __str__(self) -> str:
         if self.offset < 0:
@@ -102,11 +104,16 @@ class Events(msgspec.Struct):
         """The same events with other values."""
         return Events(self.keys, values, self.times, self.origins, self.watermarks, isolated=self.isolated)
 
+    def timestamps(self) -> list[int]:
+        """Returns the timestamps that the events have for topics and functions."""
+        rows = zip(self.times, self.origins, strict=True)
+        return [time if origin.stamp is None else origin.stamp for time, origin in rows]
+
     def records(self) -> list[Record]:
         """The events for a function whose parameter is typed `Record`."""
         return [
             Record(origin.topic, origin.partition, origin.offset, time, key, value, origin.headers)
-            for origin, time, key, value in zip(self.origins, self.times, self.keys, self.values, strict=True)
+            for origin, time, key, value in zip(self.origins, self.timestamps(), self.keys, self.values, strict=True)
         ]
 
 

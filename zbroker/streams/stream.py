@@ -188,10 +188,19 @@ class Stream:
         step = Step(tuple(map(self._builder.use, (self, *others))), Operator)
         return Stream(self._builder, step, rekeyed=any(stream._rekeyed for stream in (self, *others)))
 
-    def window(self, windows: Windows, *, late: str | None = None, allowed_lateness: Duration = "0") -> WindowedStream:
+    def window(
+        self,
+        windows: Windows,
+        *,
+        timestamp: Literal["start", "end"] = "end",
+        late: str | None = None,
+        allowed_lateness: Duration = "0",
+    ) -> WindowedStream:
         """Groups each key's records by `tumbling`, `hopping` or `session` windows, for `aggregate`.
 
         Args:
+            timestamp: which bound of its window a result has as its timestamp. With `"start"`, a query by time finds a
+                day's result under that day. Later windows, joins and timers get the result at the window's end.
             late: the topic for records whose window has closed. Defaults to the app's `late`.
             allowed_lateness: how long a closed window still accepts records, in event time. For these records, the
                 window emits a corrected result. Windows and joins later in the chain accept the corrected results for
@@ -201,6 +210,8 @@ class Stream:
             raise InvalidApp(
                 f"window: found {windows!r}, expected tumbling('1m'), hopping('1m', '10s') or session('1m')"
             )
+        if timestamp not in ("start", "end"):
+            raise InvalidApp(f"timestamp: found {timestamp!r}, expected 'start' or 'end'")
         lateness = milliseconds("allowed_lateness", allowed_lateness)
         if lateness and isinstance(windows, SessionWindows):
             raise InvalidApp(
@@ -208,7 +219,7 @@ class Stream:
                 "have sessions wait for it with grace="
             )
         node = self._builder.use(self, by_key=True)
-        return WindowedStream(self._builder, node, windows, optional_topic(late), lateness)
+        return WindowedStream(self._builder, node, windows, optional_topic(late), lateness, timestamp == "start")
 
     def aggregate(self, **aggregates: Aggregate | Duration | None) -> Stream:
         """Aggregates all records of each key: `.aggregate(orders=count(), spent=total("amount"))`.
@@ -399,7 +410,10 @@ class Stream:
 class WindowedStream:
     """A stream after `.window(…)`."""
 
-    def __init__(self, builder: Builder, node: Node, windows: Windows, late: str | None, lateness: int) -> None:
+    def __init__(
+        self, builder: Builder, node: Node, windows: Windows, late: str | None, lateness: int, stamps_start: bool
+    ) -> None:
+        self._stamps_start = stamps_start
         self._builder = builder
         self._node = node
         self._windows = windows
@@ -411,7 +425,7 @@ class WindowedStream:
         """Emits one result for each key and window, when the window closes.
 
         The result is a dict of the aggregates by name, with the window's `start` and `end` in ms since the epoch. Its
-        timestamp is the window's end.
+        timestamp is the window's end, or its start with `.window(…, timestamp="start")`.
         """
         self._builder.unfinished.pop(self, None)
         described = _describe(aggregates)
@@ -434,11 +448,20 @@ class WindowedStream:
         combine = None
         lateness = 0
         if isinstance(windows, SessionWindows):
-            make = partial(SessionAggregation, aggregates, windows, self._late, changes)
+            make = partial(SessionAggregation, aggregates, windows, self._late, changes, self._stamps_start)
         else:
             inherited = lineage.lateness_of(self._node)
             lateness = max(self._lateness, inherited)
-            make = partial(TimeWindowAggregation, aggregates, windows, lateness, self._late, inherited > 0, changes)
+            make = partial(
+                TimeWindowAggregation,
+                aggregates,
+                windows,
+                lateness,
+                self._late,
+                inherited > 0,
+                changes,
+                self._stamps_start,
+            )
             splits = all(aggregate.splits and not aggregate.ranks for aggregate in aggregates.values())
             if splits and not lineage.has_windows(self._node):  # a partial aggregate could not be corrected
                 combine = partial(Combine, aggregates, windows)

@@ -89,8 +89,8 @@ class RunningAggregation(Aggregation):
         self.lateness = lateness
         self._changed: dict[bytes, int] = {}
         """The time of each key's last record in this transaction."""
-        self._ends_window: dict[bytes, bool] = {}
-        """`Origin.ends_window` of the same records."""
+        self._origins: dict[bytes, Origin] = {}
+        """The origins of the same records, if they may be results of windows."""
         self._results = Events(isolated=True)
 
     def open(self, context: Context, prefix: bytes, emit: Callable[[Events], None]) -> None:
@@ -125,7 +125,7 @@ class RunningAggregation(Aggregation):
     def _note_changes(self, events: Events) -> None:
         self._changed.update(zip(events.keys, events.times, strict=True))
         if self.follows_window:
-            self._ends_window.update(zip(events.keys, [origin.ends_window for origin in events.origins], strict=True))
+            self._origins.update(zip(events.keys, events.origins, strict=True))
 
     def _take(self, events: Events, moments: list[int]) -> None:
         if not events.values:
@@ -150,7 +150,8 @@ class RunningAggregation(Aggregation):
 
     def _origin(self, key: bytes, time: int) -> Origin:
         if self.follows_window:
-            return Origin("aggregate", -1, -1, time, key, ends_window=self._ends_window[key])
+            last = self._origins[key]
+            return Origin("aggregate", -1, -1, time, key, ends_window=last.ends_window, stamp=last.stamp)
         return Origin("aggregate", -1, -1, time, key)
 
     def _add_final_members(self, limit: int) -> int:
@@ -180,7 +181,7 @@ class RunningAggregation(Aggregation):
                 kept = self._members.on_top_of(kept, key, NO_TIME, END_OF_TIME)
             self._append_result(results, self._origin(key, time), kept, {})
         self._changed.clear()
-        self._ends_window.clear()
+        self._origins.clear()
         self.emit(results)
         if not self._waiting.is_behind(until):  # records that still wait may renew their keys
             done += self._lifetimes.clean_up(self.watermark, limit - done, self._forget)
@@ -206,8 +207,11 @@ class WindowAggregation(Aggregation):
     window is from before the program had `changes` and is still to be emitted, or b"" if there is none.
     """
 
-    def __init__(self, aggregates: dict[str, Aggregate], grace: int, late: str | None, changes: bool) -> None:
+    def __init__(
+        self, aggregates: dict[str, Aggregate], grace: int, late: str | None, changes: bool, stamps_start: bool
+    ) -> None:
         super().__init__(aggregates)
+        self._stamps_start = stamps_start
         self.grace = grace
         self._late = late
         self._changes = changes
@@ -258,7 +262,8 @@ class WindowAggregation(Aggregation):
         ends_window = not lead
         names = self._names(windows)
         for (key, start, end, kept), name in zip(windows, names, strict=False):
-            origin = Origin("aggregate", -1, -1, end - lead, key, ends_window=ends_window, result=name)
+            stamp = max(0, start) if self._stamps_start else None  # no record can be from before 1970
+            origin = Origin("aggregate", -1, -1, end - lead, key, ends_window=ends_window, result=name, stamp=stamp)
             self._append_result(results, origin, kept, {"start": start, "end": end})
         return results
 

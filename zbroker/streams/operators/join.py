@@ -10,6 +10,7 @@ key in the store                              value
 `t` time, the record's key                    the origin of a left record without a match, to be emitted then
 `m` the record's key                          True: this left record was emitted without a match
 `c` the record's key                          `Origin.result` of a record that may be corrected
+`b` the record's key                          `Origin.stamp` of a record that has one
 ============================================= ================================================================
 
 The first byte of a serial number is 1 if the record's time is the end of a window.
@@ -93,6 +94,8 @@ class StreamJoin(KeyedOperator):
             own = self._keep(self._group(side, key), time, serials[index], packed[index])
             if self.lateness and origin.result:
                 self.store.insert(self.prefix + b"c" + own, origin.result)
+            if origin.stamp is not None:
+                self.store.insert(self.prefix + b"b" + own, origin.stamp)
             for stored, other in matches.items():
                 if side == RIGHT and self._keeps_left and not self._mark_matched(key, stored):
                     late[index] = None
@@ -112,7 +115,7 @@ class StreamJoin(KeyedOperator):
     def _append_pair(self, results: Events, key: bytes, pair: Pair, origin: Origin, records: tuple[bytes, ...]) -> None:
         """Adds a pair that has results of windows among its `records`."""
         time, name, ends_window = self._describe(records)
-        own = msgspec.structs.replace(origin, result=name, ends_window=ends_window)
+        own = msgspec.structs.replace(origin, result=name, ends_window=ends_window, stamp=self._stamp_of(records))
         if own == origin or self.context.admit(own, pair):
             results.append(key, pair, time, own)
 
@@ -122,6 +125,13 @@ class StreamJoin(KeyedOperator):
         serials = [stored[-8:] for stored in sorted(records)]
         name = b"".join(serials) + self.place if self.lateness else b""
         return time, name, all(stored[-8] for stored in records if _time_of(stored) == time)
+
+    def _stamp_of(self, records: tuple[bytes, ...]) -> int | None:
+        """Returns `Origin.stamp` for the pair of one or two stored records: the later of their timestamps."""
+        stamps = {stored: self.store.get(self.prefix + b"b" + stored) for stored in records}
+        if all(stamp is None for stamp in stamps.values()):
+            return None
+        return max(_time_of(stored) if stamp is None else stamp for stored, stamp in stamps.items())
 
     def withdraw(self, events: Events, side: int) -> None:
         for key, time, origin in zip(events.keys, events.times, events.origins, strict=True):
@@ -206,7 +216,7 @@ class StreamJoin(KeyedOperator):
         if self._keeps_left:
             expired += [self.prefix + b"m" + stored for _, stored in entries]
         if self.follows_window:
-            expired += [self.prefix + b"c" + stored for _, stored in entries]
+            expired += [self.prefix + kind + stored for _, stored in entries for kind in (b"b", b"c")]
         self.store.load(expired)
         self.store.values.update(dict.fromkeys(expired))
 
@@ -216,7 +226,8 @@ class StreamJoin(KeyedOperator):
         origin = Origin(topic, partition, offset, time, key, packed, tuple(map(tuple, headers)), packed=True)
         if self.follows_window:
             _, name, ends_window = self._describe((stored,))
-            origin = msgspec.structs.replace(origin, result=name, ends_window=ends_window)
+            stamp = self._stamp_of((stored,))
+            origin = msgspec.structs.replace(origin, result=name, ends_window=ends_window, stamp=stamp)
         self.store.insert(self.prefix + b"m" + stored, True)
         if self.context.admit(origin, None):
             results.append(key, Pair(unpack(packed), None), time, origin)

@@ -38,9 +38,14 @@ class SessionAggregation(WindowAggregation):
     """The sessions of a key never overlap, and each is at least as long as the gap."""
 
     def __init__(
-        self, aggregates: dict[str, Aggregate], windows: SessionWindows, late: str | None, changes: bool
+        self,
+        aggregates: dict[str, Aggregate],
+        windows: SessionWindows,
+        late: str | None,
+        changes: bool,
+        stamps_start: bool,
     ) -> None:
-        super().__init__(aggregates, windows.grace, late, changes)
+        super().__init__(aggregates, windows.grace, late, changes, stamps_start)
         self._gap = windows.gap
 
     def open(self, context: Context, prefix: bytes, emit: Callable[[Events], None]) -> None:

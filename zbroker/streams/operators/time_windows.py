@@ -48,8 +48,9 @@ class TimeWindowAggregation(WindowAggregation):
         late: str | None,
         gets_corrections: bool,
         changes: bool,
+        stamps_start: bool,
     ) -> None:
-        super().__init__(aggregates, windows.grace, late, changes)
+        super().__init__(aggregates, windows.grace, late, changes, stamps_start)
         self._windows = windows
         self.lateness = lateness
         self._gets_corrections = gets_corrections

@@ -23,6 +23,7 @@ from zbroker.schemas.checker import checker_of
 from zbroker.schemas.encodings import check_encoding, contradicts
 from zbroker.streams.codec import Partial, new_packer, unpack
 from zbroker.streams.events import NO_TIME, Events, EventsFailed, Origin, apply
+from zbroker.streams.lineage import has_windows, last_steps
 from zbroker.streams.task.causes import describe_error
 from zbroker.streams.task.failed_records import (
     APP,
@@ -78,6 +79,7 @@ class Sink:
         self._limits = {name: max_batch(topic) for name, topic in topics.items()}
         self._sends_bytes = all(source.topic in stage.pipeline.decoders() for source in stage.pipeline.sources)
         """Whether the next stage knows how to decode an input's bytes."""
+        self._has_windows = has_windows(*last_steps(stage))
         self._rows: dict[str, list[list[Any]]] = {}
         """For each partition, `PayloadRecord`s with absolute times."""
         self._origins: list[tuple[list[PayloadRecord], Sequence[Origin]]] = []
@@ -94,6 +96,8 @@ class Sink:
             serialize = self._serializer_for(self._output)
             values = all_to_json(events.values) if serialize is to_json else None
             values = values or apply(serialize, events.values, events.origins)
+            if self._has_windows:
+                events = msgspec.structs.replace(events, times=events.timestamps())
             self._add(self._output, events, values, [origin.headers for origin in events.origins])
 
     def _serializer_for(self, topic: str) -> ToBytes:
