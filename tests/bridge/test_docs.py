@@ -106,5 +106,5 @@ def test_a_sensors_messages_become_averages_in_postgresql(window, node, postgres
             wait_for(lambda: row_count(postgres.url, "averages"), PATIENCE)
             (command,), expected = session("docs/sql.md", "psql")
             assert reader.type(command).read_text() == expected
-    ((end,),) = query(postgres.url, 'select "end" from averages')
-    assert query(postgres.url, grafana_query()) == [(end // 1000, "plant/oven", 180.5)]
+    ((start,),) = query(postgres.url, "select start from averages")
+    assert query(postgres.url, grafana_query()) == [(start // 1000, "plant/oven", 180.5)]

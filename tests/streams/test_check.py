@@ -6,12 +6,16 @@ import runpy
 import subprocess
 import sys
 
+from support.patience import PATIENCE
+
+from zbroker import Producer
 from zbroker.streams import AppAdmin
 from zbroker.streams.worker.worker import check_start
+from zbroker.testing.nodes import wait_for
 
 PROGRAM = """
 from zbroker.streams import App, count, tumbling
-app = App("ovens")
+app = App("ovens", commit_interval="100ms")
 app.stream("readings").filter(lambda celsius: celsius > 240).window(tumbling("1m")).aggregate(n=count()).to("hot")
 """
 
@@ -30,6 +34,8 @@ def test_an_edit_is_checked_and_nothing_is_written(node, tmp_path, monkeypatch):
         done = subprocess.run(command, capture_output=True, text=True)
         return done.stderr if done.returncode else None
 
+    file.write_text(PROGRAM.replace("1m", "10m"))
+    edited = runpy.run_path(str(file))["app"]
     file.write_text(PROGRAM)
     app = runpy.run_path(str(file))["app"]
     with AppAdmin(node.servers) as admin:
@@ -39,6 +45,10 @@ def test_an_edit_is_checked_and_nothing_is_written(node, tmp_path, monkeypatch):
         with app.started(node.servers):
             registrations = admin.offsets("_streams.ovens.pipelines", "latest")
             assert refusal(PROGRAM.replace("240", "99")) is None
+            check_start(edited.pipelines(), node.servers, None)  # no record has been processed
+            with Producer(node.servers) as producer:
+                producer.send("readings", b"250", key=b"oven")
+            wait_for(lambda: admin.describe_app("ovens").tasks[0].processed, PATIENCE)
             assert "its state would be misread" in refusal(PROGRAM.replace("1m", "10m"))
             assert "importing the program starts app ovens" in refusal(PROGRAM + "app.run()")
             assert admin.offsets("_streams.ovens.pipelines", "latest") == registrations

@@ -39,6 +39,10 @@ class Run:
             self.readings.append(reading)
             self.test.send("in", reading, key, timestamp=at, run=False)
 
+    def has_passed_a_record(self):
+        tasks = [task.progress for task in self.test.manager.tasks.values() if task.stage.name == "out"]
+        return any(task.counts.processed > task.from_tables for task in tasks)
+
     def stop_somewhere(self):
         """Lets the app take a few steps. Then it stops in order, or is about to be killed."""
         for _ in range(self.rng.randrange(12)):
@@ -73,6 +77,9 @@ def check(name, seed, monkeypatch):
     with run.test as test:
         run.send(rng.randrange(10), old, pauses=True)
         test.run()
+        while outcome == "refused" and not run.has_passed_a_record():  # an unused pipeline takes any edit
+            run.send(1, old, pauses=True)
+            test.run()
         settled = len(run.readings)
         run.send(rng.randrange(1, 8), old, pauses=False)
         run.stop_somewhere()

@@ -243,6 +243,7 @@ def _moved_entry(entry: PipelineEntry, ids: Mapping[str, str]) -> PipelineEntry:
         entry,
         topics={name: (ids.get(topic_id, topic_id), count) for name, (topic_id, count) in entry.topics.items()},
         starts={ids.get(topic_id, topic_id): offsets for topic_id, offsets in entry.starts.items()},
+        backfill={ids.get(topic_id, topic_id): offsets for topic_id, offsets in entry.backfill.items()},
     )
 
 

@@ -32,7 +32,7 @@ from zbroker.streams.windows import Duration, milliseconds
 from zbroker.streams.worker.host import log
 from zbroker.streams.worker.signals import INTERRUPT_AFTER, ended_by_signals, stopped_by_signals
 from zbroker.streams.worker.startup import Startup
-from zbroker.streams.worker.worker import Worker, WorkerSettings
+from zbroker.streams.worker.worker import Worker, WorkerSettings, register_app
 from zbroker.topics import MIB, PARTITIONS_MAX, check_name
 from zbroker.units import UnitError, parse_address, parse_size
 
@@ -280,7 +280,14 @@ class App:
 
     # Running ---
 
-    def run(self, servers: str | None = None, *, until_end: bool = False, wait_for_cluster: bool = False) -> None:
+    def run(
+        self,
+        servers: str | None = None,
+        *,
+        until_end: bool = False,
+        backfill: bool = False,
+        wait_for_cluster: bool = False,
+    ) -> None:
         """Runs a worker in this thread.
 
         On Ctrl-C or SIGTERM, the worker commits its work and delivers its results, and `run` returns within 10 seconds.
@@ -288,20 +295,23 @@ class App:
         Args:
             servers: overrides the app's `servers`.
             until_end: process the records that exist now, close all windows, and return.
+            backfill: keep all windows open until the records that exist now are read, so that none of them is late,
+                whatever their order. An interrupted backfill continues at the next start, even without this argument.
             wait_for_cluster: if the cluster is not ready, log a message and wait instead of raising an error.
 
         Raises:
             ServersUnreachable: no node answered at the start. Once the app is running, it waits during an outage
                 instead of raising this error.
             UnknownTopic: one of the app's topics does not exist.
-            InvalidApp: the program is invalid, or does not match its topics or its stored state.
+            InvalidApp: the program is invalid, or does not match its topics or its stored state; or an earlier run has
+                closed the windows that a `backfill` needs.
             AppFailed: a task has stopped. If a function has raised an exception, that exception is the `__cause__`.
         """
-        startup = self._startup(servers, until_end)
+        startup = self._startup(servers, until_end, backfill)
         worker = None
         if wait_for_cluster:
             with ended_by_signals():
-                worker = startup.start_when_cluster_answers()
+                worker = startup.when_cluster_answers(startup.start)
         else:
             worker = startup.start()
         if worker is not None:
@@ -309,15 +319,15 @@ class App:
                 worker.run()
 
     @contextlib.contextmanager
-    def started(self, servers: str | None = None) -> Iterator[App]:
+    def started(self, servers: str | None = None, *, backfill: bool = False) -> Iterator[App]:
         """Runs a worker in the background during a `with` block, for tests and notebooks.
 
-        No signal handlers are installed.
+        No signal handlers are installed. The arguments are the same as for `run`.
 
         Raises the same errors as `run`. If a task fails, its error is logged immediately, and is raised at the end of
         the block.
         """
-        startup = self._startup(servers, until_end=False)
+        startup = self._startup(servers, until_end=False, backfill=backfill)
         worker = startup.start()
         errors: list[BaseException] = []
 
@@ -368,11 +378,21 @@ class App:
         """
         return StateView(self.pipelines(), name, self._state_reader(self._last_servers, self.settings.key).open_stores)
 
-    def _startup(self, servers: str | None, until_end: bool) -> Startup:
+    def _begin_backfill(self, servers: str | None, *, wait_for_cluster: bool) -> None:
+        """Registers a backfill without running a worker. All workers that start afterwards take part in it."""
+        startup = self._startup(servers, until_end=False, backfill=True)
+        settings = msgspec.structs.replace(self.settings, servers=self._last_servers, backfill=True)
+        begin = partial(register_app, self.pipelines(), settings)
+        if wait_for_cluster:
+            startup.when_cluster_answers(begin)
+        else:
+            begin()
+
+    def _startup(self, servers: str | None, until_end: bool, backfill: bool) -> Startup:
         if self.settings.state_dir is None:
             _check_local("ZBROKER_STATE_DIR", os.environ.get("ZBROKER_STATE_DIR"))
         self._last_servers = _servers(servers or self.settings.servers)
-        settings = msgspec.structs.replace(self.settings, servers=self._last_servers)
+        settings = msgspec.structs.replace(self.settings, servers=self._last_servers, backfill=backfill)
         task_settings = msgspec.structs.replace(self.task_settings, until_end=until_end)
         startup = Startup(self.name, settings, partial(Worker, self.pipelines(), settings, task_settings))
         self._startups.add(startup)

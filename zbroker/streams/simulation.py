@@ -10,7 +10,7 @@ from collections import Counter, deque
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from datetime import datetime
 from functools import partial
-from typing import Any, Self
+from typing import Any, Self, TypeVar
 
 import msgspec
 
@@ -26,7 +26,7 @@ from zbroker.streams.memory_broker import MemoryBroker, MemoryLog
 from zbroker.streams.operators.base import Job
 from zbroker.streams.state_store import LocalStore
 from zbroker.streams.state_view import StateView, key_text
-from zbroker.streams.task.edits import check_borders, check_state
+from zbroker.streams.task.edits import check_borders, check_state, is_unused
 from zbroker.streams.task.progress import TaskSettings, failure
 from zbroker.streams.task.scheduler import OnReply, Scheduler
 from zbroker.streams.task.sink import to_json
@@ -41,6 +41,8 @@ START = 1_767_225_600_000
 """The simulated clock's first time: 2026-01-01 00:00 UTC."""
 TICKS_IN_FULL = 30
 """So many ticks at the end of `advance` are simulated one by one. The clock jumps over the time before them."""
+
+T = TypeVar("T")
 
 
 class MemoryHost:
@@ -83,15 +85,21 @@ class MemoryHost:
         self.warnings.append(sentence)
         log.warning("%s", sentence)
 
-    def call(self, function: Callable[[Scheduler], Coroutine[Any, Any, None]]) -> None:
+    def call(self, function: Callable[[Scheduler], Coroutine[Any, Any, T]]) -> T:
         """Runs a coroutine that waits only for the broker's replies."""
         scheduler = Scheduler(self, patient=False)
-        scheduler.spawn(function(scheduler))
+        results: list[T] = []
+
+        async def run() -> None:
+            results.append(await function(scheduler))
+
+        scheduler.spawn(run())
         with contextlib.closing(scheduler):
             while scheduler.wake_at <= self.seconds:
                 scheduler.step()
                 while self.requests and scheduler.wake_at > self.seconds:
                     self.broker.handle(*self.requests.popleft())
+        return results[0]
 
 
 class AppSimulation:
@@ -274,9 +282,7 @@ class AppSimulation:
         """Refuses an edit of `pipelines` that a real worker refuses, and makes the topics that are new."""
         for pipeline in self.pipelines:
             if (known := self._registry.get(pipeline.name)) is not None:
-                check_state(pipeline, known.stages, known.outlines, known.owner)
-                if started(known, pipeline) != known:
-                    self.host.call(partial(check_borders, pipeline, known.outlines))
+                self._check_edit(pipeline, known)
         for name in sorted({name for pipeline in self.pipelines for name in pipeline.topics} - self._used):
             self._used.add(name)
             count = self._partitions if isinstance(self._partitions, int) else self._partitions.get(name, 1)
@@ -285,11 +291,27 @@ class AppSimulation:
             entry = self._registry.get(pipeline.name) or self._create(pipeline)
             self._registry[pipeline.name] = started(entry, pipeline)
 
+    def _check_edit(self, pipeline: Pipeline, known: PipelineEntry) -> None:
+        """Raises `InvalidApp` for an edit that does not fit the state, or discards a pipeline that is unused."""
+        try:
+            check_state(pipeline, known.stages, known.outlines, known.owner)
+        except InvalidApp:
+            if not self.host.call(partial(is_unused, pipeline.app, pipeline.name, known.stages, known.starts)):
+                raise
+            del self._registry[pipeline.name]
+            for name in known.topics:
+                del self.broker.topics[name], self.broker.logs[name]
+            return
+        if started(known, pipeline) != known:
+            self.host.call(partial(check_borders, pipeline, known.outlines))
+
     def _create(self, pipeline: Pipeline) -> PipelineEntry:
         counts = {name: len(logs) for name, logs in self.broker.logs.items()}
+        made = {}
         for name, topic_settings in internal_topics(pipeline, counts, self._tasks).items():
             self.broker.create_topic(name, **topic_settings)
-        return PipelineEntry(self.host.name, pipeline.fingerprints, {}, {})
+            made[name] = self.broker.topics[name].topic_id, len(self.broker.logs[name])
+        return PipelineEntry(self.host.name, pipeline.fingerprints, made, {})
 
     def _logs(self, topic: str) -> list[MemoryLog]:
         if topic not in self.broker.logs:

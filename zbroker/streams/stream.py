@@ -17,6 +17,7 @@ from zbroker.streams import lineage
 from zbroker.streams.aggregates import Aggregate, Field, field_name, getter
 from zbroker.streams.codec import forget_classes
 from zbroker.streams.functions import Function
+from zbroker.streams.notebook import CellRun, current_run
 from zbroker.streams.operators.aggregation import RunningAggregation
 from zbroker.streams.operators.asof_join import AsOfJoin
 from zbroker.streams.operators.base import Operator
@@ -34,38 +35,60 @@ from zbroker.topics import check_name
 log = logging.getLogger("zbroker.streams")
 
 
+class _Definition(msgspec.Struct, frozen=True, eq=False):
+    """A pipeline, its last step, and the run of a notebook's cell that has defined it."""
+
+    pipeline: Pipeline
+    root: Node
+    run: CellRun | None
+
+    def replaces(self, earlier: _Definition) -> bool:
+        """Returns whether the earlier pipeline's cell runs again. Raises `InvalidApp` if else their names clash."""
+        taken = {stage.name.lower() for stage in earlier.pipeline.stages}
+        if not any(stage.name.lower() in taken for stage in self.pipeline.stages):
+            return self.run is not None and self.run.repeats(earlier.run)
+        if self.run is not None and self.run.may_repeat(earlier.run):
+            return True
+        is_other_cell = self.run is not None and self.run != earlier.run
+        raise InvalidApp(
+            f"app {self.pipeline.app} has two pipelines named {self.pipeline.name!r}; give one of them another with "
+            + ("name=, or run the cell with App(…) again if the earlier cell is gone" if is_other_cell else "name=")
+        )
+
+
 class Builder:
     """The pipelines of one app, and the chains that have no end yet."""
 
     def __init__(self, app: str, on_error: str | None, late: str | None) -> None:
-        self.pipelines: list[Pipeline] = []
-        self.unfinished: dict[object, str] = {}
+        self.unfinished: dict[object, tuple[str, CellRun | None]] = {}
         """Streams that nothing uses so far, each with the place in the program where it was made."""
         self.updated_topics: set[str] = set()
         """The topics that get results which replace each other."""
         self.warnings: list[str] = []
         """What was logged of chains that cannot be made correct."""
-        self._cautions: list[Callable[[], Iterable[str]]] = []
-        self._roots: list[tuple[str, Node]] = []
+        self._cautions: list[tuple[Callable[[], Iterable[str]], CellRun | None]] = []
+        self._definitions: list[_Definition] = []
         self._app = app
         self._on_error = optional_topic(on_error)
         self._late = optional_topic(late)
 
     def begin(self, stream: object) -> None:
-        """Notes a new stream."""
+        """Notes a new stream. In a notebook, it forgets those that an earlier run of the cell has left unused."""
         own = str(Path(__file__).parent)
         frame, line = next(
             caller for caller in traceback.walk_stack(None) if not caller[0].f_code.co_filename.startswith(own)
         )
-        self.unfinished[stream] = f"{frame.f_code.co_filename}, line {line}"
+        if (run := current_run()) is not None:
+            self.unfinished = {one: made for one, made in self.unfinished.items() if not run.may_repeat(made[1])}
+        self.unfinished[stream] = f"{frame.f_code.co_filename}, line {line}", run
 
     def caution(self, sentences: Callable[..., Iterable[str]], *arguments: Any) -> None:
         """Notes a step's warnings, and lets them raise now. A later pipeline may add to `updated_topics`."""
         list(sentences(*arguments))
-        self._cautions.append(partial(sentences, *arguments))
+        self._cautions.append((partial(sentences, *arguments), current_run()))
 
     def _warn(self) -> None:
-        for sentences in self._cautions:
+        for sentences, _ in self._cautions:
             for sentence in sentences():
                 if (line := f"app {self._app}: {sentence}") not in self.warnings:
                     self.warnings.append(line)
@@ -86,35 +109,44 @@ class Builder:
         )
         pipeline.encoding = serializer if isinstance(serializer, str) else None
         plan(pipeline, root)
-        taken = {stage.name.lower() for other in self.pipelines for stage in other.stages}
-        if any(stage.name.lower() in taken for stage in pipeline.stages):
-            raise InvalidApp(f"app {self._app} has two pipelines named {name!r}; give one of them another with name=")
         for source in pipeline.sources:
             if source.topic in (pipeline.on_error, pipeline.late):
                 raise InvalidApp(f"{name} reads {source.topic}, so a record set aside there would come back for ever")
-        self.pipelines.append(pipeline)
-        if topic is not None:
-            self._roots.append((topic, root))
-        updated = self.updated_topics  # a topic's reader may be defined before its writer
-        if topic is not None and lineage.has_corrections(root):
-            updated.add(topic)
-        while found := {name for name, node in self._roots if name not in updated and has_updates(node, updated)}:
-            updated |= found
+        added = _Definition(pipeline, root, current_run())
+        self._forget([earlier for earlier in self._definitions if added.replaces(earlier)])
+        self._definitions.append(added)
+        self._find_updated_topics()
         self.caution(lineage.output_cautions, root, topic)
         self._warn()
         forget_classes()
 
+    def _forget(self, replaced: list[_Definition]) -> None:
+        """Removes the pipelines that a notebook's cell has defined before, and their warnings."""
+        if replaced:
+            runs = [definition.run for definition in replaced]
+            self._definitions = [definition for definition in self._definitions if definition not in replaced]
+            self._cautions = [(sentences, run) for sentences, run in self._cautions if run not in runs]
+            self.warnings.clear()
+
+    def _find_updated_topics(self) -> None:
+        roots = [(one.pipeline.output, one.root) for one in self._definitions if one.pipeline.output is not None]
+        updated = self.updated_topics  # a topic's reader may be defined before its writer
+        updated.clear()
+        updated.update(topic for topic, root in roots if lineage.has_corrections(root))
+        while found := {topic for topic, root in roots if topic not in updated and has_updates(root, updated)}:
+            updated |= found
+
     def check(self) -> list[Pipeline]:
         """The pipelines of an app that can run. Raises `InvalidApp` otherwise."""
-        if self.unfinished:
+        for place, _ in self.unfinished.values():
             raise InvalidApp(
-                f"the stream from {next(iter(self.unfinished.values()))} leads nowhere; each method returns a new "
+                f"the stream from {place} leads nowhere; each method returns a new "
                 "stream, and a chain ends with .to(topic) or in a function under @app.each"
             )
-        if not self.pipelines:
+        if not self._definitions:
             raise InvalidApp(f"app {self._app} does nothing; begin with app.stream(topic), and end with .to(topic)")
         forget_classes(only_replaced=True)
-        return self.pipelines
+        return [definition.pipeline for definition in self._definitions]
 
 
 def optional_topic(name: str | None) -> str | None:
@@ -312,7 +344,7 @@ class Stream:
             if source.broadcast and isinstance(left, Repartition):  # each task has all keys
                 left, rekeyed = left.input, True
             make = partial(TableJoin, source.decode, how == "left")
-            step = Step((left, source), make, state="table join", state_name=source.topic)
+            step = Step((left, source), make, state="table join", state_name=source.topic, is_join=True)
             return Stream(self._builder, step, rekeyed=rekeyed)
         both = milliseconds("within", within or "0")
         window = JoinWindow(
@@ -328,6 +360,7 @@ class Stream:
             partial(StreamJoin, window, how == "left", late, lineage.lateness_of(*inputs)),
             state=describe(f"{how} join", **window._asdict()),
             timed=True,
+            is_join=True,
             late=optional_topic(late),
         )
         return Stream(self._builder, step)
@@ -355,6 +388,7 @@ class Stream:
                 state=describe("asof join", ttl=ttl or 0, grace=grace),
                 timed=True,
                 late=optional_topic(late),
+                is_join=True,
                 whole_side=RIGHT,
                 updates=has_updates(inputs[0]),
             )

@@ -75,6 +75,7 @@ class Step(msgspec.Struct, frozen=True, eq=False):
     state_name: str | None = None
     timed: bool = False
     is_window: bool = False
+    is_join: bool = False
     is_running: bool = False
     is_async: bool = False
     late: str | None = None

@@ -84,6 +84,7 @@ def _open_admin(servers: str, timeout: float) -> AppAdmin:
 @click.argument("target", metavar="MODULE[:NAME]")
 @click.option("--workers", metavar="N", type=WholeNumber(1), default=1, help="Processes to run. Each uses one core.")
 @click.option("--until-end", is_flag=True, help="Process the existing records, close all windows, and exit.")
+@click.option("--backfill", is_flag=True, help="Take the existing records in any order, without any being late.")
 @click.option("--check", is_flag=True, help="Only check that the program fits its topics and its stored state.")
 @wait_for_cluster_option
 @click.option("--servers", metavar="HOST:PORT[,…]", help="Nodes to connect to, in place of those in the program.")
@@ -93,6 +94,7 @@ def run(
     target: str,
     workers: int,
     until_end: bool,
+    backfill: bool,
     check: bool,
     wait_for_cluster: bool,
     servers: str | None,
@@ -103,6 +105,9 @@ def run(
     MODULE is a module or a file, and NAME the variable in it that holds the App (by default `app`). Run the same
     command on other machines to share the work. A worker that is killed is started again, and a worker that fails stops
     the others.
+
+    Use --backfill after loading files with old data. Windows close only when the existing records are read, and then
+    the app goes on live. An interrupted backfill continues at the next start.
     """
     log_to_stderr()
     from zbroker.streams.worker.startup import workers_refused
@@ -113,7 +118,7 @@ def run(
     if check:
         from zbroker.streams.worker.worker import check_start
 
-        check_start(program.pipelines(), servers or program.settings.servers, program.settings.key)
+        check_start(program.pipelines(), servers or program.settings.servers, program.settings.key, backfill=backfill)
         print_line(f"app {program.name} ({pipelines}) fits its topics and its stored state")
         return
     if worker_number is not None:
@@ -121,6 +126,9 @@ def run(
     elif not until_end:
         print_info(f"starting app {program.name} ({pipelines}) with {format_count(workers, 'worker')}; Ctrl-C stops it")
     if workers > 1:
+        if backfill:  # only once, or a worker that starts late or again would find the windows closed
+            with advising_to_wait(is_waiting=wait_for_cluster):
+                program._begin_backfill(servers, wait_for_cluster=wait_for_cluster)
         options = (["--until-end"] if until_end else []) + (["--servers", servers] if servers else [])
         if wait_for_cluster:
             options.append("--wait-for-cluster")
@@ -128,7 +136,7 @@ def run(
         return
     try:
         with advising_to_wait(is_waiting=wait_for_cluster):
-            program.run(servers, until_end=until_end, wait_for_cluster=wait_for_cluster)
+            program.run(servers, until_end=until_end, backfill=backfill, wait_for_cluster=wait_for_cluster)
     except AppFailed as error:
         _print_traceback(error.__cause__)
         raise

@@ -56,6 +56,7 @@ class AsOfJoin(KeyedOperator):
 
     def open(self, context: Context, prefix: bytes, emit: Callable[[Events], None]) -> None:
         super().open(context, prefix, emit)
+        self._tally = context.join_tally(prefix)
         self._versions = Series(self.store, prefix + b"v")
         self._lefts = Rows(self.store, prefix + b"l")
         self._named_versions = Rows(self.store, prefix + b"c")
@@ -116,6 +117,7 @@ class AsOfJoin(KeyedOperator):
     def _keep(self, events: Events, packed: list[bytes]) -> list[int]:
         """Stores versions. Returns those that results have been given without; they count for all later ones."""
         store, late = self.store, []
+        self._tally.on_right(events.keys[0], self.watermark)
         forgotten = store.get(self.prefix + b"f") or NO_TIME
         store.load(self.prefix + b"e" + key for key in events.keys)
         store.load(self._versions.key(key, -time) for key, time in zip(events.keys, events.times, strict=True))
@@ -176,6 +178,10 @@ class AsOfJoin(KeyedOperator):
             if self.context.admit(origin, None):
                 left, right = apply(unpack, [origin.value, version], [origin, origin])
                 results.append(key, Pair(left, right), time, origin)
+                if right is None:
+                    self._tally.on_left(key)
+                else:
+                    self._tally.has_matched = True
                 watermarks.append(origin.watermark)
                 emitted = store.values[self.prefix + b"e" + key]
                 store.values[self.prefix + b"e" + key] = max(time, emitted or 0)

@@ -12,6 +12,7 @@ from typing import Any, Protocol
 from zbroker.errors import InvalidRecord
 from zbroker.streams.codec import unpack
 from zbroker.streams.events import END_OF_TIME, NO_TIME, Events, EventsFailed, Origin
+from zbroker.streams.operators.join_tally import JoinTally
 from zbroker.streams.state_store import LocalStore, StateStore, TimeIndex
 from zbroker.streams.values import key_bytes
 
@@ -55,6 +56,9 @@ class Context(Protocol):
 
     def report_late(self, events: Events, topic: str | None, why: str | None = None) -> None:
         """Counts late events, and writes them to a topic if one is set."""
+
+    def join_tally(self, prefix: bytes) -> JoinTally:
+        """Returns the tally of a join. The task commits changes to it with the state."""
 
     def admit(self, origin: Origin, value: Any) -> bool:
         """Whether to process an event that comes from the state. False: it has failed before, and is set aside."""

@@ -26,7 +26,7 @@ import msgspec
 
 from zbroker.streams.codec import new_packer, unpack
 from zbroker.streams.events import Events, Origin, apply
-from zbroker.streams.operators.base import KeyedOperator, require_keys
+from zbroker.streams.operators.base import Context, KeyedOperator, require_keys
 from zbroker.streams.operators.corrections import append_withdrawal
 from zbroker.streams.state_store import time_at, time_bytes
 
@@ -71,6 +71,10 @@ class StreamJoin(KeyedOperator):
         self._removed: set[bytes] = set()
         """The store's keys of the records that were withdrawn in this transaction."""
 
+    def open(self, context: Context, prefix: bytes, emit: Callable[[Events], None]) -> None:
+        super().open(context, prefix, emit)
+        self._tally = context.join_tally(prefix)
+
     @property
     def delay(self) -> int:
         held = max(self._window.before, self._window.after) + self.grace
@@ -91,6 +95,12 @@ class StreamJoin(KeyedOperator):
                 late[index] = None
                 continue
             matches = self._find(self._group(1 - side, key), time - back, time + ahead)
+            if matches:
+                self._tally.has_matched = True
+            elif side == LEFT:
+                self._tally.on_left(key, final_at=time + after + grace + 1)
+            else:
+                self._tally.on_right(key, self.watermark)
             own = self._keep(self._group(side, key), time, serials[index], packed[index])
             if self.lateness and origin.result:
                 self.store.insert(self.prefix + b"c" + own, origin.result)
@@ -248,8 +258,15 @@ class TableJoin(KeyedOperator):
         self._decode = decode
         self._keeps_left = keeps_left
 
+    def open(self, context: Context, prefix: bytes, emit: Callable[[Events], None]) -> None:
+        super().open(context, prefix, emit)
+        self._tally = context.join_tally(prefix)
+        self._tally.needs_right = not self._keeps_left
+
     def process(self, events: Events, side: int) -> None:
         keys, values = self._load(events), self.store.values
+        if not self._tally.has_matched:
+            self._count(events, keys, side)
         if side == RIGHT:
             values.update(zip(keys, (origin.value for origin in events.origins), strict=True))
             return
@@ -257,6 +274,22 @@ class TableJoin(KeyedOperator):
         events = events.take(kept)
         rows = apply(self._show, (values[keys[index]] for index in kept), events.origins)
         self.emit(events.with_values(list(map(Pair, events.values, rows))))
+
+    def _count(self, events: Events, keys: list[bytes], side: int) -> None:
+        """Adds events to the tally. `keys` are their loaded keys of the store."""
+        tally = self._tally
+        if side == RIGHT:
+            for key, origin in zip(events.keys, events.origins, strict=True):
+                if origin.value is not None:
+                    tally.on_right(key, self.watermark)
+        elif any(self.store.values[key] is not None for key in keys):
+            tally.has_matched = True
+        else:
+            if tally.right_key is None:  # an earlier version may have read the table
+                start = self.prefix + b"k"
+                for stored in self.store.local.scan(start, self.prefix + b"l", 1):
+                    tally.on_right(stored[len(start) :], self.watermark)
+            tally.on_left(events.keys[0], len(events))
 
     def withdraw(self, events: Events, _side: int) -> None:
         self.emit(events)

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import inspect
 import sys
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
 from operator import lt
 from types import CodeType
@@ -25,11 +25,11 @@ from zbroker.streams.events import Origin
 from zbroker.streams.lineage import lateness_of
 from zbroker.streams.task.commit_log import read_progress
 from zbroker.streams.task.grace import added_grace
-from zbroker.streams.task.partition import CATCH_UP_WAIT_MS, RemotePartition, partitions_of
-from zbroker.streams.task.progress import unmarked
+from zbroker.streams.task.partition import CATCH_UP_WAIT_MS, RemotePartition, describe, partitions_of
+from zbroker.streams.task.progress import Offsets, Position, unmarked
 from zbroker.streams.task.scheduler import Scheduler
 from zbroker.streams.task.watermarks import Marker
-from zbroker.streams.topology import SINK, Pipeline, Stage, StageInput, has_updates
+from zbroker.streams.topology import SINK, Pipeline, Stage, StageInput, commit_log_topic, has_updates, is_app_topic
 
 _COMPILER = f"{sys.implementation.name} {sys.hexversion:x} -O{sys.flags.optimize}"
 _decode_row = msgspec.msgpack.Decoder(Origin | Marker).decode
@@ -142,16 +142,45 @@ def check_state(pipeline: Pipeline, fingerprints: Mapping[str, str], former: Map
             )
 
 
-def changed_stages(pipeline: Pipeline, former: Mapping[str, Outline]) -> set[str]:
+async def is_unused(app: str, pipeline: str, stages: Iterable[str], starts: Offsets, scheduler: Scheduler) -> bool:
+    """Returns whether no record has passed a pipeline, so that it can begin again without a loss or a duplicate.
+
+    Tables do not count. Nor do records that have only been sent on to the last stage, if their topic still has them.
+    """
+    last = commit_log_topic(app, pipeline)
+    for log in await partitions_of(scheduler, [commit_log_topic(app, stage) for stage in stages]):
+        progress = await read_progress(log)
+        counts = progress.counts
+        if counts.late or counts.failed:
+            return False
+        if counts.processed == progress.from_tables:
+            continue
+        if log.topic.name == last or counts.state_keys:
+            return False
+        for position in progress.positions.values():
+            if not is_app_topic(position.topic) and not await _can_be_read_again(scheduler, position, starts):
+                return False
+    return True
+
+
+async def _can_be_read_again(scheduler: Scheduler, position: Position, starts: Offsets) -> bool:
+    topic = (await describe(scheduler, [position.topic])).get(position.topic)
+    if topic is None or topic.topic_id != position.topic_id:
+        return False
+    first = (await RemotePartition(scheduler, topic, position.partition).offsets()).log_start_offset
+    return first <= starts.get(topic.topic_id, {}).get(position.partition, 0)
+
+
+def _changed_stages(pipeline: Pipeline, former: Mapping[str, Outline]) -> set[str]:
     """Returns the names of the stages that are known to have changed."""
     return {name for name, outline in outlines(pipeline).items() if outline.differs_from(former.get(name, outline))}
 
 
 async def check_borders(pipeline: Pipeline, former: Mapping[str, Outline], scheduler: Scheduler) -> None:
     """Raises `InvalidApp` if records are between two stages, and steps on both sides of them have changed."""
-    changed = changed_stages(pipeline, former)
+    changed = _changed_stages(pipeline, former)
     for sender, receiver in _borders_within(pipeline.stages[-1], changed, is_changed_behind=False):
-        if await _has_records_between(scheduler, sender, receiver):
+        if await has_records_between(scheduler, sender, receiver):
             show = command_line("app show", pipeline.app)
             raise InvalidApp(
                 f"records may be on their way from stage {sender.name} to stage {receiver.name}, and the program has "
@@ -178,8 +207,8 @@ def _senders(stage: Stage) -> list[Stage]:
     return [planned.sender for planned in stage.inputs if planned.sender is not None]
 
 
-async def _has_records_between(scheduler: Scheduler, sender: Stage, receiver: Stage) -> bool:
-    """Whether the sender may have results to deliver, or the receiver has records to process."""
+async def has_records_between(scheduler: Scheduler, sender: Stage, receiver: Stage) -> bool:
+    """Returns whether the sender may have results to deliver, or the receiver has records to process."""
     for log in await partitions_of(scheduler, [sender.commit_log]):
         outputs = (await read_progress(log)).outputs.values()
         if any(output.queue for output in outputs if output.topic == sender.output):

@@ -51,6 +51,7 @@ class Input:
         fetched: the offset behind the buffered records. `end`: the high watermark; -1 until it is known.
         limit: records from this offset on may not be taken yet.
         required: a table is read up to this offset before any stream.
+        backfill_end: the records before this offset belong to a backfill.
         has_gaps: whether the records of the last `peek` include `NO_VALUE`.
         known_time: an event time that the task had seen before the records behind `position` were written.
         active_at: when records last moved the partition's clock.
@@ -74,6 +75,7 @@ class Input:
         self.end = -1
         self.limit: float = inf
         self.required = 0
+        self.backfill_end = 0
         self.has_gaps = False
         self.known_time = NO_TIME
         self._serials = dict(position.serials)

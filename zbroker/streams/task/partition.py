@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from typing import Any
 
 from zbroker.errors import Forbidden, InvalidApp, InvalidBatch, InvalidRequest
@@ -107,6 +107,14 @@ async def partitions_of(scheduler: Scheduler, names: list[str]) -> list[RemotePa
     """All partitions of those topics that exist."""
     topics = (await describe(scheduler, names)).values()
     return [RemotePartition(scheduler, topic, part.partition) for topic in topics for part in topic.partitions]
+
+
+async def end_offsets(scheduler: Scheduler, names: Collection[str]) -> dict[str, dict[int, int]]:
+    """Returns where the partitions of some topics end, by topic id and partition."""
+    ends: dict[str, dict[int, int]] = {}
+    for partition in await partitions_of(scheduler, sorted(names)):
+        ends.setdefault(partition.topic.topic_id, {})[partition.number] = (await partition.offsets()).offset
+    return ends
 
 
 def max_batch(topic: messages.Topic) -> int:

@@ -22,18 +22,20 @@ from zbroker.errors import AppFailed, MessageTooLarge, SerializationError
 from zbroker.streams.codec import Partial
 from zbroker.streams.events import END_OF_TIME, NO_TIME, Events, EventsFailed, Origin
 from zbroker.streams.operators.base import Halt, Job
+from zbroker.streams.operators.join_tally import JoinTally
 from zbroker.streams.state_store import Changes, StateStore
 from zbroker.streams.task.causes import describe_error, describe_failure
 from zbroker.streams.task.clock_names import input_name, sender_name
 from zbroker.streams.task.failed_records import InputEvent
 from zbroker.streams.task.input import NO_VALUE, Input
+from zbroker.streams.task.lateness import LateRecords
 from zbroker.streams.task.operator_tree import OperatorTree
 from zbroker.streams.task.outbox import Outputs
 from zbroker.streams.task.placement import Placement
 from zbroker.streams.task.progress import NO_GOAL, Outcomes, PartitionEnd, Progress, Rest, Skip, TaskSettings, failure
 from zbroker.streams.task.scheduler import Host
 from zbroker.streams.task.sink import Sink
-from zbroker.streams.task.watermarks import Marker, Watermarks
+from zbroker.streams.task.watermarks import Marker, Watermarks, spare_backfill
 from zbroker.streams.topology import SINK, Stage, StageInput
 
 TRANSACTION_SECONDS = 0.2
@@ -75,7 +77,7 @@ class Processor:
 
     Attributes:
         error: why the task must stop once the last transaction is committed.
-        last_late: describes the last late record.
+        late: describes the late records.
         has_dropped_late: whether a late record has gone to no topic since `LagReporter` last looked.
         clock_moved: whether silence has moved a clock since the last transaction.
         idle_at: for each clock, a moment at which its input is known to have been idle.
@@ -116,6 +118,8 @@ class Processor:
         self._streams = [source for source in inputs if not source.planned.is_table]
         streams = [planned for planned in stage.inputs if not planned.is_table]
         self.mixes_partitions = len(progress.clocks) > 1 and (len(streams) > 1 or streams[0].sender is not None)
+        self._note_backfill()
+        self.mixes_partitions |= bool(self.watermarks.backfilling)  # files in any order are like partitions
         self.tree = OperatorTree(stage, task, self, sink.write, progress, placement)
         self._is_async = any(planned.step.is_async for planned in stage.steps)
         least = settings.concurrency if self._is_async else 1
@@ -131,9 +135,11 @@ class Processor:
         self._outcomes = outcomes
         self._from_sources = 0
         """The records that this attempt has taken from the application's topics."""
+        self._from_tables = 0
+        self._has_set_aside = False
         self._attempts = 0
         self._ends_here = False
-        self.last_late = ""
+        self.late = LateRecords(stage.pipeline.app)
         self.has_dropped_late = False
         self._last_origin: Origin | None = None
         self._idle_marker_at: dict[str, float] = {}
@@ -161,12 +167,14 @@ class Processor:
                 self.announced_at,
             )
             rest = progress.rest
+            joins = {prefix: copy.copy(tally) for prefix, tally in progress.joins.items()}
             try:
                 if transaction := self._attempt(reads=not was_behind):
                     return transaction
             except EventsFailed as failed:
                 self._learn(failed.errors)
             progress.clocks.update(clocks)
+            progress.joins = joins
             progress.counts, progress.watermark, self.sent_watermark, self._sent_at, self.announced_at = saved
             progress.rest, self._in_slice = rest, Events()
             self._given = None
@@ -194,7 +202,7 @@ class Processor:
 
     def _attempt(self, *, reads: bool) -> Transaction | None:
         self._ends_here = False
-        self._from_sources = 0
+        self._from_sources = self._from_tables = 0
         taken = self._read() if reads else 0
         record = self._last_origin
         closed, finished = self._advance(0 if taken == self._limit == 1 else min(self._limit, self._due.size))
@@ -229,11 +237,16 @@ class Processor:
         keys, size = self.store.growth(changes)
         counts.state_keys, counts.state_bytes = counts.state_keys + keys, counts.state_bytes + size
         counts.processed += taken
+        progress.from_tables += self._from_tables
+        progress.is_behind = self.tree.is_behind
         progress.operator_watermarks, progress.finished = self.tree.watermarks(), finished
         self._count_outcomes()
         if self._set_aside:
             progress.skipped = [name for name in progress.skipped if name not in map(str, self._set_aside)]
             progress.error = describe_failure(*self._set_aside.popitem())
+            self._has_set_aside = True
+        elif self.retry is not None and self.retry.has_moved and not self._has_set_aside:
+            progress.error = ""  # this program takes the records that an earlier one has set aside
         self._errors, self._set_aside, self._attempts = {}, {}, 0
         self.clock_moved = False
         if self.retry is not None:
@@ -279,6 +292,8 @@ class Processor:
             taken += count
             if source.planned.source is not None:
                 self._from_sources += count
+            if source.planned.is_table:
+                self._from_tables += count
             before, now = now, clock()
             self._slice.measured(count, now - before)
             is_full = taken >= self._limit or self._sink.size > self._commit_bytes // 2
@@ -338,6 +353,7 @@ class Processor:
         has_clock = self._timed and source.name in self._progress.clocks
         if events.values and has_clock and self.watermarks.on_events(source.name, events):
             source.active_at = self._host.clock()
+            spare_backfill(events, source.backfill_end)
         return events
 
     def _pass_failed(self, source: Input, origin: Origin, *, decoded: bool) -> int:
@@ -374,6 +390,7 @@ class Processor:
                     self.idle_at[name], self._idle_marker_at[name] = self._idle_marker_at.get(name, -inf), now
                 else:
                     self.idle_at[name] = self._idle_marker_at[name] = -inf
+        self._note_backfill()
         ended = self._ended()
         flush = self._settings.until_end and len(ended) == len(progress.clocks)
         progress.watermark = max(progress.watermark, self.watermarks.least(ended))
@@ -383,6 +400,11 @@ class Processor:
         if self._stage.repartitions:
             self._write_marker(finished, now)
         return closed, finished
+
+    def _note_backfill(self) -> None:
+        """Finds the partitions with records left for a backfill. One that has lost its end falls idle before that."""
+        unread = {stream.name for stream in self._streams if stream.offset < stream.backfill_end}
+        self.watermarks.backfilling = unread - self.idle_at.keys()
 
     def _ended(self) -> set[str]:
         """With `until_end`: the clocks whose inputs have reached the goal."""
@@ -460,10 +482,7 @@ class Processor:
         if not events.values:
             return
         self._progress.counts.late += len(events)
-        why = why or _why_late(
-            events.times[-1], max([events.times[-1], *(events.watermarks or [])[-1:]]), self._progress.watermark
-        )
-        self.last_late = f"{events.origins[-1]}, key {events.keys[-1]!r}, whose time {events.times[-1]} {why}"
+        self.late.add(events, self._progress.watermark, why)
         if topic := topic or self._stage.pipeline.late:
             # Partial aggregates are from a program without such a topic. They no longer have their records.
             records = [index for index, value in enumerate(events.values) if type(value) is not Partial]
@@ -471,6 +490,10 @@ class Processor:
             self.has_dropped_late |= len(records) < len(events)
         else:
             self.has_dropped_late = True
+
+    def join_tally(self, prefix: bytes) -> JoinTally:
+        # Versions before 0.8.0 kept no tally, and a task that has written results may have had matches.
+        return self._progress.joins.setdefault(prefix, JoinTally(has_matched=self._progress.counts.written > 0))
 
     def clock(self) -> float:
         return self._host.clock()
@@ -542,24 +565,6 @@ def _for_one_step(planned: StageInput, events: Events) -> tuple[Events, int]:
     are_partial = type(events.values[0]) is Partial
     others = (index for index, value in enumerate(events.values) if (type(value) is Partial) != are_partial)
     return events.slice(0, next(others, len(events))), planned.window if are_partial else planned.target
-
-
-def _why_late(time: int, highest: int, watermark: int) -> str:
-    """The cause of a late record. `highest` is the time that its partition had reached with it."""
-    if highest == END_OF_TIME:
-        return "is too far in the future; check the clock of its producer"
-    behind = f"is {(max(highest, watermark) - time) / 1000:.3f} s behind event time"
-    if watermark - highest > highest - time:
-        return (
-            f"{behind}, which went on while its partition was silent for longer than idle=; raise idle= above the "
-            "pause between uploads, or have windows corrected with allowed_lateness="
-        )
-    if highest > time:
-        return (
-            f"{behind}, as newer records came before it in its partition; check the clocks of all producers, and "
-            "raise grace=, or have windows corrected with allowed_lateness="
-        )
-    return "belongs to a window that a run with until_end has closed"
 
 
 def _order(source: Input, events: Events) -> Callable[[int], int]:

@@ -11,6 +11,7 @@ import msgspec
 
 from zbroker.errors import AppFailed
 from zbroker.streams.events import NO_TIME
+from zbroker.streams.operators.join_tally import JoinTally
 from zbroker.streams.task.rejected_keys import RejectedKeys
 from zbroker.version import written_by
 
@@ -231,7 +232,7 @@ class Progress(msgspec.Struct):
         skipped: the names of events that `zbroker app skip` has given up, until they occur again.
         finished: whether the task has reached its goal, and has closed all windows.
         waiting: what holds the task up, for people.
-        error: the latest error, and `stopped` whether it has stopped the task.
+        error: the latest error until it is corrected, and `stopped` whether it has stopped the task.
         first_format: the format with which the task began. It decides how keys are encoded.
         strays: by the operator's prefix, some keys that have reached it although their hash names another task.
         late_topics, error_topics: where the program writes late and failed records, for people.
@@ -239,6 +240,9 @@ class Progress(msgspec.Struct):
         life: a random name that the task keeps until it is reset. Empty while only versions without it have run.
         unmarked_failed: how many records those versions have set aside.
         retried: by partition of a topic for errors, the offset behind the last record that was retried (`retries`).
+        is_behind: whether windows or timers are due that did not fit into the commit.
+        from_tables: how many of the processed records were those of tables.
+        joins: by the operator's prefix.
     """
 
     fingerprint: str = ""
@@ -267,6 +271,9 @@ class Progress(msgspec.Struct):
     life: str = ""
     unmarked_failed: int = 0
     retried: dict[str, int] = {}
+    is_behind: bool = False
+    from_tables: int = 0
+    joins: dict[bytes, JoinTally] = {}
 
 
 class Place(msgspec.Struct, array_like=True, frozen=True, gc=False):

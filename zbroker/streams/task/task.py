@@ -116,8 +116,14 @@ class Task:
         halt: Halt,
         processed: ProcessedInputs,
         outcomes: Outcomes,
+        backfill: Offsets,
     ) -> None:
-        """`starts` says by topic id where a new task begins; other partitions begin at their first record."""
+        """Starts to take the task over.
+
+        Args:
+            starts: where a new task begins; other partitions begin at their first record.
+            backfill: where the pipeline's backfill ends; empty if it has none.
+        """
         self.stage, self.number = stage, number
         self.name = f"{stage.name}/{number}"
         self.state: TaskState = "restoring"
@@ -142,6 +148,7 @@ class Task:
         self._halt = halt
         self._processed = processed
         self._outcomes = outcomes
+        self._backfill = backfill
         self._table_writers = [TableWriter(self.scheduler, writer) for writer in table_writers(app, stage)]
         self._awaited_writer = "", inf
         self._fills_table = any(stage.pipeline in table_writers(app, other) for one in app for other in one.stages)
@@ -304,6 +311,7 @@ class Task:
         entries = (*progress.skipped, *progress.outputs, *progress.positions, *progress.clocks, *self.stage.outputs)
         reserved = PROGRESS_BYTES + len(progress.fingerprint) + sum(ENTRY_BYTES + 2 * len(name) for name in entries)
         reserved += sum(planned.step.is_keyed for planned in self.stage.steps) * ENTRY_BYTES
+        reserved += sum(planned.step.is_join for planned in self.stage.steps) * ENTRY_BYTES
         self._pending = PendingStore(self._log.local)
         commit_bytes = max_batch(self._log.partition.topic) - reserved
         joinable = max_batch(outputs[str(self.stage.output)]) // 2 if self.stage.repartitions else commit_bytes
@@ -315,6 +323,8 @@ class Task:
             sink=Sink(self.stage, self.number, outputs, progress), placement=self._placement, halt=self._halt,
             outcomes=self._outcomes,
         )  # fmt: skip
+        if progress.stopped or not progress.counts.failed:
+            progress.error = ""  # it comes again unless it is corrected
         progress.stopped, progress.skip, progress.waiting = False, None, ""
         pipeline = self.stage.pipeline
         late = (planned.step.late or pipeline.late for planned in self.stage.steps if planned.step.timed)
@@ -342,7 +352,9 @@ class Task:
                 partition = RemotePartition(self.scheduler, topic, number)
                 name = input_name(partition.name, index)
                 position = await self._find_position(name, partition, skip, {} if planned.from_start else self._starts)
-                self.inputs.append(Input(name, planned, partition, position, self.stage.pipeline.decoders()))
+                source = Input(name, planned, partition, position, self.stage.pipeline.decoders())
+                source.backfill_end = self._backfill.get(topic.topic_id, {}).get(number, 0)
+                self.inputs.append(source)
                 if planned.sender is not None:
                     senders = range(len(topics[planned.sender.commit_log].partitions))
                     clocks += [sender_name(name, sender) for sender in senders]
@@ -525,6 +537,8 @@ class Task:
             return next(f"{name} to take results" for name, output in self.progress.outputs.items() if output.queue)
         if self._host.clock() > self._awaited_writer[1] + STALLED_AFTER:
             return f"pipeline {self._awaited_writer[0]} to fill the table"
+        if backfilling := self.processor.watermarks.backfilling:
+            return f"the end of the backfill in {parse_clock_name(min(backfilling))[0]}"
         if not (slowest := self.processor.watermarks.slowest()):
             return ""
         partition, index, sender = parse_clock_name(slowest)
@@ -669,9 +683,8 @@ class Task:
             await self.scheduler.until(has_more)
             counts = self.progress.counts
             if counts.late > late:
-                self._host.warn(
-                    f"task {self.name}: late records: {counts.late - late}; the last one is {self.processor.last_late}"
-                )
+                description = self.processor.late.take_description()
+                self._host.warn(f"task {self.name}: late records: {counts.late - late}; {description}")
             if counts.failed > failed:
                 self._host.warn(
                     f"task {self.name}: records set aside in {self.stage.pipeline.on_error}: {counts.failed - failed}; "

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
 from collections.abc import Collection, Mapping
 from functools import partial
 from math import inf
@@ -10,12 +9,13 @@ from math import inf
 from zbroker.errors import AppFailed
 from zbroker.streams.operators.base import Halt
 from zbroker.streams.task.commit_log import read_progress
-from zbroker.streams.task.partition import RemotePartition, partitions_of
+from zbroker.streams.task.partition import RemotePartition, end_offsets, partitions_of
 from zbroker.streams.task.processed_inputs import ProcessedInputs
-from zbroker.streams.task.progress import Goal, Offsets, Outcomes, TaskSettings
+from zbroker.streams.task.progress import Goal, Offsets, Outcomes, Progress, TaskSettings
 from zbroker.streams.task.scheduler import Host, Scheduler
 from zbroker.streams.task.task import WARN_INTERVAL, Task, goal_of
-from zbroker.streams.topology import Pipeline
+from zbroker.streams.task.unmatched_joins import JoinWatch
+from zbroker.streams.topology import Pipeline, Stage
 
 REOPEN_PAUSE = 0.5
 """Seconds before a task that was fenced is opened again. Meanwhile the group says whether it is still assigned."""
@@ -32,6 +32,7 @@ class TaskManager:
         error: the first failure of a task. All other tasks stop then.
         halt: for other threads, which set it before they have `stop` called.
         outcomes: by the pipeline's name.
+        backfills: where the backfills end, by the pipeline's name. Set it before tasks are assigned.
     """
 
     def __init__(
@@ -42,6 +43,7 @@ class TaskManager:
         self.error: AppFailed | None = None
         self.stopping = False
         self.halt = Halt()
+        self.backfills: Mapping[str, Offsets] = {}
         self.outcomes = {pipeline.name: Outcomes() for pipeline in pipelines}
         self._pipelines, self._host, self._settings, self._starts = pipelines, host, settings, starts
         self._stages = {stage.commit_log: stage for pipeline in pipelines for stage in pipeline.stages}
@@ -51,6 +53,14 @@ class TaskManager:
         self._processed = ProcessedInputs()
         self._scheduler = Scheduler(host)
         self._scheduler.spawn(self._report_outages())
+        self._join_watches = [
+            JoinWatch(self._scheduler, stage, planned, partial(self._progress_of, stage))
+            for stage in self._stages.values()
+            for planned in stage.steps
+            if planned.step.is_join
+        ]
+        for watch in self._join_watches:
+            self._scheduler.spawn(watch.run(settings.commit_interval))
         for reader in pipelines:
             for writer in pipelines:
                 streams = {source.topic for source in reader.sources if not source.is_table}
@@ -99,7 +109,7 @@ class TaskManager:
             starts = self._starts.get(stage.pipeline.name, {})
             self.tasks[task_id] = Task(
                 stage, task_id[1], self._host, self._settings, starts, self._pipelines, self.halt, self._processed,
-                self.outcomes[stage.pipeline.name],
+                self.outcomes[stage.pipeline.name], self.backfills.get(stage.pipeline.name, {}),
             )  # fmt: skip
         if self._scheduler.wake_at <= now:
             self._scheduler.step()
@@ -119,6 +129,11 @@ class TaskManager:
                 self.stop()
             elif task_id in self._assigned:
                 self._open_at[task_id] = self._host.clock() + REOPEN_PAUSE
+
+    def _progress_of(self, stage: Stage) -> dict[int, Progress]:
+        """Returns the progress of a stage's tasks that run here, by their numbers."""
+        running = (task for task in self.tasks.values() if task.stage is stage and task.state == "running")
+        return {task.number: task.progress for task in running}
 
     async def _report_outages(self) -> None:
         """Logs one line a minute for all requests that are being repeated, and one when that is over."""
@@ -147,12 +162,12 @@ class TaskManager:
             free = [task_id for task_id in left if not any(_feeds(other, task_id) for other in left)] or left
             await self._scheduler.gather(partial(self._run_to_end, pipeline) for pipeline in free)
             left = [task_id for task_id in left if task_id not in free]
+        for watch in self._join_watches:
+            await watch.warn_if_unmatched()
         self.stop()
 
     async def _run_to_end(self, pipeline: Pipeline) -> None:
-        ends: dict[str, dict[int, int]] = defaultdict(dict)
-        for partition in await partitions_of(self._scheduler, sorted({source.topic for source in pipeline.sources})):
-            ends[partition.topic.topic_id][partition.number] = (await partition.offsets()).offset
+        ends = await end_offsets(self._scheduler, {source.topic for source in pipeline.sources})
         self._ends[pipeline.name] = ends
         for task in self.tasks.values():
             task.scheduler.wake()

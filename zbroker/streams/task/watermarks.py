@@ -13,6 +13,7 @@ a sender's marker                                moves up to the sender's waterm
 a sender's marker that says idle                 also moves up to the newest time known at its previous such marker
 a sender rests, and its input is still silent    goes on at the wall clock's pace, as far as the sender has promised
                                                  and up to the newest time that the task knew before it asked
+a backfill has records left in the partition     holds the watermark back, whatever its time is
 no leader, no marker                             stands still
 ================================================ ==================================================================
 
@@ -40,11 +41,19 @@ class Marker(msgspec.Struct, frozen=True, array_like=True, tag=1):
     ended: Goal = NO_GOAL
 
 
+def spare_backfill(events: Events, end: int) -> None:
+    """Keeps newer records in a partition from making those before an offset late. Those from the future stay late."""
+    if events.watermarks and events.origins[0].offset < end:
+        rows = zip(events.watermarks, events.origins, strict=True)
+        events.watermarks = [NO_TIME if origin.offset < end and mark != END_OF_TIME else mark for mark, origin in rows]
+
+
 class Watermarks:
-    """The clocks of one task, by name."""
+    """The clocks of one task, by name. `backfilling` has those whose next records may have any time."""
 
     def __init__(self, clocks: dict[str, InputClock], settings: TaskSettings) -> None:
         self.clocks = clocks
+        self.backfilling: Collection[str] = ()
         self._settings = settings
 
     def on_events(self, name: str, events: Events) -> bool:
@@ -106,6 +115,8 @@ class Watermarks:
         return clock.highest + clock.gained
 
     def _time(self, name: str) -> int:
+        if name in self.backfilling:
+            return NO_TIME
         return max(self._own_time(self.clocks[name]), self.clocks[name].floor)
 
     def newest(self) -> int:

@@ -14,7 +14,7 @@ The registration tells a first start from a deleted topic. Making such a topic a
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any
 
@@ -25,11 +25,12 @@ from zbroker.client.records import APP_NOTE, GroupDescription
 from zbroker.errors import Forbidden, InvalidApp, InvalidRecord, TopicExists, UnknownGroup, UnknownTopic
 from zbroker.protocol import messages
 from zbroker.protocol.batch import DECODE_ERRORS, NO_PRODUCER, PayloadRecord, set_producer
+from zbroker.streams.task.backfill import Ends, plan_backfill, present_ends
 from zbroker.streams.task.commit_log import encode_records
-from zbroker.streams.task.edits import Outline, changed_stages, check_borders, check_state, outlines
+from zbroker.streams.task.edits import Outline, check_borders, check_state, is_unused, outlines
 from zbroker.streams.task.partition import RemotePartition, describe
-from zbroker.streams.task.progress import FORMAT, Offsets, StateFormat, marked
-from zbroker.streams.task.scheduler import Scheduler
+from zbroker.streams.task.progress import FORMAT, StateFormat, marked
+from zbroker.streams.task.scheduler import TOPIC_GONE, Scheduler
 from zbroker.streams.topology import Pipeline, internal_topic
 from zbroker.streams.worker.host import ClusterHost
 from zbroker.topics import MIB
@@ -50,6 +51,8 @@ class PipelineEntry(msgspec.Struct):
         stages: fingerprints by name. `topics`: the id and the number of partitions of each internal topic.
         starts: where the inputs begin, by topic id and partition.
         format, software, outlines: these are as of the latest start. Version 0.1.0 wrote none of them.
+        backfill: where the inputs have ended at the start of the last backfill.
+        is_discarded: whether the pipeline was unused, and its topics are being deleted.
     """
 
     owner: str
@@ -59,6 +62,8 @@ class PipelineEntry(msgspec.Struct):
     format: int = 1
     software: str = ""
     outlines: dict[str, Outline] = {}
+    backfill: Ends = {}
+    is_discarded: bool = False
 
 
 def started(entry: PipelineEntry, pipeline: Pipeline) -> PipelineEntry:
@@ -140,29 +145,65 @@ def read_registry(host: ClusterHost, app: str) -> dict[str, PipelineEntry]:
         ) from None
 
 
-def register(host: ClusterHost, pipelines: list[Pipeline], *, start: Any, tasks: int | None) -> dict[str, Offsets]:
-    """Calls `check_program`, and makes the topics of new pipelines. Workers may race here.
+def register(
+    host: ClusterHost, pipelines: list[Pipeline], *, start: Any, tasks: int | None, backfill: bool = False
+) -> dict[str, PipelineEntry]:
+    """Calls `check_program`, makes the topics of new pipelines, and begins a `backfill`. Workers may race here.
 
     Returns:
-        Where the inputs of each pipeline begin.
+        The registration of each pipeline.
     """
-    registry = internal_topic(pipelines[0].app, REGISTRY)
-    while (known := check_program(host, pipelines)) is None:
+    app = pipelines[0].app
+    registry = internal_topic(app, REGISTRY)
+    while (known := check_program(host, pipelines, start)) is None:
         with contextlib.suppress(TopicExists):
             host.client.create_topic(registry, 1, None, **COMPACTED)
+    backfills = plan_backfills(host, pipelines, known) if backfill else {}
+    for name, entry in known.items():
+        if entry.is_discarded:
+            _discard(host, app, name, entry)
+            if all(pipeline.name != name for pipeline in pipelines):
+                write_record(host, registry, 0, name.encode(), None)
+    entries = {}
     for pipeline in pipelines:
         stored = known.get(pipeline.name)
-        known[pipeline.name] = entry = started(stored or _create(host, pipeline, start, tasks), pipeline)
+        if stored is None or stored.is_discarded:
+            entry = started(_create(host, pipeline, start, tasks, stored), pipeline)
+        else:
+            entry = started(stored, pipeline)
+        entry.backfill = backfills.get(pipeline.name, entry.backfill)
         if entry != stored:
             write_record(host, registry, 0, pipeline.name.encode(), msgspec.json.encode(entry))
-    return {name: registration.starts for name, registration in known.items()}
+        entries[pipeline.name] = entry
+    return entries
 
 
-def check_program(host: ClusterHost, pipelines: list[Pipeline]) -> dict[str, PipelineEntry] | None:
+def plan_backfills(
+    host: ClusterHost, pipelines: list[Pipeline], known: Mapping[str, PipelineEntry], *, is_trial: bool = False
+) -> dict[str, Ends]:
+    """Returns where the backfill of each pipeline ends. Raises `InvalidApp` if one of them cannot be backfilled."""
+    workers = [] if is_trial else _workers(host, pipelines[0].app)
+    backfills = {}
+    for pipeline in pipelines:
+        entry = known.get(pipeline.name)
+        if entry is None or entry.is_discarded:
+            backfills[pipeline.name] = host.call(partial(present_ends, pipeline))
+        else:
+            backfills[pipeline.name] = host.call(partial(plan_backfill, pipeline, entry.backfill, workers))
+    return backfills
+
+
+def check_program(
+    host: ClusterHost, pipelines: list[Pipeline], start: Any = None, *, is_trial: bool = False
+) -> dict[str, PipelineEntry] | None:
     """Checks that the program fits the cluster. Changes nothing, so workers may be running.
 
+    Args:
+        start: the app's `start`, if it is known.
+        is_trial: whether the workers that are running will be stopped before the program starts.
+
     Returns:
-        The registered pipelines, or None if the app has never run.
+        The registered pipelines, or None if the app has never run. Those that are to be discarded are marked so.
 
     Raises:
         UnknownTopic: an input or output is missing.
@@ -180,16 +221,49 @@ def check_program(host: ClusterHost, pipelines: list[Pipeline]) -> dict[str, Pip
         )
     if internal_topic(app, REGISTRY) not in topics and _is_first_start(host, app):
         return None
-    known, topics = read_registry(host, app), _topics(host)
-    for pipeline in pipelines:
-        if pipeline.name in known:
-            _check(host, pipeline, known[pipeline.name], topics)
-    for name in sorted(known.keys() - {pipeline.name for pipeline in pipelines}):
-        host.warn(
-            f"app {app} has the state of a pipeline {name}, which this program lacks; it is kept until you run "
-            f"`{command_line('app reset', app, pipeline=name)}`"
-        )
-    return known
+    known = read_registry(host, app)
+    while True:
+        try:
+            return _check_entries(host, pipelines, known, start, is_trial=is_trial)
+        except (InvalidApp, *TOPIC_GONE):
+            # Another worker of this program may have passed the check meanwhile, and have begun its work.
+            checked, known = known, read_registry(host, app)
+            if known == checked:
+                raise
+
+
+def _check_entries(
+    host: ClusterHost, pipelines: list[Pipeline], known: Mapping[str, PipelineEntry], start: Any, *, is_trial: bool
+) -> dict[str, PipelineEntry]:
+    """Returns the registrations, and marks those of unused pipelines that the program has changed or removed."""
+    app = pipelines[0].app
+    workers = _workers(host, app)
+    may_discard = is_trial or not workers
+    by_name = {pipeline.name: pipeline for pipeline in pipelines}
+    checked = dict(known)
+    for name, entry in sorted(known.items()):
+        if entry.is_discarded:
+            continue
+        is_untouched = partial(host.call, partial(is_unused, app, name, entry.stages, entry.starts))
+        if name not in by_name:
+            # A pipeline that did not begin at the earliest records has a position to lose.
+            discards = may_discard and not entry.starts and not _lost_topic(host, entry) and is_untouched()
+            if not discards:
+                host.warn(
+                    f"app {app} has the state of a pipeline {name}, which this program lacks; it is kept until you "
+                    f"run `{command_line('app reset', app, pipeline=name)}`"
+                )
+        elif _fits(host, by_name[name], entry, workers, is_untouched):
+            discards = may_discard and start == "earliest" and bool(entry.starts) and is_untouched()
+        elif may_discard:
+            discards = True
+        else:
+            raise InvalidApp(
+                f"app {app} is running ({', '.join(workers)}) with another pipeline {name}; stop it first, or wait "
+                "until the session of a killed worker has ended"
+            )
+        checked[name] = msgspec.structs.replace(entry, is_discarded=discards)
+    return checked
 
 
 def _check_rights(host: ClusterHost, pipelines: list[Pipeline]) -> None:
@@ -235,37 +309,69 @@ def _is_only_restored(group: GroupDescription) -> bool:
     return group.epoch == 0 and bool(group.offsets) and all(one.note == APP_NOTE for one in group.offsets)
 
 
-def _check(host: ClusterHost, pipeline: Pipeline, known: PipelineEntry, topics: Mapping[str, messages.Topic]) -> None:
-    owners = []
+def _workers(host: ClusterHost, app: str) -> list[str]:
     with contextlib.suppress(UnknownGroup):
-        owners = [member.client for member in host.client.describe_group(pipeline.app).members]
-    check_state(pipeline, known.stages, known.outlines, ", ".join(owners) or known.owner)
-    for name, made in known.topics.items():
-        if name not in topics or (topics[name].topic_id, len(topics[name].partitions)) != made:
-            reset = command_line("app reset", pipeline.app, pipeline=pipeline.name)
-            raise InvalidApp(
-                f"the internal topic {name} was deleted, altered or restored from a backup, so the app cannot know "
-                f"which results it has written; run `{reset}` to begin again"
-            )
+        return [member.client for member in host.client.describe_group(app).members]
+    return []
+
+
+def _lost_topic(host: ClusterHost, known: PipelineEntry) -> str:
+    """Returns the name of an internal topic that is not as it was made; nothing if all are."""
+    present = {name: (topic.topic_id, len(topic.partitions)) for name, topic in _topics(host).items()}
+    return next((name for name, made in known.topics.items() if present.get(name) != made), "")
+
+
+def _fits(
+    host: ClusterHost, pipeline: Pipeline, known: PipelineEntry, workers: list[str], is_untouched: Callable[[], bool]
+) -> bool:
+    """Returns whether a pipeline can keep its state. Raises `InvalidApp` if it can neither keep nor discard it."""
     try:
-        host.call(partial(check_borders, pipeline, known.outlines))
+        check_state(pipeline, known.stages, known.outlines, ", ".join(workers) or known.owner)
     except InvalidApp:
-        # Another worker of this program may have passed the check meanwhile, and have sent these records.
-        if changed_stages(pipeline, read_registry(host, pipeline.app).get(pipeline.name, known).outlines):
-            raise
+        if is_untouched() and not _lost_topic(host, known):  # a lost commit log looks untouched
+            return False
+        raise
+    if name := _lost_topic(host, known):
+        reset = command_line("app reset", pipeline.app, pipeline=pipeline.name)
+        raise InvalidApp(
+            f"the internal topic {name} was deleted, altered or restored from a backup, so the app cannot know "
+            f"which results it has written; run `{reset}` to begin again"
+        )
+    host.call(partial(check_borders, pipeline, known.outlines))
+    return True
 
 
-def _create(host: ClusterHost, pipeline: Pipeline, start: Any, tasks: int | None) -> PipelineEntry:
+def _discard(host: ClusterHost, app: str, pipeline: str, entry: PipelineEntry) -> None:
+    """Deletes a pipeline's internal topics. The marked registration goes first, so that the next start can go on."""
+
+    async def delete(scheduler: Scheduler) -> None:
+        for name, (topic_id, _) in entry.topics.items():
+            with contextlib.suppress(*TOPIC_GONE):  # another worker may have deleted it, and have made the new topic
+                await scheduler.request(messages.DeleteTopic(name=name, topic_id=topic_id))
+
+    write_record(host, internal_topic(app, REGISTRY), 0, pipeline.encode(), msgspec.json.encode(entry))
+    host.call(delete)
+
+
+def _create(
+    host: ClusterHost, pipeline: Pipeline, start: Any, tasks: int | None, discarded: PipelineEntry | None
+) -> PipelineEntry:
+    """Makes a pipeline's internal topics. It gets the records and the backfill that a `discarded` one has not taken."""
     client, topics = host.client, _topics(host)
     starts = {
         topics[source.topic].topic_id: client.offsets(source.topic, start, isolation="committed")
         for source in pipeline.sources
         if start != "earliest"
     }
+    for topic_id, offsets in discarded.starts.items() if discarded else ():
+        if topic_id in starts:
+            starts[topic_id] = {number: min(at, offsets.get(number, 0)) for number, at in starts[topic_id].items()}
     wanted = internal_topics(pipeline, {name: len(topic.partitions) for name, topic in topics.items()}, tasks)
     for name, settings in wanted.items():
         with contextlib.suppress(TopicExists):
             client.create_topic(name, **settings | {"max_batch": min(MAX_BATCH, client.frame_max() * 7 // 8)})
     topics = _topics(host)
     made = {name: (topics[name].topic_id, len(topics[name].partitions)) for name in wanted}
-    return PipelineEntry(host.name, pipeline.fingerprints, made, starts)
+    return PipelineEntry(
+        host.name, pipeline.fingerprints, made, starts, backfill=discarded.backfill if discarded else {}
+    )

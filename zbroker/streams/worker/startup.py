@@ -7,6 +7,7 @@ import queue
 import threading
 import time
 from collections.abc import Callable, Iterator
+from typing import TypeVar
 
 from zbroker.client.admin.batch_client import StreamsClient
 from zbroker.client.cluster_wait import ClusterWait, is_cluster_away
@@ -19,6 +20,7 @@ from zbroker.streams.worker.worker import Worker, WorkerSettings
 SILENT_WAIT = 2.0
 """Seconds without an answer after which the log says that the app waits."""
 
+T = TypeVar("T")
 _is_refusing = threading.Event()
 
 
@@ -58,16 +60,16 @@ class Startup:
             self._worker.stop()
         return self._worker
 
-    def start_when_cluster_answers(self) -> Worker | None:
-        """Returns the worker, or None after `stop`. Raises the errors that waiting does not end."""
+    def when_cluster_answers(self, action: Callable[[], T]) -> T | None:
+        """Returns an action's result, or None after `stop`. Raises the errors that waiting does not end."""
         settings = self._settings
         with StreamsClient(settings.servers, key=settings.key, client_id=f"zbroker-app-{self._app}") as client:
             while not self._is_stopped:
                 try:
                     if self._is_answered(client):
-                        worker = self.start()
+                        result = action()
                         self._wait.end()
-                        return worker
+                        return result
                 except ZBrokerError as error:
                     if not is_cluster_away(error):
                         raise

@@ -22,7 +22,7 @@ from zbroker.streams.worker.host import ClusterHost, log
 from zbroker.streams.worker.lag_reporter import LagReporter
 from zbroker.streams.worker.membership import Membership
 from zbroker.streams.worker.program import program_digest
-from zbroker.streams.worker.registry import check_program, register
+from zbroker.streams.worker.registry import check_program, plan_backfills, register
 from zbroker.streams.worker.stuck import StuckWatch
 from zbroker.units import Address
 
@@ -38,6 +38,7 @@ class WorkerSettings(msgspec.Struct, frozen=True):
     session_timeout: float
     stuck_after: float
     http: Address | None
+    backfill: bool = False
 
 
 def state_folder(chosen: Path | None, cluster_id: str, app: str) -> Path:
@@ -46,10 +47,19 @@ def state_folder(chosen: Path | None, cluster_id: str, app: str) -> Path:
     return Path(chosen or os.environ.get("ZBROKER_STATE_DIR") or Path(cache, "zbroker", "streams"), cluster_id, app)
 
 
-def check_start(pipelines: list[Pipeline], servers: str | None, key: str | None) -> None:
+def check_start(pipelines: list[Pipeline], servers: str | None, key: str | None, *, backfill: bool = False) -> None:
     """Raises the error with which a worker would refuse to start, without changing the cluster or joining the group."""
     with StreamsClient(servers, key=key) as client:
-        check_program(ClusterHost(client), pipelines)
+        host = ClusterHost(client)
+        known = check_program(host, pipelines, is_trial=True)
+        if backfill:
+            plan_backfills(host, pipelines, known or {}, is_trial=True)
+
+
+def register_app(pipelines: list[Pipeline], settings: WorkerSettings) -> None:
+    """Does what a worker does before it joins the group: checks the app, makes its topics, and begins a backfill."""
+    with StreamsClient(settings.servers, key=settings.key) as client:
+        register(ClusterHost(client), pipelines, start=settings.start, tasks=settings.tasks, backfill=settings.backfill)
 
 
 def totals(pipelines: list[Pipeline], manager: TaskManager) -> Totals:
@@ -81,10 +91,12 @@ class Worker:
             )
             self._host = host = ClusterHost(client, task_settings.concurrency)
             resources.callback(host.jobs.close)
-            starts = register(host, pipelines, start=settings.start, tasks=settings.tasks)
+            entries = register(host, pipelines, start=settings.start, tasks=settings.tasks, backfill=settings.backfill)
+            starts = {name: entry.starts for name, entry in entries.items()}
             task_settings = msgspec.structs.replace(task_settings, cluster_id=client.metadata().cluster_id)
             host.folder = state_folder(settings.state_dir, task_settings.cluster_id, self._app)
             self._manager = TaskManager(pipelines, host, task_settings, starts)
+            self._manager.backfills = {name: entry.backfill for name, entry in entries.items()}
             resources.callback(self._manager.close)
             self._lag_reporter = LagReporter(pipelines, host, self._manager)
             resources.callback(self._lag_reporter.close)

@@ -1,0 +1,45 @@
+"""What a join remembers until its first match, so that a worker can tell of a join that never matches."""
+
+from __future__ import annotations
+
+import msgspec
+
+from zbroker.streams.events import NO_TIME
+
+MANY = 100
+"""So many left records without any match are worth a warning."""
+KEY_BYTES_MAX = 80
+
+
+class JoinTally(msgspec.Struct, array_like=True):
+    """One join in one task, as a part of the task's `Progress`.
+
+    Attributes:
+        has_matched: whether the join has ever found a match. Nothing is counted from then on.
+        unmatched: how many left records it has had, until they are `MANY`.
+        final_at: the watermark from which none of these records can get a match any more.
+        left_key: the beginning of a left record's key.
+        right_key: the same of a right record; None while there has been none.
+        needs_right: whether it is a fault if the right side is empty, as it is for an inner join with a table.
+    """
+
+    has_matched: bool = False
+    unmatched: int = 0
+    final_at: int = NO_TIME
+    left_key: bytes = b""
+    right_key: bytes | None = None
+    needs_right: bool = False
+
+    def on_left(self, key: bytes, count: int = 1, final_at: int = NO_TIME) -> None:
+        """Counts left records that have no match so far. `key` is that of one of them."""
+        if not self.has_matched and self.unmatched < MANY:
+            self.unmatched += count
+            self.final_at = max(self.final_at, final_at)
+            self.left_key = key[:KEY_BYTES_MAX]
+
+    def on_right(self, key: bytes, watermark: int) -> None:
+        """Notes the key of a right record. Left records that were final before the first one prove nothing."""
+        if self.right_key is None:
+            self.right_key = key[:KEY_BYTES_MAX]
+            if watermark >= self.final_at:
+                self.unmatched = 0

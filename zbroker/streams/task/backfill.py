@@ -1,0 +1,81 @@
+"""Decides where a backfill ends, or that it comes too late.
+
+A backfill is the end offsets of a pipeline's inputs, which its registration keeps. Until a task has read a partition
+up to that offset, the partition's clock holds the watermark back, and does not make its own records late. So all
+windows stay open, in the store, and close in the order of time afterwards. Tasks store nothing about a backfill: their
+positions say how far it has got.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from zbroker._util.text import command_line
+from zbroker.errors import InvalidApp
+from zbroker.streams.task.commit_log import read_progress
+from zbroker.streams.task.edits import has_records_between
+from zbroker.streams.task.partition import end_offsets, partitions_of
+from zbroker.streams.task.progress import Progress
+from zbroker.streams.task.scheduler import Scheduler
+from zbroker.streams.topology import Pipeline
+
+Ends = dict[str, dict[int, int]]
+"""End offsets by topic id and partition."""
+
+
+async def present_ends(pipeline: Pipeline, scheduler: Scheduler) -> Ends:
+    """Returns the ends for a backfill that begins now. A pipeline without event time needs none."""
+    if not any(stage.timed for stage in pipeline.stages):
+        return {}
+    return await end_offsets(scheduler, {source.topic for source in pipeline.sources if not source.is_table})
+
+
+async def plan_backfill(pipeline: Pipeline, registered: Ends, workers: Sequence[str], scheduler: Scheduler) -> Ends:
+    """Returns the ends for the backfill of a pipeline that has run before.
+
+    Args:
+        registered: the ends of its last backfill; empty if it has had none.
+        workers: the app's workers that are running.
+
+    Raises:
+        InvalidApp: records that are in the inputs now would be late, or have been.
+    """
+    ends = await present_ends(pipeline, scheduler)
+    if not ends or ends == registered:
+        return ends
+    logs = await partitions_of(scheduler, [stage.commit_log for stage in pipeline.stages])
+    tasks = [await read_progress(log) for log in logs]
+    if not any(_has_closed_windows(task, in_backfill=bool(registered)) for task in tasks):
+        if workers and not registered:
+            raise InvalidApp(f"app {pipeline.app} is running ({', '.join(workers)}); stop it before a backfill")
+        return ends
+    if registered and await _is_unfinished(pipeline, registered, tasks, scheduler):
+        scheduler.host.warn(
+            f"pipeline {pipeline.name} continues its backfill, which does not cover the records that have come since"
+        )
+        return registered
+    reset = command_line("app reset", pipeline.app, pipeline=pipeline.name)
+    raise InvalidApp(
+        f"pipeline {pipeline.name} cannot be backfilled, because an earlier run has closed its windows. To compute all "
+        f"results again, run `{command_line('app reset', pipeline.app)}` first, or `{reset}` for this pipeline alone; "
+        "the output topics keep their old results. To continue where the app has stopped, leave out --backfill"
+    )
+
+
+def _has_closed_windows(task: Progress, *, in_backfill: bool) -> bool:
+    """Returns whether event time has begun. Without a backfill, one partition's clock makes its older records late."""
+    clocks = [] if in_backfill else [clock.highest for clock in task.clocks.values()]
+    return max([task.watermark, *clocks]) >= 0
+
+
+async def _is_unfinished(pipeline: Pipeline, ends: Ends, tasks: list[Progress], scheduler: Scheduler) -> bool:
+    """Returns whether a task has yet to start, to read records, or to close the windows that are due."""
+    for task in tasks:
+        unread = (one.offset < ends.get(one.topic_id, {}).get(one.partition, 0) for one in task.positions.values())
+        if not task.positions or task.is_behind or any(unread):
+            return True
+    for stage in pipeline.stages:
+        for planned in stage.inputs:
+            if planned.sender is not None and await has_records_between(scheduler, planned.sender, stage):
+                return True
+    return False

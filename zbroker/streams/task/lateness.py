@@ -1,0 +1,79 @@
+"""What the warning about late records says: the worst record, the cause, and the ways out."""
+
+from __future__ import annotations
+
+from zbroker._util.text import command_line
+from zbroker.streams.events import END_OF_TIME, NO_TIME, Events
+from zbroker.topics import DAY, HOUR
+from zbroker.units import format_duration
+
+
+class LateRecords:
+    """The late records of one task since its last warning."""
+
+    def __init__(self, app: str) -> None:
+        self._app = app
+        self._lateness = -1
+        self._worst = ""
+        self._future = ""
+
+    def add(self, events: Events, watermark: int, why: str | None) -> None:
+        """Notes late events. `why` is the cause, if the operator knows it."""
+        marks = events.watermarks or [NO_TIME] * len(events)
+        worst = None
+        for index, (time, mark) in enumerate(zip(events.times, marks, strict=True)):
+            if mark != END_OF_TIME and (lateness := max(time, mark, watermark) - time) > self._lateness:
+                self._lateness = lateness
+                worst = index
+        if worst is not None:
+            time = events.times[worst]
+            cause = _why_late(time, max(time, marks[worst]), watermark, why)
+            self._worst = f"{_name(events, worst)} {cause}"
+        if END_OF_TIME in marks:
+            self._future = _name(events, marks.index(END_OF_TIME))
+
+    def take_description(self) -> str:
+        """Returns the text for a warning, and forgets the records."""
+        sentences = []
+        if self._worst:
+            sentences.append(
+                f"the worst one is {self._worst}. To process old data in any order, stop the app, run "
+                f"`{command_line('app reset', self._app)}`, and start it with --backfill"
+            )
+        if self._future:
+            sentences.append(f"one is {self._future} is too far in the future; check the clock of its producer")
+        self._lateness = -1
+        self._worst = self._future = ""
+        return "; ".join(sentences)
+
+
+def rounded_up(milliseconds: int) -> str:
+    """Returns a duration that is easy to read, and long enough for `grace=` or `allowed_lateness=`.
+
+    >>> rounded_up(250), rounded_up(61_001), rounded_up(3 * HOUR), rounded_up(9 * DAY + 1)
+    ('250ms', '62s', '3h', '10d')
+    """
+    unit = next((unit for unit in (DAY, HOUR, 60_000, 1000) if milliseconds >= 3 * unit), 1)
+    return format_duration(-(-milliseconds // unit) * unit)
+
+
+def _name(events: Events, index: int) -> str:
+    return f"{events.origins[index]}, key {events.keys[index]!r}, whose time {events.times[index]}"
+
+
+def _why_late(time: int, highest: int, watermark: int, why: str | None) -> str:
+    """Returns the lateness and the cause of a late record. `highest` is the time that its partition had reached."""
+    behind = f"is {rounded_up(max(highest, watermark) - time)} behind event time"
+    if why is not None:
+        return f"{behind}, and {why}"
+    if watermark - highest > highest - time:
+        return (
+            f"{behind}, which went on while its partition was silent for longer than idle=; raise idle= above the "
+            "pause between uploads, or have windows corrected with allowed_lateness="
+        )
+    if highest > time:
+        return (
+            f"{behind}, as newer records came before it in its partition; for live data, check the clocks of all "
+            "producers, and raise grace=, or have windows corrected with allowed_lateness="
+        )
+    return "belongs to a window that a run with until_end has closed"
