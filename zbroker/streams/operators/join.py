@@ -10,6 +10,7 @@ key in the store                              value
 `t` time, the record's key                    the origin of a left record without a match, to be emitted then
 `m` the record's key                          True: this left record was emitted without a match
 `c` the record's key                          `Origin.result` of a record that may be corrected
+`b` the record's key                          `Origin.stamp` of a record that has one
 ============================================= ================================================================
 
 The first byte of a serial number is 1 if the record's time is the end of a window.
@@ -25,7 +26,7 @@ import msgspec
 
 from zbroker.streams.codec import new_packer, unpack
 from zbroker.streams.events import Events, Origin, apply
-from zbroker.streams.operators.base import KeyedOperator, require_keys
+from zbroker.streams.operators.base import Context, KeyedOperator, require_keys
 from zbroker.streams.operators.corrections import append_withdrawal
 from zbroker.streams.state_store import time_at, time_bytes
 
@@ -70,6 +71,10 @@ class StreamJoin(KeyedOperator):
         self._removed: set[bytes] = set()
         """The store's keys of the records that were withdrawn in this transaction."""
 
+    def open(self, context: Context, prefix: bytes, emit: Callable[[Events], None]) -> None:
+        super().open(context, prefix, emit)
+        self._tally = context.join_tally(prefix)
+
     @property
     def delay(self) -> int:
         held = max(self._window.before, self._window.after) + self.grace
@@ -90,9 +95,17 @@ class StreamJoin(KeyedOperator):
                 late[index] = None
                 continue
             matches = self._find(self._group(1 - side, key), time - back, time + ahead)
+            if matches:
+                self._tally.has_matched = True
+            elif side == LEFT:
+                self._tally.on_left(key, final_at=time + after + grace + 1)
+            else:
+                self._tally.on_right(key, self.watermark)
             own = self._keep(self._group(side, key), time, serials[index], packed[index])
             if self.lateness and origin.result:
                 self.store.insert(self.prefix + b"c" + own, origin.result)
+            if origin.stamp is not None:
+                self.store.insert(self.prefix + b"b" + own, origin.stamp)
             for stored, other in matches.items():
                 if side == RIGHT and self._keeps_left and not self._mark_matched(key, stored):
                     late[index] = None
@@ -112,7 +125,7 @@ class StreamJoin(KeyedOperator):
     def _append_pair(self, results: Events, key: bytes, pair: Pair, origin: Origin, records: tuple[bytes, ...]) -> None:
         """Adds a pair that has results of windows among its `records`."""
         time, name, ends_window = self._describe(records)
-        own = msgspec.structs.replace(origin, result=name, ends_window=ends_window)
+        own = msgspec.structs.replace(origin, result=name, ends_window=ends_window, stamp=self._stamp_of(records))
         if own == origin or self.context.admit(own, pair):
             results.append(key, pair, time, own)
 
@@ -122,6 +135,13 @@ class StreamJoin(KeyedOperator):
         serials = [stored[-8:] for stored in sorted(records)]
         name = b"".join(serials) + self.place if self.lateness else b""
         return time, name, all(stored[-8] for stored in records if _time_of(stored) == time)
+
+    def _stamp_of(self, records: tuple[bytes, ...]) -> int | None:
+        """Returns `Origin.stamp` for the pair of one or two stored records: the later of their timestamps."""
+        stamps = {stored: self.store.get(self.prefix + b"b" + stored) for stored in records}
+        if all(stamp is None for stamp in stamps.values()):
+            return None
+        return max(_time_of(stored) if stamp is None else stamp for stored, stamp in stamps.items())
 
     def withdraw(self, events: Events, side: int) -> None:
         for key, time, origin in zip(events.keys, events.times, events.origins, strict=True):
@@ -206,7 +226,7 @@ class StreamJoin(KeyedOperator):
         if self._keeps_left:
             expired += [self.prefix + b"m" + stored for _, stored in entries]
         if self.follows_window:
-            expired += [self.prefix + b"c" + stored for _, stored in entries]
+            expired += [self.prefix + kind + stored for _, stored in entries for kind in (b"b", b"c")]
         self.store.load(expired)
         self.store.values.update(dict.fromkeys(expired))
 
@@ -216,7 +236,8 @@ class StreamJoin(KeyedOperator):
         origin = Origin(topic, partition, offset, time, key, packed, tuple(map(tuple, headers)), packed=True)
         if self.follows_window:
             _, name, ends_window = self._describe((stored,))
-            origin = msgspec.structs.replace(origin, result=name, ends_window=ends_window)
+            stamp = self._stamp_of((stored,))
+            origin = msgspec.structs.replace(origin, result=name, ends_window=ends_window, stamp=stamp)
         self.store.insert(self.prefix + b"m" + stored, True)
         if self.context.admit(origin, None):
             results.append(key, Pair(unpack(packed), None), time, origin)
@@ -237,8 +258,15 @@ class TableJoin(KeyedOperator):
         self._decode = decode
         self._keeps_left = keeps_left
 
+    def open(self, context: Context, prefix: bytes, emit: Callable[[Events], None]) -> None:
+        super().open(context, prefix, emit)
+        self._tally = context.join_tally(prefix)
+        self._tally.needs_right = not self._keeps_left
+
     def process(self, events: Events, side: int) -> None:
         keys, values = self._load(events), self.store.values
+        if not self._tally.has_matched:
+            self._count(events, keys, side)
         if side == RIGHT:
             values.update(zip(keys, (origin.value for origin in events.origins), strict=True))
             return
@@ -246,6 +274,22 @@ class TableJoin(KeyedOperator):
         events = events.take(kept)
         rows = apply(self._show, (values[keys[index]] for index in kept), events.origins)
         self.emit(events.with_values(list(map(Pair, events.values, rows))))
+
+    def _count(self, events: Events, keys: list[bytes], side: int) -> None:
+        """Adds events to the tally. `keys` are their loaded keys of the store."""
+        tally = self._tally
+        if side == RIGHT:
+            for key, origin in zip(events.keys, events.origins, strict=True):
+                if origin.value is not None:
+                    tally.on_right(key, self.watermark)
+        elif any(self.store.values[key] is not None for key in keys):
+            tally.has_matched = True
+        else:
+            if tally.right_key is None:  # an earlier version may have read the table
+                start = self.prefix + b"k"
+                for stored in self.store.local.scan(start, self.prefix + b"l", 1):
+                    tally.on_right(stored[len(start) :], self.watermark)
+            tally.on_left(events.keys[0], len(events))
 
     def withdraw(self, events: Events, _side: int) -> None:
         self.emit(events)
