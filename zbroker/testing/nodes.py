@@ -172,6 +172,7 @@ class NodeProcess:
         self._log_format = log_format
         self._process: subprocess.Popen[bytes] | None = None
         self._log_begins = 0
+        self._admin: Admin | None = None
         told = dict(cluster or {"name": "test", "nodes": {name: self.servers}})
         self.key = str(told.get("key", os.environ.get("ZBROKER_TEST_KEY", "") if key is None else key))
         if told.keys().isdisjoint(("key", "open")):
@@ -260,6 +261,15 @@ class NodeProcess:
         """Whether the process is alive. A frozen process counts as alive."""
         return self._process is not None and self._process.poll() is None
 
+    @property
+    def admin(self) -> Admin:
+        """An `Admin` client. It outlasts a restart of the node, and is closed by `close`."""
+        from zbroker import Admin
+
+        if self._admin is None:
+            self._admin = Admin(self.servers, key=self.key)
+        return self._admin
+
     def send_signal(self, number: int) -> None:
         """Sends the process a signal."""
         assert self._process is not None
@@ -285,6 +295,13 @@ class NodeProcess:
         assert self._process is not None
         self._process.send_signal(signal.SIGTERM)
         return self._ended(timeout)
+
+    def close(self) -> None:
+        """Kills the node, and closes the `admin` client."""
+        if self._admin is not None:
+            self._admin.close()
+            self._admin = None
+        self.kill()
 
     def _ended(self, timeout: float | None = None) -> int:
         assert self._process is not None
@@ -462,7 +479,7 @@ class ClusterProcesses:
             self._admin.close()
             self._admin = None
         for node in self.nodes.values():
-            node.kill()
+            node.close()
 
 
 @contextlib.contextmanager
@@ -497,4 +514,4 @@ def running_node(
     try:
         yield node.start()
     finally:
-        node.kill()
+        node.close()

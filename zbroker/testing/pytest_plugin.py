@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
 @pytest.fixture
 def zbroker_node(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[NodeProcess]:
-    """Provides a running node in a separate process. Connect clients to its `.servers`."""
+    """Provides a running node in a separate process. Connect clients to its `.servers`, or use its `.admin`."""
     from zbroker.testing.nodes import running_node
 
     with running_node(tmp_path / "zbroker", **_settings(request)) as node:
