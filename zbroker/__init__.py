@@ -50,6 +50,7 @@ if TYPE_CHECKING:
     from zbroker.client.worker.job import Job, job_headers
     from zbroker.client.worker.worker import QueueWorker
     from zbroker.protocol.messages import ClusterEvent, TopicSchema, User
+    from zbroker.queries.frames import to_pandas
     from zbroker.queries.query import query
 
     # isort: split
@@ -168,6 +169,7 @@ _MODULES = {
     "User": "protocol.messages",
     "job_headers": "client.worker.job",
     "query": "queries.query",
+    "to_pandas": "queries.frames",
 }
 
 
@@ -196,7 +198,7 @@ __all__ = [
 __all__ += ["AsyncQueueWorker", "Job", "QueueWorker", "job_headers"]
 __all__ += ["AsyncTransaction", "ProducerDescription", "Transaction", "TransactionDescription"]
 __all__ += ["ServiceDescription", "TableLock"]
-__all__ += ["query"]
+__all__ += ["query", "to_pandas"]
 
 # generated: error_exports
 __all__ += [

@@ -1,6 +1,6 @@
-"""Converts the values of NumPy and pandas to Python's own, for clients and stream apps.
+"""Converts the values of NumPy, pandas and pydantic to Python's own, for clients and stream apps.
 
-Their types are known by their modules, if the program has imported those. zbroker needs neither.
+Their types are known by their modules, if the program has imported those. zbroker needs none of them.
 """
 
 from __future__ import annotations
@@ -55,6 +55,20 @@ def from_pandas(value: Any) -> Any:
 def to_python(value: Any) -> Any:
     """Returns a value of NumPy or pandas as Python's own. Other values stay unchanged."""
     return from_pandas(from_numpy(value))
+
+
+def is_model(kind: Any) -> bool:
+    """Returns whether a type is a pydantic model."""
+    pydantic = sys.modules.get("pydantic.main")
+    return pydantic is not None and type(kind) is not type and isinstance(kind, type(pydantic.BaseModel))
+
+
+def from_model(value: Any, mode: str = "json") -> Any:
+    """Returns the content of a pydantic model, under the names by which the model reads it again."""
+    try:
+        return value.model_dump(mode=mode, by_alias=True)
+    except ValueError:  # a field that pydantic cannot write, such as an array
+        return value.model_dump(by_alias=True)
 
 
 def is_frame(value: object) -> bool:

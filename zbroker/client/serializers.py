@@ -5,17 +5,18 @@ Without a serializer, keys and values are bytes or a str, which is sent as UTF-8
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Iterable
 from typing import Any, Literal
 
 import msgspec
 
-from zbroker.client.python_values import FRAME_ADVICE, is_frame, to_python
+from zbroker.client.python_values import FRAME_ADVICE, from_model, is_frame, is_model, to_python
 from zbroker.client.records import Headers
 from zbroker.errors import InvalidRequest, SerializationError
 
 Serializer = Literal["msgpack", "json"] | Callable[[Any], bytes | str] | None
-Deserializer = Literal["msgpack", "json"] | Callable[[bytes], Any] | None
+Deserializer = Literal["msgpack", "json"] | Callable[[bytes], Any] | type[Any] | None
 ToBytes = Callable[[Any], bytes | None]
 FromBytes = Callable[[bytes], Any]
 
@@ -42,6 +43,8 @@ def to_bytes(value: Any, what: str = "value") -> bytes | None:
 
 def _to_encodable(value: Any) -> Any:
     """Converts a value that msgspec does not know, or raises `TypeError`."""
+    if is_model(type(value)):
+        return from_model(value)
     plain = to_python(value)
     if plain is not value:
         return plain
@@ -87,9 +90,18 @@ def deserializer(choice: Deserializer) -> FromBytes | None:
         return msgspec.msgpack.Decoder().decode
     if choice == "json":
         return msgspec.json.Decoder().decode
+    if _is_model_of_fields(choice):
+        model: Any = choice
+        validate: FromBytes = model.model_validate_json
+        return validate
     if callable(choice):
         return choice
     raise InvalidRequest(f'a deserializer is "msgpack", "json" or a function, not {choice!r}')
+
+
+def _is_model_of_fields(choice: Any) -> bool:
+    """Returns whether a deserializer is a pydantic model that cannot be called with bytes, as a `RootModel` can."""
+    return is_model(choice) and choice.__init__ is sys.modules["pydantic.main"].BaseModel.__init__
 
 
 def checked_headers(headers: Any) -> Headers:

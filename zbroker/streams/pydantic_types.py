@@ -16,13 +16,9 @@ from typing import Annotated, Any, Union, get_args, get_origin, get_type_hints, 
 
 import msgspec
 
+from zbroker.client.python_values import is_model as is_model
+
 _PACKAGES = ("pydantic", "pydantic_core", "pydantic_extra_types")
-
-
-def is_model(kind: Any) -> bool:
-    """Whether a type is a pydantic model."""
-    pydantic = sys.modules.get("pydantic.main")
-    return pydantic is not None and type(kind) is not type and isinstance(kind, type(pydantic.BaseModel))
 
 
 def is_field_type(kind: Any) -> bool:

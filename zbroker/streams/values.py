@@ -22,8 +22,8 @@ from zoneinfo import ZoneInfo
 
 import msgspec
 
+from zbroker.client.python_values import from_model, from_pandas
 from zbroker.client.python_values import from_numpy as from_numpy
-from zbroker.client.python_values import from_pandas
 from zbroker.client.python_values import is_numpy as is_numpy
 from zbroker.client.serializers import Deserializer, Serializer, ToBytes, make_serializer, to_bytes
 from zbroker.errors import InvalidApp
@@ -51,10 +51,7 @@ def to_plain(value: Any, mode: str = "json") -> Any:
     if (plain := from_pandas(value)) is not value:
         return plain
     if is_model(type(value)):
-        try:
-            return value.model_dump(mode=mode, by_alias=True)  # the names by which the model reads it again
-        except ValueError:  # a field that pydantic cannot write, such as an array
-            return value.model_dump(by_alias=True)
+        return from_model(value, mode)
     if isinstance(value, TEXT_TYPES):
         return str(value)
     if isinstance(value, deque):

@@ -51,7 +51,7 @@ from zbroker.client.serializers import Deserializer
 from zbroker.client.topic_patterns import matches
 from zbroker.client.waiter import Waiter, run, thread_waiter
 from zbroker.errors import ClientClosed, InvalidRequest, ZBrokerError, clone_error
-from zbroker.protocol.messages import Isolation
+from zbroker.protocol.messages import Isolation, TopicSchema
 from zbroker.security.keys import KeyOption, find_key
 
 BUFFER_BYTES = 32 << 20
@@ -548,6 +548,16 @@ def transaction_inputs() -> list[TransactionInput]:
     return [consumer._input for consumer in consumers if consumer._input is not None]
 
 
+def has_end(consumer: BaseConsumer) -> bool:
+    """Returns whether an iteration over a consumer ends by itself."""
+    return consumer._fetcher.settings.until_end
+
+
+def schema_lookup(consumer: BaseConsumer) -> Callable[[str], TopicSchema | None]:
+    """Returns a function that gives the schema of a topic from which a consumer has read."""
+    return consumer._collector._schema_of
+
+
 def _is_block_expected() -> bool:
     """Returns whether this process has an open transactional producer that has not begun a block yet."""
     return any(getattr(client, "_awaits_first_block", False) for client in open_clients())
@@ -613,7 +623,8 @@ class Consumer(BaseConsumer):
         buffer_bytes: the size of the buffer for fetched records, after decompression. Fetching pauses when it is full.
         fetch_bytes: approximate size of one fetch.
         request_timeout: seconds to wait for a node's answer. This is also the default timeout of `commit()`.
-        deserializer: decodes values: `"msgpack"`, `"json"` or a function. With None, values are bytes.
+        deserializer: decodes values: `"msgpack"`, `"json"`, a function, or a pydantic model that validates JSON. With
+            None, values are bytes.
         key_deserializer: decodes keys in the same way.
         sub_rcvhwm: the ZeroMQ queue limit for messages that leaders push to this consumer. If ZeroMQ drops a message,
             the consumer fetches its records instead.

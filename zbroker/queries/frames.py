@@ -1,0 +1,88 @@
+"""`zbroker.to_pandas`: records as a DataFrame, with the columns of a query. It loads pandas only when it is called."""
+
+from __future__ import annotations
+
+import dataclasses
+import importlib
+from collections.abc import Iterable, Mapping
+from typing import Any
+
+import msgspec
+
+from zbroker.client.consumer.consumer import BaseConsumer, Consumer, has_end, schema_lookup
+from zbroker.client.python_values import from_model, is_model
+from zbroker.client.records import Record
+from zbroker.errors import InvalidRequest
+from zbroker.formats.record_json import VALUE, fields_of, rename_reserved
+from zbroker.formats.record_table import EXACT_IN_FLOAT, OWN_COLUMNS, SchemaOf, as_text, schema_for
+
+_RESERVED = frozenset(OWN_COLUMNS)
+
+
+def to_pandas(records: Iterable[Record]) -> Any:
+    """Returns records as a pandas DataFrame, with a row for each record. Requires pandas.
+
+        with Consumer("localhost:5550", "ovens", start="earliest", until_end=True) as consumer:
+            frame = zbroker.to_pandas(consumer)
+
+    The columns are `_key`, `_timestamp` (in UTC), `_partition`, `_offset`, and one for each field of the values. A
+    value without fields is in `_value`. If the records come from several topics, `_topic` comes first. Values that no
+    deserializer has decoded are read as JSON or MessagePack, or else as text.
+
+    Args:
+        records: a `Consumer` with `until_end` or `until`, or records such as the result of `poll`.
+
+    Raises:
+        InvalidRequest: pandas is not installed, or the consumer has no end or is an `AsyncConsumer`.
+    """
+    try:
+        pandas = importlib.import_module("pandas")
+    except ImportError:
+        raise InvalidRequest("to_pandas needs pandas; install it with `pip install pandas`") from None
+    schema_of = None
+    if isinstance(records, BaseConsumer):
+        _check_consumer(records)
+        schema_of = schema_lookup(records)
+    listed = list(records)
+    own = pandas.DataFrame(
+        {
+            "_topic": [record.topic for record in listed],
+            "_key": [as_text(record.key) if isinstance(record.key, bytes) else record.key for record in listed],
+            "_timestamp": pandas.Series([record.timestamp for record in listed], dtype="datetime64[ms, UTC]"),
+            "_partition": pandas.Series([record.partition for record in listed], dtype="int32"),
+            "_offset": pandas.Series([record.offset for record in listed], dtype="int64"),
+        }
+    )
+    if own["_topic"].nunique() < 2:
+        del own["_topic"]
+    rows = [rename_reserved(_fields(record, schema_of), _RESERVED) for record in listed]
+    names = dict.fromkeys(name for row in rows for name in row)
+    columns = {name: _column(pandas, [row.get(name) for row in rows]) for name in names}
+    return pandas.concat([own, pandas.DataFrame(columns, index=own.index)], axis="columns")
+
+
+def _check_consumer(consumer: BaseConsumer) -> None:
+    if not has_end(consumer):
+        raise InvalidRequest("this consumer never ends; give it until_end=True, or pass the records of a poll()")
+    if not isinstance(consumer, Consumer):
+        raise InvalidRequest("to_pandas cannot wait for an AsyncConsumer; pass [record async for record in consumer]")
+
+
+def _fields(record: Record, schema_of: SchemaOf | None) -> dict[str, Any]:
+    """Returns the fields of a record's bytes, or of what a deserializer has made of them."""
+    value = record.value
+    if value is None or isinstance(value, bytes):
+        return fields_of(value, schema_for(record, schema_of))
+    if is_model(type(value)):
+        value = from_model(value, "python")
+    elif isinstance(value, msgspec.Struct):
+        value = msgspec.structs.asdict(value)
+    elif dataclasses.is_dataclass(value) and not isinstance(value, type):
+        value = dataclasses.asdict(value)
+    return dict(value) if isinstance(value, Mapping) else {VALUE: value}
+
+
+def _column(pandas: Any, cells: list[Any]) -> Any:
+    """Returns a column. Beside a missing value, pandas would make floats of integers, and so round large ones."""
+    is_large = any(type(cell) is int and abs(cell) > EXACT_IN_FLOAT for cell in cells)
+    return pandas.Series(cells, dtype=object if is_large and set(map(type, cells)) != {int} else None)
