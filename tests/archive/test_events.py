@@ -91,11 +91,12 @@ def test_lost_last_records_are_noted_after_their_topic_is_replaced(was_archived,
         run(*archive.arguments, "--until-end")
     admin.delete_topic(topic)
     admin.create_topic(topic, 1)
-    [note] = notes(archive)
+    [note, of_deleted] = notes(archive)
     assert f"lacks 2 offsets of {topic}/0, the first at 1" in note
+    assert "1 record of a deleted topic" in of_deleted
     archive.record(3, 4)
     archive.catch_up()
-    assert notes(archive) == (note,)
+    assert notes(archive) == (note, of_deleted)
 
 
 def test_a_bridge_starts_without_a_leader_of_partition_0(archive, name, admin, monkeypatch):

@@ -107,7 +107,10 @@ class History:
         assert answer == [(len(kept & period), sum(kept & period))]
         [topic] = found[0].topics
         assert topic.records == len(kept & period)
-        assert bool(found[0].notes) == bool(topic.gaps)
+        of_gaps = [note for note in found[0].notes if "of a deleted topic" not in note]
+        assert bool(of_gaps) == bool(topic.gaps)
+        if len(of_gaps) < len(found[0].notes):
+            assert (in_files & period) - set(self.lineage)
         # A restore can bring back older records, which the archive then has after newer records.
         first_archived = next(iter(archived(self.archive.folder)), len(written))
         for n in period - kept - self.given_up:

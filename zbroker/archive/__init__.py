@@ -8,6 +8,7 @@
 | `folders` | a topic's files, and how bridges add a file without overlapping |
 | `continuation`, `log_reader`, `live_partition` | where the log continues the files, and its records from there |
 | `coverage`, `gaps` | which offsets are missing and why, and which periods that concerns |
+| `deleted_topics` | which files belong to a deleted topic with the same name |
 
 The bridges to and from an archive are `zbroker.bridge.parquet.sink` and `zbroker.bridge.parquet.source`.
 """

@@ -51,7 +51,24 @@ def generations_of(folder: TopicFiles, files: Sequence[DataFile], lineage: Linea
             is_new = topic_id == oldest_ancestor and all(topic_id not in one.shared_ends for one in recorded.values())
             first = 0 if is_new or not recorded else found[0].first
             recorded[number] = Generation(number, first, found[-1].end, {topic_id: NO_END})
-    return [recorded[number] for number in sorted(recorded)]
+    purged = folder.purged(files[0].partition) if files else {}
+    return _without_purged([recorded[number] for number in sorted(recorded)], files, purged)
+
+
+def _without_purged(
+    generations: Sequence[Generation], files: Sequence[DataFile], purged: Mapping[int, int]
+) -> list[Generation]:
+    """Returns generations without the offsets of purged files, which footers from before the purge still cover."""
+    last_files = {file.generation: file for file in files}
+    kept = []
+    for generation in generations:
+        last = last_files.get(generation.number)
+        purged_until = purged.get(generation.number)
+        if purged_until is None or (last is not None and last.number > purged_until):  # its number is in use again
+            kept.append(generation)
+        elif last is not None:
+            kept.append(replace(generation, end=last.end))
+    return kept
 
 
 def generations_before(

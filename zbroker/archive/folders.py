@@ -6,6 +6,7 @@
     ROOT/__zbroker/topics/TOPIC/claims/P-N    the draft that is file N of partition P
     ROOT/__zbroker/topics/TOPIC/drafts/       files on their way
     ROOT/__zbroker/topics/TOPIC/lost/P-N-END  the offsets between file N of partition P and END were never archived
+    ROOT/__zbroker/topics/TOPIC/purged/P-G-N  generation G of partition P ended with file N, and its end was removed
 
 A file is added in three steps: its draft is written and flushed, its number is claimed by a conditional write, and the
 draft is renamed. Of all bridges that continue the same file, one wins the claim, however long another was frozen.
@@ -44,6 +45,7 @@ VERIFY_BYTES = 4 << 20
 T = TypeVar("T")
 
 _TOPIC = re.compile(r"[\w.-]+", re.ASCII)
+_PURGE_MARK = re.compile(r"(\d+)-(\d+)-(\d+)", re.ASCII)
 _DAMAGE = re.compile(r"CRC checksum|deserialize thrift|decompression failed|Corrupt ")
 """pyarrow raises a plain `OSError` for these, as it does for a store that fails."""
 
@@ -150,6 +152,10 @@ class TopicFiles:
         """Returns the offset that the generation of a partition's last file is known to have reached."""
         return last.end
 
+    def purged(self, _partition: int, /) -> dict[int, int]:
+        """Returns, by generation, the number of the last file that was removed as a deleted topic's."""
+        return {}
+
     def check_no_overlap(self, found: Sequence[DataFile]) -> None:
         """Raises `ArchiveError` if two of a partition's files have the same records.
 
@@ -240,6 +246,8 @@ class TopicArchive(TopicFiles):
 
     def known_end(self, last: DataFile) -> int:
         """Returns the end of a partition's last file, or of the deleted files and lost records that followed it."""
+        if self.purged(last.partition).get(last.generation, 0) >= last.number:
+            return last.end
         claimed = [files.parse_name(claim.name) for claim in self._claims_from(last.partition, last.number + 1)]
         ends = [file.end for file in (last, *claimed) if file and file.generation == last.generation]
         marks = [name.rpartition("-") for name in self.store.names(f"{self._own}/lost")]
@@ -250,6 +258,23 @@ class TopicArchive(TopicFiles):
         """Stores that records followed a partition's last file. No claim is used: another bridge may have read them."""
         self.store.make_folder(f"{self._own}/lost")
         self.store.set_once(f"{self._own}/lost/{last.partition}-{last.number}-{end}", files.encode({}))
+
+    def purged(self, partition: int, /) -> dict[int, int]:
+        marks = filter(None, map(_PURGE_MARK.fullmatch, self.store.names(f"{self._own}/purged")))
+        return dict(sorted((int(mark[2]), int(mark[3])) for mark in marks if int(mark[1]) == partition))
+
+    def purge(self, found: Sequence[DataFile]) -> None:
+        """Removes the last files of some generations, so that nobody reports their records as missing.
+
+        The marks come first and the newest files go first, so an interrupted call leaves no gap either.
+        """
+        self.store.make_folder(f"{self._own}/purged")
+        ordered = sorted(found, key=lambda file: (file.partition, file.number))
+        last_numbers = {(file.partition, file.generation): file.number for file in ordered}
+        for (partition, generation), number in last_numbers.items():
+            self.store.set_once(f"{self._own}/purged/{partition}-{generation}-{number}", files.encode({}))
+        for file in reversed(ordered):
+            self.store.delete(self.path(file.name))
 
     def add_columns(self, types: Mapping[str, ColumnType], *, raw: bool = False) -> Layout:
         """Gives fields columns unless they have columns, and returns the layout."""

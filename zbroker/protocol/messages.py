@@ -242,6 +242,7 @@ class Metadata(Message, tag_field="op", tag="metadata"):
     include_findings: Annotated[bool, Meta(description="asks what is wrong with the cluster, too")] = False
     events_from: Annotated[Uint | None, Meta(description="asks for the events from this offset on, too")] = None
     include_queues: Annotated[bool, Meta(description="asks for the queues, too")] = False
+    include_deleted: Annotated[bool, Meta(description="asks for the ids of deleted topics, too")] = False
 
 
 class MetadataReply(Message, tag_field="op", tag="metadata"):
@@ -277,6 +278,9 @@ class MetadataReply(Message, tag_field="op", tag="metadata"):
     has_unhealthy_finding: Annotated[
         bool, Meta(description="where findings were asked for: one is unhealthy, even if the user may not see it")
     ] = False
+    deleted_ids: Annotated[
+        list[str], Meta(description="if asked for: the ids of the last 1,000 topics and queues that were deleted")
+    ] = []
 
 
 # Producing ---

@@ -8,4 +8,6 @@
 | `views`, `checked_files` | how DuckDB reads those files |
 | `catalog`, `corrections`, `zone_names` | the names of the views, their corrected types, `_number`, and the time zone |
 | `basis`, `pitfalls` | what an answer rests on, and notes about misleading SQL |
+| `sql_errors` | DuckDB's errors, with the column and a hint |
+| `frames` | a consumer's records as a DataFrame, without SQL |
 """

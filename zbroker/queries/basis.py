@@ -74,11 +74,20 @@ def count_misfits(connection: duckdb.DuckDBPyConnection, rows: Rows, layout: Lay
 
 
 def count_lost(connection: duckdb.DuckDBPyConnection, rows: Rows, lost: list[tuple[int, int, int]]) -> int:
-    """Returns how many rows are among the records of `TopicTable.lost`."""
+    """Returns how many rows are among the records of `TopicTable.lost` or `TopicTable.deleted`."""
     places = f"(values {', '.join(map(str, lost))}) lost(part, generation, start)"
     is_lost = "_partition = lost.part and _generation = lost.generation and _offset >= lost.start"
     sql = f"select count(*) from ({rows.sql}) join {places} on {is_lost}"
     return int(connection.execute(sql, rows.parameters).fetchall()[0][0])
+
+
+def has_window_ends(connection: duckdb.DuckDBPyConnection, rows: str, layout: Layout) -> bool:
+    """Returns whether a row is the result of a stream app's window, and has the window's end as its timestamp."""
+    numbers = {column.name for column in layout.columns if column.type in ("double", "integer")}
+    if not {"start", "end"} <= numbers:
+        return False
+    sql = f'select 1 from ({rows}) where "end" = epoch_ms(_timestamp) and start < "end" limit 1'
+    return bool(connection.execute(sql).fetchall())
 
 
 def count_records(connection: duckdb.DuckDBPyConnection, rows: Rows) -> tuple[int, int | None, int | None]:

@@ -51,6 +51,10 @@ class Catalog:
         create_view(self._connection, _free_path(path), self._views[path].rows)
         return self._views[path]
 
+    def view_names(self) -> list[str]:
+        """Returns the names of the views in SQL."""
+        return list(map(_name, self._views))
+
     def bind(self, sql: str, parameters: Any) -> duckdb.DuckDBPyRelation:
         """Returns a query's result.
 

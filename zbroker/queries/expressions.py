@@ -52,6 +52,16 @@ class Expressions:
             return None
         return rows[0][0] if rows else None
 
+    def error(self, sql: str, expression: Node) -> duckdb.Error | None:
+        """Returns the error of a query that contains an expression's text; None if the query works."""
+        try:
+            self._connection.execute(sql, self.parameters_of(expression)).fetchall()
+        except duckdb.InterruptException:
+            raise
+        except duckdb.Error as error:
+            return error
+        return None
+
     def parameters_of(self, expression: Node | list[Node]) -> dict[str, Any]:
         """Returns the values for an expression's placeholders."""
         used = {node["identifier"].casefold() for node in nodes_in(expression) if node.get("class") == "PARAMETER"}

@@ -14,7 +14,7 @@ from typing import Any
 
 import duckdb
 
-from zbroker._util.text import format_count
+from zbroker._util.text import command_line, format_count
 from zbroker.archive.columns import ColumnType
 from zbroker.archive.conversion import NO_COLUMN, describe_misfits
 from zbroker.archive.folders import TopicArchive, archived_topics, check_archive, open_store
@@ -32,6 +32,7 @@ from zbroker.queries.corrections import has_column
 from zbroker.queries.expressions import CLOCK_NAMES, Expressions
 from zbroker.queries.joins import join_notes, names_of_others
 from zbroker.queries.scope import Rows, Scope
+from zbroker.queries.sql_errors import TypeMismatch, first_line, message_of, quoting_hints
 from zbroker.queries.statement import (
     Node,
     TablePath,
@@ -51,6 +52,7 @@ MEMORY_BYTES = 512 << 20
 NAMES_SHOWN = 50
 
 _SHOW_TABLES = re.compile(r"\s*show\s+(all\s+)?tables\s*;?\s*", re.IGNORECASE)
+_NAMES_TIMESTAMP = re.compile(r"\b_timestamp\b", re.IGNORECASE)
 _ARCHIVE_ERROR = re.compile(r"\bArchiveError: (.*?; (?:restore or remove it|run the query again))", re.DOTALL)
 """DuckDB passes on only the text of an error in `CheckedFiles`."""
 
@@ -108,7 +110,7 @@ class QuerySession:
     ) -> duckdb.DuckDBPyRelation:
         """Reads the query's topics, and returns its result, which DuckDB computes when it is fetched."""
         with explaining_errors():
-            self.connection.extract_statements(sql)  # a syntax error does not wait for the cluster
+            self._check_syntax(sql)  # a syntax error does not wait for the cluster
         if self._selection.period.since > self._selection.period.until:
             self._note("the period has no records, because it ends before it begins; swap its two times")
         live = self._live_topics(client)
@@ -128,7 +130,8 @@ class QuerySession:
             loaders = [self._loader(topic, client, live) for topic in names]
             self._tables = dict(zip(names, load_tables(client, loaders), strict=True))
             rows = {name: self._select(name) for name in names}
-            with self._explaining_names([path for path, topic in paths.items() if topic is None], topics):
+            unknown = [path for path, topic in paths.items() if topic is None]
+            with self._explaining_names(unknown, topics, expressions):
                 result = self._bind(sql, parameters, {path: topic for path, topic in paths.items() if topic}, rows)
             for note in dict.fromkeys(self._catalog.notes(sql, parameters, self._scopes)):
                 self._note(note)
@@ -159,6 +162,12 @@ class QuerySession:
     def _note(self, note: str) -> None:
         self._notes.append(note)
         self._on_note(note)
+
+    def _check_syntax(self, sql: str) -> None:
+        try:
+            self.connection.extract_statements(sql)
+        except duckdb.ParserException as error:
+            raise InvalidRequest(message_of(error, quoting_hints(self.connection, sql))) from None
 
     def _set_time_zone(self, name: str) -> None:
         try:
@@ -222,7 +231,7 @@ class QuerySession:
                 with contextlib.suppress(duckdb.BinderException, InvalidRequest):
                     result = bind(lambda _table: {})
                     self._note(
-                        f"the query uses the archive's types, since the schema's do not fit: {_first_line(error)}"
+                        f"the query uses the archive's types, since the schema's do not fit: {first_line(error)}"
                     )
                     return result
             if any(table.declared for table in self._tables.values()):
@@ -230,7 +239,9 @@ class QuerySession:
             raise
 
     @contextlib.contextmanager
-    def _explaining_names(self, unknown: list[TablePath], topics: list[str]) -> Iterator[None]:
+    def _explaining_names(
+        self, unknown: list[TablePath], topics: list[str], expressions: Expressions
+    ) -> Iterator[None]:
         try:
             yield
         except duckdb.CatalogException as error:
@@ -240,13 +251,14 @@ class QuerySession:
             choices = closest_names(missing[0], topics)
             raise UnknownTopic(f"there is no topic {missing[0]!r}; choose one of {choices}") from None
         except duckdb.BinderException as error:
-            if "column" not in str(error).partition("\n")[0].lower():
-                raise
+            if "column" not in first_line(error).lower():
+                mismatch = TypeMismatch(error, expressions, self._catalog.view_names())
+                raise InvalidRequest(mismatch.message(self._nodes)) from None
             columns = [
                 f"; {topic} has the columns {_listed(table.layout.schema(raw=True).names)}"
                 for topic, table in self._tables.items()
             ]
-            raise InvalidRequest(_first_line(error).rstrip("!.") + "".join(columns)) from None
+            raise InvalidRequest(first_line(error).rstrip("!.") + "".join(columns)) from None
 
     def _count_misfits(self, table: TopicTable) -> Counter[str]:
         is_corrected = self._views[table.layout.topic].layout != table.layout
@@ -271,6 +283,8 @@ class QuerySession:
                 f"the archive supplies {format_count(count, 'value')} that {layout.topic} lost when it was restored or "
                 "created again; for the topic's own values, query without the archive"
             )
+        self._report_deleted(table)
+        self._report_window_ends(layout.topic, sql)
         is_by_position = uses_positions(self._nodes)
         uses_fields = is_by_position or any(may_use(sql, name) for name in basis.field_columns(layout))
         may_miss = uses_fields and has_column(layout, VALUE)
@@ -286,6 +300,26 @@ class QuerySession:
             if column.name != column.field and may_use(sql, column.field):
                 self._note(f"the field {column.field!r} of {layout.topic} is in the column {column.name!r}")
 
+    def _report_window_ends(self, topic: str, sql: str) -> None:
+        is_by_time = self._selection.period != ALWAYS or _NAMES_TIMESTAMP.search(sql)
+        # Not only the rows that `where` selects count, since it may miss a result for this very reason.
+        if is_by_time and basis.has_window_ends(self.connection, *self._views[topic]):
+            self._note(
+                f"results in {topic} have their window's end as _timestamp, so a day's result is found under the next "
+                'day; write to_timestamp(start / 1000) for its start, or give the app\'s window timestamp="start"'
+            )
+
+    def _report_deleted(self, table: TopicTable) -> None:
+        topic = table.layout.topic
+        if self._store is None or not table.deleted:
+            return
+        if count := basis.count_lost(self.connection, self._queried_rows(topic), table.deleted):
+            command = command_line("topic purge-deleted", topic, archive=self._store.location)
+            self._note(
+                f"the query includes {format_count(count, 'record')} of a deleted topic that was also called {topic}; "
+                f"to take that topic's records out of the archive, run `{command}`"
+            )
+
 
 @contextlib.contextmanager
 def explaining_errors() -> Iterator[None]:
@@ -295,15 +329,11 @@ def explaining_errors() -> Iterator[None]:
     except duckdb.InterruptException:
         raise KeyboardInterrupt from None
     except duckdb.OutOfMemoryException as error:
-        raise InvalidRequest(f"{_first_line(error)}; give the query more with --memory") from None
+        raise InvalidRequest(f"{first_line(error)}; give the query more with --memory") from None
     except duckdb.Error as error:
         if found := _ARCHIVE_ERROR.search(str(error)):
             raise ArchiveError(found[1]) from None
-        raise InvalidRequest(" ".join(str(error).partition("\n\nLINE")[0].split("\n"))) from None
-
-
-def _first_line(error: Exception) -> str:
-    return str(error).partition("\n")[0]
+        raise InvalidRequest(message_of(error)) from None
 
 
 def _open_archive(location: str) -> Store:

@@ -18,6 +18,7 @@ from zbroker.archive.columns import ColumnType, Layout, declared_types
 from zbroker.archive.continuation import generations_before, generations_of, is_newer_than_archive
 from zbroker.archive.conversion import Converter
 from zbroker.archive.coverage import Gap, cover, lost_by_topic
+from zbroker.archive.deleted_topics import find_deleted_files
 from zbroker.archive.files import DataFile
 from zbroker.archive.folders import TopicArchive, check_archive
 from zbroker.archive.gaps import FileGaps
@@ -81,6 +82,7 @@ class TopicTable:
         gaps: those of the queried period.
         lost: for a query of newest values, the archived records that the topic has lost, as partition, generation
             and first offset.
+        deleted: the archived records of deleted topics with this name, in the same form.
         unanswered: why the cluster did not answer, by partition.
         is_live: whether the cluster answered for all partitions.
         is_whole_in_log: whether the answer needs no archive.
@@ -97,6 +99,7 @@ class TopicTable:
     notes: list[str] = field(default_factory=list)
     gaps: list[Gap] = field(default_factory=list)
     lost: list[tuple[int, int, int]] = field(default_factory=list)
+    deleted: list[tuple[int, int, int]] = field(default_factory=list)
     unanswered: dict[int, str] = field(default_factory=dict)
     is_live: bool = False
     is_whole_in_log: bool = False
@@ -209,6 +212,7 @@ class TableLoader:
             if not is_last_attempt and self._is_listing_old(logs):
                 raise _ListingIsOld
             self._read_log(topic, list(logs.values()), table)
+            table.deleted = self._find_deleted(topic, partitions)
         table.is_newest_only = is_compacted and not self._selection.all_versions
         table.notes += self._notes
         for number, found in partitions.items():
@@ -277,6 +281,16 @@ class TableLoader:
         present = generations[-1] if log is None else log.generation
         lost = lost_by_topic(generations, present if partition < partitions else None)
         return [(partition, generation, first) for generation, first in lost.items()]
+
+    def _find_deleted(
+        self, topic: messages.Topic, partitions: Mapping[int, list[DataFile]]
+    ) -> list[tuple[int, int, int]]:
+        """Returns `TopicTable.deleted`."""
+        if self._client is None or self._archive is None:
+            return []
+        files = find_deleted_files(self._client, topic, self._archive, partitions)
+        starts = {(file.partition, file.generation): file.first for file in reversed(files)}
+        return [(partition, generation, first) for (partition, generation), first in starts.items()]
 
     def _find_gaps(self, files: list[DataFile], log: LivePartition | None, table: TopicTable) -> list[Gap]:
         """Returns a partition's gaps in the queried period."""

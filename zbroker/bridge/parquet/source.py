@@ -15,7 +15,7 @@ import pyarrow.compute as pc
 from zbroker.archive.continuation import generations_of
 from zbroker.archive.coverage import cover
 from zbroker.archive.files import DataFile
-from zbroker.archive.folders import TopicFiles, archived_topics, is_archive, open_store
+from zbroker.archive.folders import TopicArchive, TopicFiles, archived_topics, is_archive, open_store
 from zbroker.archive.gaps import FileGaps, describe_gaps
 from zbroker.archive.locations import is_s3
 from zbroker.bridge.endpoint import BridgeError, BridgeRun
@@ -130,10 +130,21 @@ class ParquetSource(Source):
 
     def _warn_of_gaps(self, files: list[DataFile]) -> None:
         finder = FileGaps(self._folder, files)
-        gaps = cover(files[0].partition, files, generations_of(self._folder, files), None).gaps
+        gaps = cover(files[0].partition, files, generations_of(self._in_archive(), files), None).gaps
         gaps += finder.compacted(self._period)
         for note in describe_gaps(self._topic, finder.of_period(gaps, self._period)):
             self._job.warn(note)
+
+    def _in_archive(self) -> TopicFiles:
+        """Returns the folder as a part of its archive, which knows of purged files. A copy has no archive around it."""
+        own = self._folder.store
+        root = (
+            own.location.rstrip("/").rpartition("/")[0] if is_s3(own.location) else os.path.realpath(f"{own.root}/..")
+        )
+        with contextlib.suppress(OSError, ZBrokerError):
+            if not root.endswith(":/") and is_archive(store := open_store(root)):
+                return TopicArchive(store, self._topic)
+        return self._folder
 
     def _row_groups(self, file: DataFile) -> list[int]:
         """Returns the row groups of a file that may have records of the period."""

@@ -266,6 +266,8 @@ class AdminHandler:
             reply.can_lose, reply.limited_by = self._health.tolerance()
             if own := state.nodes.get(self._settings.node):
                 reply.settings = own.cluster_settings
+        if request.include_deleted:
+            reply.deleted_ids = list(state.deletion_requests.values())
         if request.include_queues:
             reply.queues = [
                 queues.describe_queue(state, state.queues[name], may_describe)

@@ -6,7 +6,7 @@ import contextlib
 import importlib.util
 import sys
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import Future, wait
 from functools import partial
 from pathlib import Path
@@ -17,6 +17,7 @@ from zbroker._util.extras import missing_extra
 from zbroker.archive.locations import check_location
 from zbroker.cli import terminal
 from zbroker.cli.parsing import LocalPath, ParsedText, check_exclusive, check_output_file, client_options, epilog
+from zbroker.errors import InvalidRequest
 from zbroker.formats.times import now_ms, parse_time
 from zbroker.formats.zones import parse_zone
 from zbroker.units import parse_size
@@ -112,7 +113,7 @@ def query(
     from zbroker.queries.session import QuerySession, explaining_errors
     from zbroker.queries.topic_table import Selection
 
-    with contextlib.ExitStack() as stack:
+    with _printing_long_errors(), contextlib.ExitStack() as stack:
         bar = stack.enter_context(contextlib.ExitStack())
         show_progress = bar.enter_context(terminal.progress_bar())
         session = QuerySession(
@@ -143,6 +144,20 @@ def query(
         if sys.stderr.isatty():
             bar.close()
             _run_interruptibly(lambda: terminal.print_info(session.find_basis().summary), session.connection.interrupt)
+
+
+@contextlib.contextmanager
+def _printing_long_errors() -> Iterator[None]:
+    """Prints an SQL error's further lines indented, so that text from a record cannot pass for a message of its own."""
+    try:
+        yield
+    except InvalidRequest as error:
+        first, *others = str(error).split("\n")
+        if not others:
+            raise
+        terminal.print_error(first)
+        terminal.print_stderr("\n".join(f"  {line}" for line in others))
+        raise click.exceptions.Exit(1) from error
 
 
 def _check_plot(path: Path) -> None:

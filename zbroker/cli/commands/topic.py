@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import contextlib
+import importlib.util
 import sys
 import textwrap
 import time
@@ -14,7 +15,9 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from zbroker._util.extras import missing_extra
 from zbroker._util.text import command_line
+from zbroker.archive.locations import check_location
 from zbroker.cli.commands.cluster import awaited_replicas
 from zbroker.cli.errors import CommandGroup
 from zbroker.cli.formatting import align_facts, format_count, format_known, format_record_rate, format_size
@@ -437,7 +440,8 @@ def _warn_of_unarchived(admin: Admin, name: str) -> None:
         return
     is_unknown = overview.groups_missing
     for group in overview.groups or ():
-        if any(" to parquet:" not in member.client for member in group.members):
+        is_of_a_load = group.name.startswith("once:")  # `produce --once` keeps its position there, and reads nothing
+        if is_of_a_load or any(" to parquet:" not in member.client for member in group.members):
             continue
         lags = [one.lag for one in group.offsets if one.topic == name and (one.offset is not None or one.lag)]
         is_unknown |= None in lags
@@ -457,6 +461,34 @@ def _describe_content(found: TopicDescription) -> str:
     if any(part.high_watermark is None for part in found.partitions):
         return "all its records"
     return format_count(_count_records(found.partitions), "record")
+
+
+@topic.command("purge-deleted", epilog=epilog("zbroker topic purge-deleted readings --archive /mnt/nas/plant"))
+@click.argument("name", type=TopicName())
+@click.option(
+    "--archive",
+    metavar="FOLDER",
+    type=ParsedText(check_location),
+    envvar="ZBROKER_ARCHIVE",
+    show_envvar=True,
+    required=True,
+    help="The folder or S3 URL that a bridge to parquet: writes to.",
+)
+@yes_option
+@with_admin
+def purge_deleted(admin: Admin, name: str, archive: str, yes: bool) -> None:
+    """Remove a deleted topic's records from an archive.
+
+    If you delete a topic and create it again, its archive keeps the old records, and queries include them. This command
+    lists their files, and asks before it removes them. This cannot be undone. Without a terminal, it needs --yes.
+
+    The present topic's records stay, and so do records from before a restore or a loss.
+    """
+    if importlib.util.find_spec("pyarrow") is None:
+        raise click.ClickException(missing_extra("an archive", "parquet"))
+    from zbroker.cli import archive_purge
+
+    archive_purge.purge_deleted(admin, name, archive, yes=yes)
 
 
 @topic.command(

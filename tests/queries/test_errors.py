@@ -1,0 +1,80 @@
+"""An SQL error names its column, and its advice works."""
+
+from __future__ import annotations
+
+import json
+from decimal import Decimal
+
+import pytest
+from support.bridges import fill
+
+import zbroker
+from zbroker import InvalidRequest
+from zbroker.cli.root import cli
+
+ROWS = [
+    {
+        "takings": "2.55",
+        "time": "2026-03-01 10:00",
+        "day": "1.3.2026",
+        "v": 1,
+        "mixed": "1",
+        "note": "\x1b[2J\nzbroker",
+    },
+    {"takings": "0.125", "time": "2026-03-01 11:00", "day": "2.3.2026", "v": 2, "mixed": "1e3"},
+]
+
+
+@pytest.fixture(scope="module")
+def ask(shared_node):
+    for topic in ("hours", "rooms-daily"):
+        shared_node.admin.create_topic(topic)
+        fill(shared_node.servers, topic, [json.dumps(row).encode() for row in ROWS])
+    return lambda sql: zbroker.query(sql, servers=shared_node.servers, archive="").fetchall()
+
+
+@pytest.mark.parametrize(
+    ("sql", "wrong", "advice"),
+    [
+        ("select sum(v), sum({}) from hours", "takings", "takings::decimal(18, 3)"),
+        ("select sum({}) over () from hours h", "h.takings", "h.takings::decimal(18, 3)"),
+        ("select {} * 2 * v from hours", "mixed", "try_cast(mixed as double)"),
+        ("from hours where note = 'a' and {} > 2", "takings", "takings::decimal(18, 3)"),
+        ("with x as (from hours) select avg({}) from x", "takings", "takings::decimal(18, 3)"),
+        ("select date_trunc('day', {})::varchar from hours", "time", "_timestamp"),
+        ("select strftime({}, '%Y') from hours", "day", "_timestamp"),
+        ("select v from hours where {} between now() and now()", "time", '"time"::timestamptz'),
+        ("select v, 1-2 from {} where v-1 > 0", "rooms-daily", '"rooms-daily"'),
+        ("select count(*) from hours join {} using (v)", "rooms-daily", '"rooms-daily"'),
+    ],
+)
+def test_following_the_last_line_of_an_error_works(sql, wrong, advice, ask):
+    with pytest.raises(InvalidRequest) as error:
+        ask(sql.format(wrong))
+    [hint] = [line for line in str(error.value).splitlines() if "write " in line]
+    assert wrong in hint
+    assert advice in hint
+    ask(sql.format(advice))
+
+
+def test_decimals_are_summed_exactly(ask):
+    assert ask("select sum(takings::decimal(18, 3)) from hours") == [(Decimal("2.675"),)]
+
+
+def test_an_error_without_a_hint_still_names_its_place(ask):
+    with pytest.raises(InvalidRequest, match=r"(?s)lower\(DOUBLE\).*\nin lower\(v\)$"):
+        ask("select lower(note), lower(v) from hours")
+    with pytest.raises(InvalidRequest, match=r"\nLINE 1: select 1-2 form hours x\n +\^+$"):
+        ask("select 1-2 form hours x")
+
+
+@pytest.mark.parametrize(
+    "sql", ["select note::int from hours", "select\t'\x1b[2J' 1 2", "select sum(v > 1, 2) from hours"]
+)
+def test_the_command_prints_lines_but_no_control_codes(sql, ask, servers, capsys):
+    with pytest.raises(SystemExit) as end:
+        cli.main(["query", sql, "--servers", servers], prog_name="zbroker")
+    first, *others = capsys.readouterr().err.removesuffix("\n").split("\n")
+    assert (end.value.code, first.startswith("zbroker: error: "), bool(others)) == (1, True, True)
+    assert all(line.startswith("  ") for line in others)
+    assert all(line.isprintable() and "\\t" not in line for line in (first, *others))

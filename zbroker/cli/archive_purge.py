@@ -1,0 +1,63 @@
+"""The work of `zbroker topic purge-deleted`. It needs pyarrow, so it is imported only when the command runs."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime
+from typing import TYPE_CHECKING
+
+import click
+
+from zbroker._util.text import format_count
+from zbroker.archive.deleted_topics import content_of, find_deleted_files
+from zbroker.archive.files import DataFile
+from zbroker.archive.folders import TopicArchive, check_archive, open_store
+from zbroker.cli.terminal import can_ask, confirm, print_info, print_table
+from zbroker.client.admin.partition_history import find_topic
+from zbroker.errors import UnknownTopic
+
+if TYPE_CHECKING:
+    from zbroker import Admin
+
+_LAST_SECOND = 253_402_300_799
+"""The end of the year 9999, which is the last that Python can show."""
+
+
+def purge_deleted(admin: Admin, name: str, location: str, *, yes: bool) -> None:
+    """Lists the archived files of deleted topics with a name, asks, and removes the files."""
+    store = open_store(location)
+    check_archive(store)
+    archive = TopicArchive(store, name)
+    files = _find_files(admin, name, archive)
+    if not files:
+        print_info(f"{location} has no records of a deleted topic {name}; those from before a restore or a loss stay")
+        return
+    contents = [content_of(archive, file) for file in files]
+    rows = [
+        [archive.describe(file.name), f"{content.records:,}", _format_time(content.first), _format_time(content.last)]
+        for file, content in zip(files, contents, strict=True)
+    ]
+    print_table(["file", "records", "from (UTC)", "to (UTC)"], rows, numbers=("records",))
+    count = format_count(sum(content.records for content in contents), "record")
+    records = f"{count} of the deleted topic {name}"
+    if not yes and not can_ask():  # unlike a topic, these files are not named on the command line
+        raise click.ClickException(f"nothing was changed; to remove these files with {records}, add --yes")
+    confirm(lambda: f"remove these files with {records} for good?", yes=yes)
+    if not set(files) <= set(_find_files(admin, name, archive)):
+        raise click.ClickException(f"nothing was changed, since {name} or its files have changed; run this again")
+    archive.purge(files)
+    print_info(f"removed {records} from {location}")
+
+
+def _find_files(admin: Admin, name: str, archive: TopicArchive) -> list[DataFile]:
+    try:
+        topic = find_topic(admin, name)
+    except UnknownTopic:
+        raise click.ClickException(
+            f"there is no topic {name!r}, so its archive may be needed after a restore; create the new topic first"
+        ) from None
+    return find_deleted_files(admin, topic, archive, archive.partitions())
+
+
+def _format_time(timestamp: int) -> str:
+    seconds = min(max(0, timestamp // 1000), _LAST_SECOND)
+    return f"{datetime.fromtimestamp(seconds, UTC):%Y-%m-%d %H:%M:%S}"
