@@ -1,0 +1,1 @@
+pytest_plugins = ["zbroker.testing.pytest_plugin"]
