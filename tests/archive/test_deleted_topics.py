@@ -135,6 +135,8 @@ def test_records_from_before_a_restore_stay(is_lost, archive, topic, admin, serv
     assert "includes 2 records" in notes(archive)[0]
     assert "removed 2 records" in purge(archive, "--yes")[2]
     assert (archive.numbers(), notes(archive, start=LONG_AGO)) == ([*before, 5], ())
+    load(archive, 6, 7)
+    assert_kept(archive, purge)
     admin.create_topic(f"{topic}_copy")
     assert "warning" not in run(f"parquet:{archive.folder}", f"topic:{topic}_copy")[1]
 

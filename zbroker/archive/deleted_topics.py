@@ -16,7 +16,7 @@ import pyarrow.compute as pc
 
 from zbroker.archive.continuation import generations_of
 from zbroker.archive.files import DataFile, Generation
-from zbroker.archive.folders import TopicFiles
+from zbroker.archive.folders import TopicArchive, TopicFiles
 from zbroker.client.admin import operations
 from zbroker.client.admin.admin import Admin
 from zbroker.client.admin.partition_history import run_operation
@@ -33,7 +33,7 @@ class Content(NamedTuple):
 
 
 def find_deleted_files(
-    client: Admin, topic: messages.Topic, folder: TopicFiles, partitions: Mapping[int, Sequence[DataFile]]
+    client: Admin, topic: messages.Topic, folder: TopicArchive, partitions: Mapping[int, Sequence[DataFile]]
 ) -> list[DataFile]:
     """Returns the files of deleted topics, in the order of `partitions`. They are the last files of their generations.
 
@@ -42,14 +42,14 @@ def find_deleted_files(
     if ancestors_of(topic):
         return []
     generations = [(files, one) for files in partitions.values() for one in generations_of(folder, files)]
-    ancestors = {topic_id for _, one in generations for topic_id in list(one.shared_ends)[:-1]}
-    earlier = {_topic_id(one) for _, one in generations} - ancestors - {topic.topic_id}
+    ancestors = {topic_id for _, one in generations for topic_id in one.ancestors}
+    earlier = {one.topic_id for _, one in generations} - ancestors - {topic.topic_id}
     if not earlier:
         return []
-    deleted = earlier & _deleted_ids(client)
+    deleted = (earlier & _deleted_ids(client)) - folder.restored_ids()
     found: list[DataFile] = []
     for files, generation in generations:
-        if _topic_id(generation) in deleted:
+        if generation.topic_id in deleted:
             run = [file for file in files if file.generation == generation.number]
             first = bisect.bisect_left(run, True, key=partial(_has_only_own_records, folder, generation))
             found += run[first:]
@@ -61,11 +61,6 @@ def content_of(folder: TopicFiles, file: DataFile) -> Content:
     with folder.reading(file.name) as source:
         times = source.read(["_timestamp"], use_threads=False)["_timestamp"].cast(pa.int64())
     return Content(len(times), pc.min(times).as_py(), pc.max(times).as_py())
-
-
-def _topic_id(generation: Generation) -> str:
-    """Returns the id of the topic from which a generation was last continued."""
-    return list(generation.shared_ends)[-1]
 
 
 def _deleted_ids(client: Admin) -> set[str]:
@@ -80,4 +75,4 @@ def _has_only_own_records(folder: TopicFiles, generation: Generation, file: Data
         return False
     ends = generation.shared_ends
     writers = {one.topic_id for one in footer.positions if min(one.offset, ends.get(one.topic_id, 0)) > file.first}
-    return writers == {_topic_id(generation)}
+    return writers == {generation.topic_id}

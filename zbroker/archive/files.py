@@ -66,6 +66,16 @@ class Generation(msgspec.Struct, frozen=True):
     end: int
     shared_ends: dict[str, int]
 
+    @property
+    def topic_id(self) -> str:
+        """The id of the topic from which it was last continued."""
+        return list(self.shared_ends)[-1]
+
+    @property
+    def ancestors(self) -> list[str]:
+        """The ids of the topics from which that topic was restored."""
+        return list(self.shared_ends)[:-1]
+
 
 class Footer(msgspec.Struct, frozen=True):
     """What a file with records says about itself and its partition.

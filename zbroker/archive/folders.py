@@ -7,6 +7,7 @@
     ROOT/__zbroker/topics/TOPIC/drafts/       files on their way
     ROOT/__zbroker/topics/TOPIC/lost/P-N-END  the offsets between file N of partition P and END were never archived
     ROOT/__zbroker/topics/TOPIC/purged/P-G-N  generation G of partition P ended with file N, and its end was removed
+    ROOT/__zbroker/topics/TOPIC/restored/ID   purged files showed that the topic with this id was restored
 
 A file is added in three steps: its draft is written and flushed, its number is claimed by a conditional write, and the
 draft is renamed. Of all bridges that continue the same file, one wins the claim, however long another was frozen.
@@ -269,12 +270,19 @@ class TopicArchive(TopicFiles):
         The marks come first and the newest files go first, so an interrupted call leaves no gap either.
         """
         self.store.make_folder(f"{self._own}/purged")
+        self.store.make_folder(f"{self._own}/restored")
         ordered = sorted(found, key=lambda file: (file.partition, file.number))
-        last_numbers = {(file.partition, file.generation): file.number for file in ordered}
-        for (partition, generation), number in last_numbers.items():
-            self.store.set_once(f"{self._own}/purged/{partition}-{generation}-{number}", files.encode({}))
+        for last in {(file.partition, file.generation): file for file in ordered}.values():
+            marks = [f"restored/{topic_id}" for topic_id in self.footer(last).generations[-1].ancestors]
+            marks.append(f"purged/{last.partition}-{last.generation}-{last.number}")
+            for mark in marks:
+                self.store.set_once(f"{self._own}/{mark}", files.encode({}))
         for file in reversed(ordered):
             self.store.delete(self.path(file.name))
+
+    def restored_ids(self) -> set[str]:
+        """Returns the ancestors of purged topics. No remaining file may show that these were restored."""
+        return set(self.store.names(f"{self._own}/restored"))
 
     def add_columns(self, types: Mapping[str, ColumnType], *, raw: bool = False) -> Layout:
         """Gives fields columns unless they have columns, and returns the layout."""
