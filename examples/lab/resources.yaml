@@ -2,7 +2,7 @@
 
 topics:
   readings: {retention: 365d}
-  days: {retention: unlimited}
+  days: {retention: forever}
 
 users:
   freezer: {write: [readings], read: [readings], group: ["once:readings:*"]}

@@ -24,8 +24,13 @@ LAB = Path(__file__).parents[2] / "examples" / "lab"
 def running(command, log, **options):
     with log.open("wb") as output:
         process = subprocess.Popen(command.split(), stdout=output, stderr=output, **options)
+
+    def is_running():
+        assert process.poll() is None, log.read_text()
+        return True
+
     try:
-        yield
+        yield is_running
     finally:
         process.send_signal(signal.SIGTERM)
         process.wait(PATIENCE)
@@ -62,14 +67,17 @@ def test_the_lab_runs_as_its_readme_says(tmp_path):
     def freezer_times():
         return [value["time"] for key, value in read(servers, "readings") if key == "freezer"]
 
+    def room_days():
+        return sum(key != "freezer" for key, _ in read(servers, "days"))
+
     subprocess.run(write_files.split(), check=True, **here)
-    with running(f"{start_node} --port {port}", tmp_path / "node.log", **here):
-        wait_for(lambda: (folder / "logs/freezer.csv").stat().st_size, PATIENCE, "the services")
+    with running(f"{start_node} --port {port}", tmp_path / "node.log", **here) as node_runs:
+        wait_for(lambda: node_runs() and (folder / "logs/freezer.csv").stat().st_size, PATIENCE, "the services")
         for _ in range(2):
             subprocess.run(load.split(), check=True, timeout=PATIENCE, **here)
         first = wait_for(freezer_times, PATIENCE, "the freezer's rows")
-        with running(run_app, tmp_path / "app.log", **here):
-            wait_for(lambda: sum(key != "freezer" for key, _ in read(servers, "days")) >= 14, PATIENCE, "the days")
+        with running(run_app, tmp_path / "app.log", **here) as app_runs:
+            wait_for(lambda: app_runs() and room_days() == 14, PATIENCE, "the days")
         cells = json.loads((folder / "rooms.ipynb").read_text(encoding="utf-8"))["cells"]
         code = ["".join(cell["source"]) for cell in cells if cell["cell_type"] == "code"]
         program = "\n".join([*code, "table.to_pickle('table.pickle')"])
