@@ -16,7 +16,8 @@ from zbroker.client.records import Headers
 from zbroker.errors import InvalidRequest, SerializationError
 
 Serializer = Literal["msgpack", "json"] | Callable[[Any], bytes | str] | None
-Deserializer = Literal["msgpack", "json"] | Callable[[bytes], Any] | type[Any] | None
+Deserializer = Literal["msgpack", "json"] | Callable[..., Any] | None
+"""The callable is a function of bytes, or the class of a pydantic model."""
 ToBytes = Callable[[Any], bytes | None]
 FromBytes = Callable[[bytes], Any]
 
