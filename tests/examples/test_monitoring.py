@@ -182,6 +182,15 @@ def test_a_short_retention_does_not_hide_a_group_that_has_stopped(tmp_path):
     firing(tmp_path, [], {19: "", 22: "GroupBehind"}, more=more)
 
 
+def test_the_group_of_a_loaded_file_is_never_behind(tmp_path):
+    place = 'job="zbroker",topic="ovens",partition="0"'
+    more = [
+        (f"zbroker_partition_high_watermark{{{place}}}", "0+100x40"),
+        (f'zbroker_group_lag{{{place},group="once:ovens:room1.csv"}}', "0+100x40"),
+    ]
+    firing(tmp_path, [], {40: ""}, more=more)
+
+
 def test_a_daily_archive_is_behind_only_once_it_has_stopped(tmp_path):
     place = 'job="zbroker",topic="ovens",partition="0"'
     more = [
