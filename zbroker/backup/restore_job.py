@@ -113,10 +113,10 @@ class RestoreReport(msgspec.Struct):
     notes: list[str] = []
     damaged: list[str] = []
     refused: str = ""
-    is_other_cluster: bool = False
     users: int = 0
     apps: list[str] = []
     queues: int = 0
+    is_other_cluster: bool = False
 
 
 class _Plan(msgspec.Struct):
