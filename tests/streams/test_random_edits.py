@@ -9,6 +9,8 @@ from streams.edited_programs import BASE, CHAINS, CHANGES, JOINS, KEYS, WINDOWS,
 
 from zbroker.streams import AppFailed
 from zbroker.streams.simulation import START
+from zbroker.streams.task.commit_log import read_progress
+from zbroker.streams.task.partition import partitions_of
 
 GUIDE = Path(__file__).parents[2] / "docs" / "apps.md"
 EDITS = {edit.name: (change.outcome, edit) for change in CHANGES for edit in change.edits}
@@ -40,7 +42,10 @@ class Run:
             self.test.send("in", reading, key, timestamp=at, run=False)
 
     def has_passed_a_record(self):
-        tasks = [task.progress for task in self.test.manager.tasks.values() if task.stage.name == "out"]
+        async def read(scheduler):
+            return [await read_progress(log) for log in await partitions_of(scheduler, ["_streams.app.out.commits"])]
+
+        tasks = self.test.host.call(read)
         return any(task.counts.processed > task.from_tables for task in tasks)
 
     def stop_somewhere(self):

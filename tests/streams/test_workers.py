@@ -205,22 +205,19 @@ def test_an_app_that_does_not_fit_the_cluster_does_not_start(
     with pytest.raises(UnknownTopic, match="do not exist: in, late, out; run `zbroker topic create in`"):
         window_counter(tumbling("1m")).run()
     deployment.create("in", "out", "late")
-    with window_counter(tumbling("1m")).started():
+    with window_counter(tumbling("1m"), commit_interval="100ms", idle="1d").started():
         deployment.wait_for_workers(1)
         with pytest.raises(InvalidApp, match="with another pipeline out; stop it first"):
             window_counter(tumbling("2m")).run()
-        deployment.producer.send("in", "old", key=b"k", timestamp=1_000_000_000_000)
-        deployment.producer.send("in", "new", key=b"k")
-        deployment.wait_for_results(1)
+        deployment.send([0])
+        wait_for(lambda: deployment.admin.describe_app("app").tasks[0].processed, PATIENCE)
         with pytest.raises(InvalidApp, match=f":{os.getpid()} has run it as .*1m.* this program has .*2m"):
             window_counter(tumbling("2m")).run()
         with pytest.raises(InvalidApp, match="is running"):
             deployment.admin.reset_app("app")
-    deployment.send([0])
-    results = deployment.size()
     counter(start="latest").run(until_end=True)
     assert "the state of a pipeline out, which this program lacks" in caplog.text
-    assert deployment.size() == results
+    assert deployment.values() == []
     for topic in ("number.commits", "pipelines"):
         deployment.admin.delete_topic(f"_streams.app.{topic}")
         with pytest.raises(InvalidApp, match=f"{topic} was deleted.*zbroker app reset app"):

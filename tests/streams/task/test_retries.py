@@ -5,7 +5,7 @@ from contextlib import closing
 
 import msgspec
 import pytest
-from streams.apps import values
+from streams.apps import committed, values
 
 from zbroker.streams import App, State, Timer, count, retry_routes, retrying, total, tumbling
 from zbroker.streams.retrying import Retry, StageName
@@ -70,6 +70,21 @@ def send(test, numbers):
     for value in numbers:
         test.send("in", value, key=f"key {value}", headers=[("own", b"1")], run=False)
     test.run()
+
+
+def test_the_last_error_is_forgotten_once_the_corrected_program_has_retried_its_records():
+    typo = Typo()
+    app = App("app", on_error="bad")
+    app.stream("in", int).map(typo.check).to("out")
+    with app.simulate() as test:
+        send(test, [1])
+        test.crash()
+        retry(test)
+        assert "celcius" in committed(test).error
+        typo.correct()
+        test.crash()
+        retry(test)
+        assert (values(test), committed(test).error) == ([1], "")
 
 
 def test_records_go_only_to_the_pipeline_in_which_they_failed_and_only_once():
