@@ -9,6 +9,8 @@ from streams.edited_programs import BASE, CHAINS, CHANGES, JOINS, KEYS, WINDOWS,
 
 from zbroker.streams import AppFailed
 from zbroker.streams.simulation import START
+from zbroker.streams.task.commit_log import read_progress
+from zbroker.streams.task.partition import partitions_of
 
 GUIDE = Path(__file__).parents[2] / "docs" / "apps.md"
 EDITS = {edit.name: (change.outcome, edit) for change in CHANGES for edit in change.edits}
@@ -38,6 +40,13 @@ class Run:
             reading = {"id": len(self.readings), "weight": 1, "at": at, "key": key, "same_key": key}
             self.readings.append(reading)
             self.test.send("in", reading, key, timestamp=at, run=False)
+
+    def has_passed_a_record(self):
+        async def read(scheduler):
+            return [await read_progress(log) for log in await partitions_of(scheduler, ["_streams.app.out.commits"])]
+
+        tasks = self.test.host.call(read)
+        return any(task.counts.processed > task.from_tables for task in tasks)
 
     def stop_somewhere(self):
         """Lets the app take a few steps. Then it stops in order, or is about to be killed."""
@@ -73,6 +82,9 @@ def check(name, seed, monkeypatch):
     with run.test as test:
         run.send(rng.randrange(10), old, pauses=True)
         test.run()
+        while outcome == "refused" and not run.has_passed_a_record():  # an unused pipeline takes any edit
+            run.send(1, old, pauses=True)
+            test.run()
         settled = len(run.readings)
         run.send(rng.randrange(1, 8), old, pauses=False)
         run.stop_somewhere()
