@@ -15,6 +15,7 @@ from support.tools import missing
 import zbroker
 from zbroker import Consumer, InvalidRequest, Producer, QueueWorker, Record, SerializationError
 from zbroker.client.serializers import deserializer, make_serializer
+from zbroker.streams import App
 from zbroker.testing.nodes import running_node
 
 NOON = datetime(2026, 3, 3, 12, tzinfo=UTC)
@@ -101,3 +102,11 @@ def test_a_frame_takes_what_deserializers_return():
     values = [{"n": 1}, dataclasses.make_dataclass("A", ["n"])(2), msgspec.defstruct("B", ["n"])(3)]
     frame = zbroker.to_pandas([record(value, topic) for value, topic in zip(values, "abc", strict=True)])
     assert frame[["_topic", "n"]].values.tolist() == [["a", 1], ["b", 2], ["c", 3]]
+
+
+def test_a_model_is_a_stream_apps_deserializer_too(sale):
+    app = App("app")
+    app.stream("in", deserializer=type(sale)).map(lambda one: one.price * 2).to("out")
+    with app.simulate() as test:
+        test.send("in", sale)
+        assert [record.value for record in test.read("out")] == ["5.00"]

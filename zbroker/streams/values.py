@@ -22,6 +22,7 @@ from zoneinfo import ZoneInfo
 
 import msgspec
 
+from zbroker.client import serializers
 from zbroker.client.python_values import from_model, from_pandas
 from zbroker.client.python_values import from_numpy as from_numpy
 from zbroker.client.python_values import is_numpy as is_numpy
@@ -107,8 +108,8 @@ def _item_type(array: Any) -> type | None:
 
 def decoder(value_type: Any, deserializer: Deserializer) -> Callable[[bytes], Any]:
     """The function that decodes a topic's values. Raises `InvalidApp` if there is none for the arguments."""
-    if callable(deserializer):
-        return deserializer
+    if callable(deserializer) and (function := serializers.deserializer(deserializer)):
+        return function
     if deserializer not in ("json", "msgpack", None):
         raise InvalidApp(f'deserializer: found {deserializer!r}, expected "json", "msgpack" or a function')
     if deserializer != "msgpack" and value_type in (str, str | None):

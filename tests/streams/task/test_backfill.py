@@ -3,7 +3,6 @@
 import random
 from functools import partial
 
-import pandas
 import pytest
 from streams.apps import counts, send_at, times, values, window_counter, without_leader
 
@@ -11,6 +10,9 @@ from zbroker import InvalidApp
 from zbroker.streams import App, State, Timer, count, first, hopping, last, session, total, tumbling
 from zbroker.streams.simulation import START, AppSimulation
 from zbroker.streams.task.backfill import plan_backfill
+
+pandas = pytest.importorskip("pandas")
+pytestmark = pytest.mark.slow
 
 MINUTE, HOUR, DAY = 60_000, 3_600_000, 86_400_000
 
