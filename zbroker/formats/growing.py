@@ -23,8 +23,8 @@ def whole_lines(
         encoding: None detects UTF-16 and UTF-32.
         takes_rest: is asked if the input ends within a line, and says whether that line is yielded too.
 
-    >>> list(whole_lines([b"a\nb", b"c", b"\nd"], TEXT_ENDS, None, lambda: False))
-    [b'a\n', b'', b'bc\n']
+    >>> list(whole_lines([b"ab\nc", b"d", b"\ne"], TEXT_ENDS, None, lambda: False))
+    [b'ab\n', b'', b'cd\n']
     """
     held = bytearray()
     width = _unit_width(encoding) if encoding else 0
