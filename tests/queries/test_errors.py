@@ -33,6 +33,19 @@ def ask(shared_node):
     return lambda sql: zbroker.query(sql, servers=shared_node.servers, archive="").fetchall()
 
 
+@pytest.mark.parametrize("totals", [[0.5, 0.6, "2.20"], ["0.50", "0.60", 2.2]], ids=["numbers", "strings"])
+@pytest.mark.parametrize("kind", ["number", "string", ["number", "string"]], ids=str)
+def test_with_a_schema_decimals_from_files_and_from_programs_are_summed_together(shared_node, kind, totals):
+    topic = f"orders_{len(shared_node.admin.topics())}"
+    shared_node.admin.create_topic(topic)
+    fill(shared_node.servers, topic, [json.dumps({"total": total}).encode() for total in totals])
+    shared_node.admin.set_schema(topic, {"properties": {"total": {"type": kind}}}, mode="warn")
+    found = []
+    sql = f"select sum(total::decimal(18, 2)) from {topic}"
+    rows = zbroker.query(sql, servers=shared_node.servers, archive="", on_basis=found.append).fetchall()
+    assert (rows, found[0].notes) == ([(Decimal("3.30"),)], ())
+
+
 @pytest.mark.parametrize(
     ("sql", "wrong", "advice"),
     [
@@ -78,3 +91,11 @@ def test_the_command_prints_lines_but_no_control_codes(sql, ask, servers, capsys
     assert (end.value.code, first.startswith("zbroker: error: "), bool(others)) == (1, True, True)
     assert all(line.startswith("  ") for line in others)
     assert all(line.isprintable() and "\\t" not in line for line in (first, *others))
+
+
+def test_archived_decimals_of_both_forms_are_summed_together(archive, topic, admin):
+    admin.set_schema(topic, {"properties": {"total": {"type": ["number", "string"]}}})
+    archive.send({"total": 0.5}, {"total": 0.6}, {"total": "2.20"})
+    archive.catch_up()
+    admin.delete_records(topic, 0, 3)
+    assert archive.query("select sum(total::decimal(18, 2)) from T") == [(Decimal("3.30"),)]

@@ -214,3 +214,20 @@ def test_a_result_goes_to_the_file_that_a_link_names(tmp_path):
     with duckdb.connect() as connection:
         query_output.write_parquet(connection.sql("select 1"), tmp_path / "link.parquet")
     assert target.read_bytes().startswith(b"PAR1")
+
+
+@pytest.mark.parametrize(
+    ("cell", "condition", "expected"),
+    [
+        ("2010/01/31 08:00", "day >= '2010-03-01'", '"day"::timestamptz'),
+        ("2010/01/31", "day = '2010-01-31'", '"day"::timestamptz'),
+        ("31.01.2010", "day between '01.03.2010' and '31.03.2010'", "strptime"),
+        ("31.01.2010", "day = '31.01.2010'", ""),
+        ("2010/01/31 08:00", "day >= '2010/03/01' and day::timestamptz >= '2010-03-01'", ""),
+        ("2010-01-31 08:00", "day >= '2010-03-01'", ""),
+    ],
+)
+def test_dates_that_do_not_compare_as_text_get_a_note(cell, condition, expected, ask):
+    _, notes = ask(f"from t where {condition}", f"('{cell}', null)", {"day": "text"})
+    assert expected in notes
+    assert bool(notes) == bool(expected)

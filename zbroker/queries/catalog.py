@@ -47,7 +47,7 @@ class Catalog:
     def add(self, path: TablePath, rows: str, stored: Layout, declared: Mapping[str, ColumnType]) -> View:
         """Creates a topic's view, with the types that the topic's schema declares."""
         layout = corrections.corrected_layout(stored, declared)
-        self._views[path] = View(corrections.corrected_rows(rows, stored, layout), layout)
+        self._views[path] = View(corrections.corrected_rows(rows, stored, layout, declared), layout)
         create_view(self._connection, _free_path(path), self._views[path].rows)
         return self._views[path]
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 
 import msgspec
 
@@ -48,8 +48,12 @@ def corrected_layout(layout: Layout, declared: Mapping[str, ColumnType]) -> Layo
     return msgspec.structs.replace(layout, columns=tuple(columns))
 
 
-def corrected_rows(rows: str, stored: Layout, corrected: Layout) -> str:
-    """Returns rows with the corrected types. Values move between their column and `_misfits`, and none is lost."""
+def corrected_rows(rows: str, stored: Layout, corrected: Layout, declared: Collection[str] = ()) -> str:
+    """Returns rows with the corrected types. Values move between their column and `_misfits`, and none is lost.
+
+    Args:
+        declared: the fields whose misfits are converted even if their column keeps its type.
+    """
     nested = [identifier(column.name) for column in stored.columns if column.type == "json"]
     if nested:
         repairs = ", ".join(f"{_valid_json(name)} as {name}" for name in nested)
@@ -57,6 +61,8 @@ def corrected_rows(rows: str, stored: Layout, corrected: Layout) -> str:
     for old, new in zip(stored.columns, corrected.columns, strict=True):
         if old != new:
             rows = _with_type(rows, old, new.type)
+        elif old.field in declared and old.type != "json":
+            rows = _with_misfits(rows, old)
     return rows
 
 
@@ -71,7 +77,17 @@ def _with_type(rows: str, column: Column, wanted: ColumnType) -> str:
     stored = f"{name}::varchar"
     if column.type == "double":
         stored = rf"regexp_replace({stored}, '\.0$', '')"
-    value = _converted(f"coalesce({stored}, {_misfit_of(column)} ->> '$')", wanted)
+    return _with_value(rows, column, _converted(f"coalesce({stored}, {_misfit_of(column)} ->> '$')", wanted))
+
+
+def _with_misfits(rows: str, column: Column) -> str:
+    """Returns rows in which a column also has the misfits that convert to its type, such as "2.55" among numbers."""
+    converted = _converted(f"({_misfit_of(column)} ->> '$')", column.type)
+    return _with_value(rows, column, f"coalesce({identifier(column.name)}, {converted})")
+
+
+def _with_value(rows: str, column: Column, value: str) -> str:
+    name = identifier(column.name)
     # In a patch, null removes the entry.
     patch = f"json_object({literal(column.field)}, {name})"
     patched = f"nullif(json_merge_patch(coalesce(_misfits, '{{}}'), {patch})::varchar, '{{}}')"

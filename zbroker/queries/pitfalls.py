@@ -25,6 +25,7 @@ _EQUALITIES = ("COMPARE_EQUAL", "COMPARE_NOTEQUAL")
 _FRACTIONS = ("DOUBLE", "FLOAT")
 _TEXTS = ("varchar", "text", "string")
 _TIME = re.compile(r"\d{4}-\d\d-\d\d([ T])\d\d")
+_DATE = re.compile(r"(?:(?P<year>\d{4})|\d\d?)(?P<mark>[-./])\d\d?(?P=mark)(?(year)\d\d?|\d{4})(?!\d)")
 _WINTER_AND_SUMMER = "(select now() - to_months(months::integer) as moment from range(0, 12, 3) months(months))"
 
 
@@ -110,8 +111,11 @@ class Pitfalls:
                 continue
             sides = [node[name] for name in ("left", "right", "input", "lower", "upper") if name in node]
             limits = [side for side in sides if side["class"] in ("CONSTANT", "PARAMETER")]
-            separators = _time_separators(map(self._expressions.constant, limits))
+            constants = list(map(self._expressions.constant, limits))
             operands = [side for side in sides if side not in limits]
+            if forms := _date_forms(constants):
+                yield from self._text_dates(operands, forms, is_ordered=node["type"] not in _EQUALITIES)
+            separators = _time_separators(constants)
             if not separators and len(operands) < 2:
                 continue
             for operand in operands:
@@ -121,6 +125,16 @@ class Pitfalls:
                     remedy = f"write {text}::timestamptz" if limits else "cast both to timestamptz"
                     yield f"{text} is text, so it is compared letter by letter with a time in another format; {remedy}"
                 separators |= own
+
+    def _text_dates(self, operands: Iterable[Node], limits: set[str], *, is_ordered: bool) -> Iterator[str]:
+        """Yields a note for each text whose dates differ in form from their limits, or do not sort by time."""
+        for operand in operands:
+            own = _date_forms(self._samples(operand, "VARCHAR", "text", "json"))
+            ends_with_year = any(not form.startswith("year") for form in own)
+            if own and (len(own | limits) > 1 or (is_ordered and ends_with_year)):
+                text = self._expressions.text(operand)
+                cast = f"strptime({text}, FORMAT)" if ends_with_year else f"{text}::timestamptz"
+                yield f"{text} is text, so its dates are compared letter by letter; write _timestamp, or {cast}"
 
     def _whole_texts(self) -> Iterator[str]:
         compared = [[node["left"], node["right"]] for node in self._nodes if node.get("type") in _EQUALITIES]
@@ -232,6 +246,16 @@ class Pitfalls:
 def _time_separators(values: Iterable[object]) -> set[str]:
     """Returns the characters between date and time, for those values that are times as text."""
     return {found[1] for value in values if isinstance(value, str) and (found := _TIME.match(value))}
+
+
+def _date_forms(values: Iterable[object]) -> set[str]:
+    """Returns how those values begin that are dates as text.
+
+    >>> sorted(_date_forms(["2010/01/31 08:00", "31.1.2010", "1.2.3"]))
+    ['day.', 'year/']
+    """
+    dates = [found for value in values if isinstance(value, str) and (found := _DATE.match(value))]
+    return {("year" if date["year"] else "day") + date["mark"] for date in dates}
 
 
 def _columns_of_type(layout: Layout, *types: str) -> set[str]:

@@ -234,8 +234,8 @@ class QuerySession:
                         f"the query uses the archive's types, since the schema's do not fit: {first_line(error)}"
                     )
                     return result
-            if any(table.declared for table in self._tables.values()):
-                return bind(lambda table: table.declared)
+            if any(table.retyped for table in self._tables.values()):
+                return bind(lambda table: table.corrections | table.retyped)
             raise
 
     @contextlib.contextmanager

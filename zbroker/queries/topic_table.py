@@ -77,7 +77,8 @@ class TopicTable:
         live: the temporary files.
         misfits: by column, those in the temporary files.
         declared: the types in the topic's present schema.
-        corrections: those of the declared types that differ from the type of a column with misfits.
+        retyped: those of the declared types that differ from their columns' types.
+        corrections: the type to which each declared field with misfits is converted.
         notes: what the user has to know about missing records, apart from the gaps.
         gaps: those of the queried period.
         lost: for a query of newest values, the archived records that the topic has lost, as partition, generation
@@ -95,6 +96,7 @@ class TopicTable:
     live: list[str] = field(default_factory=list)
     misfits: Counter[str] = field(default_factory=Counter)
     declared: dict[str, ColumnType] = field(default_factory=dict)
+    retyped: dict[str, ColumnType] = field(default_factory=dict)
     corrections: dict[str, ColumnType] = field(default_factory=dict)
     notes: list[str] = field(default_factory=list)
     gaps: list[Gap] = field(default_factory=list)
@@ -230,6 +232,7 @@ class TableLoader:
             for done, file in enumerate(stored):
                 self._on_progress(f"verifying {self._name}", done, len(stored))
                 self._archive.verify(file.name)
+        self._convert_archived_misfits(table)
         return table
 
     def _archived_layout(self, *, has_files: bool) -> Layout:
@@ -354,8 +357,20 @@ class TableLoader:
         # A column into which all values fit gives right answers, and programs rely on its type.
         for column in corrected_layout(table.layout, declared).columns:
             is_changed = column not in table.layout.columns
-            if is_changed and (column.name in with_misfits or self._has_archived_misfits(column.name)):
+            if is_changed:
+                table.retyped[column.field] = column.type
+            has_misfits = column.name in with_misfits or (is_changed and self._has_archived_misfits(column.name))
+            if has_misfits and column.field in declared:
                 table.corrections[column.field] = column.type
+
+    def _convert_archived_misfits(self, table: TopicTable) -> None:
+        """Has the declared columns that keep their types take their misfits. Only the queried files matter for that."""
+        if self._archive is None or not table.declared:
+            return
+        names = {name for file in table.archived if file.has_misfits for name in self._archive.footer(file).misfits}
+        for column in table.layout.columns:
+            if column.name in names and column.field in table.declared:
+                table.corrections.setdefault(column.field, column.type)
 
     def _has_archived_misfits(self, column: str) -> bool:
         archive = self._archive
