@@ -16,6 +16,8 @@ ORDERS = [json.loads(line) for line in Path(__file__).with_name("orders.jsonl").
 @pytest.fixture
 def shop(zbroker_node, monkeypatch):
     monkeypatch.setenv("ZBROKER_SERVERS", zbroker_node.servers)
+    monkeypatch.setenv("ZBROKER_KEY", zbroker_node.key)
+    monkeypatch.delenv("ZBROKER_ARCHIVE", raising=False)
     set_up(zbroker_node.admin)
     with TestClient(api.app) as client:
         yield client

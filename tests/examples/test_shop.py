@@ -12,6 +12,8 @@ from pathlib import Path
 from support.patience import PATIENCE
 from support.tools import missing
 
+from zbroker.testing.nodes import free_ports
+
 SHOP = Path(__file__).parents[2] / "examples/shop"
 
 
@@ -22,5 +24,6 @@ def test_the_shop_passes_its_own_test(tmp_path):
     folder = shutil.copytree(SHOP, tmp_path / "shop")
     command = [sys.executable, "-m", "pytest", "-q", "--basetemp", tmp_path / "inner"]
     variables = os.environ | {"ZBROKER_STATE_DIR": str(tmp_path / "state")}
+    variables["ZBROKER_SERVERS"] = f"127.0.0.1:{free_ports(1)}"  # the shell's cluster, which the test must leave alone
     done = subprocess.run(command, cwd=folder, env=variables, capture_output=True, text=True, timeout=4 * PATIENCE)
     assert done.returncode == 0, done.stdout + done.stderr

@@ -131,7 +131,7 @@ class App:
             commit_interval=_seconds("commit_interval", commit_interval),
         )  # fmt: skip
         self.settings = WorkerSettings(
-            servers=_servers(servers or os.environ.get("ZBROKER_SERVERS")), key=None if key is None else os.fspath(key),
+            servers=_servers(servers), key=None if key is None else os.fspath(key),
 
             start=parse_offset_spec(start), tasks=tasks,
             state_dir=None if state_dir is None else Path(state_dir).expanduser(),
@@ -391,7 +391,7 @@ class App:
     def _startup(self, servers: str | None, until_end: bool, backfill: bool) -> Startup:
         if self.settings.state_dir is None:
             _check_local("ZBROKER_STATE_DIR", os.environ.get("ZBROKER_STATE_DIR"))
-        self._last_servers = _servers(servers or self.settings.servers)
+        self._last_servers = _servers(servers or self.settings.servers or os.environ.get("ZBROKER_SERVERS"))
         settings = msgspec.structs.replace(self.settings, servers=self._last_servers, backfill=backfill)
         task_settings = msgspec.structs.replace(self.task_settings, until_end=until_end)
         startup = Startup(self.name, settings, partial(Worker, self.pipelines(), settings, task_settings))
