@@ -155,6 +155,17 @@ def test_a_row_that_the_schema_refuses_is_named_and_can_be_skipped(admin, topic)
     assert topic.values() == [{"n": 1}, {"n": 2}]
 
 
+def test_another_path_of_a_loaded_file_is_refused(admin, topic):
+    topic.load("1\n", name="logs/a.csv")
+    for name in ("./logs/a.csv", "/home/lab/logs/a.csv", "a.csv", "logs\\a.csv"):
+        assert "use --once logs/a.csv" in topic.load("1\n", name=name, status=1)
+    topic.load("2\n", name="older/a.csv")
+    assert topic.values() == [1, 2]
+    admin.delete_topic(topic.name)
+    admin.create_topic(topic.name)
+    topic.load("3\n", name="a.csv")
+
+
 def test_a_recreated_topic_starts_afresh(admin, topic):
     topic.load("1\n2\n")
     admin.delete_topic(topic.name)

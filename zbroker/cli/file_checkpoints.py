@@ -7,6 +7,7 @@ each record also has a label, which tells what a restored topic has beyond the r
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable
 from dataclasses import dataclass
 from functools import partial
@@ -14,6 +15,7 @@ from typing import NamedTuple
 
 import msgspec
 
+from zbroker._util.text import quote_word
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.admin.operations import ask
 from zbroker.client.admin.partition_history import PartitionHistory, find_topic, run_operation
@@ -96,6 +98,17 @@ def group_of(topic: str, name: str) -> str:
     return f"once:{topic}:{name}"
 
 
+def may_be_same_file(name: str, other: str) -> bool:
+    """Returns whether two different names are paths of which one is the other's end.
+
+    >>> may_be_same_file("./a.csv", "/data/a.csv"), may_be_same_file("room1/a.csv", "room2/a.csv")
+    (True, False)
+    """
+    parts = [[part for part in re.split(r"[/\\]", one) if part not in ("", ".", "..")] for one in (name, other)]
+    shorter, longer = sorted(parts, key=len)
+    return name != other and longer[-len(shorter) :] == shorter
+
+
 def label(name: str, row: int) -> tuple[str, bytes]:
     """Returns the header of rows that are sent together, from a row on."""
     return LABEL, f"{name}:{row}".encode()
@@ -146,6 +159,7 @@ class Checkpoints:
         ancestors = ancestors_of(self.topic)
         has_expired = any(one.topic == self.topic.name for one in reply.expired)
         if not (ancestors or has_expired or offsets):
+            self._refuse_other_spelling()
             return Start(checkpoint, 0, {}, count)
         if ancestors and not has_expired:
             count = len(ancestors[-1].end_offsets) or count  # partitions may have been added since
@@ -178,6 +192,17 @@ class Checkpoints:
         commit = partial(ask, request, messages.CommitOffsetsReply, GroupCoordinator(self.group))
         if refused := run_operation(self._client, commit).refused:
             raise error_from_code(refused[0].error or "internal", f"topic {name!r} was deleted during the load", {})
+
+    def _refuse_other_spelling(self) -> None:
+        """Raises if a new name looks like another path of a loaded file, whose rows it would store again."""
+        prefix = group_of(self.topic.name, "")
+        names = [group.name.removeprefix(prefix) for group in self._client.groups() if group.name.startswith(prefix)]
+        for other in names:
+            if may_be_same_file(self.name, other) and self._client.committed(prefix + other):
+                raise InvalidRequest(
+                    f"{self.name!r} looks like another path of {other!r}, which is already loaded. If it is the same "
+                    f"file, use --once {quote_word(other)}; if not, give a name that ends differently"
+                )
 
     def _fetch_offsets(self) -> messages.FetchOffsetsReply:
         """Returns the group's offsets. Naming them makes the request wait for a transaction that is ending."""
