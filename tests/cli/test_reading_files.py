@@ -603,3 +603,15 @@ def test_one_error_names_all_mixed_columns():
     assert "'e' has '?' among numbers (line 5), 'a' has 'ERR' among numbers (line 6)" in str(caught.value)
     assert str(caught.value).endswith("add --text-field a --text-field 'b c' --text-field e")
     assert len(read(text, text_fields=("a", "b c", "e")).values) == 5
+
+
+@pytest.mark.parametrize(
+    ("zone", "time", "offset"),
+    [("America/Los_Angeles", "2010-03-14 02:00", "-08:00"), ("Europe/Berlin", "2026-03-29 02:30", "+01:00")],
+)
+def test_the_advice_for_a_skipped_hour_has_the_zones_winter_offset(zone, time, offset):
+    text = f"time,celsius\n{time},1\n"
+    with pytest.raises(BadInput) as caught:
+        read(text, time_fields=("time",), time_zone=zone)
+    assert f"--time-zone {offset}" in str(caught.value)
+    assert len(read(text, time_fields=("time",), time_zone=offset).values) == 1

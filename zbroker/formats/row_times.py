@@ -161,9 +161,10 @@ class TimeReader:
             raise ValueError("it has no time zone; give one, such as --time-zone Europe/Berlin, UTC or local")
         first, second = both_readings(moment, self._zone)
         if first > second:
+            winter = f"{datetime.fromtimestamp(second, self._zone).astimezone(self._zone):%z}"
             raise ValueError(
                 f"the clocks of {self._options.time_zone} skipped that time; for a clock that stays on winter time, "
-                "give an offset, such as --time-zone +01:00"
+                f"give its offset: --time-zone {winter[:3]}:{winter[3:5]}"
             )
         if first < second and self._is_second_time(moment, key):
             first = second

@@ -78,6 +78,8 @@ def encode_settings(settings: dict[str, Any]) -> dict[str, str | int]:
     for name, value in settings.items():
         if value is None:
             value = "unlimited"
+        if name == "exist_ok":
+            raise InvalidRequest("exist_ok is no setting; it is an argument of create_topics([name], exist_ok=True)")
         if isinstance(value, bool) or not isinstance(value, str | int):
             raise InvalidRequest(f"setting {name} is a number or text, not {value!r}")
         found[name] = value

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+from datetime import UTC, datetime, timedelta
+
 from zbroker._util.text import command_line
+from zbroker.protocol.timestamps import TIMESTAMP_MAX
 from zbroker.streams.events import END_OF_TIME, NO_TIME, Events
 from zbroker.topics import DAY, HOUR
 from zbroker.units import format_duration
@@ -58,7 +61,14 @@ def rounded_up(milliseconds: int) -> str:
 
 
 def _name(events: Events, index: int) -> str:
-    return f"{events.origins[index]}, key {events.keys[index]!r}, whose time {events.times[index]}"
+    key = events.keys[index]
+    shown = "no key" if key is None else f"key {key.decode(errors='backslashreplace')!r}"
+    return f"{events.origins[index]}, {shown}, whose time {_format_time(events.times[index])}"
+
+
+def _format_time(milliseconds: int) -> str:
+    moment = datetime(1970, 1, 1, tzinfo=UTC) + timedelta(milliseconds=min(max(0, milliseconds), TIMESTAMP_MAX))
+    return f"{moment:%Y-%m-%d %H:%M:%S} UTC"
 
 
 def _why_late(time: int, highest: int, watermark: int, why: str | None) -> str:
