@@ -242,9 +242,10 @@ class _RestoreJob:
             return report
         report.groups, report.queues, report.users = len(groups), len(queues.queues), len(users)
         report.notes += queues.notes
-        report.is_other_cluster = self._client.metadata().cluster_id != manifest.cluster_id
+        cluster = self._client.metadata()
+        report.is_other_cluster = cluster.cluster_id != manifest.cluster_id
         if plans and not patterns:
-            report.notes += _note_own_topics(self._client.metadata(), manifest)
+            report.notes += _note_own_topics(cluster, manifest)
         is_complete = bool(chosen) and not plans  # a service may have been started on purpose since
         if not (patterns or is_complete):
             report.notes += restore_stops(self._client, manifest, dry_run=dry_run)

@@ -193,7 +193,7 @@ def dev(
         if services is not None:
             _check_services(files)
             key = data.absolute() / DEV_KEY if keys else None
-            _apply_resources(services, write, port, key, [os.getpid()] if nodes == 1 else children)
+            _apply_resources(services, files, write, port, key, [os.getpid()] if nodes == 1 else children)
         if nodes == 1:
             from zbroker.config import load
 
@@ -250,19 +250,24 @@ def _check_services(files: Mapping[str, Path]) -> None:
 
 
 def _apply_resources(
-    services: Path, write: Callable[..., dict[str, Path]], port: int, key: Path | None, pids: Sequence[int]
+    services: Path,
+    files: Mapping[str, Path],
+    write: Callable[..., object],
+    port: int,
+    key: Path | None,
+    pids: Sequence[int],
 ) -> None:
     """Has the services' topics and queues applied. A new cluster gets its services only afterwards, by a reload.
 
     Args:
-        write: writes the nodes' files.
+        files: the nodes' files, which have the services.
+        write: writes these files again.
         pids: the nodes' process ids, by the time that the cluster serves.
     """
     from zbroker.cli.dev_resources import apply_soon, find_resources
 
     if (wanted := find_resources(services)) is None:
         return
-    files = write(services=services)
     # A node that starts without its services forgets their last scheduled runs.
     is_new = not files["node1"].with_suffix("").exists()
     if is_new:
