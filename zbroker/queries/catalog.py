@@ -18,6 +18,7 @@ from zbroker.queries.corrections import NUMBER, has_column
 from zbroker.queries.expressions import Expressions, column_of
 from zbroker.queries.pitfalls import Pitfalls
 from zbroker.queries.scope import Rows, Scope
+from zbroker.queries.sql_errors import first_line
 from zbroker.queries.statement import Node, TablePath, identifier, may_use, rename_table, syntax_nodes
 from zbroker.queries.views import create_view
 
@@ -67,7 +68,7 @@ class Catalog:
         try:
             return self._bind(sql, parameters)
         except duckdb.BinderException as error:
-            cause = str(error).partition("\n")[0]
+            cause = first_line(error)
             if "VARCHAR" in cause and VALUE in sql and "No function matches" in cause:
                 raise InvalidRequest(f"{cause} {VALUE} is text, and {NUMBER} has its numbers") from None
             if NUMBER not in cause.casefold():

@@ -364,7 +364,7 @@ class TableLoader:
                 table.corrections[column.field] = column.type
 
     def _convert_archived_misfits(self, table: TopicTable) -> None:
-        """Has the declared columns that keep their types take their misfits. Only the queried files matter for that."""
+        """Adds the declared columns that keep their types, and have misfits in the archive, to the corrections."""
         if self._archive is None or not table.declared:
             return
         names = {name for file in table.archived if file.has_misfits for name in self._archive.footer(file).misfits}
