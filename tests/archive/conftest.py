@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from bridge.conftest import admin, bridge, name, run, servers, shared_node, topic  # noqa: F401
+from bridge.conftest import admin, bridge, name, run, servers, shared_node, site, topic  # noqa: F401
 from support.archives import Archive
 
 

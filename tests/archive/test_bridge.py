@@ -15,9 +15,8 @@ from support.archives import Archive, archived, data_files
 from support.bridges import stored, wait_for_position
 from support.metrics import metrics_of
 from support.patience import PATIENCE
-from support.sites import running_site
 
-from zbroker import Admin, Producer
+from zbroker import Producer
 from zbroker.archive.file_writer import Spool
 from zbroker.bridge.endpoint import BridgeRun
 from zbroker.bridge.parquet import schedule as parquet_schedule
@@ -220,14 +219,6 @@ def test_a_new_topic_of_the_same_name_begins_a_generation(archive, topic, admin)
     archive.catch_up()
     assert archived(archive.folder) == archive.numbers() == expected
     assert archived(archive.folder, "_generation") == [1] * 5 + [2] * 8
-
-
-@pytest.fixture
-def site(tmp_path, name):
-    with running_site(tmp_path / "site") as site:
-        with Admin(site.servers, PATIENCE) as admin:
-            admin.create_topic(name)
-        yield site
 
 
 def test_a_restored_topic_continues_its_archive(site, run, name, tmp_path):

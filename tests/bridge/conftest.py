@@ -8,6 +8,7 @@ import pytest
 import zmq
 from support.bridges import BridgeProcess, Postgres
 from support.patience import PATIENCE
+from support.sites import running_site
 
 from zbroker import Admin
 from zbroker.cli.root import cli
@@ -115,3 +116,12 @@ def url(request):
 def load(run, url, topic):
     """Runs a bridge from the topic to the table of the same name, to the end."""
     return lambda *more: run(f"topic:{topic}", f"sql:{url}", "--table", topic, "--group", topic, "--until-end", *more)
+
+
+@pytest.fixture
+def site(tmp_path, name):
+    """A node of its own, with a topic."""
+    with running_site(tmp_path / "site") as site:
+        with Admin(site.servers, PATIENCE) as admin:
+            admin.create_topic(name)
+        yield site

@@ -10,7 +10,7 @@ import pytest
 import zmq
 from support.bridges import fill, numbers, query, tcp, values, wait_for_position
 from support.patience import PATIENCE
-from support.sites import running_site, without_clock
+from support.sites import without_clock
 
 from zbroker import Admin
 from zbroker.backup import backup, restore
@@ -20,15 +20,6 @@ NO_DISCONNECTS = """
 from zbroker.bridge.copy import sink
 sink.disconnects = lambda client: 0
 """
-
-
-@pytest.fixture
-def site(tmp_path, name):
-    """A node of its own, with a topic. The other end of each copy is on the shared node."""
-    with running_site(tmp_path / "site") as site:
-        with Admin(site.servers, PATIENCE) as admin:
-            admin.create_topic(name)
-        yield site
 
 
 class Sinks:
