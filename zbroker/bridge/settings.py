@@ -11,6 +11,7 @@ from urllib.parse import unquote
 from zbroker.archive.locations import check_location
 from zbroker.client.topic_patterns import is_pattern
 from zbroker.errors import InvalidTopic
+from zbroker.mqtt_shared.filters import filter_problem
 from zbroker.topics import check_name, is_internal
 
 SOCKET_SOURCES = ("sub", "pull", "rep")
@@ -224,10 +225,8 @@ def parse_source(text: str) -> End:
         raise ValueError("a database can only be a sink")
     if end.kind == "topic" and not is_internal(end.address):
         _check_topic(end.address, end.address.replace("*", "x"))
-    if end.kind == "mqtt":
-        levels = parse_mqtt(text).topic.split("/")
-        if "#" in levels[:-1] or any(len(level) > 1 and {"+", "#"} & set(level) for level in levels):
-            raise ValueError(f"found {end}, expected + as a whole level of the filter, and # as its whole last level")
+    if end.kind == "mqtt" and (problem := filter_problem(parse_mqtt(text).topic)):
+        raise ValueError(f"found {end}, {problem}")
     return end
 
 

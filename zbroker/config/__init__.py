@@ -24,11 +24,14 @@ from zbroker import topics
 from zbroker._util.plain_address import PLAIN_PORT
 from zbroker.config import addresses, paths, yaml
 from zbroker.config.addresses import CLIENT_PORTS, PORTS_PER_NODE
+from zbroker.config.mqtt import reach_warning, read_routes, read_server
 from zbroker.config.services import ServiceConfig, read_dev_services, read_services
 from zbroker.config.yaml import YamlValue
 from zbroker.errors import InvalidSetting
 from zbroker.kafka_shared.settings import FETCH_COMPRESSIONS, GatewaySettings, default_advertised
 from zbroker.machines import first_voters, group_by_host, plain_host
+from zbroker.mqtt_shared.routes import Route, routes_text
+from zbroker.mqtt_shared.settings import MqttSettings
 from zbroker.units import (
     Address,
     UnitError,
@@ -56,7 +59,10 @@ _DURATIONS = {
     "max_offsets_retention": (7 * 86_400_000, 36_500 * 86_400_000),  # every group is kept for a week
 }
 """The cluster's durations, with their bounds in milliseconds."""
-_CLUSTER_KEYS = ("name", "nodes", "voters", *_DURATIONS, "topics", "key", "open", "services")
+_NODE_KEYS = (
+    "node", "data", "cluster", "http", "http_hosts", "limits", "kafka", "plain", "mqtt", "services", "dev_services",
+)  # fmt: skip
+_CLUSTER_KEYS = ("name", "nodes", "voters", *_DURATIONS, "topics", "key", "open", "services", "mqtt_routes")
 
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}", re.ASCII)
 _NAME_EXPECTED = "a name of up to 63 letters, digits, dots, underscores and hyphens"
@@ -106,6 +112,8 @@ class ClusterConfig(msgspec.Struct, frozen=True):
     """The longest timeout that a producer may give its transactions, in milliseconds."""
     max_offsets_retention: int = MAX_OFFSETS_RETENTION
     """The longest that an unused group keeps its offsets, whatever its topics' retention, in milliseconds."""
+    mqtt_routes: tuple[Route, ...] = ()
+    """Which topics store which MQTT messages, in the order of the file."""
 
     @property
     def machines(self) -> dict[str, str]:
@@ -124,6 +132,8 @@ class ClusterConfig(msgspec.Struct, frozen=True):
             found["max_transaction_timeout"] = format_duration(self.max_transaction_timeout)
         if self.max_offsets_retention != MAX_OFFSETS_RETENTION:
             found["max_offsets_retention"] = format_duration(self.max_offsets_retention)
+        if self.mqtt_routes:
+            found["mqtt_routes"] = routes_text(self.mqtt_routes)
         for name, value in self.topics.items():
             # The defaults of these two depend on the number of nodes, so that no fixed value is the default.
             if name in ("replicas", "min_insync") or value != getattr(default, name):
@@ -152,6 +162,8 @@ class Config(msgspec.Struct, frozen=True):
     """The services of the cluster's file, including those of other nodes, and those of this node's file."""
     plain: Address | None = None
     """The address of the plain port, if this node runs it."""
+    mqtt: MqttSettings | None = None
+    """The MQTT server that this node runs, if any."""
 
     @property
     def servers(self) -> tuple[Address, ...]:
@@ -200,11 +212,9 @@ def template() -> str:
 
 
 def _config(root: YamlValue) -> Config:
-    fields = root.fields(
-        ("node", "data", "cluster", "http", "http_hosts", "limits", "kafka", "plain", "services", "dev_services"),
-        required=("node", "data", "cluster"),
-        expected="a node's configuration",
-    )
+    expected = "a node's configuration"
+    _refuse_key(root, expected, "mqtt_routes", "beside the cluster's name, since all nodes need the same routes")
+    fields = root.fields(_NODE_KEYS, required=("node", "data", "cluster"), expected=expected)
     limits = _limits(fields["limits"]) if "limits" in fields else Limits()
     cluster_item = _load_included(fields["cluster"])
     cluster = _cluster(cluster_item, limits)
@@ -225,7 +235,17 @@ def _config(root: YamlValue) -> Config:
         config = msgspec.structs.replace(config, kafka=_kafka(fields["kafka"], config))
     if "plain" in fields:
         config = msgspec.structs.replace(config, plain=_plain(fields["plain"], config))
+    if "mqtt" in fields:
+        server = _mqtt(fields["mqtt"], config)
+        warning = "; ".join(filter(None, (warning, reach_warning(server))))
+        config = msgspec.structs.replace(config, mqtt=server, warning=warning)
     return config
+
+
+def _refuse_key(item: YamlValue, expected: str, name: str, place: str) -> None:
+    """Fails if a mapping has a key that belongs in another place."""
+    if entry := item.entries(expected).get(name):
+        entry[0].fail(f"found the key {name!r} here, expected it {place}")
 
 
 def _services(fields: Mapping[str, YamlValue], cluster: YamlValue, config: Config) -> tuple[ServiceConfig, ...]:
@@ -300,6 +320,24 @@ def _plain(item: YamlValue, config: Config) -> Address:
     return listen
 
 
+def _mqtt(item: YamlValue, config: Config) -> MqttSettings:
+    """Returns the MQTT server's settings."""
+    gateways = {"kafka": config.kafka and config.kafka.listen, "plain": config.plain}
+
+    def read_address(value: YamlValue, example: str) -> Address:
+        listen = _listen_address(value, config, example)
+        for name, other in gateways.items():
+            if isinstance(other, Address) and other.port == listen.port:
+                value.fail(f"found port {listen.port}, expected another than that of {name!r}")
+        return listen
+
+    cluster = config.cluster
+    given = MqttSettings(
+        node=config.node, servers=config.servers, key=str(cluster.key or ""), routes=cluster.mqtt_routes
+    )
+    return read_server(item, given, read_address, is_open=cluster.open)
+
+
 def _parse_auto_create(text: str) -> int:
     if not re.fullmatch(r"[0-9]{1,9}", text) or int(text) > topics.PARTITIONS_MAX:
         raise UnitError(
@@ -365,6 +403,7 @@ def _load_included(item: YamlValue) -> YamlValue:
 
 
 def _cluster(item: YamlValue, limits: Limits) -> ClusterConfig:
+    _refuse_key(item, "a cluster", "mqtt", "in each node's file, beside 'node'; the cluster has only 'mqtt_routes'")
     fields = item.fields(_CLUSTER_KEYS, required=("name", "nodes"), expected="a cluster")
     name = _name(fields["name"])
     nodes = read_nodes(fields["nodes"])
@@ -381,7 +420,8 @@ def _cluster(item: YamlValue, limits: Limits) -> ClusterConfig:
         name=name, nodes=nodes, voters=voters, topics=MappingProxyType(defaults), key=key, open=is_open
     )
     durations = {name: _duration(fields[name], *bounds) for name, bounds in _DURATIONS.items() if name in fields}
-    return msgspec.structs.replace(cluster, **durations)
+    routes = read_routes(fields["mqtt_routes"]) if "mqtt_routes" in fields else ()
+    return msgspec.structs.replace(cluster, mqtt_routes=routes, **durations)
 
 
 def _duration(item: YamlValue, low: int, high: int) -> int:

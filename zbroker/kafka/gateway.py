@@ -15,6 +15,7 @@ from typing import TypeVar
 
 import msgspec
 
+from zbroker._util.counts import Counts
 from zbroker.kafka.classic_coordinator import ClassicCoordinator
 from zbroker.kafka.client.cluster_client import READERS_MAX, ClusterClient
 from zbroker.kafka.client.logins import Logins
@@ -25,7 +26,7 @@ from zbroker.kafka.read_ahead import ReadAheads
 from zbroker.kafka.sequences import Sequences
 from zbroker.kafka.share_session import ShareSession
 from zbroker.kafka.subscriptions import Subscriptions
-from zbroker.kafka_shared.metrics import DOWN, METRICS, Counts, encode_line
+from zbroker.kafka_shared.metrics import DOWN, METRICS, encode_line
 from zbroker.kafka_shared.settings import GatewaySettings
 
 MEMORY_MAX = 512 << 20

@@ -2,17 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable
+from typing import TYPE_CHECKING
 
 import msgspec
+
+from zbroker._util import counts as shared
+from zbroker._util.counts import Counts
 
 if TYPE_CHECKING:
     from prometheus_client import CollectorRegistry
 
-Counts = dict[str, dict[str, float]]
-"""The samples of each metric by the value of its label, which is empty if it has none."""
-
+_PREFIX = "zbroker_kafka_"
 METRICS = {
     "up": ("1 while the gateway runs", ""),
     "connections": ("open connections", ""),
@@ -46,27 +47,9 @@ def decode_line(line: bytes) -> Counts | None:
 
 def registry(latest: Callable[[], Counts]) -> CollectorRegistry:
     """The metrics for prometheus-client, which asks for the latest ones on a thread of its own."""
-    from prometheus_client import CollectorRegistry
-    from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily
-
-    class Collector:
-        def collect(self) -> Iterator[Any]:
-            counts = latest()
-            for name in filter(counts.__contains__, METRICS):  # a restarted gateway may be of a newer version
-                (text, label), samples = METRICS[name], counts[name]
-                kind = CounterMetricFamily if name.endswith("_total") else GaugeMetricFamily
-                family = kind(f"zbroker_kafka_{name}", text, labels=[label] if label else [])
-                for value, number in sorted(samples.items()) if label else [("", samples.get("", 0))]:
-                    family.add_metric([value], number)
-                yield family
-
-    made = CollectorRegistry(auto_describe=False)
-    made.register(Collector())
-    return made
+    return shared.registry(_PREFIX, METRICS, latest)
 
 
-def exposition(counts: Counts) -> bytes:
-    """The metrics in Prometheus's text format."""
-    from prometheus_client import generate_latest
-
-    return generate_latest(registry(lambda: counts))
+def exposition(counts: Counts | None) -> bytes:
+    """The metrics in Prometheus's text format. None stands for a gateway that does not run."""
+    return shared.exposition(_PREFIX, METRICS, counts or DOWN)

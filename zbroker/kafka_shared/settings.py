@@ -12,6 +12,7 @@ import msgspec
 
 from zbroker._util import listening
 from zbroker._util.extras import missing_extra
+from zbroker._util.tls import server_context
 from zbroker.errors import AddressInUse, ConfigError
 from zbroker.units import Address
 
@@ -69,19 +70,7 @@ def check_installed() -> None:
 
 def tls_context(settings: GatewaySettings) -> ssl.SSLContext | None:
     """The server's TLS context, if there is a certificate. Raises `ConfigError` if that cannot be used."""
-    if not settings.tls_cert:
-        return None
-    import ssl
-
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    try:
-        context.load_cert_chain(settings.tls_cert, settings.tls_key or None, password="")
-    except OSError as error:
-        files = " and ".join(filter(None, (settings.tls_cert, settings.tls_key)))
-        raise ConfigError(
-            f"{files}: expected a certificate and its private key in PEM, without a password ({error.strerror})"
-        ) from None
-    return context
+    return server_context(settings.tls_cert, settings.tls_key)
 
 
 def open_listener(listen: Address) -> socket.socket:

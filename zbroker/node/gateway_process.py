@@ -1,7 +1,7 @@
-"""Runs a node's Kafka gateway or plain port as a child process, and starts it again when it ends or hangs.
+"""Runs a node's Kafka gateway, plain port or MQTT server as a child process, and restarts it when it ends or hangs.
 
-The node binds the port and passes the socket on. So clients that come during a restart of the gateway wait instead of
-being refused. The gateway regularly writes a byte or its metrics to its standard output, and ends when its standard
+The node binds the ports and passes the sockets on. So clients that come during a restart of the gateway wait instead of
+being refused. The gateway regularly writes a byte or a report to its standard output, and ends when its standard
 input closes, so it never outlives the node.
 """
 
@@ -15,16 +15,18 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
+from typing import Generic, TypeVar
 
 import msgspec
 
+from zbroker._util.counts import Counts
 from zbroker._util.plain_address import open_plain_port
 from zbroker.broker.interfaces import ReportEvent
 from zbroker.config import Config
 from zbroker.errors import AddressInUse, ZBrokerError
-from zbroker.kafka_shared.metrics import DOWN, Counts, decode_line, exposition
+from zbroker.kafka_shared.metrics import decode_line
 from zbroker.kafka_shared.settings import GatewaySettings, check_installed, open_listener, tls_context
 from zbroker.node.restart_loop import keep_running
 from zbroker.units import Address
@@ -38,31 +40,38 @@ BIND_TIMEOUT_S = 2.0
 FAILURES_MIN = 2
 """So many runs in a row that fail within `PAUSE_MAX_S` are a finding."""
 
+R = TypeVar("R")
 
-class GatewayProcess:
+
+class GatewayProcess(Generic[R]):
     """A gateway, and the thread that watches it.
 
     Args:
         title: the gateway's name in sentences.
-        arguments: returns the arguments of `zbroker`, given the descriptor of the listening socket.
-        needs_port: whether the constructor raises if the port cannot be bound. Otherwise each start tries again.
+        listens: each opens one of its listening sockets.
+        arguments: returns the arguments of `zbroker`, given the descriptors of the listening sockets.
+        needs_port: whether the constructor raises if a port cannot be bound. Otherwise each start tries again.
+        decode: returns the report in a line of the gateway's output, or None.
+
+    Attributes:
+        latest: the last report of the running process; None if there is none.
     """
 
     def __init__(
         self,
         title: str,
-        listen: Callable[[], socket.socket],
-        arguments: Callable[[int], list[str]],
+        listens: Sequence[Callable[[], socket.socket]],
+        arguments: Callable[[Sequence[int]], list[str]],
         report: ReportEvent,
         *,
         needs_port: bool,
+        decode: Callable[[bytes], R | None],
     ) -> None:
         self.title = title
-        self._counts: Counts = DOWN
-        self._listen = listen
-        self._listener: socket.socket | None = None
-        if needs_port:
-            self._listener = _bind(listen)
+        self.latest: R | None = None
+        self._decode = decode
+        self._listens = listens
+        self._listeners = _bind_all(listens) if needs_port else []
         self._arguments = arguments
         self._report = report
         self._failures = 0
@@ -77,46 +86,54 @@ class GatewayProcess:
         """How the gateway keeps failing; empty if it runs, or has failed only once."""
         return self._reason if self._failures >= FAILURES_MIN else ""
 
-    def metrics(self) -> bytes:
-        """Returns a Kafka gateway's latest metrics in Prometheus's format."""
-        return exposition(self._counts)
+    @property
+    def has_ended(self) -> bool:
+        """Whether the gateway has stopped for good."""
+        return not self._thread.is_alive()
+
+    def begin_stop(self) -> None:
+        """Asks the gateway to stop, and does not wait."""
+        if not self._stopping.is_set():
+            self._stopping.set()
+            if self._process is not None:
+                self._process.terminate()
 
     def close(self) -> None:
         """Stops the gateway and waits for that."""
-        self._stopping.set()
-        for stop in (subprocess.Popen.terminate, subprocess.Popen.kill):
-            if self._process is not None:
-                stop(self._process)
-            self._thread.join(STOP_TIMEOUT_S)
-        if self._listener is not None:
-            self._listener.close()
+        self.begin_stop()
+        self._thread.join(STOP_TIMEOUT_S)
+        if self._process is not None:
+            self._process.kill()
+        self._thread.join(STOP_TIMEOUT_S)
+        for listener in self._listeners:
+            listener.close()
 
     def _keep_running(self) -> None:
         keep_running(self._run_and_report, self._stopping.wait, PAUSE_MAX_S)
 
     def _run_and_report(self) -> None:
         try:
-            self._listener = self._listener or _bind(self._listen)
-            reason = self._run_once(self._listener.fileno())
+            self._listeners = self._listeners or _bind_all(self._listens)
+            reason = self._run_once([listener.fileno() for listener in self._listeners])
         except ZBrokerError as error:
             reason = f"could not be started ({error})"
         except OSError as error:
             reason = f"could not be started ({error.strerror})"
-        self._counts = DOWN
+        self.latest = None
         if not reason or self._stopping.is_set():
             return
-        if self._listener is not None or reason != self._reason:  # a port may stay taken for months
+        if self._listeners or reason != self._reason:  # a port may stay taken for months
             self._report("gateway_failed", gateway=self.title, reason=reason)
         self._reason = reason
         self._failures += 1
 
-    def _run_once(self, descriptor: int) -> str:
+    def _run_once(self, descriptors: Sequence[int]) -> str:
         """Runs the gateway until it ends. Returns how it has failed; nothing if somebody has stopped it in order."""
-        command = [sys.executable, "-P", "-m", "zbroker", *self._arguments(descriptor)]
+        command = [sys.executable, "-P", "-m", "zbroker", *self._arguments(descriptors)]
         steady_at = time.monotonic() + PAUSE_MAX_S
         # In a process group of its own the gateway gets no Ctrl-C, and gets SIGHUP if the node dies while it is frozen.
         self._process = process = subprocess.Popen(
-            command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, pass_fds=[descriptor],
+            command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, pass_fds=descriptors,
             process_group=0, env={name: value for name, value in os.environ.items() if not name.startswith("ZBROKER_")},
         )  # fmt: skip
         with process, selectors.DefaultSelector() as selector:
@@ -132,7 +149,8 @@ class GatewayProcess:
                 elif data := os.read(process.stdout.fileno(), 1 << 16):
                     patience = SILENCE_MAX_S
                     *lines, unread = (unread + data).split(b"\n")
-                    self._counts = (lines and decode_line(lines[-1])) or self._counts
+                    if lines:
+                        self.latest = self._decode(lines[-1]) or self.latest
                     if time.monotonic() > steady_at:
                         self._failures = 0
                 else:
@@ -141,27 +159,36 @@ class GatewayProcess:
             return "hung and was killed"
 
 
-def kafka_gateway(settings: GatewaySettings, log_options: list[str], report: ReportEvent) -> GatewayProcess:
+def kafka_gateway(settings: GatewaySettings, log_options: list[str], report: ReportEvent) -> GatewayProcess[Counts]:
     """Starts a Kafka gateway. Raises `ConfigError` or `AddressInUse`."""
     check_installed()
     tls_context(settings)
 
-    def arguments(descriptor: int) -> list[str]:
-        return ["kafka", *log_options, "--for-node", str(descriptor), msgspec.json.encode(settings).decode()]
+    def arguments(descriptors: Sequence[int]) -> list[str]:
+        return ["kafka", *log_options, "--for-node", str(descriptors[0]), msgspec.json.encode(settings).decode()]
 
-    return GatewayProcess("Kafka gateway", partial(open_listener, settings.listen), arguments, report, needs_port=True)
+    bind = partial(open_listener, settings.listen)
+    return GatewayProcess("Kafka gateway", [bind], arguments, report, needs_port=True, decode=decode_line)
 
 
-def plain_port(listen: Address, config: Config, log_options: list[str], report: ReportEvent) -> GatewayProcess:
+def plain_port(listen: Address, config: Config, log_options: list[str], report: ReportEvent) -> GatewayProcess[Counts]:
     """Starts the plain port. New node files have it without being asked, so a taken port does not stop the node."""
     servers = ",".join(map(str, config.servers))
     key = ["--key", str(config.cluster.key)] if config.cluster.key else []
 
-    def arguments(descriptor: int) -> list[str]:
-        return ["plain", *log_options, "--for-node", str(descriptor), "--servers", servers, *key]
+    def arguments(descriptors: Sequence[int]) -> list[str]:
+        return ["plain", *log_options, "--for-node", str(descriptors[0]), "--servers", servers, *key]
 
     bind = partial(open_plain_port, listen, "'plain' in the node's file")
-    return GatewayProcess("plain port", bind, arguments, report, needs_port=False)
+    return GatewayProcess("plain port", [bind], arguments, report, needs_port=False, decode=decode_line)
+
+
+def _bind_all(listens: Sequence[Callable[[], socket.socket]]) -> list[socket.socket]:
+    """Opens all sockets, or none."""
+    with contextlib.ExitStack() as stack:
+        listeners = [stack.enter_context(_bind(listen)) for listen in listens]
+        stack.pop_all()
+    return listeners
 
 
 def _bind(listen: Callable[[], socket.socket]) -> socket.socket:

@@ -27,7 +27,7 @@ from zbroker.node.disk.disk_monitor import DiskMonitor
 from zbroker.node.disk.file_system_flush import FileSystemFlush
 from zbroker.node.disk.files import RealFiles
 from zbroker.node.disk.storage import ThreadedStorage
-from zbroker.node.gateway_process import kafka_gateway, plain_port
+from zbroker.node.gateways import Gateways
 from zbroker.node.limits import descriptors
 from zbroker.node.limits.connection_limiter import ConnectionLimiter
 from zbroker.node.limits.memory import MemoryGuard
@@ -134,11 +134,8 @@ def run_node(
         stack.callback(disk_monitor.close)
         metrics_cache = _MetricsCache(broker, listener, peer_transport, disk_monitor)
         log_options = ["--log-format", log_format, "--log-level", log_level]
-        kafka = None if config.kafka is None else kafka_gateway(config.kafka, log_options, report)
-        plain = None if config.plain is None else plain_port(config.plain, config, log_options, report)
-        gateways = [gateway for gateway in (kafka, plain) if gateway is not None]
-        for gateway in gateways:
-            stack.callback(gateway.close)
+        gateways = Gateways(config, log_options, report)
+        stack.callback(gateways.close)
         if config.http is not None:
             from zbroker.node.monitoring.http import HttpServer  # it brings ssl and email, which are slow to load
 
@@ -148,7 +145,7 @@ def run_node(
                 metrics_cache.get,
                 names=_http_names(config),
                 report=report,
-                more_metrics=bytes if kafka is None else kafka.metrics,
+                more_metrics=gateways.metrics,
             )
             stack.callback(server.close)
             report("http", address=str(config.http))
@@ -163,7 +160,7 @@ def run_node(
             metrics_cache.on_tick()
             supervisor.on_tick()
             broker.health.facts.apps_left_stopped = deployed.apps_left_stopped(supervisor.names)
-            broker.health.facts.failing_gateways = {one.title: one.problem for one in gateways if one.problem}
+            gateways.on_tick(broker.health.facts)
 
         listener.push_meter.throttle = broker.authorizer.throttle
         reactor = Reactor(
@@ -171,8 +168,8 @@ def run_node(
             listener,
             peer_transport,
             storage,
-            # Services stop first, so that they can store what they hold.
-            stop_requested=lambda: signals.stop_requested() and supervisor.stop(),
+            # Services and the MQTT server stop first, so that they can store what they hold.
+            stop_requested=lambda: signals.stop_requested() and supervisor.stop() and gateways.stop(),
             wake_fd=signals.wake_fd,
             on_tick=on_tick,
             memory=MemoryGuard(limits.memory),

@@ -105,6 +105,10 @@ ADDED: dict[str, int] = {
     "AppendEntries.removed_until": REMOVED_TIMES_LEVEL,
     "OffsetValue.first_added": 10,
     "OffsetValue.waits_until": 10,
+    "AlterUsers.with_mqtt": 10,
+    "User.password_hash": 10,
+    "User.publish": 10,
+    "User.subscribe": 10,
 }
 """The level of everything that was added since: of a struct by its name, and of a field as `Struct.field`."""
 

@@ -17,7 +17,7 @@ from msgspec import Meta
 from zbroker.protocol.features import BASE_LEVEL
 
 PROTOCOL_VERSION = 1
-FEATURES = ("queues", "produce_if", "transactions", "queue_changes", "schemas")
+FEATURES = ("queues", "produce_if", "transactions", "queue_changes", "schemas", "mqtt")
 """What a node names in `hello`, and nodes of older releases do not."""
 NO_TOPICS = "(none)"
 """Stands for an empty subscription, since an empty list means "as before". No topic can have this name."""
@@ -1521,7 +1521,7 @@ class StartServiceReply(Message, tag_field="op", tag="start_service"):
 
 
 class User(msgspec.Struct, omit_defaults=True, frozen=True, kw_only=True):
-    """A user with its keys and rights. Each right applies to a name, or to a prefix that ends in `*`."""
+    """A user with its keys and rights. A right on topics or groups is a name, or a prefix that ends in `*`."""
 
     name: Annotated[str, Meta(description="the user's name")]
     keys: Annotated[tuple[str, ...], Meta(description="up to four public keys in Z85, the newest last")] = ()
@@ -1531,6 +1531,9 @@ class User(msgspec.Struct, omit_defaults=True, frozen=True, kw_only=True):
     group: Annotated[tuple[str, ...], Meta(description="groups that it may use")] = ()
     admin: Annotated[bool, Meta(description="it may do everything")] = False
     rate: Annotated[Uint, Meta(description="bytes a second that it may write, and read, at each node; 0: any")] = 0
+    publish: Annotated[tuple[str, ...], Meta(description="MQTT filters: where it may publish")] = ()
+    subscribe: Annotated[tuple[str, ...], Meta(description="MQTT filters: which messages it may get")] = ()
+    password_hash: Annotated[str, Meta(description="of its MQTT password, in Mosquitto's `$6$` or `$7$`")] = ""
 
 
 class DescribeUsers(Message, tag_field="op", tag="describe_users"):
@@ -1552,6 +1555,7 @@ class AlterUsers(Message, tag_field="op", tag="alter_users"):
     version: Annotated[Uint, Meta(description="as `describe_users` gave it; refused if it is another by now")] = 0
     request_id: RequestId = ""
     with_rates: Annotated[bool, Meta(description="a user without a `rate` loses the one that it has")] = False
+    with_mqtt: Annotated[bool, Meta(description="the same for `publish`, `subscribe` and `password_hash`")] = False
 
 
 class AlterUsersReply(Message, tag_field="op", tag="alter_users"):

@@ -1,7 +1,8 @@
 """What a user may do. Pure.
 
 A right is given on a name, or on all names with a prefix (`sensors.*`). Rights only allow, and nothing denies. A prefix
-never covers an internal topic.
+never covers an internal topic. The rights `publish` and `subscribe` are given on MQTT filters, and only the MQTT server
+looks at them.
 """
 
 from __future__ import annotations
@@ -13,13 +14,19 @@ from typing import Literal, get_args
 
 from zbroker._util.text import command_line
 from zbroker.errors import Forbidden, InvalidRequest
+from zbroker.mqtt_shared.filters import covers, matches, overlap, written_filter_problem
 from zbroker.protocol.frames import CLUSTER_SUBJECT
 from zbroker.protocol.messages import User
+from zbroker.security.passwords import hash_problem
 from zbroker.topics import GROUPS_TOPIC, TRANSACTIONS_TOPIC, is_internal
 from zbroker.units import format_rate
 
 Right = Literal["read", "write", "manage", "group"]
 RIGHTS: tuple[Right, ...] = get_args(Right)
+MqttRight = Literal["publish", "subscribe"]
+MQTT_RIGHTS: tuple[MqttRight, ...] = get_args(MqttRight)
+ALL_RIGHTS: tuple[Right | MqttRight, ...] = (*RIGHTS, *MQTT_RIGHTS)
+MQTT_FIELDS: tuple[str, ...] = (*MQTT_RIGHTS, "password_hash")
 
 ADMIN = User(name="admin", admin=True)
 """The holder of the cluster's key."""
@@ -35,7 +42,10 @@ KEY = re.compile(r"[0-9a-zA-Z.\-:+=^!/*?&<>()\[\]{}@%$#]{40}")
 _USER = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
 _TOPIC_GRANT = re.compile(r"[A-Za-z0-9._-]{1,249}|(?!__)[A-Za-z0-9._-]{0,248}\*")
 _GROUP_GRANT = re.compile(r"[^*\x00-\x1f]{1,255}|[^*\x00-\x1f]{0,254}\*")
-_VERBS = {"read": "read topic", "write": "write topic", "manage": "manage topic", "group": "use group"}
+_VERBS = {
+    "read": "read topic", "write": "write topic", "manage": "manage topic", "group": "use group",
+    "publish": "publish to", "subscribe": "subscribe to",
+}  # fmt: skip
 
 
 def may(user: User, right: Right, name: str) -> bool:
@@ -54,6 +64,38 @@ def may(user: User, right: Right, name: str) -> bool:
 @lru_cache(maxsize=4096)
 def _prefixes(grants: tuple[str, ...]) -> tuple[str, ...]:
     return tuple(grant[:-1] for grant in grants if grant[-1] == "*")
+
+
+def may_mqtt(user: User, right: MqttRight, mqtt_topic: str) -> bool:
+    """Whether a user may publish a message with an MQTT topic, or get such a message.
+
+    >>> oven = User(name="oven1", publish=("plant/oven1/#",))
+    >>> may_mqtt(oven, "publish", "plant/oven1/temp"), may_mqtt(oven, "subscribe", "plant/oven1/temp")
+    (True, False)
+    """
+    return user.admin or any(matches(grant, mqtt_topic) for grant in getattr(user, right))
+
+
+def may_get_some(user: User, topic_filter: str) -> bool:
+    """Whether an MQTT subscription could bring a user any message. Each message still needs `may_mqtt`."""
+    return user.admin or any(overlap(grant, topic_filter) for grant in user.subscribe)
+
+
+def includes(user: User, right: Right | MqttRight, grant: str) -> bool:
+    """Whether one of a user's rights allows all that a grant allows."""
+    if right == "publish" or right == "subscribe":
+        return user.admin or any(covers(own, grant) for own in getattr(user, right))
+    return may(user, right, grant)
+
+
+def uses_mqtt(user: User) -> bool:
+    """Whether a user has a password or a right for MQTT."""
+    return any(getattr(user, field) for field in MQTT_FIELDS)
+
+
+def needs_key(user: User) -> bool:
+    """Whether a user gets a key file without asking for one. A user that has only MQTT has no use for it."""
+    return user.admin or not uses_mqtt(user) or any(getattr(user, right) for right in RIGHTS)
 
 
 def describable(user: User) -> Callable[[str], bool]:
@@ -114,7 +156,7 @@ def _rests(pattern: str, prefix: str) -> list[str]:
     return [f"*{rest}", *(rest[size:] for size in overlaps if left.endswith(following[:size]))]
 
 
-def forbidden(user: str, right: Right | Literal["admin"], name: str) -> Forbidden:
+def forbidden(user: str, right: Right | MqttRight | Literal["admin"], name: str) -> Forbidden:
     """The error for a missing right, with the command that grants it. For `admin`, the name is the request's."""
     name = name[:260]
     option: str | bool
@@ -131,7 +173,7 @@ def forbidden(user: str, right: Right | Literal["admin"], name: str) -> Forbidde
 
 def grants_of(user: User) -> list[str]:
     """A user's rights for people, such as `read orders`."""
-    grants = [f"{right} {name}" for right in RIGHTS for name in getattr(user, right)]
+    grants = [f"{right} {name}" for right in ALL_RIGHTS for name in getattr(user, right)]
     if user.admin:
         grants.insert(0, "admin")
     if user.rate:
@@ -139,22 +181,35 @@ def grants_of(user: User) -> list[str]:
     return grants
 
 
+def name_problem(name: str) -> str:
+    """Returns why no user can have a name, as a sentence. Empty if a user can."""
+    if _USER.fullmatch(name) and name.lower() not in (ADMIN.name, ANONYMOUS.name):
+        return ""
+    return (
+        f"found the user name {name[:70]!r}, expected up to 63 letters, digits, dots, underscores and "
+        "hyphens, and neither admin nor anonymous"
+    )
+
+
 def check_user(user: User) -> None:
-    """Raises `InvalidRequest` if a user's name, keys, rights or rate are malformed."""
-    if not _USER.fullmatch(user.name) or user.name.lower() in (ADMIN.name, ANONYMOUS.name):
-        raise InvalidRequest(
-            f"found the user name {user.name[:70]!r}, expected up to 63 letters, digits, dots, underscores and "
-            "hyphens, and neither admin nor anonymous"
-        )
+    """Raises `InvalidRequest` if a user's name, keys, rights, rate or password hash are malformed."""
+    if problem := name_problem(user.name):
+        raise InvalidRequest(problem)
     if len(user.keys) > KEYS_MAX:
         raise InvalidRequest(f"a user has at most {KEYS_MAX} keys; run `zbroker user retire {user.name}` first")
     if not all(map(KEY.fullmatch, user.keys)):
         raise InvalidRequest(f"user {user.name}: a public key has 40 characters of Z85")
     if 0 < user.rate < RATE_MIN:
         raise InvalidRequest(f"rate: found {format_rate(user.rate)}, expected at least {format_rate(RATE_MIN)}")
-    if sum(len(getattr(user, right)) for right in RIGHTS) > GRANTS_MAX:
+    if sum(len(getattr(user, right)) for right in ALL_RIGHTS) > GRANTS_MAX:
         raise InvalidRequest(f"a user has at most {GRANTS_MAX} rights; use prefixes such as 'sensors.*'")
     for right in RIGHTS:
         for grant in getattr(user, right):
             if not (_GROUP_GRANT if right == "group" else _TOPIC_GRANT).fullmatch(grant):
                 raise InvalidRequest(f"{right}: found {grant[:70]!r}, expected a name, or a prefix that ends in *")
+    for mqtt_right in MQTT_RIGHTS:
+        for grant in getattr(user, mqtt_right):
+            if problem := written_filter_problem(grant):
+                raise InvalidRequest(f"{mqtt_right}: found {grant[:70]!r}, {problem}")
+    if user.password_hash and (problem := hash_problem(user.password_hash)):
+        raise InvalidRequest(f"the password of user {user.name}: {problem}")

@@ -121,6 +121,12 @@ def set_test_key(file: Path | None) -> None:
             os.environ[name] = str(file.absolute())
 
 
+def _with_mqtt_ports(settings: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns the settings of an MQTT server, with a free port for each address that they lack."""
+    needed = ("listen", "tls_listen") if "tls_cert" in settings else ("listen",)
+    return {name: f"127.0.0.1:{free_ports(1)}" for name in needed if name not in settings} | dict(settings)
+
+
 class NodeProcess:
     """A node that runs in a separate process, on the loopback interface and with its own data folder.
 
@@ -130,6 +136,8 @@ class NodeProcess:
         servers: the address for clients.
         kafka: the address for Kafka clients. Empty if the node has no gateway.
         plain: the address of the plain port. Empty if the node has none.
+        mqtt: the address for MQTT clients. Empty if the node has no MQTT server.
+        mqtt_tls: the address for MQTT clients with TLS. Empty if the server has no certificate.
         config: its configuration file.
         data: its data folder.
         log: the file that receives its standard error.
@@ -149,6 +157,8 @@ class NodeProcess:
         key: Path | str | None = None,
         kafka: Mapping[str, Any] | None = None,
         plain: bool = False,
+        mqtt: Mapping[str, Any] | None = None,
+        mqtt_routes: Mapping[str, str] | None = None,
     ) -> None:
         """Prepares a node without starting it.
 
@@ -159,6 +169,9 @@ class NodeProcess:
             key: the cluster's key file, or `""` for no key. Defaults to `ZBROKER_TEST_KEY`.
             kafka: the settings of a Kafka gateway, which gets a free port. Pass `{}` for the defaults.
             plain: run the plain port, on a free port.
+            mqtt: the settings of an MQTT server, which gets a free port, and with `tls_cert` a second one. Pass `{}`
+                for the defaults. Call `start_mqtt` once the node runs.
+            mqtt_routes: the cluster's `mqtt_routes`.
         """
         folder = folder.absolute()  # the node would read a relative path as relative to its configuration file
         folder.mkdir(parents=True, exist_ok=True)
@@ -179,6 +192,8 @@ class NodeProcess:
             told |= {"key": os.path.abspath(self.key)} if self.key else {"open": True}
         if topics:
             told["topics"] = dict(topics)
+        if mqtt_routes:
+            told["mqtt_routes"] = dict(mqtt_routes)
         config: dict[str, Any] = {"node": name, "data": str(self.data), "cluster": told}
         if self.http_port:
             config["http"] = f"127.0.0.1:{self.http_port}"
@@ -190,6 +205,10 @@ class NodeProcess:
         self.plain = f"127.0.0.1:{free_ports(1)}" if plain else ""
         if plain:
             config["plain"] = self.plain
+        self.mqtt = self.mqtt_tls = ""
+        if mqtt is not None:
+            config["mqtt"] = _with_mqtt_ports(mqtt)
+            self.mqtt, self.mqtt_tls = config["mqtt"]["listen"], config["mqtt"].get("tls_listen", "")
         # JSON is YAML: no writer of YAML is needed for this.
         self.config.write_text(json.dumps(config, indent=1), encoding="utf-8")
 
@@ -243,6 +262,23 @@ class NodeProcess:
         if not self.running:
             raise RuntimeError(f"{self.name} ended: {self.said()}")
         return "is serving" in self.said()
+
+    def start_mqtt(self, timeout: float = 40.0) -> NodeProcess:
+        """Creates the missing topics of the MQTT server and of its routes, and waits until it accepts clients."""
+        from zbroker import config
+        from zbroker.mqtt_shared.routes import OWN_TOPICS, routed_topics
+
+        routed = routed_topics(config.load(self.config).cluster.mqtt_routes)
+        for topic in sorted({*routed, *OWN_TOPICS}):
+            settings: Mapping[str, Any] = OWN_TOPICS.get(topic, {})
+            self.admin.create_topics([topic], exist_ok=True, **settings)
+        wait_for(self.serves_mqtt, timeout, f"{self.name} to accept MQTT clients")
+        return self
+
+    def serves_mqtt(self) -> bool:
+        """Returns whether the node runs, and has last logged that its MQTT server accepts clients."""
+        said = self.said()
+        return self.running and said.rfind("MQTT server accepts clients") > said.rfind("MQTT server accepts no clients")
 
     def said(self) -> str:
         """Returns what the node has logged since it was last started."""
@@ -337,6 +373,8 @@ class ClusterProcesses:
         key: Path | str | None = None,
         kafka: Mapping[str, Any] | None = None,
         plain: bool = False,
+        mqtt: Mapping[str, Any] | None = None,
+        mqtt_routes: Mapping[str, str] | None = None,
     ) -> None:
         """Prepares a cluster without starting it.
 
@@ -352,6 +390,8 @@ class ClusterProcesses:
             key: the cluster's key file, as for `NodeProcess`.
             kafka: the settings of a Kafka gateway, as for `NodeProcess`.
             plain: run the plain port on each node.
+            mqtt: the settings of each node's MQTT server, as for `NodeProcess`.
+            mqtt_routes: the cluster's `mqtt_routes`.
         """
         base = free_ports((PORTS_A_NODE + 1) * nodes)
         ports = {f"node{number + 1}": base + (PORTS_A_NODE + 1) * number for number in range(nodes)}
@@ -372,7 +412,7 @@ class ClusterProcesses:
         self.nodes = {
             name: NodeProcess(
                 folder / name, port=port, topics=topics, limits=limits, http=http, log_format=log_format,
-                name=name, cluster=cluster, key=key, kafka=kafka, plain=plain,
+                name=name, cluster=cluster, key=key, kafka=kafka, plain=plain, mqtt=mqtt, mqtt_routes=mqtt_routes,
             )
             for name, port in ports.items()
         }  # fmt: skip
@@ -395,6 +435,13 @@ class ClusterProcesses:
         except BaseException:
             self.close()
             raise
+        return self
+
+    def start_mqtt(self, timeout: float = 40.0) -> ClusterProcesses:
+        """Creates the MQTT server's missing topics, and waits until all running nodes accept MQTT clients."""
+        for node in self.nodes.values():
+            if node.running:
+                node.start_mqtt(timeout)
         return self
 
     def _all_serve(self) -> bool:
@@ -496,6 +543,8 @@ def running_node(
     key: Path | str | None = None,
     kafka: Mapping[str, Any] | None = None,
     plain: bool = False,
+    mqtt: Mapping[str, Any] | None = None,
+    mqtt_routes: Mapping[str, str] | None = None,
 ) -> Iterator[NodeProcess]:
     """Runs a node during a `with` block, and kills it at the end. Takes the same arguments as `NodeProcess`."""
     node = NodeProcess(
@@ -510,6 +559,8 @@ def running_node(
         key=key,
         kafka=kafka,
         plain=plain,
+        mqtt=mqtt,
+        mqtt_routes=mqtt_routes,
     )
     try:
         yield node.start()

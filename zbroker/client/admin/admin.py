@@ -668,23 +668,51 @@ class Admin(BaseAdmin):
         return self._run(user_operations.users())
 
     def add_user(
-        self, /, name: str, file: str | Path, *, admin: bool = False, rate: str | int | None = None, **rights: Grants
+        self,
+        /,
+        name: str,
+        file: str | Path | None,
+        *,
+        admin: bool = False,
+        rate: str | int | None = None,
+        **rights: Grants,
     ) -> User:
         """Adds a user and writes a key file for the user. The file must not exist yet.
 
             admin.add_user("robot7", "robot7.key", write="sensors.*", read=["commands.robot7", "maps"])
 
         Args:
+            file: the key file. Pass None for a user without a key, such as an MQTT device.
             rate: the user's rate limit on each node, for writing and for reading. Pass a string such as `"1MiB/s"`, or
                 a number of bytes per second.
             **rights: the topics that the user may `read`, `write` or `manage`, and the consumer groups that the user
-                may use (`group`). Pass names, or prefixes that end in `*`.
+                may use (`group`). Pass names, or prefixes that end in `*`. The rights `publish` and `subscribe` take
+                MQTT filters.
 
         Raises:
             InvalidRequest: the user exists, or a name is malformed.
             ConfigError: the file cannot be written.
         """
-        return self._run(user_operations.add_key(name, Path(file), new_user(name, admin, rights, rate)))
+        user = new_user(name, admin, rights, rate)
+        return self._run(user_operations.add_user(user, None if file is None else Path(file)))
+
+    def set_password(self, name: str, password: str | None = None) -> str:
+        """Gives a user a new password for MQTT, and returns it. By default, it is 20 random letters and digits.
+
+        The cluster gets only a hash. The user's MQTT connections are closed.
+
+        Raises:
+            InvalidRequest: there is no such user, or the password is empty.
+        """
+        return self._run(user_operations.set_password(name, password))
+
+    def import_passwords(self, hashes: Mapping[str, str]) -> list[User]:
+        """Sets MQTT passwords from Mosquitto's hashes, by user name. Adds missing users, and returns all named users.
+
+        Raises:
+            InvalidRequest: a name or a hash is malformed. Nothing was changed.
+        """
+        return self._run(user_operations.import_passwords(hashes))
 
     def allow(self, /, name: str, *, admin: bool = False, rate: str | int | None = None, **rights: Grants) -> User:
         """Grants a user more rights or a new rate limit, as in `add_user`. `rate="unlimited"` removes the limit."""
@@ -704,7 +732,7 @@ class Admin(BaseAdmin):
         return self._run(user_operations.remove_user(name))
 
     def apply_users(self, users: Iterable[User]) -> None:
-        """Replaces the list of users. Existing users keep their keys.
+        """Replaces the list of users. Existing users keep their keys and passwords.
 
         New users have no key until you call `add_key`.
         """

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import secrets
+import string
 from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 
@@ -14,18 +16,26 @@ from zbroker.protocol import messages
 from zbroker.protocol.frames import HEAD_MAX
 from zbroker.protocol.messages import User
 from zbroker.security.keys import KeyFile, KeyPair
-from zbroker.security.rights import RIGHTS, check_user, may
+from zbroker.security.passwords import SALT_SIZE, hash_password
+from zbroker.security.rights import ALL_RIGHTS, check_user, includes, uses_mqtt
 from zbroker.topics import did_you_mean
 from zbroker.units import Address, UnitError, parse_rate
 
 Users = dict[str, User]
 Grants = str | Iterable[str]
 
+PASSWORD_LENGTH = 20
+"""Some devices take only 30 characters."""
+PASSWORD_BYTES_MAX = 65_535
+GENERATED_ITERATIONS = 101
+"""Nobody guesses a generated password, and after a fail-over all devices log in at once."""
+GIVEN_ITERATIONS = 1000
+
 
 def new_user(name: str, admin: bool, rights: Mapping[str, Grants], rate: str | int | None = None) -> User:
     """A user without keys. Raises `InvalidRequest` if a right is unknown or malformed."""
-    for right in rights.keys() - set(RIGHTS):
-        raise InvalidRequest(f"there is no right {right!r}{did_you_mean(right, RIGHTS)}")
+    for right in rights.keys() - set(ALL_RIGHTS):
+        raise InvalidRequest(f"there is no right {right!r}{did_you_mean(right, ALL_RIGHTS)}")
     grants = {
         right: (names,) if isinstance(names, str) else tuple(sorted(set(names))) for right, names in rights.items()
     }
@@ -61,6 +71,7 @@ def alter(change: Callable[[Users], Users]) -> Operation[Users]:
             else:
                 request.users.append(item)
         request.with_rates = any(one.name in before and before[one.name].rate for one in request.users)
+        request.with_mqtt = any(one.name in before and uses_mqtt(before[one.name]) for one in request.users)
         try:
             yield from ask(request, messages.AlterUsersReply)
         except UsersChanged:
@@ -79,6 +90,54 @@ def _update(name: str, change: Callable[[User], User]) -> Operation[User]:
     return (yield from alter(lambda known: known | {name: change(_find(known, name))}))[name]
 
 
+def add_user(new: User, file: Path | None) -> Operation[User]:
+    """See `Admin.add_user`."""
+    if file is not None:
+        return (yield from add_key(new.name, file, new))
+    if any(user.name == new.name for user in (yield from users())):
+        raise _exists(new.name)
+
+    def change(known: Users) -> Users:
+        if known.get(new.name, new) != new:
+            raise _exists(new.name)
+        return known | {new.name: new}
+
+    return (yield from alter(change))[new.name]
+
+
+def _exists(name: str) -> InvalidRequest:
+    return InvalidRequest(f"user {name} exists; see `zbroker user allow` and `zbroker user rotate`")
+
+
+def set_password(name: str, password: str | None) -> Operation[str]:
+    """See `Admin.set_password`."""
+    iterations = GIVEN_ITERATIONS
+    if password is None:
+        password = "".join(secrets.choice(string.ascii_letters + string.digits) for _ in range(PASSWORD_LENGTH))
+        iterations = GENERATED_ITERATIONS
+    encoded = password.encode(errors="surrogateescape")
+    if not 0 < len(encoded) <= PASSWORD_BYTES_MAX:
+        raise InvalidRequest(f"found a password of {len(encoded):,} bytes, expected 1 to {PASSWORD_BYTES_MAX:,}")
+    password_hash = hash_password(encoded, secrets.token_bytes(SALT_SIZE), iterations)
+    yield from _update(name, lambda user: replace(user, password_hash=password_hash))
+    return password
+
+
+def import_passwords(hashes: Mapping[str, str]) -> Operation[list[User]]:
+    """See `Admin.import_passwords`."""
+    imported = [User(name=name, password_hash=password_hash) for name, password_hash in hashes.items()]
+    for user in imported:
+        check_user(user)
+
+    def change(known: Users) -> Users:
+        return known | {
+            one.name: replace(known.get(one.name, one), password_hash=one.password_hash) for one in imported
+        }
+
+    after = yield from alter(change)
+    return [after[name] for name in sorted(hashes)]
+
+
 def add_key(name: str, file: Path, new: User | None) -> Operation[User]:
     """Gives a user, or the `new` one, another key. The file is written first, so that no key is without one."""
     pair = KeyPair()
@@ -87,7 +146,7 @@ def add_key(name: str, file: Path, new: User | None) -> Operation[User]:
         if name in known and pair.public in known[name].keys:
             return known
         if new is not None and name in known:
-            raise InvalidRequest(f"user {name} exists; see `zbroker user allow` and `zbroker user rotate`")
+            raise _exists(name)
         user = new or _find(known, name)
         return known | {name: replace(user, keys=(*user.keys, pair.public))}
 
@@ -135,7 +194,7 @@ def allow(more: User, *, with_rate: bool = False) -> Operation[User]:
     """See `Admin.allow`."""
 
     def change(user: User) -> User:
-        grants = {right: tuple(sorted({*getattr(user, right), *getattr(more, right)})) for right in RIGHTS}
+        grants = {right: tuple(sorted({*getattr(user, right), *getattr(more, right)})) for right in ALL_RIGHTS}
         return replace(user, admin=user.admin or more.admin, rate=more.rate if with_rate else user.rate, **grants)
 
     return _update(more.name, change)
@@ -146,11 +205,13 @@ def deny(less: User) -> Operation[User]:
     taken = replace(less, admin=False)
 
     def change(user: User) -> User:
-        grants = {right: tuple(one for one in getattr(user, right) if not may(taken, right, one)) for right in RIGHTS}
+        grants = {
+            right: tuple(one for one in getattr(user, right) if not includes(taken, right, one)) for right in ALL_RIGHTS
+        }
         left = replace(user, admin=user.admin and not less.admin, **grants)
-        for right in RIGHTS:
+        for right in ALL_RIGHTS:
             for name in getattr(less, right):
-                if may(left, right, name):
+                if includes(left, right, name):
                     by = "admin" if left.admin else ", ".join(grants[right])
                     raise InvalidRequest(
                         f"user {user.name} would keep the right {right} on {name} through a wider one ({by}); rights "
@@ -171,6 +232,11 @@ def apply_users(wanted: list[User]) -> Operation[None]:
     """See `Admin.apply_users`."""
     for user in wanted:
         check_user(user)
-    yield from alter(
-        lambda known: {one.name: replace(one, keys=known[one.name].keys if one.name in known else ()) for one in wanted}
-    )
+    yield from alter(lambda known: {one.name: _with_secrets(one, known.get(one.name)) for one in wanted})
+
+
+def _with_secrets(wanted: User, present: User | None) -> User:
+    """Returns a user with the keys that it has in the cluster, and with the password, if it has one there."""
+    if present is None:
+        return replace(wanted, keys=())
+    return replace(wanted, keys=present.keys, password_hash=present.password_hash or wanted.password_hash)

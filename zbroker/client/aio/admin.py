@@ -76,6 +76,8 @@ class AsyncAdmin(BaseAdmin):
     stop_service = _awaited(Admin.stop_service)
     start_service = _awaited(Admin.start_service)
     users = _awaited(Admin.users)
+    set_password = _awaited(Admin.set_password)
+    import_passwords = _awaited(Admin.import_passwords)
     add_user = _awaited(Admin.add_user)
     allow = _awaited(Admin.allow)
     deny = _awaited(Admin.deny)

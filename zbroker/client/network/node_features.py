@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from zbroker.errors import UnknownOperation, UnsupportedVersion
 from zbroker.protocol import messages
+from zbroker.security.rights import uses_mqtt
 
 _NAMED_IN_HELLO_AS = {
     "rates": "queues",
@@ -22,6 +23,8 @@ def feature_of(message: messages.Request) -> str:
     """What a node has to know to take a request; empty if every node does."""
     if getattr(message, "transactional_id", "") or getattr(message, "transaction", ""):
         return "transactions"
+    if isinstance(message, messages.AlterUsers) and (message.with_mqtt or any(map(uses_mqtt, message.users))):
+        return "mqtt"
     if isinstance(message, messages.AlterUsers) and any(user.rate for user in message.users):
         return "rates"
     if isinstance(message, messages.DeclareQueue) and message.removed_topics:

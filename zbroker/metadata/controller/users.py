@@ -7,8 +7,8 @@ from msgspec.structs import replace
 from zbroker.errors import InvalidRequest, UsersChanged
 from zbroker.metadata.records import UsersAltered
 from zbroker.metadata.state import ClusterState
-from zbroker.protocol.messages import AlterUsers
-from zbroker.security.rights import check_user
+from zbroker.protocol.messages import AlterUsers, User
+from zbroker.security.rights import MQTT_FIELDS, check_user
 
 USERS_MAX = 10_000
 
@@ -25,9 +25,9 @@ def alter_users(state: ClusterState, request: AlterUsers) -> list[UsersAltered]:
     """
     for user in request.users:
         check_user(user)
-    # An older client drops the rate of each user that it reads and writes back.
-    rates = {} if request.with_rates else {name: user.rate for name, user in state.users.items()}
-    altered = (replace(user, rate=user.rate or rates.get(user.name, 0)) for user in request.users)
+    # An older client drops the newer fields of each user that it reads and writes back.
+    kept = (() if request.with_rates else ("rate",)) + (() if request.with_mqtt else MQTT_FIELDS)
+    altered = (_keeping(kept, user, state.users.get(user.name, user)) for user in request.users)
     record = UsersAltered(tuple(altered), tuple(request.removed))
     users = record.applied_to(state.users)
     if users == state.users:
@@ -40,3 +40,8 @@ def alter_users(state: ClusterState, request: AlterUsers) -> list[UsersAltered]:
     if len(users) > USERS_MAX:
         raise InvalidRequest(f"a cluster has at most {USERS_MAX} users")
     return [record]
+
+
+def _keeping(fields: tuple[str, ...], new: User, old: User) -> User:
+    """Returns the new user, with the old values in those of the fields that it leaves empty."""
+    return replace(new, **{field: getattr(new, field) or getattr(old, field) for field in fields})

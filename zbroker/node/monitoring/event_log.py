@@ -212,6 +212,8 @@ EVENTS: dict[str, tuple[int, str]] = {
     ),
     "key_exposed": (logging.WARNING, "every user of this machine can read {file}; run `chmod 600 {file!q}`"),
     "gateway_failed": (logging.ERROR, "the {gateway} {reason}, and is started again"),
+    "mqtt_serving": (logging.INFO, "the MQTT server accepts clients on {listen}"),
+    "mqtt_paused": (logging.INFO, "the MQTT server accepts no clients for now"),
     "service_started": (logging.INFO, "service {service} is started as process {pid}"),
     "service_output": (logging.INFO, "[{service}] {line}"),
     "service_lines_dropped": (logging.WARNING, "service {service} writes too much: the log lacks {lines:#line} of it"),

@@ -1,0 +1,137 @@
+"""Reads a node's `mqtt:` and the cluster's `mqtt_routes:`."""
+
+from __future__ import annotations
+
+import ipaddress
+from collections.abc import Callable, Mapping, Sequence
+
+from msgspec.structs import replace
+
+from zbroker.config import paths
+from zbroker.config.yaml import YamlValue
+from zbroker.machines import LOCALHOST, plain_host
+from zbroker.mqtt_shared.routes import Route, route_problem
+from zbroker.mqtt_shared.settings import MQTT_PORT, MQTT_TLS_PORT, MqttSettings
+from zbroker.security.rights import name_problem
+from zbroker.units import Address
+
+_KEYS = ("listen", "tls_listen", "tls_cert", "tls_key", "anonymous")
+_ADVICE = {
+    "routes": "write 'mqtt_routes' beside the cluster's name, since all nodes need the same routes",
+    "mqtt_routes": "write it beside the cluster's name, since all nodes need the same routes",
+    "port": f"write the address and the port together, such as 'listen: 0.0.0.0:{MQTT_PORT}'",
+    "allow_anonymous": "write 'anonymous: USER', which gives clients without a name the rights of that user",
+    "password_file": "run `zbroker user password --import FILE`",
+}
+"""For keys that people expect under `mqtt:`."""
+_FLAGS = ("true", "false", "yes", "no", "on", "off")
+
+
+def read_routes(item: YamlValue) -> tuple[Route, ...]:
+    """Returns the routes of `mqtt_routes:`, in the file's order."""
+    expected = "lines such as 'plant/#: readings'"
+    if item.is_nothing:
+        item.fail(f"found nothing, expected {expected}; the filter '#' needs quotes, or it begins a comment")
+    routes: list[Route] = []
+    for topic_filter, (key, value) in item.entries(expected).items():
+        route = Route(topic_filter, value.text("the name of a topic"))
+        if problem := route_problem(route, routes):
+            key.fail(problem)
+        routes.append(route)
+    return tuple(routes)
+
+
+def read_server(
+    item: YamlValue, given: MqttSettings, read_address: Callable[[YamlValue, str], Address], *, is_open: bool
+) -> MqttSettings:
+    """Returns the settings of `mqtt:`, which is an address alone or a mapping.
+
+    Args:
+        given: the settings that follow from the rest of the node's file.
+        read_address: reads an address whose port the node does not use otherwise, given an example.
+        is_open: whether the cluster has `open: true`.
+    """
+    fields = _fields(item)
+    settings = given
+    if "listen" in fields:
+        settings = replace(settings, listen=read_address(fields["listen"], f"0.0.0.0:{MQTT_PORT}"))
+    if "tls_listen" in fields:
+        settings = replace(settings, tls_listen=read_address(fields["tls_listen"], f"0.0.0.0:{MQTT_TLS_PORT}"))
+    files = {name: _pem_file(fields[name]) for name in ("tls_cert", "tls_key") if name in fields}
+    settings = replace(settings, **files)
+    if "anonymous" in fields:
+        settings = replace(settings, anonymous=_anonymous(fields["anonymous"], has_keys=bool(given.key)))
+    if problem := _problem(settings, is_open=is_open):
+        item.fail(problem)
+    return settings
+
+
+def _fields(item: YamlValue) -> Mapping[str, YamlValue]:
+    if not item.is_mapping:
+        if (item.literal_text() or "").lower() in _FLAGS:
+            item.fail(f"found {item.describe()}, expected HOST:PORT, such as 0.0.0.0:{MQTT_PORT}, or no 'mqtt' at all")
+        return {"listen": item}
+    for name, (key, _) in item.entries("the MQTT server").items():
+        if name in _ADVICE:
+            key.fail(f"unknown key {name!r}; {_ADVICE[name]}")
+    return item.fields(_KEYS, expected="the MQTT server")
+
+
+def _pem_file(item: YamlValue) -> str:
+    return str(paths.absolute(paths.file_path(item, "the path of a PEM file")))
+
+
+def _anonymous(item: YamlValue, *, has_keys: bool) -> str:
+    expected = "the user whose rights clients without a name get"
+    name = item.text(expected)
+    if not has_keys:
+        item.fail("a cluster without keys has no users, and lets everybody in; remove 'anonymous'")
+    if name.lower() in _FLAGS:
+        item.fail(f"found {name!r}, expected {expected}, such as guest; without 'anonymous', they are refused")
+    if problem := name_problem(name):
+        item.fail(problem)
+    return name
+
+
+def _problem(settings: MqttSettings, *, is_open: bool) -> str:
+    """Returns why a server must not start with these settings; empty if it may."""
+    if not settings.addresses:
+        return "the key 'listen' is missing in the MQTT server"
+    if settings.tls_listen and not settings.tls_cert:
+        return "found 'tls_listen' without 'tls_cert', expected the certificate too"
+    if (settings.tls_cert or settings.tls_key) and not settings.tls_listen:
+        return f"found a file for TLS, but no port for it; add 'tls_listen: 0.0.0.0:{MQTT_TLS_PORT}'"
+    if len({address.port for address in settings.addresses}) < len(settings.addresses):
+        return "found one port for 'listen' and 'tls_listen', expected two; for TLS alone, remove 'listen'"
+    exposed = [address for address in settings.addresses if not ipaddress.ip_address(address.host).is_loopback]
+    if exposed and not (settings.key or is_open):
+        return (
+            f"the MQTT server on {exposed[0]} can be reached by others, and there is no key; give the cluster keys, "
+            "or write 'open: true' beside the cluster's name to let everybody in"
+        )
+    return ""
+
+
+def reach_warning(settings: MqttSettings) -> str:
+    """Returns a warning if the other nodes cannot pass their MQTT clients on to this node; else an empty text.
+
+    They connect to the host of the node's own address. A host name is not looked up.
+    """
+    own, *others = (plain_host(address.host) for address in settings.servers)
+    for address in settings.addresses:
+        if others and not _is_reached(address.host, own, others):
+            return (
+                f"the MQTT server listens only on {address}, but other nodes pass their MQTT clients on to "
+                f"{settings.servers[0].host}; listen on {'[::]' if ':' in own else '0.0.0.0'}:{address.port}"
+            )
+    return ""
+
+
+def _is_reached(listen: str, own: str, others: Sequence[str]) -> bool:
+    if listen == "::" or (listen == "0.0.0.0" and ":" not in own):
+        return True
+    try:
+        ipaddress.ip_address(own)
+    except ValueError:
+        return plain_host(listen) != LOCALHOST or all(other == own for other in others)
+    return plain_host(listen) == own

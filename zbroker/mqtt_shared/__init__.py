@@ -1,0 +1,1 @@
+"""What nodes, tools and the MQTT server share: the rules for MQTT topics, the server's settings, and its reports."""

@@ -1,0 +1,54 @@
+"""The settings of a node's MQTT server, and its listening sockets. The node and the server share this."""
+
+from __future__ import annotations
+
+import errno
+import socket
+
+import msgspec
+
+from zbroker._util import listening
+from zbroker.errors import AddressInUse, ConfigError
+from zbroker.mqtt_shared.routes import Route
+from zbroker.units import Address
+
+MQTT_PORT = 1883
+MQTT_TLS_PORT = 8883
+BACKLOG = 4096
+"""After a fail-over, all devices connect at once."""
+
+
+class MqttSettings(msgspec.Struct, frozen=True, kw_only=True):
+    """One MQTT server's settings. Files are absolute paths, and empty if there is none."""
+
+    node: str
+    """The node that runs this server."""
+    servers: tuple[Address, ...]
+    """The addresses of all nodes, this node's first."""
+    listen: Address | None = None
+    """The address without TLS. At least one of the two addresses is set."""
+    tls_listen: Address | None = None
+    tls_cert: str = ""
+    tls_key: str = ""
+    anonymous: str = ""
+    """The user as whom clients without a name act. Empty: with a key, they are refused."""
+    key: str = ""
+    """The cluster's key file. With one, clients have to log in."""
+    routes: tuple[Route, ...] = ()
+
+    @property
+    def addresses(self) -> list[Address]:
+        """All addresses that the server listens on."""
+        return [address for address in (self.listen, self.tls_listen) if address is not None]
+
+
+def open_listener(listen: Address) -> socket.socket:
+    """Returns a socket that listens on an address. Raises `AddressInUse` or `ConfigError`."""
+    try:
+        return listening.listen(listen.host, listen.port, BACKLOG)
+    except OSError as error:
+        if error.errno == errno.EADDRINUSE:
+            raise AddressInUse(
+                f"{listen} is in use, perhaps by Mosquitto; stop that program, or give the MQTT server another port"
+            ) from None
+        raise ConfigError(f"the MQTT server cannot listen on {listen}: {error.strerror}") from None

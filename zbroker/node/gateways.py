@@ -1,0 +1,54 @@
+"""All gateways of one node: the Kafka gateway, the plain port and the MQTT server, as far as its file has them."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from zbroker._util.counts import Counts
+from zbroker.broker.interfaces import ReportEvent
+from zbroker.config import Config
+from zbroker.kafka_shared.metrics import exposition
+from zbroker.metadata.health.node_checks import NodeFacts
+from zbroker.node.gateway_process import GatewayProcess, kafka_gateway, plain_port
+from zbroker.node.mqtt_process import MqttProcess
+
+
+class Gateways:
+    """Starts a node's gateways. After a `ConfigError` or `AddressInUse` of the constructor, none runs."""
+
+    def __init__(self, config: Config, log_options: list[str], report: ReportEvent) -> None:
+        self._processes: list[GatewayProcess[Any]] = []
+        self._kafka: GatewayProcess[Counts] | None = None
+        self._mqtt: MqttProcess | None = None
+        try:
+            if config.kafka is not None:
+                self._kafka = kafka_gateway(config.kafka, log_options, report)
+                self._processes.append(self._kafka)
+            if config.mqtt is not None:
+                self._mqtt = MqttProcess(config.mqtt, log_options, report)
+                self._processes.append(self._mqtt.gateway)
+            if config.plain is not None:
+                self._processes.append(plain_port(config.plain, config, log_options, report))
+        except BaseException:
+            self.close()
+            raise
+
+    def metrics(self) -> bytes:
+        """Returns the gateways' latest metrics in Prometheus's format. For any thread."""
+        kafka = b"" if self._kafka is None else exposition(self._kafka.latest)
+        return kafka if self._mqtt is None else kafka + self._mqtt.metrics()
+
+    def on_tick(self, facts: NodeFacts) -> None:
+        """Brings the node's facts about its gateways up to date."""
+        facts.failing_gateways = {one.title: one.problem for one in self._processes if one.problem}
+        if self._mqtt is not None:
+            self._mqtt.on_tick()
+
+    def stop(self) -> bool:
+        """Stops what needs the node to stop in order. Returns whether that is done; call it again until it is."""
+        return self._mqtt is None or self._mqtt.stop()
+
+    def close(self) -> None:
+        """Stops all gateways, and waits for that."""
+        for process in self._processes:
+            process.close()
