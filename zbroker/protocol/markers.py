@@ -82,6 +82,18 @@ def blank(header: BatchHeader) -> bytearray:
     return _stamp_like(batch, header, header.stamp_attributes & COMPACTED)
 
 
+def encode_fence(producer_id: int, producer_epoch: int, sequence: int = 0) -> bytearray:
+    """Returns a batch without a record, which fences a producer's lower epochs. It takes one offset and one sequence.
+
+    It has no timestamp, so every reader takes it for a blank, like the marker of a transaction. With a timestamp, it
+    would look like a record that compaction has removed, and would end a search by time.
+    """
+    return encode_batch(
+        [None], base_timestamp=0, max_timestamp=0, producer_id=producer_id, producer_epoch=producer_epoch,
+        base_sequence=sequence,
+    )  # fmt: skip
+
+
 def is_blank(header: BatchHeader) -> bool:
     """Whether a batch has no timestamp and only `nil`, which takes one byte."""
     return not header.max_timestamp and header.uncompressed_length == len(array_head(header.span)) + header.span
