@@ -26,6 +26,8 @@ cluster:                         # the same on every machine of a cluster;
   # max_transaction_timeout: 1h  # the longest timeout that a transaction may have: 1s to 7d
   # max_offsets_retention: 365d  # the longest that an unused group keeps its offsets: 7d or more
 
+  # mqtt_routes: {plant/#: readings}   # an example; all other MQTT messages go to the topic mqtt
+
   # topics:                      # defaults for new topics
   #   partitions: 1
   #   replicas: 1                # min(3, nodes)
@@ -49,10 +51,12 @@ plain: 127.0.0.1:5595            # for ZeroMQ clients in any language (docs/plai
 
 # kafka: 127.0.0.1:9092          # for Kafka's clients and tools; not served unless set, and needs the extra `kafka`
 
+# mqtt: 127.0.0.1:1883           # for MQTT devices (docs/mqtt.md); not served unless set, and needs `zbroker mqtt init`
+
 # limits:
 #   frame: 8MiB                  # the largest frame that the node accepts
 #   memory: 256MiB               # the most memory for requests and replies in flight
 #   clients: 10000
 
 # Programs that this node starts and watches; see docs/services.md. SIGHUP reads them again.
-# services: {sensors: {zbroker: "bridge mqtt://localhost/plant/# topic:readings"}}
+# services: {archive: {zbroker: "bridge topic:readings parquet:archive --group archive"}}

@@ -1,7 +1,8 @@
 """`backup`: saves what a cluster has committed in a folder, and in later runs only what is new.
 
-Groups and queues are read before the records, so that no offset points behind the last saved record, and stream apps
-in between. What the cluster has deleted stays in the folder until `prune`. A backup changes nothing in the cluster.
+Groups, queues and the MQTT server's table are read before the records, so that no offset points behind the last saved
+record, and stream apps in between. What the cluster has deleted stays in the folder until `prune`. A backup changes
+nothing in the cluster.
 """
 
 from __future__ import annotations
@@ -35,6 +36,7 @@ from zbroker.errors import (
     UnknownTopic,
     ZBrokerError,
 )
+from zbroker.mqtt_shared.routes import STATE_TOPIC
 from zbroker.protocol import messages
 
 FILE_NAME_MAX = 255
@@ -175,6 +177,9 @@ class BackupJob:
     def _save_topics(self, chosen: list[messages.Topic], found: list[messages.Topic], patterns: list[str]) -> None:
         jobs = {topic.name: list(self._partition_jobs(topic)) for topic in chosen if not app_of(topic.name)}
         self._copier.count = sum(map(len, jobs.values()))
+        # The MQTT server's positions must not point behind the saved records.
+        if snapshot := jobs.pop(STATE_TOPIC, []):
+            run_parallel(snapshot, self._client.close)
         apps = AppBackup(self._client, self._folder, self._manifest, self.report, self._copier)
         apps.cut(topic for topic in chosen if app_of(topic.name))
         # Results come before the inputs: one that a restore leaves out can then be computed again.

@@ -18,6 +18,7 @@ import msgspec
 from zbroker.errors import BackupError, UnsupportedVersion
 from zbroker.protocol.batch import crc32c
 from zbroker.protocol.messages import Ancestor, TopicSchema, User
+from zbroker.security.rights import uses_mqtt
 from zbroker.version import __version__, written_by
 
 NAME = "manifest.json"
@@ -25,7 +26,9 @@ UNFINISHED = "manifest.tmp"
 LOCK = "lock"
 LOCK_BY_NAME = "lock.held"
 TOPICS = "topics"
-FORMAT = 3
+FORMAT = 4
+"""That of a backup with MQTT users. An older tool would drop their passwords and rights."""
+FORMAT_WITHOUT_MQTT = 3
 """That of a backup with schemas. An older tool would restore topics that take anything."""
 FORMAT_WITHOUT_SCHEMAS = 2
 """That of a backup with queues. A tool that knows only format 1 would drop them, and workers would repeat every job."""
@@ -161,9 +164,11 @@ class Manifest(msgspec.Struct):
         self.choose_format()
 
     def choose_format(self) -> None:
-        """Takes the oldest format that can have the queues and the schemas."""
+        """Takes the oldest format that can have the queues, the schemas and the users."""
         needed = FORMAT_WITHOUT_SCHEMAS if self.queues else FORMAT_WITHOUT_QUEUES
         if any(topic.schema is not None for topic in self.topics):
+            needed = FORMAT_WITHOUT_MQTT
+        if any(map(uses_mqtt, self.users or ())):
             needed = FORMAT
         if needed != self.format:
             self.format, self.software = needed, __version__

@@ -47,6 +47,7 @@ from zbroker.errors import (
     UnsupportedVersion,
     ZBrokerError,
 )
+from zbroker.mqtt_shared.routes import STATE_TOPIC
 from zbroker.protocol import messages
 from zbroker.protocol.batch import COMPACTED, encode_batch, iter_batches, stamp
 from zbroker.protocol.markers import is_blank
@@ -254,10 +255,7 @@ class _RestoreJob:
             made = {plan.saved.topic_id: self._create_topic(plan, manifest) for plan in plans}
             report.notes += _note_missing_ancestors(made)
             self._fill(plans, made, groups, queues, apps)
-            for plan in sorted(plans, key=_opening_order):
-                self._open_topic(plan, made[plan.saved.topic_id], report.notes)
-            if users:
-                self._client.restore_users(users)
+            self._open_all(plans, made, users, report.notes)
         return report
 
     # Before anything is changed ---
@@ -414,6 +412,19 @@ class _RestoreJob:
             for part in _split_offsets(offsets, made):
                 self._client.commit(group, part)
         queues.fill(made)
+
+    def _open_all(
+        self, plans: list[_Plan], made: dict[str, messages.Topic], users: list[messages.User], notes: list[str]
+    ) -> None:
+        """Opens the topics and adds the users. The MQTT server begins last, when its sessions' users are back."""
+        snapshots = [plan for plan in plans if plan.saved.name == STATE_TOPIC]
+        for plan in sorted(plans, key=_opening_order):
+            if plan.saved.name != STATE_TOPIC:
+                self._open_topic(plan, made[plan.saved.topic_id], notes)
+        if users:
+            self._client.restore_users(users)
+        for plan in snapshots:
+            self._open_topic(plan, made[plan.saved.topic_id], notes)
 
     def _open_topic(self, plan: _Plan, topic: messages.Topic, notes: list[str]) -> None:
         """Opens a filled topic to all clients, in one step with setting its schema."""

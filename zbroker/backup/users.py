@@ -1,4 +1,4 @@
-"""Users in a backup: their public keys, rights and rates. A backup has no secret key.
+"""Users in a backup: their public keys, password hashes, rights and rates. A backup has no secret key.
 
 They are restored last. Until then, running devices and apps are kept out of the new cluster, and keep trying.
 """
@@ -10,6 +10,7 @@ from zbroker.backup.partition_copier import BackupReport
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.errors import ClientClosed, Forbidden, ZBrokerError
 from zbroker.protocol.messages import MetadataReply, User
+from zbroker.security.rights import has_only_mqtt
 
 
 def save_users(client: BatchClient, cluster: MetadataReply, manifest: Manifest, report: BackupReport) -> None:
@@ -18,6 +19,7 @@ def save_users(client: BatchClient, cluster: MetadataReply, manifest: Manifest, 
     try:
         manifest.users = client.users() if cluster.cluster_keys else []
         manifest.cluster_keys = list(cluster.cluster_keys)
+        manifest.choose_format()
     except Forbidden:
         report.notes.append(f"the users {stays}: that requires the cluster's key, or a user with --admin")
     except ClientClosed:
@@ -25,6 +27,11 @@ def save_users(client: BatchClient, cluster: MetadataReply, manifest: Manifest, 
     except ZBrokerError as error:
         report.problems.append(f"the users {stays}: {error}")
     report.users = len(manifest.users or ())
+
+
+def _logins(user: User) -> list[str]:
+    """Returns a user's keys, and its password hash with its name: Mosquitto's file may give several users one hash."""
+    return [*user.keys, *[f"{user.name}:{user.password_hash}"] * bool(user.password_hash)]
 
 
 def users_to_restore(
@@ -55,12 +62,13 @@ def users_to_restore(
     except Forbidden:
         notes.append("the users are not restored: run the command again with the cluster's key")
         return []
-    keys = {key for user in present.values() for key in user.keys}
-    unknown = [user for user in manifest.users if keys.isdisjoint(user.keys)]
-    if taken := [user.name for user in unknown if user.keys and user.name in present]:
+    logins = {login for user in present.values() for login in _logins(user)}
+    unknown = [user for user in manifest.users if logins.isdisjoint(_logins(user))]
+    if taken := [user for user in unknown if _logins(user) and user.name in present]:
+        what = "keys and passwords" if any(user.password_hash for user in taken) else "keys"
         notes.append(
-            f"these users exist, and do not get their saved keys: {', '.join(taken)}; to restore their keys, remove "
-            "the users and run the command again with --users"
+            f"these users exist, and do not get their saved {what}: {', '.join(user.name for user in taken)}; to "
+            f"restore their {what}, remove the users and run the command again with --users"
         )
     missing = [user for user in unknown if user.name not in present]
     if not missing:
@@ -78,7 +86,7 @@ def users_to_restore(
             "has left them out, or you want them all back, run the command again with --users"
         )
         return []
-    if set(cluster.cluster_keys).isdisjoint(manifest.cluster_keys):
+    if set(cluster.cluster_keys).isdisjoint(manifest.cluster_keys) and not all(map(has_only_mqtt, missing)):
         notes.append(
             "this cluster has another key than the saved one, so each key file needs "
             "`zbroker key refresh FILE --key cluster.key`"

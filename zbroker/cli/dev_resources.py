@@ -1,10 +1,10 @@
-"""The topics and queues of `zbroker dev --services`, from the `resources.yaml` that belongs to the services' file."""
+"""The topics and queues of `zbroker dev`: those of the MQTT server, and the `resources.yaml` of --services."""
 
 from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from msgspec.structs import replace
@@ -17,18 +17,24 @@ from zbroker.deploy.resources.apply import Application, read_present
 from zbroker.deploy.resources.changes import interim
 from zbroker.deploy.resources.file import Resources, read_resources
 from zbroker.errors import NotReady, ZBrokerError
+from zbroker.mqtt_shared.routes import Route
 
 START_S = 120.0
 POLL_S = 0.1
 
 
-def find_resources(services: Path) -> Resources | None:
-    """Returns the topics and queues beside a services' file, or beside the `shared` folder that has that file."""
-    is_shared = services.absolute().parent.name == SHARED
-    file = services.absolute().parent.parent / RESOURCES if is_shared else services.with_name(RESOURCES)
-    if not file.exists():
-        return None
-    wanted = replace(read_resources(file), users=None)  # the services use the cluster's key
+def find_resources(services: Path | None, mqtt_routes: Sequence[Route] | None = None) -> Resources | None:
+    """Returns the topics and queues beside a services' file, or beside the `shared` folder that has that file.
+
+    Args:
+        mqtt_routes: None if there is no MQTT server, whose topics are wanted otherwise.
+    """
+    wanted = Resources(Path(RESOURCES))
+    if services is not None:
+        is_shared = services.absolute().parent.name == SHARED
+        file = services.absolute().parent.parent / RESOURCES if is_shared else services.with_name(RESOURCES)
+        wanted = read_resources(file) if file.exists() else Resources(file)
+    wanted = replace(wanted, users=None, mqtt_routes=mqtt_routes)  # the services use the cluster's key
     return None if wanted.is_empty else wanted
 
 
@@ -41,7 +47,8 @@ def apply_soon(wanted: Resources, servers: str, nodes: int, key: Path | None, th
                 _wait_for_nodes(client, nodes)
                 _apply(client, wanted)
         except ZBrokerError as error:
-            print_error(f"{wanted.path} is not applied: {error}")
+            what = f"{wanted.path} is not applied" if wanted.path.exists() else "the MQTT server lacks its topics"
+            print_error(f"{what}: {error}")
         then()
 
     threading.Thread(target=run, name="resources", daemon=True).start()

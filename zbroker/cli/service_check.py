@@ -265,5 +265,6 @@ def _node_listeners(config: Config) -> Iterator[tuple[str, Address]]:
             for port in range(node.address.port, node.address.port + PORTS_PER_NODE):
                 yield node.name, Address(node.listen or here, port)
     kafka = None if config.kafka is None else config.kafka.listen
-    for address in filter(None, (config.http, kafka, config.plain)):
+    mqtt = [] if config.mqtt is None else config.mqtt.addresses
+    for address in filter(None, (config.http, kafka, config.plain, *mqtt)):
         yield config.node, address

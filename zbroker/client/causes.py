@@ -10,6 +10,8 @@ if TYPE_CHECKING:
 
 _DISK_FAULTS = ("disk_stalled", "disk_full", "limit_reached")
 _ABSENCES = ("not_upgraded", "other_disk", "other_cluster", "waiting")
+_STALLS = ("no_controller", "no_leader", *_DISK_FAULTS)
+MQTT_NOT_SERVING = "mqtt_not_serving"
 
 CAUSES_WITH_SAME_SUBJECT = {
     "waiting": ("other_disk", "other_cluster"),
@@ -80,6 +82,10 @@ def _possible_causes(
         yield from (
             other for other in findings if (other.code, _service(other)) == ("service_failing", finding.subject)
         )
+    if finding.code == MQTT_NOT_SERVING and not finding.command:
+        # The servers wait for the active one, and that one for its topics.
+        yield from (other for other in findings if other.code == MQTT_NOT_SERVING and other.command)
+        yield from (other for code in _STALLS for other in findings if other.code == code)
     for code in CAUSES_WITH_ANY_SUBJECT.get(finding.code, ()):
         yield from (other for other in findings if other.code == code)
     for other in findings:
@@ -108,7 +114,7 @@ def _have_one_cause(finding: Finding, other: Finding, cluster: ClusterDescriptio
         hosts = [node.host for node in cluster.nodes if node.name in (finding.subject, other.subject)]
         is_host_up = any(node.alive for node in cluster.nodes if node.host in hosts)
         return len(set(hosts)) == 1 and not is_host_up
-    return finding.code in ONE_DEPLOYMENT
+    return finding.code in (*ONE_DEPLOYMENT, MQTT_NOT_SERVING)
 
 
 def _service(finding: Finding) -> str:

@@ -21,6 +21,7 @@ from zbroker.config import addresses
 from zbroker.config.paths import HOME
 from zbroker.errors import ConfigError
 from zbroker.machines import LOCALHOST, first_voters, group_by_host, plain_host
+from zbroker.mqtt_shared.settings import MQTT_PORT
 from zbroker.security.keys import KeyFile, cluster_key
 from zbroker.units import Address, UnitError, parse_address
 
@@ -58,6 +59,7 @@ _RESOURCES = """\
 #   sensors: {write: [readings]}
 #   averages: {app: [averages], read: [readings], write: [alarms]}
 #   oven-1: {write: [readings], rate: 100KiB/s}
+#   oven-2: {publish: [plant/oven-2/#]}   # an MQTT device gets no key, but `zbroker user password oven-2`
 """
 
 _GITIGNORE = f"""\
@@ -83,6 +85,7 @@ plain: "{plain_host}:{plain}"            # for ZeroMQ clients in any language, w
 
 # http: 0.0.0.0:{http}             # /metrics and /health, for your monitoring
 # kafka: {{listen: "{any_host}:{kafka}", tls_cert: kafka.pem, tls_key: kafka-tls.key}}   # for Kafka's clients
+# mqtt: "{any_host}:{mqtt}"             # for MQTT devices, which log in with a password
 # limits: {{memory: 256MiB}}       # for this node alone; use less on a small machine
 
 # Programs that this node starts and watches. After a change: `systemctl reload zbroker-{plain_name}`
@@ -103,6 +106,9 @@ nodes:
 {nodes}
 # session_timeout: 1s            # a node that is silent for this long is taken for dead
 {defaults}
+# Which topics store the messages of MQTT devices, if the nodes' files have `mqtt:`. All others go to the topic mqtt.
+# mqtt_routes: {{plant/#: readings}}
+
 # Programs that the nodes start and watch. Edit shared/cluster.yaml, and run `zbroker cluster deploy`.
 # services:
 #   sensors:                     # one copy in the cluster, which moves when its machine fails
@@ -351,7 +357,7 @@ def _optional_ports(nodes: Sequence[tuple[str, Address]]) -> Iterator[tuple[str,
         host = plain_host(address.host)
         ports = {"http": take(host, address.port + addresses.PORTS_PER_NODE), "kafka": take(host, KAFKA_PORT)}
         plain = min(address.port + PLAIN_PORT - DEFAULT_PORT, PORT_MAX)
-        yield name, {**ports, "plain": take(host, plain)}
+        yield name, {**ports, "plain": take(host, plain), "mqtt": take(host, MQTT_PORT)}
 
 
 def _scalar(text: str) -> str:

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import ipaddress
 from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
 
 from msgspec.structs import replace
 
-from zbroker.config import paths
+from zbroker.config import paths, yaml
 from zbroker.config.yaml import YamlValue
 from zbroker.machines import LOCALHOST, plain_host
 from zbroker.mqtt_shared.routes import Route, route_problem
@@ -39,6 +40,12 @@ def read_routes(item: YamlValue) -> tuple[Route, ...]:
             key.fail(problem)
         routes.append(route)
     return tuple(routes)
+
+
+def routes_in_file(file: Path) -> tuple[Route, ...]:
+    """Returns the routes in a cluster's file, and looks at no other key."""
+    entry = yaml.read(file).entries("a mapping with `services:`").get("mqtt_routes")
+    return () if entry is None else read_routes(entry[1])
 
 
 def read_server(

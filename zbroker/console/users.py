@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from zbroker.console.forms import visible
 from zbroker.protocol.messages import Client, StatusReply, User
-from zbroker.security.rights import grants_of
+from zbroker.security.rights import grants_of, uses_mqtt
 from zbroker.units import format_rate
 
 
@@ -61,7 +61,9 @@ def _rights(user: User | None) -> dict[str, Any]:
     if user is None:
         return {}
     rate = format_rate(user.rate) if user.rate else None
-    return {"rights": grants_of(replace(user, rate=0)), "writes": bool(user.write), "rate": rate}
+    shown = {"rights": grants_of(replace(user, rate=0)), "writes": bool(user.write), "rate": rate}
+    # Nodes see only the MQTT server's key, so they cannot tell whether such a user is connected.
+    return shown | {"mqtt": True} if uses_mqtt(user) else shown
 
 
 def _slowed(statuses: Iterable[StatusReply]) -> dict[str, list[dict[str, Any]]]:

@@ -15,6 +15,7 @@ from msgspec.structs import asdict, replace
 
 from zbroker.client.catch_up import estimate_catch_up
 from zbroker.client.records import ClusterOverview, GroupDescription, PartitionDescription, TopicDescription
+from zbroker.mqtt_shared.routes import STATE_TOPIC
 from zbroker.protocol.messages import TopicSchema
 from zbroker.schemas.fields import schema_fields
 from zbroker.streams.topology import is_app_topic
@@ -133,7 +134,7 @@ class ClusterView:
 
 def _is_internal(topic: str) -> bool:
     """Whether its records are the cluster's or an app's bookkeeping, which nobody thinks of as sent."""
-    return is_internal(topic) or is_app_topic(topic)
+    return is_internal(topic) or is_app_topic(topic) or topic == STATE_TOPIC
 
 
 def _controller(name: str | None, nodes: list[dict[str, Any]]) -> str | None:

@@ -11,7 +11,8 @@ _SECRET_FOLLOWS = re.compile(r"""(://|["']|(?:pass|pwd|secret|token|key|auth|env
 _ASSIGNMENT = re.compile(r"(\w=| -- ).+")
 _CONTINUED = re.compile(r"""("{3}|'{3})(?s:\\.|.)*?(?:\1|\Z)|(?:\\\n.*?)+(?<!\\)$""", re.MULTILINE)
 _PLAIN_SETTING = re.compile(
-    r"\s*(# *)?((zbroker|node|nodes|one_of|name|data|voters|topics|limits|http|\w*timeout):|[\w.-]+:\s*([\d.]+:\d+)?$)"
+    r"\s*(# *)?((zbroker|node|nodes|one_of|name|data|voters|topics|limits|http|mqtt|mqtt_routes|\w*timeout):"
+    r"|[\w.-]+:\s*([\d.]+:\d+)?$)"
 )
 
 

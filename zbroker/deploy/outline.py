@@ -20,6 +20,7 @@ from zbroker.config.services import ServiceConfig, read_env_file
 from zbroker.deploy.model import Contents, DeployError, Files, digest_of
 from zbroker.deploy.requirements import REQUIREMENTS
 from zbroker.errors import ConfigError
+from zbroker.mqtt_shared.routes import Route
 from zbroker.node.services import fingerprints, references
 from zbroker.security.keys import KeyFile, parse_key
 from zbroker.units import Address
@@ -82,6 +83,8 @@ class Outline(msgspec.Struct, frozen=True):
     services: Mapping[str, Service]
     extras: frozenset[str]
     cluster_nodes: frozenset[str]
+    mqtt_routes: tuple[Route, ...] | None
+    """None if the node has no MQTT server."""
 
 
 def read_nodes(cluster: bytes, file: Path) -> dict[str, Address]:
@@ -165,7 +168,8 @@ class _Reader:
                 f"{self._path(loaded.cluster.key)} must be the cluster's key; put that file into shared/. A git clone "
                 "lacks all keys and env files, so copy those from the folder that was deployed last"
             )
-        tls = [self._path(loaded.kafka.tls_cert), self._path(loaded.kafka.tls_key)] if loaded.kafka else []
+        servers = [server for server in (loaded.kafka, loaded.mqtt) if server is not None]
+        tls = [self._path(file) for server in servers for file in (server.tls_cert, server.tls_key)]
         programs = {each.name: self._program(each) for each in loaded.services}
         claimed = {*_CONFIGS, REQUIREMENTS, *tls}.union(*programs.values())
         claimed |= {self._path(path) for each in loaded.services for path in (each.key, each.env_file)}
@@ -183,6 +187,7 @@ class _Reader:
             services={each.name: self._service(each, programs[each.name], unclaimed) for each in here},
             extras=frozenset(extras | ({"kafka"} if loaded.kafka else set())),
             cluster_nodes=frozenset(each.name for each in loaded.cluster.nodes),
+            mqtt_routes=None if loaded.mqtt is None else loaded.mqtt.routes,
         )
 
     def _program(self, service: ServiceConfig) -> frozenset[str]:

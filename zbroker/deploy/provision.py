@@ -13,12 +13,19 @@ from zbroker.client.admin.batch_client import BatchClient
 from zbroker.config.cluster_folders import CLUSTER_ID, RESOURCES, SHARED
 from zbroker.deploy.folder import Folder
 from zbroker.deploy.model import Contents, DeployError, Terminal
-from zbroker.deploy.outline import read_outline
+from zbroker.deploy.outline import outline_if_valid, read_outline
 from zbroker.deploy.resources.apply import Application, read_present
 from zbroker.deploy.resources.changes import Present, awaits_restore, compare, interim
 from zbroker.deploy.resources.file import Resources, read_resources
 from zbroker.deploy.resources.key_files import DEVICE_KEYS, KeyFiles
+from zbroker.mqtt_shared.routes import Route
 from zbroker.security.keys import KeyFile
+
+
+def _mqtt_routes(folder: Folder, contents: Contents) -> tuple[Route, ...] | None:
+    """Returns the routes of a folder's MQTT servers, or None if it has no such server."""
+    outlines = (outline_if_valid(node, files, contents) for node, files in folder.files.items())
+    return next((each.mqtt_routes for each in outlines if each and each.mqtt_routes is not None), None)
 
 
 class Provision:
@@ -33,7 +40,8 @@ class Provision:
 
     def __init__(self, folder: Folder, contents: Contents, terminal: Terminal) -> None:
         file = folder.path / RESOURCES
-        self.wanted = read_resources(file) if file.exists() or file.is_symlink() else Resources(file)
+        written = read_resources(file) if file.exists() or file.is_symlink() else Resources(file)
+        self.wanted = replace(written, mqtt_routes=_mqtt_routes(folder, contents))
         self.lines: list[str] = []
         self.risks: list[str] = []
         self.awaits_restore = False
@@ -44,7 +52,7 @@ class Provision:
         with contextlib.suppress(FileNotFoundError):
             self._earlier_id = (folder.path / CLUSTER_ID).read_text("utf-8-sig", errors="replace").strip()
         self.files = self._find_key_files(contents) if self.wanted.users else None
-        if self.wanted.is_empty and (folder.path / SHARED / RESOURCES).exists():
+        if written.is_empty and (folder.path / SHARED / RESOURCES).exists():
             terminal.warn(f"{folder.path / SHARED / RESOURCES} is not applied; the place for that file is {file}")
 
     def preview(self, client: BatchClient | None, installed: Collection[str]) -> None:
@@ -91,6 +99,7 @@ class Provision:
 
     def application(self, wanted: Resources, present: Present, client: BatchClient | None) -> Application:
         """Returns the checked changes."""
+        wanted = replace(wanted, mqtt_routes=self.wanted.mqtt_routes)
         return Application(wanted, present, self.files, client, is_first=self._is_first(present))
 
     def remember(self, present: Present) -> None:

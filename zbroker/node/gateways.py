@@ -42,7 +42,10 @@ class Gateways:
         """Brings the node's facts about its gateways up to date."""
         facts.failing_gateways = {one.title: one.problem for one in self._processes if one.problem}
         if self._mqtt is not None:
-            self._mqtt.on_tick()
+            self._mqtt.on_tick(is_node_serving=not facts.waiting_for)
+            outage = facts.mqtt_outage = self._mqtt.outage
+            if outage is not None and outage.is_finding:  # which names the failure too
+                facts.failing_gateways.pop(self._mqtt.gateway.title, None)
 
     def stop(self) -> bool:
         """Stops what needs the node to stop in order. Returns whether that is done; call it again until it is."""

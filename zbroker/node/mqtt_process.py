@@ -11,7 +11,8 @@ import msgspec
 from zbroker._util.counts import exposition
 from zbroker._util.tls import server_context
 from zbroker.broker.interfaces import ReportEvent
-from zbroker.mqtt_shared.report import METRIC_PREFIX, METRICS, counts_of, decode_report
+from zbroker.metadata.health.mqtt_outage import MqttOutage
+from zbroker.mqtt_shared.report import METRIC_PREFIX, METRICS, Report, counts_of, decode_report
 from zbroker.mqtt_shared.settings import MqttSettings, open_listener
 from zbroker.node.gateway_process import GatewayProcess
 
@@ -33,6 +34,8 @@ class MqttProcess:
 
         self._addresses = " and ".join(map(str, settings.addresses))
         self._report = report
+        self.outage: MqttOutage | None = None
+        self._ticked_at = time.monotonic()
         self._was_serving = False
         self._stop_deadline: float | None = None
         self.gateway = GatewayProcess(
@@ -43,13 +46,27 @@ class MqttProcess:
         """Returns the latest metrics in Prometheus's format."""
         return exposition(METRIC_PREFIX, METRICS, counts_of(self.gateway.latest))
 
-    def on_tick(self) -> None:
-        """Logs when the server begins or ceases to accept clients."""
-        latest = self.gateway.latest
-        is_serving = latest is not None and latest.is_serving
-        if is_serving != self._was_serving and self._stop_deadline is None:
-            self._report("mqtt_serving" if is_serving else "mqtt_paused", listen=self._addresses)
-        self._was_serving = is_serving
+    def on_tick(self, *, is_node_serving: bool) -> None:
+        """Logs when the server begins or ceases to accept clients, and keeps `outage` up to date.
+
+        Args:
+            is_node_serving: while a node waits for its cluster, that is the finding, and the outage has not begun.
+        """
+        now = time.monotonic()
+        latest = self.gateway.latest or Report(problem=self._failure())
+        if latest.is_serving != self._was_serving and self._stop_deadline is None:
+            self._report("mqtt_serving" if latest.is_serving else "mqtt_paused", listen=self._addresses)
+        self._was_serving = latest.is_serving
+        if latest.is_serving or not is_node_serving:
+            self.outage = None
+        else:
+            self.outage = self.outage or MqttOutage()
+            self.outage.extend(now - self._ticked_at, latest.problem, latest.command)
+        self._ticked_at = now
+
+    def _failure(self) -> str:
+        problem = self.gateway.problem
+        return problem and f"its MQTT server {problem}. See that node's log"
 
     def stop(self) -> bool:
         """Has the server stop in order. Returns whether that is done; call it again until it is."""

@@ -93,9 +93,9 @@ def uses_mqtt(user: User) -> bool:
     return any(getattr(user, field) for field in MQTT_FIELDS)
 
 
-def needs_key(user: User) -> bool:
-    """Whether a user gets a key file without asking for one. A user that has only MQTT has no use for it."""
-    return user.admin or not uses_mqtt(user) or any(getattr(user, right) for right in RIGHTS)
+def has_only_mqtt(user: User) -> bool:
+    """Whether a user has a password or a right for MQTT, and no other right."""
+    return uses_mqtt(user) and not (user.admin or any(getattr(user, right) for right in RIGHTS))
 
 
 def describable(user: User) -> Callable[[str], bool]:

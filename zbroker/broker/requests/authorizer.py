@@ -340,7 +340,8 @@ class Authorizer:
 
 
 def _describe_user(user: User) -> str:
-    return f"{user.name} ({', '.join([*grants_of(user), *(f'key {key[:8]}' for key in user.keys)])})"
+    logins = [f"key {key[:8]}" for key in user.keys] + ["password"] * bool(user.password_hash)
+    return f"{user.name} ({', '.join([*grants_of(user), *logins])})"
 
 
 def _readable_subscription(user: User, topics: list[str]) -> list[str]:

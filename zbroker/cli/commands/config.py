@@ -18,6 +18,7 @@ from zbroker.units import format_size
 
 if TYPE_CHECKING:
     from zbroker.config import ClusterConfig, Config
+    from zbroker.mqtt_shared.settings import MqttSettings
 
 TOPICS_MAX = 10
 """Topics that `config check` names. The others are only counted."""
@@ -51,6 +52,7 @@ def check(file: Path, apps: tuple[str, ...], only_services: bool) -> None:
     each option separately. It warns if other users can write to a YAML file, an env_file or a script.
     """
     check_system()
+    from zbroker._util.tls import server_context
     from zbroker.config import load
     from zbroker.kafka_shared.settings import check_installed, tls_context
     from zbroker.node.listeners import bind_address, ephemeral_ports
@@ -69,6 +71,8 @@ def check(file: Path, apps: tuple[str, ...], only_services: bool) -> None:
     if found.kafka is not None:
         check_installed()
         tls_context(found.kafka)
+    if found.mqtt is not None:
+        server_context(found.mqtt.tls_cert, found.mqtt.tls_key)
     cluster = found.cluster
     print_line(
         f"{file}: ok: node {found.node} at {found.this_node.address}, one of "
@@ -77,12 +81,22 @@ def check(file: Path, apps: tuple[str, ...], only_services: bool) -> None:
     print_line(_describe_data_folder(found.data, found.node))
     if sharing := _describe_machine(found):
         print_line(sharing)
+    if found.mqtt is not None:
+        print_line(_describe_mqtt(found.mqtt))
     if here := [service.name for service in found.services if found.node in service.nodes]:
         print_line(f"services that {found.node} may run: {', '.join(here)}")
     for warning in service_warnings:
         print_error(warning, "warning")
     for doubt in filter(None, (found.warning, ephemeral_ports.warning(found.ports), _voters_warning(cluster))):
         print_error(doubt, "warning")
+
+
+def _describe_mqtt(server: MqttSettings) -> str:
+    """Returns where an MQTT server listens, and which topics must exist for it."""
+    from zbroker.mqtt_shared.routes import STATE_TOPIC, routed_topics
+
+    topics = ", ".join([*routed_topics(server.routes), STATE_TOPIC])
+    return f"the MQTT server listens on {' and '.join(map(str, server.addresses))}, and needs the topics {topics}"
 
 
 def _describe_machine(found: Config) -> str:

@@ -45,6 +45,7 @@ from zbroker.errors import ConfigError
 
 if TYPE_CHECKING:
     from zbroker.config import Config
+    from zbroker.mqtt_shared.routes import Route
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -110,7 +111,9 @@ def _stop_when_stdin_closes() -> None:
     os.kill(os.getpid(), signal.SIGTERM)
 
 
-@click.command(epilog=epilog("zbroker dev", "zbroker dev --nodes 3", "zbroker dev --data ./data --port 6550"))
+@click.command(
+    epilog=epilog("zbroker dev", "zbroker dev --nodes 3", "zbroker dev --mqtt", "zbroker dev --data ./data --port 6550")
+)
 @click.option("--nodes", type=WholeNumber(1, 255), default=1, show_default=True, help="Number of nodes.")
 @click.option(
     "--data",
@@ -135,6 +138,15 @@ def _stop_when_stdin_closes() -> None:
     "following ports.",
 )
 @click.option(
+    "--mqtt",
+    metavar="[PORT]",
+    type=WholeNumber(1, 65000),
+    is_flag=False,
+    flag_value="1883",
+    help="Also serve MQTT clients, on port 1883 or PORT, and create the server's topics. Further nodes use the "
+    "following ports. The `mqtt_routes` of --services apply.",
+)
+@click.option(
     "--plain",
     metavar="PORT",
     type=WholeNumber(0, 65000),
@@ -155,6 +167,7 @@ def dev(
     port: int,
     keys: bool,
     kafka: int | None,
+    mqtt: int | None,
     plain: int | None,
     services: Path | None,
     log_format: LogFormat,
@@ -184,16 +197,21 @@ def dev(
         _note_web_port(nodes, port)
         if keys:
             _make_dev_key(data.absolute() / DEV_KEY, port)
-        plain_ports = _plain_ports(nodes, port, kafka, plain)
-        if nodes == 1 and services is None:
+        plain_ports = _plain_ports(nodes, port, kafka, plain, mqtt)
+        if nodes == 1 and services is None and mqtt is None:
             return _run_node(_dev_config(data.absolute(), port, keys, kafka, plain_ports), log_format, log_level)
-        write = partial(write_configs, data.absolute(), nodes, port, keys=keys, kafka=kafka, plain=plain_ports)
+        routes = _mqtt_routes(services, has_server=mqtt is not None)
+        write = partial(
+            write_configs, data.absolute(), nodes, port, keys=keys, kafka=kafka, plain=plain_ports, mqtt=mqtt,
+            mqtt_routes=routes or (),
+        )  # fmt: skip
         files = write(services=services)
         children: list[int] = []
         if services is not None:
             _check_services(files)
+        if services is not None or mqtt is not None:
             key = data.absolute() / DEV_KEY if keys else None
-            _apply_resources(services, files, write, port, key, [os.getpid()] if nodes == 1 else children)
+            _apply_resources(services, routes, files, write, port, key, [os.getpid()] if nodes == 1 else children)
         if nodes == 1:
             from zbroker.config import load
 
@@ -201,15 +219,25 @@ def dev(
         return _run_cluster(files, port, log_format, log_level, children)
 
 
-def _plain_ports(nodes: int, port: int, kafka: int | None, chosen: int | None) -> list[int]:
+def _mqtt_routes(services: Path | None, *, has_server: bool) -> tuple[Route, ...] | None:
+    """Returns the routes in the services' file for the MQTT server, or None if there is no server."""
+    from zbroker.config.mqtt import routes_in_file
+
+    routes = () if services is None else routes_in_file(services)
+    if routes and not has_server:
+        print_error(f"{services} has mqtt_routes, but no MQTT server runs without --mqtt", "warning")
+    return routes if has_server else None
+
+
+def _plain_ports(nodes: int, port: int, kafka: int | None, chosen: int | None, mqtt: int | None = None) -> list[int]:
     """Returns each node's plain port. A port that was not asked for must not be in the way of anything."""
     from zbroker._util.plain_address import PLAIN_PORT, free_port
 
     if chosen is not None:
         return list(range(chosen, chosen + nodes)) if chosen else []
     reserved = set(range(port, port + PORT_STEP * nodes))
-    if kafka:
-        reserved.update(range(kafka, kafka + nodes))
+    for first in filter(None, (kafka, mqtt)):
+        reserved.update(range(first, first + nodes))
     ports: list[int] = []
     for number in range(nodes):
         wanted = PLAIN_PORT + number if port == DEV_PORT else 0
@@ -250,26 +278,28 @@ def _check_services(files: Mapping[str, Path]) -> None:
 
 
 def _apply_resources(
-    services: Path,
+    services: Path | None,
+    mqtt_routes: Sequence[Route] | None,
     files: Mapping[str, Path],
     write: Callable[..., object],
     port: int,
     key: Path | None,
     pids: Sequence[int],
 ) -> None:
-    """Has the services' topics and queues applied. A new cluster gets its services only afterwards, by a reload.
+    """Has the wanted topics and queues applied. A new cluster gets its services only afterwards, by a reload.
 
     Args:
+        mqtt_routes: None if there is no MQTT server.
         files: the nodes' files, which have the services.
         write: writes these files again.
         pids: the nodes' process ids, by the time that the cluster serves.
     """
     from zbroker.cli.dev_resources import apply_soon, find_resources
 
-    if (wanted := find_resources(services)) is None:
+    if (wanted := find_resources(services, mqtt_routes)) is None:
         return
     # A node that starts without its services forgets their last scheduled runs.
-    is_new = not files["node1"].with_suffix("").exists()
+    is_new = services is not None and not files["node1"].with_suffix("").exists()
     if is_new:
         write(services=None)
 
@@ -354,6 +384,8 @@ def write_configs(
     kafka: int | None = None,
     services: Path | None = None,
     plain: Sequence[int] = (),
+    mqtt: int | None = None,
+    mqtt_routes: Sequence[Route] = (),
 ) -> dict[str, Path]:
     """Writes the YAML files of a cluster on this machine, and returns each node's file by the node's name.
 
@@ -362,14 +394,17 @@ def write_configs(
     """
     files = {f"node{number}": folder / f"node{number}.yaml" for number in range(1, nodes + 1)}
     addresses = [f"  {node}: 127.0.0.1:{port + PORT_STEP * number}" for number, node in enumerate(files)]
-    _write_config(
-        folder / "cluster.yaml", "\n".join(["name: dev", *[f"key: {DEV_KEY}"] * keys, "nodes:", *addresses, ""])
-    )
+    cluster = ["name: dev", *[f"key: {DEV_KEY}"] * keys, "nodes:", *addresses]
+    if mqtt_routes:
+        cluster.append(f"mqtt_routes: {json.dumps(dict(mqtt_routes), ensure_ascii=False)}")
+    _write_config(folder / "cluster.yaml", "\n".join([*cluster, ""]))
     for number, (node, file) in enumerate(files.items()):
         gateway = f"kafka: {json.dumps(_dev_gateway(kafka + number))}\n" if kafka else ""
         text = f"node: {node}\ndata: {node}\ncluster: cluster.yaml\n{gateway}"
         if plain:
             text += f"plain: 127.0.0.1:{plain[number]}\n"
+        if mqtt:
+            text += f"mqtt: 127.0.0.1:{mqtt + number}\n"
         if services is not None:
             path = str(services.absolute()).replace("$", "$$")
             text += f"dev_services: {json.dumps(path, ensure_ascii=False)}\n"

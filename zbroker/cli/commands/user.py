@@ -3,20 +3,24 @@
 from __future__ import annotations
 
 import functools
+import sys
 from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, BinaryIO
 
 import click
 
-from zbroker._util.text import command_line
+from zbroker._util.encodings import detect_encoding
+from zbroker._util.text import command_line, format_count
 from zbroker.cli.errors import CommandGroup
 from zbroker.cli.parsing import LocalPath, epilog, json_option, with_admin, yes_option
-from zbroker.cli.terminal import confirm, print_info, print_json, print_line, print_table
-from zbroker.deploy.resources.user_entries import expand_apps, read_users, user_differences
+from zbroker.cli.terminal import confirm, print_error, print_info, print_json, print_line, print_table
+from zbroker.deploy.resources.user_entries import expand_apps, needs_key, password_advice, read_users, user_differences
 
 if TYPE_CHECKING:
     from zbroker import Admin, User
+
+LINES_SHOWN = 20
 
 _OPTIONS = {
     "read": ("TOPIC", "Read this topic. A * at the end matches any suffix. Each option may be repeated."),
@@ -24,6 +28,8 @@ _OPTIONS = {
     "manage": ("TOPIC", "Create, alter, move and delete this topic, and delete its records."),
     "group": ("GROUP", "Use, describe and change the consumer group, queue and transactional id with this name."),
     "app": ("APP", "Run this stream app. Grants the rights on its group and its internal topics."),
+    "publish": ("FILTER", "Publish MQTT messages that match this filter, such as 'plant/oven1/#'."),
+    "subscribe": ("FILTER", "Get MQTT messages that match this filter."),
 }
 
 _user_argument = click.argument("name", metavar="USER")
@@ -57,10 +63,15 @@ def _describe(user: User) -> str:
 
 @click.group(cls=CommandGroup, epilog=epilog("zbroker user add robot7 --write 'sensors.*'", "zbroker user list"))
 def user() -> None:
-    """Manage users, their keys and their rights."""
+    """Manage users, their keys, passwords and rights."""
 
 
-@user.command(epilog=epilog("zbroker user add robot7 --write 'sensors.*' --read commands.robot7 --group 'robot7*'"))
+@user.command(
+    epilog=epilog(
+        "zbroker user add robot7 --write 'sensors.*' --read commands.robot7 --group 'robot7*'",
+        "zbroker user add oven1 --publish 'plant/oven1/#' --subscribe valves/1",
+    )
+)
 @_user_argument
 @_out_option
 @_rights_options
@@ -69,10 +80,20 @@ def user() -> None:
 def add(admin: Admin, name: str, out: Path | None, rate: str | None, rights: dict[str, Any]) -> None:
     """Add a user, and write its key file.
 
-    The secret key is generated on this machine. The cluster gets only the public key.
+    The secret key is generated on this machine. The cluster gets only the public key. A user that has only --publish
+    and --subscribe gets no key file, unless you give --out. It needs a password instead.
     """
-    admin.add_user(name, file := out or Path(f"{name}.key"), rate=rate, **rights)
-    print_info(f"wrote {file}; give it to {name} and to nobody else")
+    from zbroker.client.admin.user_operations import new_user
+
+    grants = {right: names for right, names in rights.items() if right != "admin"}
+    file = out
+    if file is None and needs_key(new_user(name, rights["admin"], grants), None):
+        file = Path(f"{name}.key")
+    added = admin.add_user(name, file, rate=rate, **rights)
+    if file is not None:
+        print_info(f"wrote {file}; give it to {name} and to nobody else")
+    for advice in password_advice([added], {}):
+        print_info(advice)
 
 
 def _check_any(rights: dict[str, Any]) -> dict[str, Any]:
@@ -114,7 +135,7 @@ def deny(admin: Admin, name: str, rights: dict[str, Any]) -> None:
 @yes_option
 @with_admin
 def remove(admin: Admin, name: str, yes: bool) -> None:
-    """Remove a user. Its keys stop working within a second."""
+    """Remove a user. Its keys and its password stop working within a second."""
     confirm(lambda: f"remove user {name}, so that its key files no longer work?", yes=yes)
     admin.remove_user(name)
     print_info(f"removed user {name}")
@@ -128,8 +149,11 @@ def list_users(admin: Admin, as_json: bool) -> None:
     if as_json:
         print_json([{field: getattr(one, field) for field in one.__struct_fields__} for one in admin.users()])
     else:
-        rows = [[one.name, " ".join(key[:8] for key in one.keys) or "-", _describe(one)] for one in admin.users()]
-        print_table(["user", "keys", "rights"], rows)
+        print_table(["user", "keys", "rights"], [[one.name, _logins(one), _describe(one)] for one in admin.users()])
+
+
+def _logins(user: User) -> str:
+    return " ".join([key[:8] for key in user.keys] + ["password"] * bool(user.password_hash)) or "-"
 
 
 @user.command(epilog=epilog("zbroker user rotate robot7 --out robot7-new.key"))
@@ -152,6 +176,71 @@ def retire(admin: Admin, name: str) -> None:
     print_info(f"only the newest key of {name} works now")
 
 
+@user.command(
+    epilog=epilog(
+        "zbroker user password oven1",
+        "zbroker user password oven1 --stdin",
+        "zbroker user password --import /etc/mosquitto/passwd",
+    )
+)
+@click.argument("name", metavar="[USER]", required=False)
+@click.option("--stdin", "is_given", is_flag=True, help="Read the password from standard input, or ask for it.")
+@click.option(
+    "--import", "file", metavar="FILE", type=click.File("rb"),
+    help="Take all passwords of Mosquitto's password file, and add the missing users.",
+)  # fmt: skip
+@with_admin
+def password(admin: Admin, name: str | None, is_given: bool, file: BinaryIO | None) -> None:
+    """Give a user a new password for MQTT.
+
+    The command prints 20 random letters and digits, once. The cluster keeps only a hash. The password works only for
+    MQTT, and the user's MQTT connections are closed.
+    """
+    if file is not None and (name is not None or is_given):
+        raise click.UsageError("--import takes the users and their passwords from the file; give no USER or --stdin")
+    if file is not None:
+        _import_passwords(admin, file)
+    elif name is None:
+        raise click.UsageError("give a USER, or --import FILE")
+    elif is_given:
+        admin.set_password(name, _read_password())
+        print_info(f"{name} has the new password")
+    else:
+        print_line(admin.set_password(name))
+
+
+def _read_password() -> str:
+    if sys.stdin.isatty():
+        return str(click.prompt("Password", hide_input=True, confirmation_prompt=True, err=True))
+    data = sys.stdin.buffer.read()
+    try:
+        text = data.decode(detect_encoding(data)).removeprefix("\ufeff").rstrip("\r\n")
+    except UnicodeDecodeError:
+        raise click.ClickException("the password is not in UTF-8; save it in that encoding") from None
+    if "\n" in text or "\r" in text:
+        raise click.ClickException("standard input has several lines, expected only the password")
+    return text
+
+
+def _import_passwords(admin: Admin, file: BinaryIO) -> None:
+    """Imports the usable lines, and fails afterwards if there are others."""
+    from zbroker.security.password_file import parse_password_file
+    from zbroker.security.rights import grants_of
+
+    found = parse_password_file(file.read())
+    for number, problem in list(found.problems.items())[:LINES_SHOWN]:
+        print_error(f"{file.name}:{number}: {problem}", "warning")
+    if not found.hashes:
+        raise click.ClickException(f"{file.name} has no user with a hash; give the `password_file` of mosquitto.conf")
+    imported = admin.import_passwords(found.hashes)
+    print_info(f"imported {format_count(len(imported), 'password')}")
+    if rightless := [one.name for one in imported if not grants_of(one)]:
+        command = command_line("user allow", rightless[0], publish="FILTER", subscribe="FILTER")
+        print_info(f"no rights yet: {', '.join(rightless)}; give them in the users file, or with `{command}`")
+    if found.problems:
+        raise click.ClickException(f"{format_count(len(found.problems), 'line')} of {file.name} could not be imported")
+
+
 @user.command(epilog=epilog("zbroker user apply users.yaml --dry-run", "zbroker user apply users.yaml"))
 @click.argument("file", type=click.Path(path_type=Path))
 @click.option("--dry-run", is_flag=True, help="Only show the difference.")
@@ -161,8 +250,8 @@ def apply(admin: Admin, file: Path, dry_run: bool, yes: bool) -> None:
     """Replace the users and their rights with the contents of a file.
 
     FILE is YAML with an entry for each user, such as `robot7: {write: [sensors.*]}`. Users that are not in the file are
-    removed. New users get a key file in the current folder. The command shows the difference first, and on a terminal
-    it asks.
+    removed. New users get a key file in the current folder, unless they have only `publish` and `subscribe`. Passwords
+    stay. The command shows the difference first, and on a terminal it asks.
     """
     from zbroker.config import yaml
 
@@ -174,7 +263,9 @@ def apply(admin: Admin, file: Path, dry_run: bool, yes: bool) -> None:
         print_info(f"the users are as in {file}")
     if dry_run:
         return
-    keyless = sorted({one.name for one in wanted} - {one.name for one in known if one.keys})
+    present = {one.name: one for one in known}
+    with_keys = {one.name for one in wanted if needs_key(one, present.get(one.name))}
+    keyless = sorted(with_keys - {one.name for one in known if one.keys})
     if in_the_way := [f"{name}.key" for name in keyless if Path(f"{name}.key").exists()]:
         raise click.ClickException(
             f"nothing was changed: new users need the files {', '.join(in_the_way)}; move the old ones away"
@@ -185,3 +276,5 @@ def apply(admin: Admin, file: Path, dry_run: bool, yes: bool) -> None:
     for name in keyless:
         admin.add_key(name, f"{name}.key")
         print_info(f"wrote {name}.key; give it to {name} and to nobody else")
+    for advice in password_advice(wanted, present):
+        print_info(advice)

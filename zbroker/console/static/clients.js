@@ -20,6 +20,11 @@ function Rights({ rights }) {
   return html`<${List}>${more > 0 ? [...badges, html`<small title=${rights.join(", ")}>and ${more} more</small>`] : badges}<//>`;
 }
 
+function NotConnected({ user }) {
+  if (!user.mqtt) return html`<small>no</small>`;
+  return html`<small title="Nodes do not see MQTT clients. Run zbroker mqtt status.">unknown (MQTT)</small>`;
+}
+
 export function ClientsPage({ query }) {
   const [found, setFound] = useState();
   const [part, setPart] = useState("");
@@ -67,7 +72,7 @@ export function ClientsPage({ query }) {
           User: (one) => html`<b>${one.name}</b>`,
           "Last wrote": lastWrite,
           To: topic,
-          Connected: (one) => (one.connected > 0 ? count(one.connected, "client") : html`<small>no</small>`),
+          Connected: (one) => (one.connected > 0 ? count(one.connected, "client") : html`<${NotConnected} user=${one} />`),
           Rate: (one) => html`<${Slowed} user=${one} />`,
           Rights: (one) => html`<${Rights} rights=${one.rights} />`,
         }} />

@@ -9,7 +9,7 @@ export const number = (text) => (text == null ? UNKNOWN : grouped.format(BigInt(
 export const count = (text, noun) => `${number(text)} ${noun}${String(text) === "1" ? "" : "s"}`;
 export const rate = (value) => (value == null ? UNKNOWN : `${grouped.format(+value.toFixed(value < 10 ? 1 : 0))}/s`);
 export const sum = (list, of) => list.reduce((total, one) => total + Number(of(one) ?? 0), 0);
-export const isInternal = (topic) => topic.name.startsWith("__") || topic.name.startsWith("_streams.");
+export const isInternal = (topic) => topic.name.startsWith("__") || topic.name.startsWith("_streams.") || topic.name === "_mqtt";
 
 export function size(text) {
   if (text == null) return UNKNOWN;

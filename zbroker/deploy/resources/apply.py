@@ -10,7 +10,9 @@ from zbroker.client.admin.batch_client import BatchClient
 from zbroker.deploy.resources.changes import Changes, Present, TopicChange, compare
 from zbroker.deploy.resources.file import Resources
 from zbroker.deploy.resources.key_files import KeyFiles
+from zbroker.deploy.resources.user_entries import password_advice
 from zbroker.errors import InvalidSchema
+from zbroker.mqtt_shared.routes import OWN_TOPICS
 from zbroker.security.keys import KeyFile
 
 
@@ -47,6 +49,7 @@ class Application:
         """
         self._files = files
         self.changes: Changes = compare(wanted, present)
+        self._password_advice = password_advice(self.changes.users or (), present.users or {})
         self.keys: Sequence[KeyFile] = ()
         if files and wanted.users and present.users is not None:
             self.keys = files.missing_in(wanted.users, present.users, is_first=is_first)
@@ -60,11 +63,16 @@ class Application:
         for change in self.changes.topics:
             with change.topic.errors():
                 _change_topic(client, change)
+        for name in self.changes.mqtt_topics:
+            settings: dict[str, Any] = OWN_TOPICS[name]
+            client.create_topics([name], exist_ok=True, **settings)
         for queue in self.changes.queues:
             with queue.errors():
                 client.declare_queue(queue.name, *queue.topics, **queue.settings)
         if self.changes.users is not None:
             client.apply_users(self.changes.users)
+            for advice in self._password_advice:
+                say(advice)
         for key in self.keys:
             assert self._files is not None
             if self._files.is_new(key):

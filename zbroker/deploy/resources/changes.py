@@ -13,10 +13,12 @@ from zbroker import topics
 from zbroker.client.records import TopicDescription
 from zbroker.deploy.resources.file import Queue, Resources, Topic
 from zbroker.deploy.resources.user_entries import user_differences
+from zbroker.errors import ConfigError
+from zbroker.mqtt_shared.routes import OWN_TOPICS, routed_topics
 from zbroker.protocol import messages
 from zbroker.protocol.messages import TopicSchema, User
 from zbroker.queue_settings import QueueSettings
-from zbroker.security.rights import RIGHTS
+from zbroker.security.rights import ALL_RIGHTS
 
 Settings = Mapping[str, int | str]
 TYPO_SIMILARITY = 0.8
@@ -47,6 +49,7 @@ class Changes(msgspec.Struct):
     """What makes a cluster match the file.
 
     Attributes:
+        mqtt_topics: the MQTT server's own topics that are missing, and that the file does not list.
         users: all users that the cluster is to have; None if they stay as they are.
         lines: the difference, for people.
         risks: a sentence for each change that needs consent.
@@ -57,14 +60,19 @@ class Changes(msgspec.Struct):
     users: Sequence[User] | None = None
     lines: list[str] = []
     risks: list[str] = []
+    mqtt_topics: list[str] = []
 
 
 def compare(wanted: Resources, present: Present) -> Changes:
     """Returns the changes. Raises `ConfigError` with the line of a change that the cluster would refuse."""
     changes = Changes()
     for topic in wanted.topics:
+        if wanted.mqtt_routes is not None and topic.name not in present.topics:
+            topic = replace(topic, settings={**OWN_TOPICS.get(topic.name, {}), **topic.settings})
         _compare_topic(topic, present, changes)
-    known = [*present.topics, *(topic.name for topic in wanted.topics)]
+    if wanted.mqtt_routes is not None:
+        _compare_mqtt(wanted, present, changes)
+    known = [*present.topics, *(topic.name for topic in wanted.topics), *changes.mqtt_topics]
     for queue in wanted.queues:
         for name, place in queue.topics.items():
             if name not in known:
@@ -87,7 +95,7 @@ def interim(wanted: Resources, present: Present) -> Resources:
     users = dict(present.users)
     for new in wanted.users:
         old = users.get(new.name, new)
-        rights = {right: tuple(sorted({*getattr(old, right), *getattr(new, right)})) for right in RIGHTS}
+        rights = {right: tuple(sorted({*getattr(old, right), *getattr(new, right)})) for right in ALL_RIGHTS}
         users[new.name] = replace(new, admin=old.admin or new.admin, **rights)
     return replace(wanted, topics=fitting, users=list(users.values()))
 
@@ -142,6 +150,26 @@ def _compare_topic(topic: Topic, present: Present, changes: Changes) -> None:
     changes.risks += [f"The topic {topic.name} {loss}." for loss in _losses(before, after)]
 
 
+def _compare_mqtt(wanted: Resources, present: Present, changes: Changes) -> None:
+    """Adds the MQTT server's missing topics. Refuses routes with which the server would turn all devices away."""
+    settings = {name: dict(topic.settings) for name, topic in present.topics.items()}
+    for topic in wanted.topics:
+        settings[topic.name] = {**settings.get(topic.name, {}), **topic.settings}
+    changes.mqtt_topics = [name for name in OWN_TOPICS if name not in settings]
+    changes.lines += [f"+ topic {name}, for the MQTT server" for name in changes.mqtt_topics]
+    for name in routed_topics(wanted.mqtt_routes or ()):
+        if name not in settings and name not in OWN_TOPICS:
+            raise ConfigError(
+                f"mqtt_routes names the topic {name!r}, which does not exist; correct the name, or list it under "
+                f"`topics:` in {wanted.path}"
+            )
+        if "compact" in str(settings.get(name, {}).get("cleanup", "")):
+            raise ConfigError(
+                f"MQTT messages would go to the topic {name!r}, which is compacted; give it `cleanup: delete`, or "
+                "change mqtt_routes"
+            )
+
+
 def _changed_lines(subject: str, old: Settings, new: Settings) -> list[str]:
     return [f"~ {subject}: {name}={value} (now {old.get(name)})" for name, value in new.items() if old[name] != value]
 
@@ -194,7 +222,8 @@ def _compare_users(wanted: Sequence[User], found: Mapping[str, User], changes: C
         changes.users = wanted
         changes.lines += [f"{line[0]} user {line[2:]}".removesuffix(": (user)") for line in lines]
     if removed := sorted(found.keys() - {user.name for user in wanted}):
-        changes.risks.append(f"These users will be removed, and lose their keys for good: {', '.join(removed)}.")
+        logins = "keys and passwords" if any(found[name].password_hash for name in removed) else "keys"
+        changes.risks.append(f"These users will be removed, and lose their {logins} for good: {', '.join(removed)}.")
 
 
 def _misspelt_rights(wanted: Sequence[User], found: Mapping[str, User], known: Sequence[str]) -> Iterator[str]:

@@ -16,6 +16,7 @@ from zbroker.config.schema_file import parse_schema, read_schema
 from zbroker.config.yaml import YamlValue
 from zbroker.deploy.resources.user_entries import read_users
 from zbroker.errors import ZBrokerError
+from zbroker.mqtt_shared.routes import Route
 from zbroker.protocol.messages import SchemaEncoding, SchemaMode, TopicSchema, User
 
 _SCHEMA_KEYS = ("schema", "schema_mode", "schema_encoding")
@@ -54,17 +55,22 @@ class Queue(Entry, frozen=True, kw_only=True):
 
 
 class Resources(msgspec.Struct, frozen=True):
-    """The file's content. `users` is None if the file has no such section."""
+    """The file's content. `users` is None if the file has no such section.
+
+    `mqtt_routes` comes from the nodes' files, and is None if no node has an MQTT server. Otherwise the server's own
+    topics are wanted too.
+    """
 
     path: Path
     topics: Sequence[Topic] = ()
     queues: Sequence[Queue] = ()
     users: Sequence[User] | None = None
+    mqtt_routes: Sequence[Route] | None = None
 
     @property
     def is_empty(self) -> bool:
-        """Whether the file asks for nothing."""
-        return not self.topics and not self.queues and self.users is None
+        """Whether nothing is wanted."""
+        return not self.topics and not self.queues and self.users is None and self.mqtt_routes is None
 
 
 def read_resources(path: Path) -> Resources:

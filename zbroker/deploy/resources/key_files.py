@@ -7,6 +7,7 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
+from zbroker.deploy.resources.user_entries import needs_key
 from zbroker.errors import ConfigError
 from zbroker.protocol.messages import User
 from zbroker.security.keys import KeyFile, KeyPair, read_key
@@ -41,9 +42,12 @@ class KeyFiles:
                 revoked, and must not come back.
         """
         keys = []
-        for name in (user.name for user in users):
+        for user in users:
+            name = user.name
             has = known[name].keys if name in known else ()
             is_service = name in self.of_services
+            if not (is_service or needs_key(user, known.get(name))):
+                continue
             exists = self._path(name).exists()
             if name in self._made:
                 key = self._made[name]

@@ -5,13 +5,17 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING
 
+from msgspec.structs import replace
+
+from zbroker._util.text import command_line
 from zbroker.errors import ZBrokerError
 
 if TYPE_CHECKING:
     from zbroker.config.yaml import YamlValue
     from zbroker.protocol.messages import User
 
-_LISTS = ("read", "write", "manage", "group", "app")
+_APP_RIGHTS = ("read", "write", "manage", "group")
+_LISTS = (*_APP_RIGHTS, "app", "publish", "subscribe")
 
 
 def expand_apps(given: Mapping[str, Iterable[str]]) -> dict[str, list[str]]:
@@ -20,8 +24,8 @@ def expand_apps(given: Mapping[str, Iterable[str]]) -> dict[str, list[str]]:
     for app in rights.pop("app"):
         from zbroker.streams.topology import check_app_name, internal_topic
 
-        for right, names in rights.items():
-            names.append(app if right == "group" else internal_topic(check_app_name(app), "*"))
+        for right in _APP_RIGHTS:
+            rights[right].append(app if right == "group" else internal_topic(check_app_name(app), "*"))
     return rights
 
 
@@ -42,6 +46,24 @@ def read_users(section: YamlValue) -> list[User]:
         except ZBrokerError as error:
             place.fail(str(error))
     return users
+
+
+def needs_key(wanted: User, present: User | None) -> bool:
+    """Returns whether a user gets a key file without asking for one. A user that has only MQTT has no use for it."""
+    from zbroker.security.rights import has_only_mqtt
+
+    return not has_only_mqtt(replace(wanted, password_hash=present.password_hash) if present else wanted)
+
+
+def password_advice(wanted: Iterable[User], present: Mapping[str, User]) -> list[str]:
+    """Returns a sentence for each user that gets its first right for MQTT, and has no password."""
+    from zbroker.security.rights import uses_mqtt
+
+    return [
+        f"{user.name} needs a password for MQTT: run `{command_line('user password', user.name)}`"
+        for user in wanted
+        if uses_mqtt(user) and not (user.name in present and uses_mqtt(present[user.name]))
+    ]
 
 
 def user_differences(old: Iterable[User], new: Iterable[User]) -> list[str]:

@@ -39,6 +39,7 @@ from zbroker.metadata.health.node_checks import (
     foreign_nodes,
     gateway_failing,
     limit_reached,
+    mqtt_not_serving,
     never_there,
     no_keys,
     node_busy,
@@ -123,7 +124,8 @@ NODE_CHECKS = (
     Check("disk_filling", False, "a node's disk will be full at the present rate", disk_filling),
     Check("not_upgraded", True, "a node still runs the first release", not_upgraded),
     Check("no_keys", False, "a node of the first release still lets everybody in", no_keys),
-    Check("gateway_failing", False, "a node's plain port or Kafka gateway cannot run", gateway_failing),
+    Check("gateway_failing", False, "a node's plain port, Kafka gateway or MQTT server cannot run", gateway_failing),
+    Check("mqtt_not_serving", True, "a node has accepted no MQTT clients for 30 s", mqtt_not_serving),
     Check("queue_full", True, "a queue has set so many jobs aside that newer records wait", queue_full),
     Check("queue_holds_retention", False, "a queue keeps a topic beyond its retention", queue_holds_retention),
     Check(

@@ -12,6 +12,7 @@ from typing import NamedTuple
 import msgspec
 
 from zbroker.log import set_aside
+from zbroker.metadata.health.mqtt_outage import MqttOutage
 from zbroker.metadata.health.problem import DEPLOY, Problem
 from zbroker.metadata.health.queue_report import HeldPartition, QueueReport
 from zbroker.metadata.health.service_checks import ServiceFacts
@@ -122,7 +123,7 @@ class NodeFacts(msgspec.Struct, kw_only=True):
         set_aside: the folders with records that the node has set aside, each with the name of its topic.
         damaged: the partitions that it leads although records are damaged.
         lost: the partitions in which it has lately skipped records that the leader lacked too.
-        failing_gateways: how the Kafka gateway or the plain port keeps failing, by its title.
+        failing_gateways: how the Kafka gateway, the plain port or the MQTT server keeps failing, by its title.
         is_exposed: other machines can reach the node, and its file has neither a key nor `open: true`.
         queues: those that the node coordinates.
         held_partitions: those that it leads, and that queues keep beyond their retention.
@@ -135,6 +136,7 @@ class NodeFacts(msgspec.Struct, kw_only=True):
         failing_parts: the pipelines and bridges that do not do their job, sorted.
         is_deployed: `zbroker cluster deploy` has installed the node, so its files are not edited on its machine.
         apps_left_stopped: the services of apps that an interrupted deployment has taken out of the node's files.
+        mqtt_outage: None if the node has no MQTT server, or if that serves.
     """
 
     node: str
@@ -168,6 +170,7 @@ class NodeFacts(msgspec.Struct, kw_only=True):
     failing_parts: list[FailingPart] = []
     is_deployed: bool = False
     apps_left_stopped: Sequence[str] = ()
+    mqtt_outage: MqttOutage | None = None
 
 
 def not_serving(facts: NodeFacts) -> Iterator[Problem]:
@@ -205,10 +208,18 @@ def no_keys(facts: NodeFacts) -> Iterator[Problem]:
 
 
 def gateway_failing(facts: NodeFacts) -> Iterator[Problem]:
-    """Finds a Kafka gateway or plain port that cannot run."""
+    """Finds a Kafka gateway, plain port or MQTT server that cannot run."""
     if facts.failing_gateways:
         causes = "; ".join(f"its {title} {problem}" for title, problem in facts.failing_gateways.items())
         yield Problem(facts.node, f"{facts.node} does not serve all its clients: {causes}. See that node's log")
+
+
+def mqtt_not_serving(facts: NodeFacts) -> Iterator[Problem]:
+    """Finds an MQTT server that has accepted no clients for longer than a fail-over takes."""
+    outage = facts.mqtt_outage
+    if outage is not None and outage.is_finding:
+        cause = outage.problem or "see that node's log"
+        yield Problem(facts.node, f"{facts.node} accepts no MQTT clients: {cause}", outage.command)
 
 
 def not_upgraded(facts: NodeFacts) -> Iterator[Problem]:
