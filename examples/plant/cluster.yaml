@@ -1,7 +1,7 @@
-# A small factory: sensors publish to an MQTT broker, every reading reaches a database, and a hot oven opens a ticket.
+# A small factory: sensors publish over MQTT, every reading reaches a database, and a hot oven opens a ticket.
 #
-# On a laptop that runs Mosquitto:  zbroker dev --services examples/plant/cluster.yaml
-# On three machines:                see docs/plant.md
+# On a laptop:        zbroker dev --mqtt --services examples/plant/cluster.yaml
+# On three machines:  see docs/plant.md
 
 name: plant
 key: cluster.key
@@ -10,6 +10,10 @@ nodes:
   store: 192.168.1.12:5550
   office: 192.168.1.13:5550
 
+# The nodes' MQTT servers store the sensors' messages in the topic readings.
+mqtt_routes:
+  plant/#: readings
+
 services:
   # Stands in for the ovens. Remove it in a real plant.
   simulator:
@@ -17,11 +21,7 @@ services:
     key: cluster.key
     nodes: [hall]
 
-  # One copy in the cluster, which moves when its machine fails. The MQTT broker keeps the messages meanwhile.
-  sensors:
-    zbroker: bridge mqtt://localhost:1883/plant/# topic:readings
-    key: keys/sensors.key
-
+  # One copy in the cluster, which moves when its machine fails.
   # SQLite is for the laptop. On several machines, write sql:postgresql://USER@HOST/plant and put PGPASSWORD into an
   # env_file, so that each node reaches the same database.
   archive:

@@ -1,4 +1,4 @@
-"""Plays three ovens that publish to the MQTT broker at HOST PORT."""
+"""Plays three ovens that publish to the MQTT server at HOST PORT."""
 
 import itertools
 import json
@@ -12,7 +12,7 @@ client = Client(CallbackAPIVersion.VERSION2)
 try:
     client.connect(sys.argv[1], int(sys.argv[2]))
 except OSError as error:
-    sys.exit(f"no MQTT broker answers at {sys.argv[1]}:{sys.argv[2]} ({error.strerror}); start Mosquitto")
+    sys.exit(f"no MQTT server answers at {sys.argv[1]}:{sys.argv[2]} ({error.strerror}); add --mqtt to `zbroker dev`")
 client.loop_start()
 
 for second in itertools.count():

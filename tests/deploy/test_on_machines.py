@@ -28,25 +28,43 @@ def commands(script):
     return re.split(r"\n|&&|;|\|", script.strip())
 
 
+def keep_the_bridges_user(plant):
+    resources = plant.home / "plant/resources.yaml"
+    resources.write_text(resources.read_text().replace("{publish: [plant/#]}", "{write: [readings]}"))
+
+
+def with_a_bridge(plant, services):
+    """Returns the guide's services with a bridge from Mosquitto in place of the route."""
+    source = f"mqtt://{plant.owner_address}:1883/plant/#"
+    sensors = f"  sensors:\n    zbroker: bridge {source} topic:readings\n    key: keys/sensors.key\n"
+    return "services:\n" + sensors + services.partition("services:\n")[2]
+
+
 def install(plant, packages, *, is_old=False):
-    describe, services, deploy, check, _ = plant.blocks(GUIDE)
+    describe, services, deploy, check, *_ = plant.blocks(GUIDE)
     typed = describe + deploy + check
     assert len(commands(describe + deploy)) <= 6
     assert not re.search(r"\b(ssh|scp|sudo)\b", typed)
     plant.run(describe)
-    if is_old:  # that release knows neither reminders nor the plain port
-        services = services.replace(" --remind 8h", "")
-        plant.run("sed -i 's/^plain:/# plain:/' plant/*/node.yaml")
+    if is_old:  # that release knows neither reminders, nor the plain port, nor the MQTT server
+        keep_the_bridges_user(plant)
+        services = with_a_bridge(plant, services).replace(" --remind 8h", "")
+        plant.run("sed -i -E 's/^(plain|mqtt):/# &/' plant/*/node.yaml")
     plant.append("cluster.yaml", services)
     plant.use_wheels(packages)
     output = plant.run(deploy)
     assert output.count("sending a test message") == 1
     assert "warning" not in output
-    export, publish, select = check.splitlines()
+    export, password, publish, select = check.splitlines()
     plant.run(export)
-    plant.wait_for_subscription()
+    if is_old:
+        plant.wait_for_subscription()
+        plant.publish("oven-1", 181.5)
+    else:
+        plant.login = ("sensors", plant.run(f"{password}\necho $PASSWORD").strip())
+        plant.publish("first", 20)
+        plant.run(f"PASSWORD={plant.login[1]}\n{publish}")
     wait_for(lambda: row_count(plant.postgres.url, "readings"), PATIENCE, "the table")
-    plant.run(publish)
     wait_for(lambda: query(plant.postgres.url, "select 1 from readings where celsius = 181.5"), PATIENCE, "the row")
     assert "181.5" in plant.run(select)
 
@@ -54,7 +72,7 @@ def install(plant, packages, *, is_old=False):
 def edit_the_app(plant):
     nodes = plant.node_pids()
     plant.edit("ovens.py", "240.0", "200.0")
-    (command,) = commands(plant.blocks(GUIDE)[-1])
+    (command,) = commands(plant.blocks(GUIDE)[4])
     plant.run(command)
     plant.assert_alarm_limit(200)
     assert plant.node_pids() == nodes
@@ -225,6 +243,7 @@ def test_a_folder_of_the_last_release_is_upgraded_and_rolled_back(tmp_path, new_
         plant.variables["PYTHONPATH"] = str(ROOT)
         assert "Nothing to do" in plant.deploy()
         shutil.copy(ROOT / "examples/plant/resources.yaml", plant.home / "plant")
+        keep_the_bridges_user(plant)
         plant.use_wheels(new_wheels)
         output = plant.deploy()
         assert "~ topic readings" in output

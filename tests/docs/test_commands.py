@@ -32,6 +32,7 @@ from zbroker.testing.nodes import free_ports, wait_for
 ROOT = Path(__file__).parents[2]
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md")), ROOT / "examples" / "README.md"]
 PAGES.remove(ROOT / "docs/tutorial.md")  # it starts its own nodes, and test_tutorial.py runs it
+PAGES.remove(ROOT / "docs/mqtt.md")  # the same, with test_mqtt_guide.py
 BLOCK = re.compile(r"(<!--[^>]*-->\n+)?```(console|python)\n(.*?)```", re.DOTALL)
 DOCUMENTED = "5550"
 """The port that the pages name."""

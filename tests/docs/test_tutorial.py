@@ -30,6 +30,7 @@ TUTORIAL = (ROOT / "docs/tutorial.md").read_text(encoding="utf-8")
 PLANT = (ROOT / "docs/plant.md").read_text(encoding="utf-8")
 READY = {
     "zbroker dev --data data/tutorial --nodes": "all 3 nodes serve",
+    "zbroker dev --mqtt": "MQTT server accepts clients",
     "zbroker dev": "is serving",
     "zbroker run": "is serving",
     "zbroker app run": "starting app",
@@ -45,8 +46,8 @@ class Step(NamedTuple):
     comment: str
 
 
-def steps() -> Iterator[Step]:
-    for comment, block in re.findall(r"(<!--[^>]*-->\n)?```console\n(.*?)```", TUTORIAL, re.DOTALL):
+def steps(page: str = TUTORIAL) -> Iterator[Step]:
+    for comment, block in re.findall(r"(<!--[^>]*-->\n)?```console\n(.*?)```", page, re.DOTALL):
         for part in re.split(r"(?m)^\$ ", block)[1:]:
             command, _, output = part.partition("\n")
             yield Step(command, output, comment)
@@ -191,6 +192,7 @@ def test_the_plant_has_the_services_of_the_example() -> None:
     example = yaml.safe_load((ROOT / "examples/plant/cluster.yaml").read_text(encoding="utf-8"))
     shown = yaml.safe_load(plant_block("services:"))
     assert ["simulator", *shown["services"]] == list(example["services"])
+    assert shown["mqtt_routes"] == example["mqtt_routes"]
 
 
 @pytest.mark.processes

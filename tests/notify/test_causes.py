@@ -3,6 +3,7 @@
 import random
 
 import pytest
+from msgspec.structs import replace
 from notify.test_decisions import AFTER_S, HOUR, MINUTE, NO_ANSWER, PROBE_S, WELL, Copy, Site
 
 from zbroker.client import causes
@@ -52,6 +53,8 @@ def grouped(*names):
         ["node_down n1", "no_leader sales", "service_not_running camera"],
         ["disk_stalled n1", "node_down n1", "no_leader sales"],
         ["disk_full n2", "not_in_sync n2"],
+        ["no_controller", "mqtt_not_serving n1"],
+        ["node_down n1", "no_leader sales", "mqtt_not_serving n2"],
         ["files_differ", "services_differ app", "services_differ camera"],
         ["services_not_reloaded n1", "services_differ app"],
         ["service_failing app@n1", "service_not_running app"],
@@ -220,3 +223,14 @@ def test_a_consequence_that_is_never_sent_is_noticed(monkeypatch):
     monkeypatch.setattr(tracker._Episode, "follow", stay_silent)
     with pytest.raises(AssertionError, match="lost"):
         test_no_problem_is_lost_by_being_grouped(range(20))
+
+
+def test_mqtt_servers_that_wait_for_one_thing_are_one_cause_with_its_command():
+    waiting = [finding(f"mqtt_not_serving n{number}") for number in (1, 3)]
+    active = Finding("mqtt_not_serving", "n2", "the topic mqtt does not exist", "zbroker mqtt init", True)
+    stalled = finding("disk_stalled n4")
+    for findings, groups in [
+        ((waiting[0], active, waiting[1], stalled), {active: waiting, stalled: []}),
+        (tuple(waiting), {waiting[0]: waiting[1:]}),
+    ]:
+        assert group_by_cause(replace(described(), findings=findings)) == groups

@@ -62,6 +62,8 @@ class Part:
     outcomes: ClassVar[dict[Event, Outcome]] = {}
     """For each event after which it does not simply go on. A class adds to those of its bases."""
     keeps_order = True
+    may_repeat = False
+    """Whether any reconnection may repeat messages, also where no event is the cause."""
 
     def __init_subclass__(cls):
         if "name" in vars(cls):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import itertools
 import json
+import math
 import os
 import re
 import signal
@@ -15,7 +16,7 @@ from collections import Counter, defaultdict
 
 import pytest
 import zmq
-from plant import bridges, clients, notify, plain_port, web  # noqa: F401  (they define the parts)
+from plant import bridges, clients, mqtt_server, notify, plain_port, web  # noqa: F401  (they define the parts)
 from plant.outcomes import GOES_ON, Event, Round
 from plant.part import KEYS, PARTS, PROGRAMS, ZBROKER, Message, Reader, Writer
 from support.bridges import Mosquitto
@@ -48,13 +49,18 @@ class Plant(contextlib.ExitStack):
         self.key = folder / "cluster.key"
         cluster_key(self.key).write()
         cluster_key(folder / "centre.key").write()
-        self.cluster = ClusterProcesses(folder, nodes, session_timeout="5s", key=self.key, kafka={}, plain=True)
+        kinds = [kind for kind in kinds if kind.name in CHOSEN or not CHOSEN]
+        routes = {f"{kind.name}/#": kind.name for kind in kinds if issubclass(kind, mqtt_server.MqttDevice)}
+        self.cluster = ClusterProcesses(
+            folder, nodes, session_timeout="5s", key=self.key, kafka={}, plain=True, mqtt={} if routes else None,
+            mqtt_routes=routes,
+        )  # fmt: skip
         self.nodes = list(self.cluster.nodes.values())
         self.servers = self.cluster.servers
         self.gateways = ",".join(node.kafka for node in self.nodes)
         self.centre = NodeProcess(folder / "centre", key=folder / "centre.key")
         self.mosquitto = Mosquitto(folder)
-        self.parts = [kind(self) for kind in kinds if kind.name in CHOSEN or not CHOSEN]
+        self.parts = [kind(self) for kind in kinds]
         self.writers = [part for part in self.parts if isinstance(part, Writer)]
         self.readers = [part for part in self.parts if isinstance(part, Reader)]
         self.partitions = 2
@@ -102,7 +108,7 @@ class Plant(contextlib.ExitStack):
     def slow_down_links(self, bits_a_second):
         """Gives each part a slow link of its own to the clusters. Returns the links by part. Call it before `open`."""
         ports = [node.port + offset for node in (*self.nodes, self.centre) for offset in (0, 1)]
-        ports += [int(node.plain.split(":")[1]) for node in self.nodes]
+        ports += [int(address.split(":")[1]) for node in self.nodes for address in (node.plain, node.mqtt) if address]
         links = {part: self.enter_context(SlowLink(None, bits_a_second / 8)) for part in self.parts}
         for part, link in links.items():
             routes = {f"tcp://127.0.0.1:{port}": f"tcp://127.0.0.1:{link.to(port)}" for port in ports}
@@ -278,6 +284,8 @@ class Plant(contextlib.ExitStack):
         counts = Counter(results)
         for round_, numbers in self._fed[part]:
             least, most = outcome.bounds(round_, part.promise)
+            if part.may_repeat and most:
+                most = math.inf
             found = [counts[number] for number in numbers]
             if not least <= min(found) <= max(found) <= most:
                 yield f"the messages of {round_.name} arrived {found} times, expected {least} to {most}"

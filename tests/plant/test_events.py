@@ -10,8 +10,8 @@ import time
 
 import pytest
 import sqlalchemy as sa
-from plant.outcomes import Event, Round
-from plant.plant import Plant
+from plant.outcomes import NOT_RELEASED, Event, Round
+from plant.plant import PARTS, Plant
 from released.releases import FIFTH, Release
 from support.bridges import Postgres
 from support.patience import PATIENCE
@@ -19,6 +19,7 @@ from support.segments import used_size_of_file
 
 from zbroker import Producer, __version__
 from zbroker.broker.health import late_drops
+from zbroker.mqtt_shared.routes import GROUP as MQTT_GROUP
 from zbroker.testing.nodes import wait_for
 
 pytestmark = [pytest.mark.processes, pytest.mark.tools, pytest.mark.slow, pytest.mark.timeout(600)]
@@ -49,14 +50,24 @@ def nodes():
 
 
 @pytest.fixture
-def plant(tmp_path, database, nodes):
-    with Plant(tmp_path, database, nodes) as plant:
+def kinds():
+    return PARTS
+
+
+@pytest.fixture
+def plant(tmp_path, database, nodes, kinds):
+    with Plant(tmp_path, database, nodes, kinds) as plant:
         yield plant
 
 
 def assert_no_false_alarm(plant):
     codes = {finding.code for finding in plant.admin.cluster().findings}
-    assert not codes & {"clocks_differ", "app_drops_late", "service_waiting"}
+    assert not codes & {"clocks_differ", "app_drops_late", "service_waiting", "mqtt_not_serving"}
+
+
+def has_members(plant):
+    """Returns whether a part is in a group. The nodes' MQTT servers are no parts."""
+    return any(group.members for group in plant.admin.groups() if group.name != MQTT_GROUP)
 
 
 def cut_power(plant):
@@ -239,7 +250,7 @@ def test_all_nodes_come_back_from_images_under_running_parts(plant):
         put_back(image, node)
     plant.start_nodes()
     plant.feed(Round.MEANWHILE, plant.readers, count=40)
-    wait_for(lambda: not any(group.members for group in plant.admin.groups()), PATIENCE, "all sessions to end")
+    wait_for(lambda: not has_members(plant), PATIENCE, "all sessions to end")
     plant.signal_parts(signal.SIGCONT)
     plant.recover(Event.ALL_IMAGES)
     plant.check(Event.ALL_IMAGES)
@@ -308,6 +319,9 @@ def test_each_part_has_a_link_of_one_megabit(plant):
     assert [part.name for part, link in links.items() if link.up.carried + link.down.carried < count * size] == []
 
 
+@pytest.mark.parametrize(
+    "kinds", [[kind for kind in PARTS if kind.outcome(Event.UPGRADE) != NOT_RELEASED]], ids=["released"]
+)
 @pytest.mark.long
 def test_nodes_and_then_parts_are_upgraded_from_the_last_release(plant, tmp_path_factory):
     plant.run_code_in(Release(FIFTH, tmp_path_factory.mktemp(FIFTH)).folder)

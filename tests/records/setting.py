@@ -13,6 +13,7 @@ from urllib.parse import urlencode
 import zmq
 from console.visitors import Answer, Visitor
 from records.commands import Command
+from records.mqtt_server import MqttServer
 from records.readings import Plant
 from support.bridges import Mosquitto
 from support.patience import PATIENCE
@@ -33,6 +34,7 @@ class Setting:
     mosquitto: Mosquitto
     folder: Path
     plant: Plant
+    mqtt_server: MqttServer | None = None
 
     @property
     def servers(self):

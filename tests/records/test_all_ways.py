@@ -14,11 +14,13 @@ from random import Random
 
 import pytest
 from console.visitors import Visitor
+from records.mqtt_server import MqttServer
 from records.readings import HOUR, WITHOUT_NUMBER, generate
 from records.setting import Setting
 from records.ways_in import WAYS_IN, WITH_ARRIVAL_TIME, WITHOUT_TOMBSTONES, send
 from records.ways_out import PERIOD, WHOLE_TOPIC, archive_query, live_query, stream_app
 from support.bridges import Mosquitto
+from support.fences import store_fence
 from support.patience import PATIENCE
 from support.tools import missing
 from support.unreadable import store_undecodable
@@ -58,7 +60,9 @@ def setting(servers, tmp_path, monkeypatch, number):
     setting.admin.create_topic(setting.topic, partitions=setting.plant.partitions)
     if setting.plant.msgpack_schema:
         setting.admin.set_schema(setting.topic, setting.plant.msgpack_schema, encoding="msgpack")
-    yield setting
+    with MqttServer(setting.node, setting.topic, tmp_path) as setting.mqtt_server:
+        setting.mqtt_server.start()
+        yield setting
     for topic in setting.admin.topics():
         setting.admin.delete_topic(topic.name)
 
@@ -85,12 +89,13 @@ def test_each_answer_is_right_or_says_what_is_missing(setting, number):
 
 
 def write(setting, random):
-    """Gives each way in a share of the readings. Returns the offsets of the bad batch."""
+    """Gives each way in a share of the readings, between fences. Returns the offsets of the bad batch."""
     readings = setting.plant.readings
     ways = random.sample(WAYS_IN, len(WAYS_IN))
     way_before_bad_batch = random.choice(ways) if setting.plant.has_bad_batch else None
     unreadable = range(0)
     for index, way in enumerate(ways):
+        store_fence(setting.servers, setting.topic, index % setting.plant.partitions)
         share = readings[index * len(readings) // len(ways) : (index + 1) * len(readings) // len(ways)]
         if way in WITHOUT_TOMBSTONES:
             send(setting, [each for each in share if each.value is None])
@@ -101,6 +106,7 @@ def write(setting, random):
                 each.timestamp = pytest.approx(time.time() * 1000, abs=HOUR)
         if way is way_before_bad_batch:
             unreadable = store_bad_batch(setting)
+    store_fence(setting.servers, setting.topic)
     return unreadable
 
 

@@ -13,6 +13,7 @@ import zmq
 from gateway.kafka_clients import rdkafka
 from msgspec import Raw
 from support.bridges import count, tcp
+from support.mqtt_devices import publish
 from support.patience import PATIENCE
 from support.rawclient import RawClient
 
@@ -142,6 +143,11 @@ def mqtt_source(setting, readings):
         wait_for(lambda: count(setting.admin, setting.topic) >= end, PATIENCE, "the MQTT messages")
 
 
+def mqtt_device(setting, readings):
+    with setting.mqtt_server.connect() as client:
+        publish(client, [(each.key, each.value) for each in readings])
+
+
 def _as_object(reading):
     value = None if reading.value is None else {"base64": base64.b64encode(reading.value).decode()}
     return {"key": reading.key, "timestamp": reading.timestamp, "value": value}
@@ -150,7 +156,7 @@ def _as_object(reading):
 WAYS_IN = (
     send, send_many_from_pandas, send_with_asyncio, transaction_after_an_abort, client_without_bin, kafka_producer,
     produce_command, http_batch, http_body, console_form, zeromq_source, mqtt_source, plain_without_ticket,
-    plain_long_form,
+    plain_long_form, mqtt_device,
 )  # fmt: skip
-WITHOUT_TOMBSTONES = (http_body, zeromq_source, mqtt_source, plain_without_ticket)
-WITH_ARRIVAL_TIME = (console_form, zeromq_source, mqtt_source, plain_without_ticket)
+WITHOUT_TOMBSTONES = (http_body, zeromq_source, mqtt_source, mqtt_device, plain_without_ticket)
+WITH_ARRIVAL_TIME = (console_form, zeromq_source, mqtt_source, mqtt_device, plain_without_ticket)

@@ -17,6 +17,7 @@ import confluent_kafka
 import pyarrow.parquet as pq
 import zmq
 from gateway.kafka_clients import rdkafka
+from records.mqtt_server import SESSION
 from records.rows import from_content, from_csv, from_http, from_records, from_table, to_bytes
 from support.bridges import stored, tcp
 from support.patience import PATIENCE
@@ -157,6 +158,16 @@ def mqtt_sink(setting):
     return [{"key": name.partition("/")[2], "payload": payload} for name, payload in messages[:-1]], said
 
 
+def mqtt_session(setting):
+    server = setting.mqtt_server
+    messages = []
+    with server.connect(SESSION, messages):
+        wait_for(lambda: len(messages) >= len(setting.plant.readings), PATIENCE, "the session's messages")
+    if setting.plant.has_bad_batch:
+        wait_for(lambda: "offset" in server.said, PATIENCE, "the server's warning")
+    return [{"key": name, "payload": payload} for name, payload in messages], server.said
+
+
 def page_posted_back(setting):
     copy = setting.new_topic()
     if setting.plant.msgpack_schema:
@@ -268,6 +279,7 @@ WHOLE_TOPIC = (
     topic_sink,
     sql_sink,
     mqtt_sink,
+    mqtt_session,
     page_posted_back,
     archive_files,
 )

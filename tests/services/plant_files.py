@@ -36,15 +36,15 @@ def reload(node):
     wait_for(lambda: node.said().count("reloaded") > before, PATIENCE, "the reload")
 
 
-def copy_example(folder, mqtt_host, mqtt_port, *, web_port=5580, webhook=None):
-    """Copies the example into a folder, with an MQTT broker and a webhook of the test's. Returns the cluster's file."""
+def copy_example(folder, mqtt_port=1883, *, web_port=5580, webhook=None):
+    """Copies the example into a folder, with the ports and the webhook of a test. Returns the cluster's file."""
     shutil.copytree(EXAMPLE, folder, dirs_exist_ok=True)
     file = folder / "cluster.yaml"
-    text = file.read_text().replace("localhost:1883", f"{mqtt_host}:{mqtt_port}")
-    text = text.replace('localhost, "1883"', f'{mqtt_host}, "{mqtt_port}"')
+    text = file.read_text()
+    assert text.count("1883") == 1
+    text = text.replace("1883", str(mqtt_port))
     webhook = webhook or f"json://127.0.0.1:{free_ports(1)}"
     text = text.replace('"syslog://"', f'"{webhook}"')
     text = text.replace("127.0.0.1:5580", f"127.0.0.1:{web_port}")
-    assert "1883/" not in text.replace(str(mqtt_port), "")
     file.write_text(text)
     return file

@@ -8,7 +8,7 @@ import urllib.request
 
 import pytest
 from services.plant_files import copy_example
-from support.bridges import Mosquitto, row_count
+from support.bridges import row_count
 from support.inboxes import Webhook
 from support.patience import PATIENCE
 
@@ -36,10 +36,11 @@ def test_dev_runs_the_whole_factory(tmp_path, nodes):
     port = free_ports(10 * nodes)
     log = tmp_path / "log"
     web_port = free_ports(1)
-    with Mosquitto(tmp_path) as mosquitto, Webhook() as webhook:
-        file = copy_example(tmp_path / "plant", "127.0.0.1", mosquitto.port, web_port=web_port, webhook=webhook.url)
+    mqtt_port = free_ports(nodes)
+    with Webhook() as webhook:
+        file = copy_example(tmp_path / "plant", mqtt_port, web_port=web_port, webhook=webhook.url)
         with (
-            running_dev(log, "--services", file, "--port", port, "--nodes", nodes),
+            running_dev(log, "--mqtt", mqtt_port, "--services", file, "--port", port, "--nodes", nodes),
             Admin(f"127.0.0.1:{port}", PATIENCE) as admin,
         ):
             wait_for(lambda: "[tickets] ticket: plant/oven-3 is too hot" in log.read_text(), PATIENCE, "a ticket")
@@ -53,5 +54,5 @@ def test_dev_runs_the_whole_factory(tmp_path, nodes):
             copies = admin.services()
             assert {copy.state for copy in copies} <= {"running", "standby", "scheduled"}, log.read_text()
             moved = [name for copy in copies for name, ago in copy.bridges.items() if ago is not None]
-            assert moved == ["archive", "sensors"]
+            assert moved == ["archive"]
     assert "Traceback" not in log.read_text()

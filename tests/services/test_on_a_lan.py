@@ -1,5 +1,5 @@
-"""The factory of examples/plant on three machines, set up as docs/plant.md says. A fourth machine has Mosquitto and
-PostgreSQL."""
+"""The factory of examples/plant on three machines, with a bridge from Mosquitto in place of the MQTT server. A fourth
+machine has Mosquitto and PostgreSQL."""
 
 import contextlib
 import json
@@ -89,8 +89,10 @@ def zbroker(*words, key=""):
 
 def install_factory(machines, folder, servers, mosquitto_port, postgres_port):
     """Creates topics and users, and gives each machine the example's services, without its simulator."""
-    example = copy_example(folder, servers, mosquitto_port).read_text()
-    services = "services:\n" + example[example.index("  # One copy in the cluster") :]
+    example = copy_example(folder).read_text()
+    source = f"mqtt://{servers}:{mosquitto_port}/plant/#"
+    services = f"services:\n  sensors:\n    zbroker: bridge {source} topic:readings\n    key: keys/sensors.key\n"
+    services += example[example.index("  # One copy in the cluster") :]
     services = services.replace("sql:sqlite:///plant.db", f"sql:postgresql://ada@{servers}:{postgres_port}/postgres")
     services = services.replace("key: keys/archive.key", "key: keys/archive.key\n    env_file: keys/archive.env")
     services = services.replace("    zbroker: bridge", f"{ON_HALL}    zbroker: bridge")

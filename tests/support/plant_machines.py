@@ -1,4 +1,7 @@
-"""The plant of docs/plant.md: three `SystemdMachine`s, and their owner's computer with Mosquitto and PostgreSQL."""
+"""The plant of docs/plant.md: three `SystemdMachine`s, and their owner's computer with PostgreSQL.
+
+That computer also has a Mosquitto, for the plants of releases without an MQTT server.
+"""
 
 import contextlib
 import itertools
@@ -16,6 +19,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from support.bridges import Mosquitto, Postgres, query
+from support.mqtt_devices import publish_at_any
 from support.patience import PATIENCE
 from support.systemd import ROOT, SystemdMachine, debian_image
 from support.tools import need
@@ -45,7 +49,8 @@ class Plant:
     Attributes:
         home: the shell's folder. `shared`: the folder plant/shared in it.
         variables: the shell's environment.
-        sent: how many of the sensors' readings Mosquitto has acknowledged.
+        sent: how many of the sensors' readings were acknowledged.
+        login: the sensors' user and password at the nodes' MQTT servers. Without it, they publish to Mosquitto.
     """
 
     def __init__(self, folder, lan, stack):
@@ -54,10 +59,11 @@ class Plant:
         self._stack = stack
         self._probes = itertools.count()
         self.sent = 0
+        self.login = ()
         self.home = folder / "home"
         self.shared = self.home / "plant/shared"
         shutil.copytree(ROOT / "examples/plant", self.home / "examples/plant")
-        address = lan.addresses["owner"]
+        address = self.owner_address = lan.addresses["owner"]
         self.postgres = stack.enter_context(Postgres(address))
         self.mosquitto = stack.enter_context(Mosquitto(folder, f"listener 1883 {address}", "allow_anonymous true"))
         self._ssh = folder / "ssh"
@@ -181,7 +187,13 @@ class Plant:
     # Sensors ---
 
     def publish(self, oven, *degrees):
-        self.mosquitto.publish(f"plant/{oven}", [json.dumps({"celsius": float(celsius)}) for celsius in degrees])
+        topic = f"plant/{oven}"
+        payloads = [json.dumps({"celsius": float(celsius)}) for celsius in degrees]
+        if self.login:
+            addresses = [f"{self._lan.addresses[name]}:1883" for name in MACHINES]
+            publish_at_any(addresses, self.login, [(topic, payload) for payload in payloads])
+        else:
+            self.mosquitto.publish(topic, payloads)
 
     def wait_for_subscription(self):
         """Waits until the bridge has subscribed for the first time. Before that, Mosquitto keeps nothing for it."""

@@ -53,10 +53,10 @@ _RESOURCES = """\
 # queues:
 #   tickets: {topics: [alarms], attempts: 3}
 
-# Each new user gets a key file. It goes where a service's `key` names it, such as shared/keys/sensors.key. Any other
+# Each new user gets a key file. It goes where a service's `key` names it, such as shared/keys/archive.key. Any other
 # key goes to keys/ beside this file, and stays off the nodes. Users that are not listed are removed, after a question.
 # users:
-#   sensors: {write: [readings]}
+#   archive: {read: [readings], group: [archive]}
 #   averages: {app: [averages], read: [readings], write: [alarms]}
 #   oven-1: {write: [readings], rate: 100KiB/s}
 #   oven-2: {publish: [plant/oven-2/#]}   # an MQTT device gets no key, but `zbroker user password oven-2`
@@ -85,7 +85,7 @@ plain: "{plain_host}:{plain}"            # for ZeroMQ clients in any language, w
 
 # http: 0.0.0.0:{http}             # /metrics and /health, for your monitoring
 # kafka: {{listen: "{any_host}:{kafka}", tls_cert: kafka.pem, tls_key: kafka-tls.key}}   # for Kafka's clients
-# mqtt: "{any_host}:{mqtt}"             # for MQTT devices, which log in with a password
+{mqtt_sign}mqtt: "{plain_host}:{mqtt}"             # for MQTT devices, which log in with a password
 # limits: {{memory: 256MiB}}       # for this node alone; use less on a small machine
 
 # Programs that this node starts and watches. After a change: `systemctl reload zbroker-{plain_name}`
@@ -111,9 +111,9 @@ nodes:
 
 # Programs that the nodes start and watch. Edit shared/cluster.yaml, and run `zbroker cluster deploy`.
 # services:
-#   sensors:                     # one copy in the cluster, which moves when its machine fails
-#     zbroker: bridge mqtt://mqtt.lan/plant/# topic:readings
-#     key: keys/sensors.key      # a deployment writes it for the user `sensors` of resources.yaml
+#   archive:                     # one copy in the cluster, which moves when its machine fails
+#     zbroker: bridge topic:readings sql:postgresql://db.lan/plant --table readings --group archive
+#     key: keys/archive.key      # a deployment writes it for the user `archive` of resources.yaml
 #   averages:
 #     zbroker: app run averages.py --wait-for-cluster
 #     key: keys/averages.key
@@ -244,7 +244,13 @@ def program_folders() -> list[str]:
 
 
 def write_folders(
-    folder: Path, name: str, nodes: Sequence[tuple[str, Address]], key: KeyFile | None = None, *, spread: bool = False
+    folder: Path,
+    name: str,
+    nodes: Sequence[tuple[str, Address]],
+    key: KeyFile | None = None,
+    *,
+    spread: bool = False,
+    mqtt: bool = False,
 ) -> None:
     """Writes a folder for each node, or none.
 
@@ -252,6 +258,7 @@ def write_folders(
         key: the key of an earlier cluster, whose users' key files are to work with this one. Else a new key is made.
         spread: whether voters and replicas go by the number of machines. Otherwise the file leaves both at their
             defaults, so that it agrees with the files that older releases wrote for the same nodes.
+        mqtt: whether each node runs an MQTT server.
 
     Raises:
         ConfigError: the nodes make no cluster, something is in the way, or a file cannot be written.
@@ -275,7 +282,7 @@ def write_folders(
         for node, _ in nodes:
             (own := folder / node).mkdir(0o700)
             made.append(own)
-            texts = node_files(node, nodes) | {"cluster.yaml": cluster}
+            texts = node_files(node, nodes, mqtt=mqtt) | {"cluster.yaml": cluster}
             for file, text in texts.items():
                 (own / file).write_text(text, encoding="utf-8", newline="\n")
             msgspec.structs.replace(key, path=own / "cluster.key").write()
@@ -294,7 +301,7 @@ def write_folders(
         raise
 
 
-def node_files(node: str, nodes: Sequence[tuple[str, Address]]) -> dict[str, str]:
+def node_files(node: str, nodes: Sequence[tuple[str, Address]], *, mqtt: bool = False) -> dict[str, str]:
     """Returns the texts of a new node's own files, by file name."""
     address = dict(nodes)[node]
     any_host = "[::]" if ":" in address.host else "0.0.0.0"
@@ -302,8 +309,9 @@ def node_files(node: str, nodes: Sequence[tuple[str, Address]]) -> dict[str, str
     ports = dict(_optional_ports(nodes))[node]
     path = re.sub(r'[\\"]', r"\\\g<0>", ":".join(program_folders())).replace("%", "%%")
     low_ports = _LOW_PORTS if address.port < 1024 else ""
+    values = {"any_host": any_host, "plain_host": listen, "mqtt_sign": "" if mqtt else "# ", **ports}
     return {
-        "node.yaml": _NODE.format(name=_scalar(node), plain_name=node, any_host=any_host, plain_host=listen, **ports),
+        "node.yaml": _NODE.format(name=_scalar(node), plain_name=node, **values),
         unit_name(node): _UNIT.format(name=node, path=path, home=HOME, low_ports=low_ports),
     }
 

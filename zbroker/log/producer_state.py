@@ -20,7 +20,7 @@ import msgspec
 from zbroker.errors import OutOfOrderSequence, ProducerFenced, UnknownProducer
 from zbroker.log import durable_file
 from zbroker.protocol.batch import TRANSACTIONAL, BatchHeader
-from zbroker.protocol.markers import encode_marker
+from zbroker.protocol.markers import encode_marker, is_blank
 
 MAGIC = b"ZBPR"
 
@@ -105,6 +105,7 @@ class ProducerStates:
         rollback_floor: the smallest offset to which `rollback` is exact.
         transactions: the transactional producers.
         transactional_end: the offset after the newest transactional batch or marker that was appended, or 0.
+        fence_end: the same for a producer's fence, which is a blank. It is not saved.
     """
 
     BATCHES_RETAINED = 5
@@ -117,8 +118,8 @@ class ProducerStates:
     come any more. Flink has a new producer for each checkpoint, and every snapshot lists them all."""
 
     __slots__ = (
-        "_earlier", "_forgotten", "_holds", "_producers", "changes", "expiry", "last_run_time", "rollback_floor",
-        "transactional_end", "transactions", "written_offset",
+        "_earlier", "_forgotten", "_holds", "_producers", "changes", "expiry", "fence_end", "last_run_time",
+        "rollback_floor", "transactional_end", "transactions", "written_offset",
     )  # fmt: skip
 
     def __init__(self, expiry: int) -> None:
@@ -132,6 +133,7 @@ class ProducerStates:
         """Batches kept aside, oldest first: offset of the batch that pushed it out, producer id, batch."""
         self.transactions: dict[int, TransactionState] = {}
         self.transactional_end = 0
+        self.fence_end = 0
         self._holds: dict[int, int] = {}
         """For each open transaction, its first offset that is still in the log, as far as known; in rising order."""
         self._earlier: deque[tuple[int, int, TransactionState, int | None]] = deque()
@@ -257,6 +259,8 @@ class ProducerStates:
         )
         if header.stamp_attributes & TRANSACTIONAL:
             self._join_transaction(header)
+        elif not header.max_timestamp and is_blank(header):
+            self.fence_end = header.next_offset
         entry = BatchMetadata(
             header.producer_epoch,
             header.base_sequence,

@@ -81,8 +81,7 @@ def covers(wide: str, narrow: str) -> bool:
     """
     if narrow.startswith("$") and wide.startswith(_WILDCARDS):
         return False
-    # An MQTT topic has at least one level, and is not empty.
-    levels = {"#": "+/#", "/#": "/+/#"}.get(narrow, narrow).split("/")
+    levels = _levels(narrow)
     wide_levels = wide.split("/")
     for index, level in enumerate(wide_levels):
         if level == "#":
@@ -100,10 +99,15 @@ def overlap(one: str, other: str) -> bool:
     """
     if {one[0], other[0]} in ({"$", "+"}, {"$", "#"}):
         return False
-    shorter, longer = sorted((one.split("/"), other.split("/")), key=len)
+    shorter, longer = sorted((_levels(one), _levels(other)), key=len)
     for first, second in zip(shorter, longer, strict=False):
         if "#" in (first, second):
             return True
         if first != second and "+" not in (first, second):
             return False
     return longer[len(shorter) :] in ([], ["#"])
+
+
+def _levels(topic_filter: str) -> list[str]:
+    """Returns a filter's levels. Where `#` cannot stand for no level, because no MQTT topic is empty, it is `+/#`."""
+    return {"#": "+/#", "/#": "/+/#"}.get(topic_filter, topic_filter).split("/")

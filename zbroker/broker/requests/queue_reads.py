@@ -34,7 +34,8 @@ class _Peek(PendingFetch):
     __slots__ = ()
 
     def _acquire(self) -> None:
-        if self._partition.log.producers.transactions:
+        producers = self._partition.log.producers
+        if producers.transactions or self._request.offset < producers.fence_end:
             self._request = replace(self._request, max_bytes=PEEK_BYTES)
             super()._acquire()
         else:

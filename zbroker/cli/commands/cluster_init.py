@@ -13,6 +13,11 @@ from zbroker.cli.terminal import print_line
 from zbroker.units import Address, format_size
 
 BY_HAND = "by-hand.txt"
+_MQTT_STEPS = (
+    "",
+    "# Open the MQTT port of each node.yaml to the devices and the other machines. Unless you restore a backup, run:",
+    "zbroker mqtt init",
+)
 
 
 def _parse_node(text: str) -> tuple[str, Address]:
@@ -52,8 +57,9 @@ def _parse_node(text: str) -> tuple[str, Address]:
     type=click.Path(path_type=Path),
     help="Use this cluster.key instead of a new key, so that key files work again after a restore.",
 )
+@click.option("--mqtt", is_flag=True, help="Give each node an MQTT server, on port 1883.")
 def init(
-    folder: Path, nodes: tuple[tuple[str, Address], ...], processes: int, name: str | None, key: Path | None
+    folder: Path, nodes: tuple[tuple[str, Address], ...], processes: int, name: str | None, key: Path | None, mqtt: bool
 ) -> None:
     """Write a folder for each node of a new cluster.
 
@@ -70,9 +76,10 @@ def init(
     all_nodes = expand_processes(nodes, processes)
     if name is None:
         name = name_after(folder)
-    write_folders(folder, name, all_nodes, read_cluster_key(key) if key else None, spread=processes > 1)
+    write_folders(folder, name, all_nodes, read_cluster_key(key) if key else None, spread=processes > 1, mqtt=mqtt)
     steps = folder / BY_HAND
-    steps.write_text("".join(f"{line}\n" for line in _instructions(folder, all_nodes)), encoding="utf-8")
+    lines = [*_instructions(folder, all_nodes), *(_MQTT_STEPS if mqtt else ())]
+    steps.write_text("".join(f"{line}\n" for line in lines), encoding="utf-8")
     print_line(f"# Wrote {folder}. This command installs the nodes over ssh; without ssh or systemd, follow {steps}.")
     print_line(command_line("cluster deploy", folder))
 

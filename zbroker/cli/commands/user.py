@@ -227,18 +227,19 @@ def _import_passwords(admin: Admin, file: BinaryIO) -> None:
     from zbroker.security.password_file import parse_password_file
     from zbroker.security.rights import grants_of
 
+    name = getattr(file, "name", "<stdin>")
     found = parse_password_file(file.read())
     for number, problem in list(found.problems.items())[:LINES_SHOWN]:
-        print_error(f"{file.name}:{number}: {problem}", "warning")
+        print_error(f"{name}:{number}: {problem}", "warning")
     if not found.hashes:
-        raise click.ClickException(f"{file.name} has no user with a hash; give the `password_file` of mosquitto.conf")
+        raise click.ClickException(f"{name} has no user with a hash; give the `password_file` of mosquitto.conf")
     imported = admin.import_passwords(found.hashes)
     print_info(f"imported {format_count(len(imported), 'password')}")
     if rightless := [one.name for one in imported if not grants_of(one)]:
         command = command_line("user allow", rightless[0], publish="FILTER", subscribe="FILTER")
         print_info(f"no rights yet: {', '.join(rightless)}; give them in the users file, or with `{command}`")
     if found.problems:
-        raise click.ClickException(f"{format_count(len(found.problems), 'line')} of {file.name} could not be imported")
+        raise click.ClickException(f"{format_count(len(found.problems), 'line')} of {name} could not be imported")
 
 
 @user.command(epilog=epilog("zbroker user apply users.yaml --dry-run", "zbroker user apply users.yaml"))

@@ -1,0 +1,74 @@
+"""The parts that are devices of the nodes' MQTT servers."""
+
+from __future__ import annotations
+
+from typing import ClassVar
+
+from plant.clients import Producer
+from plant.outcomes import NOT_RELEASED, Event, Outcome, Promise, Round
+from plant.part import LOSES_UNSAVED, PROGRAMS, Part, Reader
+
+from zbroker.mqtt_shared.routes import OWN_TOPICS
+
+
+class MqttDevice(Part):
+    """The MQTT topics that begin with its name are routed to its topic."""
+
+    role: ClassVar[str]
+    may_repeat = True
+    outcomes: ClassVar = {Event.UPGRADE: NOT_RELEASED}
+
+    def rights(self):
+        return {self.role: f"{self.name}/#"}
+
+    def set_up(self):
+        super().set_up()
+        for topic, settings in OWN_TOPICS.items():
+            self.plant.admin.create_topics([topic], exist_ok=True, **settings)
+
+    def start(self):
+        if "PASSWORD" not in self.variables:
+            self.variables["PASSWORD"] = self.plant.admin.set_password(self.name)
+        super().start()
+
+    def command(self):
+        return [PROGRAMS / "mqtt_device.py", self.role, self.name, *(node.mqtt for node in self.plant.nodes)]
+
+    @property
+    def said(self):
+        """MQTT cannot warn a device, so what the nodes' logs say about it counts too."""
+        lines = [line for node in self.plant.nodes for line in node.log.read_text().splitlines(keepends=True)]
+        return super().said + "".join(line for line in lines if self.name in line and "MQTT" in line)
+
+
+class MqttPublisher(MqttDevice, Producer):
+    name = "device-in"
+    title = "MQTT server: device that publishes"
+    role = "publish"
+    outcomes: ClassVar = {Event.RESTORE: LOSES_UNSAVED, Event.ALL_IMAGES: LOSES_UNSAVED}
+
+
+class MqttSubscriber(MqttDevice, Reader):
+    name = "device-out"
+    title = "MQTT server: device that subscribes"
+    role = "subscribe"
+    promise = Promise.AT_LEAST_ONCE
+    group_expires = False
+    outcomes: ClassVar = {
+        Event.AWAY_60_DAYS: Outcome(
+            "Retention has deleted the oldest waiting messages. The node's log names the device.",
+            lost=(Round.EARLY,),
+            says="retention",
+        ),
+    }
+
+    def feed(self, messages):
+        for message in messages:
+            key = b"%b/%b" % (self.name.encode(), message.key)
+            self.plant.send(self.name, message.value, key, message.number % self.plant.partitions)
+
+    def results(self):
+        return list(map(int, self.printed()))
+
+    def is_settled(self):
+        return True
