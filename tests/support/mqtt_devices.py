@@ -61,7 +61,8 @@ def publish_at_any(addresses, login, messages):
     for address in itertools.cycle(addresses):
         try:
             with connected(address, login, timeout=ATTEMPT_S) as client:
-                return publish(client, messages, ATTEMPT_S)
+                publish(client, messages, ATTEMPT_S)
+            return
         except (OSError, RuntimeError):  # paho's error for a message that was given without a connection
             if time.monotonic() > deadline:
                 raise

@@ -6,6 +6,7 @@ import secrets
 import string
 from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
+from typing import Any
 
 import msgspec
 from msgspec.structs import replace
@@ -36,7 +37,7 @@ def new_user(name: str, admin: bool, rights: Mapping[str, Grants], rate: str | i
     """A user without keys. Raises `InvalidRequest` if a right is unknown or malformed."""
     for right in rights.keys() - set(ALL_RIGHTS):
         raise InvalidRequest(f"there is no right {right!r}{did_you_mean(right, ALL_RIGHTS)}")
-    grants = {
+    grants: dict[str, Any] = {
         right: (names,) if isinstance(names, str) else tuple(sorted(set(names))) for right, names in rights.items()
     }
     try:
