@@ -52,6 +52,7 @@ COMMANDS = {
     "user": "zbroker.cli.commands.user:user",
     "plain": "zbroker.cli.commands.plain:plain",
     "kafka": "zbroker.cli.commands.kafka:kafka",
+    "mqtt": "zbroker.cli.commands.mqtt:mqtt",
     "backup": "zbroker.cli.commands.backup:backup",
     "restore": "zbroker.cli.commands.backup:restore",
     "log": "zbroker.cli.commands.log:log",

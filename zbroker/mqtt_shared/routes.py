@@ -18,9 +18,12 @@ GROUP = "_mqtt"
 
 OWN_TOPICS: dict[str, dict[str, int | str]] = {
     DEFAULT_TOPIC: {"partitions": 1, "cleanup": "delete"},
-    STATE_TOPIC: {"partitions": 1, "cleanup": "compact"},
+    STATE_TOPIC: {"partitions": 1, "cleanup": "compact", "segment_size": "16MiB"},
 }
-"""What `zbroker mqtt init` creates, with the settings that must not follow the cluster's defaults."""
+"""What `zbroker mqtt init` creates, with the settings that must not follow the cluster's defaults.
+
+Compaction spares a table's last segment, and every server reads the table at its start. So its segments are small.
+"""
 
 TEXT_MAX = 16_000
 """The most bytes in `routes_text`, which a node sends when it registers."""

@@ -1,0 +1,128 @@
+"""`zbroker mqtt`: creates the MQTT server's topics, shows its state, and runs it as the child of a node."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import click
+
+from zbroker._util.text import escape_text
+from zbroker.cli.commands.node import LogFormat, exit_with_node, log_options
+from zbroker.cli.errors import CommandGroup, check_system
+from zbroker.cli.formatting import align_facts
+from zbroker.cli.parsing import client_options, epilog, json_option, open_admin, with_admin
+from zbroker.cli.terminal import print_info, print_json, print_table
+from zbroker.errors import UnknownGroup, UnknownTopic
+from zbroker.mqtt_shared.routes import GROUP, OWN_TOPICS, STATE_TOPIC
+
+if TYPE_CHECKING:
+    from zbroker import Admin
+    from zbroker.mqtt.status import SessionStatus
+
+
+@click.group(cls=CommandGroup, epilog=epilog("zbroker mqtt init", "zbroker mqtt status"))
+def mqtt() -> None:
+    """Set up the MQTT server, and show its sessions.
+
+    A node serves MQTT if its file has `mqtt: HOST:PORT`.
+    """
+
+
+@mqtt.command(epilog=epilog("zbroker mqtt init"))
+@with_admin
+def init(admin: Admin) -> None:
+    """Create the topic mqtt and the table _mqtt.
+
+    Topics that exist stay as they are. Create the topics of `mqtt_routes` with `zbroker topic create`.
+    """
+    for name, settings in OWN_TOPICS.items():
+        is_new = admin.create_topics([name], exist_ok=True, **settings)  # type: ignore[arg-type]
+        print_info(f"created the topic {name}" if is_new else f"the topic {name} exists already")
+
+
+@mqtt.command(epilog=epilog("zbroker mqtt status", "zbroker mqtt status --json"))
+@json_option
+@client_options
+def status(as_json: bool, servers: str, timeout: float) -> None:
+    """Show the active node, and the saved sessions with their backlogs.
+
+    A clean session is saved only if it has a will. Backlogs and retained messages are up to 10 seconds old.
+    """
+    from zbroker.client.table.table import KeyValueTable
+    from zbroker.mqtt.status import status_of
+
+    try:
+        with KeyValueTable(servers, STATE_TOPIC, request_timeout=timeout) as table:
+            records = table.records()
+    except UnknownTopic:
+        raise click.ClickException(f"there is no table {STATE_TOPIC}; run `zbroker mqtt init`") from None
+    with open_admin(servers, timeout) as admin:
+        try:
+            found = status_of(admin.describe_group(GROUP), records)
+        except UnknownGroup:
+            found = status_of(None, records)
+    if as_json:
+        print_json(found)
+        return
+    facts = [
+        ("active", found.active or "none; does a node's file have `mqtt:`? See `zbroker cluster status`"),
+        ("standbys", ", ".join(found.standbys) or "-"),
+        ("retained messages", f"{found.retained:,}"),
+        ("saved sessions", f"{len(found.sessions):,}"),
+    ]
+    for line in align_facts(facts):
+        click.echo(line)
+    if found.sessions:
+        click.echo()
+        columns = ["user", "client", "state", "subscriptions", "backlog", "will"]
+        print_table(columns, [_row(session) for session in found.sessions], numbers=("subscriptions", "backlog"))
+
+
+def _row(session: SessionStatus) -> list[str]:
+    return [
+        escape_text(session.user),
+        escape_text(session.client),
+        {True: "connected", False: "absent", None: "shared"}[session.is_connected],
+        str(len(session.subscriptions)) if session.is_persistent and session.is_connected is not None else "-",
+        f"{session.backlog:,}{'+' if session.has_more else ''}",
+        escape_text(session.will or "-"),
+    ]
+
+
+@mqtt.command(epilog=epilog("zbroker dev --mqtt"))
+@click.option("--for-node", hidden=True)
+@click.option("--socket", "plain_descriptor", type=int, hidden=True)
+@click.option("--tls-socket", "tls_descriptor", type=int, hidden=True)
+@log_options
+def serve(
+    for_node: str | None,
+    plain_descriptor: int | None,
+    tls_descriptor: int | None,
+    log_format: LogFormat,
+    log_level: str,
+) -> None:
+    """Run a node's MQTT server.
+
+    The node runs this command itself, if its file has `mqtt: HOST:PORT`.
+    """
+    if for_node is None:
+        raise click.UsageError(
+            "only a node runs this; write `mqtt: HOST:PORT` in its file, or run `zbroker dev --mqtt`"
+        )
+    check_system()
+    exit_with_node()
+    import socket
+
+    import msgspec
+
+    from zbroker.mqtt.process.main import run_server
+    from zbroker.mqtt_shared.settings import MqttSettings
+    from zbroker.node.monitoring import event_log, stderr_writer
+
+    stderr_writer.replace_stderr()
+    event_log.configure(log_format, log_level)
+    listener, tls_listener = (
+        None if descriptor is None else socket.socket(fileno=descriptor)
+        for descriptor in (plain_descriptor, tls_descriptor)
+    )
+    run_server(msgspec.json.decode(for_node, type=MqttSettings), listener, tls_listener)

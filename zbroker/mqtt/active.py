@@ -1,0 +1,145 @@
+"""The active server: its connections, its regular work, and its orderly stop."""
+
+from __future__ import annotations
+
+from functools import partial
+from math import inf
+
+from zbroker._util.counts import Counts
+from zbroker.mqtt import snapshot
+from zbroker.mqtt.interfaces import Socket
+from zbroker.mqtt.sessions.connection import CHECK_S, Connection
+from zbroker.mqtt.sessions.parts import Parts
+from zbroker.mqtt.sessions.saving import encode_value, positions_of
+from zbroker.mqtt.snapshot import Positions
+from zbroker.mqtt.store.directory import Directory, settings_of
+from zbroker.mqtt.tasks import Task
+from zbroker.mqtt.wire.decoding import Connect
+from zbroker.mqtt.wire.reasons import Reason, Refusal
+from zbroker.mqtt_shared.routes import STATE_TOPIC, routed_topics
+from zbroker.topics import DAY
+from zbroker.units import Address
+
+SAVE_S = 1.0
+CHECKPOINT_S = 10.0
+TIME_SAVE_S = 600.0
+"""How often an idle server saves the active time, while that counts for an absent session."""
+ABSENCE_MIN_MS = 7 * DAY
+DRAIN_S = 1.0
+"""For how long a stopping server waits for the commit of the messages that it has read."""
+
+
+class Active:
+    """Runs the parts that a take-over has built."""
+
+    def __init__(self, parts: Parts, directory: Directory) -> None:
+        self.parts = parts
+        self._tasks = parts.log.requests.tasks
+        self._directory = directory
+        self._connections: dict[Connection, None] = {}
+        self._relayed: dict[Address, Connection] = {}
+        self._chores: list[Task] = []
+        self._checkpointed = positions_of(parts)
+        parts.saver.encode = partial(encode_value, parts)
+        self.on_directory_changed()
+
+    @property
+    def connection_count(self) -> int:
+        """How many clients are connected."""
+        return len(self._connections)
+
+    async def start(self, *, must_save: bool) -> None:
+        """Begins to write and to follow. Clients may be accepted when this returns."""
+        parts = self.parts
+        self._tasks.spawn(parts.saver.writer.run())
+        self._tasks.spawn(parts.saver.run())
+        for writer, follower in parts.log.partitions.values():
+            self._tasks.spawn(writer.run())
+            self._tasks.spawn(follower.run())
+        if must_save:
+            self._checkpoint(positions_of(parts))
+            await parts.saver.until_saved()
+        self._chores = [
+            self._tasks.repeat(CHECK_S, self._check),
+            self._tasks.repeat(SAVE_S, self._each_second),
+            self._tasks.repeat(CHECKPOINT_S, self._checkpoint_if_changed),
+        ]
+
+    async def stop(self) -> None:
+        """Acknowledges what was read, ends all connections without their wills, and saves."""
+        parts = self.parts
+        for chore in self._chores:
+            self._tasks.cancel(chore)
+        for connection in self._connections:
+            connection.block()
+        deadline = parts.host.clock() + DRAIN_S
+        while parts.log.size and parts.host.clock() < deadline:
+            await self._tasks.sleep(0.01)
+        for connection in list(self._connections):
+            connection.end(Refusal(Reason.SHUTTING_DOWN, "this server stops; connect again"))
+        self._checkpoint(positions_of(parts))
+        await parts.saver.until_saved()
+
+    def accept(self, socket: Socket, client: Address, connect: Connect, user: str, *, is_relayed: bool) -> Connection:
+        """Returns the connection of a client that has logged in. Raises `Refusal`."""
+        connection = Connection(self.parts, self._connections, socket, client, connect, self.parts.accounts.get(user))
+        if is_relayed:
+            connection.is_relayed = True
+            self._relayed[client] = connection
+        return connection
+
+    def on_relay_ended(self, client: Address) -> None:
+        """Takes a standby's word that a client's connection has ended. The word may come before the end itself."""
+        if (connection := self._relayed.pop(client, None)) is not None:
+            connection.is_relayed = False
+        self.parts.wills.on_confirmed(client)
+
+    def on_directory_changed(self) -> None:
+        """Takes the present users, and the present settings of topics."""
+        parts = self.parts
+        topics = self._directory.topics
+        routed = [topics[name] for name in routed_topics(parts.log.routing.routes)]
+        for topic in routed:
+            parts.log.update(topic)
+        parts.saver.writer.max_batch = settings_of(topics[STATE_TOPIC]).max_batch
+        retentions = [settings_of(topic).retention or inf for topic in routed]
+        parts.presence.absence_max = max(ABSENCE_MIN_MS, *retentions) / 1000
+        revoked = parts.accounts.update(self._directory.users)
+        parts.tree.targets.clear()
+        for connection in [connection for connection in self._connections if connection.session.account in revoked]:
+            connection.end(Refusal(Reason.NOT_AUTHORIZED, "its user was removed, or has a new password"))
+
+    def counts(self) -> Counts:
+        """Returns the metrics that only an active server has."""
+        parts = self.parts
+        return {
+            "connections": {"": len(self._connections)},
+            "sessions": {"": len(parts.changes.saved)},
+            "subscriptions": {"": parts.subscriptions.count},
+            "retained_messages": {"": len(parts.retained.messages)},
+        }
+
+    def _check(self) -> None:
+        now = self.parts.clock.now()
+        for connection in list(self._connections):
+            connection.on_tick(now)
+        self.parts.wills.on_tick()
+
+    def _each_second(self) -> None:
+        self.parts.presence.expire()
+        self.parts.saver.save_changed()
+        self._relayed = {client: one for client, one in self._relayed.items() if one in self._connections}
+
+    def _checkpoint_if_changed(self) -> None:
+        parts = self.parts
+        if parts.saver.has_checkpoint:
+            return
+        parts.retained.tidy(parts.host.wall_clock())
+        positions = positions_of(parts)
+        is_time_due = parts.presence.absent and positions.time >= self._checkpointed.time + TIME_SAVE_S
+        if parts.saver.lagging or is_time_due or positions.positions != self._checkpointed.positions:
+            self._checkpoint(positions)
+
+    def _checkpoint(self, positions: Positions) -> None:
+        self._checkpointed = positions
+        self.parts.saver.checkpoint(snapshot.encode(positions))

@@ -1,0 +1,120 @@
+"""A new connection, until it is a client of the active server, or is relayed, or is refused."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from zbroker.mqtt.interfaces import Host, Socket
+from zbroker.mqtt.tasks import Signal
+from zbroker.mqtt.wire import decoding, encoding
+from zbroker.mqtt.wire.decoding import CONNECT, MQTT_5, MQTT_311, Connect
+from zbroker.mqtt.wire.fields import check_length, find_body
+from zbroker.mqtt.wire.properties import Property
+from zbroker.mqtt.wire.reasons import Reason, Refusal, malformed
+
+BASE_BYTES = 6 << 10
+TLS_BYTES = 64 << 10
+"""About the memory of any connection, and of its TLS."""
+_TLS_HANDSHAKE = 0x16
+
+
+class Arrival:
+    """Collects the first bytes of a connection.
+
+    Attributes:
+        client: the peer's address, or the one that a standby has named.
+        received: the bytes that were not taken yet. After `start_tls`, they are decrypted.
+        on_growth: called when `size` has grown.
+        evict: closes the connection.
+    """
+
+    def __init__(self, host: Host, socket: Socket, deadline: float) -> None:
+        self.socket = socket
+        self.deadline = deadline
+        self.client = socket.peer
+        self.received = bytearray()
+        self.is_relayed = False
+        self.has_ended = False
+        self.on_growth: Callable[[], None] = lambda: None
+        self.evict: Callable[[], None] = lambda: None
+        self._changed = Signal(host)
+        self._held_bytes = BASE_BYTES
+        self._version = MQTT_311
+        self._packet_max = encoding.PACKET_MAX
+        socket.receiver = self
+
+    @property
+    def size(self) -> int:
+        """About the bytes of memory that the connection takes."""
+        return self._held_bytes + len(self.received)
+
+    def on_data(self, data: bytes) -> None:
+        """See `Receiver`."""
+        self.received += data
+        self._changed.notify()
+        self.on_growth()
+
+    def on_end(self) -> None:
+        """See `Receiver`."""
+        self.has_ended = True
+        self._changed.notify()
+
+    def on_drained(self) -> None:
+        """See `Receiver`."""
+
+    async def until(self, condition: Callable[[], object]) -> None:
+        """Waits until the received bytes fulfil a condition. Raises `EOFError` if they never will."""
+        await self._changed.until(lambda: self.has_ended or condition())
+        if not condition():
+            raise EOFError
+
+    def take(self, size: int | None = None) -> bytes:
+        """Removes and returns the first received bytes, or all of them."""
+        data = bytes(self.received[:size])
+        del self.received[:size]
+        return data
+
+    def start_tls(self) -> None:
+        """Takes the received bytes as the beginning of a handshake."""
+        self._held_bytes += TLS_BYTES
+        self.socket.start_tls(self.take())
+        self.on_growth()
+
+    async def read_connect(self, size_max: int) -> Connect:
+        """Returns the first packet. Raises `Refusal` or `EOFError`."""
+        await self.until(self.received.__len__)
+        if self.received[0] >> 4 != CONNECT:
+            raise malformed(_describe_beginning(self.received))
+        await self.until(lambda: find_body(self.received, 0))
+        start, end = find_body(self.received, 0) or (0, 0)
+        if end > size_max:
+            raise Refusal(Reason.TOO_LARGE, f"its CONNECT has {end:,} bytes, and may have {size_max:,}")
+        await self.until(lambda: len(self.received) >= end)
+        packet = self.take(end)
+        self._held_bytes += end
+        self._version = decoding.protocol_level(packet[start:])
+        if self._version == MQTT_5:
+            check_length(packet, 0, start)
+        connect = decoding.decode_connect(packet[0], packet[start:])
+        self._packet_max = connect.properties.get(Property.MAXIMUM_PACKET_SIZE, self._packet_max)
+        return connect
+
+    def is_abandoned(self) -> bool:
+        """Returns whether the client has given up, and has sent no more than its CONNECT.
+
+        Such a CONNECT may have waited in a frozen server, and would take the session from the client's new connection.
+        """
+        return not self.received and (self.has_ended or self.socket.has_ended())
+
+    def refuse(self, refusal: Refusal) -> None:
+        """Tells the client why it is refused, if MQTT has a way."""
+        if packet := encoding.refusing_connack(self._version, refusal, self._packet_max):
+            self.socket.write(packet)
+
+
+def _describe_beginning(data: bytearray) -> str:
+    if data[0] == _TLS_HANDSHAKE:
+        return "it speaks TLS, and this port does not; connect to the port of `tls_listen`"
+    if data.startswith(b"GET "):
+        return "it speaks HTTP, and this server has no WebSocket; connect with plain MQTT"
+    return "its first packet is not CONNECT"

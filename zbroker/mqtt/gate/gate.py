@@ -1,0 +1,211 @@
+"""Decides what becomes of each new connection.
+
+======================================== ==========================================================================
+this server                              the connection
+======================================== ==========================================================================
+is active                                logs in, and gets its session
+is a standby that reaches the active one is relayed
+is neither yet                           waits for up to `HOLD_S`, which is sooner than a client's next attempt
+lacks a topic, or has waited in vain     is refused with "server unavailable"
+======================================== ==========================================================================
+"""
+
+from __future__ import annotations
+
+import contextlib
+from functools import partial
+from typing import TYPE_CHECKING
+
+from zbroker.mqtt.active import Active
+from zbroker.mqtt.clock import RunClock
+from zbroker.mqtt.gate import lines
+from zbroker.mqtt.gate.arrival import Arrival
+from zbroker.mqtt.gate.logins import LoginFailed, Logins
+from zbroker.mqtt.gate.nodes import NodeAddresses
+from zbroker.mqtt.gate.relays import Relays
+from zbroker.mqtt.gate.strangers import Strangers
+from zbroker.mqtt.interfaces import Socket
+from zbroker.mqtt.limits import Limits
+from zbroker.mqtt.store.directory import Directory
+from zbroker.mqtt.store.requests import Requests
+from zbroker.mqtt.tasks import Task
+from zbroker.mqtt.wire.decoding import Connect
+from zbroker.mqtt.wire.fields import find_body
+from zbroker.mqtt.wire.reasons import Reason, Refusal, malformed
+
+if TYPE_CHECKING:
+    from zbroker.mqtt_shared.settings import MqttSettings
+
+HOLD_S = 5.0
+HOLD_CHECK_S = 0.1
+
+
+class Gate:
+    """All connections without a session.
+
+    Attributes:
+        active: set while this server accepts clients itself.
+    """
+
+    def __init__(
+        self, requests: Requests, directory: Directory, clock: RunClock, settings: MqttSettings, limits: Limits
+    ) -> None:
+        self.active: Active | None = None
+        self.nodes = NodeAddresses(requests.tasks.host)
+        self.relays = Relays(requests.tasks, self.nodes, clock, settings)
+        self._tasks = requests.tasks
+        self._events = requests.events
+        self._directory = directory
+        self._clock = clock
+        self._limits = limits
+        self._logins = Logins(requests.tasks, directory, settings.anonymous)
+        self._strangers = Strangers()
+        self._arrivals: dict[Arrival, Task] = {}
+        """In the order of their deadlines. A relay stays here until the active server would have refused it."""
+        self._checks: dict[Arrival, partial[Task]] = {}
+
+    def accept(self, socket: Socket) -> None:
+        """Takes a new connection."""
+        arrival = Arrival(self._tasks.host, socket, self._clock.now() + self._limits.login_seconds)
+        arrival.on_growth = partial(self._weigh, arrival)
+        arrival.evict = partial(self._close, arrival)
+        self._arrivals[arrival] = self._tasks.spawn(self._serve(arrival))
+        self._weigh(arrival)
+
+    def on_tick(self) -> None:
+        """Closes the connections that have not logged in in time."""
+        now = self._clock.now()
+        while self._arrivals and (arrival := next(iter(self._arrivals))).deadline <= now:
+            if arrival.socket in self.relays.upstreams:
+                self._forget(arrival)
+            else:
+                sentence = f"it has not logged in within {self._limits.login_seconds:.0f} s"
+                self._events.on_refused(arrival.client.host, Refusal(Reason.KEEP_ALIVE_TIMEOUT, sentence))
+                self._close(arrival)
+
+    # Limits ---
+
+    def _weigh(self, arrival: Arrival) -> None:
+        if arrival not in self._arrivals:
+            return
+        limits = self._limits
+        if len(arrival.received) > limits.connect_bytes:
+            arrival.socket.set_reading(False)
+        self._strangers.weigh(arrival, arrival.client.host, arrival.size)
+        established = len(self.relays.upstreams) + (0 if self.active is None else self.active.connection_count)
+        count_max = max(0, limits.connections - established) + limits.spare_connections
+        for host in self._strangers.trim(count_max, limits.stranger_bytes):
+            sentence = "too many connections have not logged in, and most are from this host"
+            self._events.on_refused(host, Refusal(Reason.QUOTA_EXCEEDED, sentence))
+
+    def _forget(self, arrival: Arrival) -> None:
+        self._strangers.remove(arrival)
+        if (task := self._arrivals.pop(arrival, None)) is not None:
+            self._tasks.cancel(task)
+        if (check := self._checks.pop(arrival, None)) is not None:
+            self._logins.lanes.discard(arrival.client.host, check)
+        arrival.on_growth = arrival.evict = lambda: None  # a cycle would keep its memory until a collection
+
+    def _close(self, arrival: Arrival) -> None:
+        self._forget(arrival)
+        self.relays.close(arrival.socket)
+        arrival.socket.close()
+
+    def _refuse(self, arrival: Arrival, refusal: Refusal) -> None:
+        arrival.refuse(refusal)
+        told = Refusal(refusal.reason, refusal.cause) if isinstance(refusal, LoginFailed) else refusal
+        self._events.on_refused(arrival.client.host, told)
+        self._close(arrival)
+
+    # One connection ---
+
+    async def _serve(self, arrival: Arrival) -> None:
+        try:
+            await self._read_line(arrival)
+            if await self._relay_or_hold(arrival):
+                return
+            if arrival.socket.is_tls_port:
+                arrival.start_tls()
+            connect = await arrival.read_connect(self._limits.connect_bytes)
+            self._check_active()
+        except Refusal as refusal:
+            self._refuse(arrival, refusal)
+        except EOFError:
+            if arrival.socket.problem:
+                self._events.on_refused(arrival.client.host, malformed(arrival.socket.problem))
+            self._close(arrival)
+        else:
+            self._checks[arrival] = partial(self._log_in, arrival, connect)
+            self._logins.lanes.add(arrival.client.host, self._checks[arrival])
+
+    async def _read_line(self, arrival: Arrival) -> None:
+        """Waits for the first bytes, and takes a standby's line. Raises `EOFError` if nothing else follows."""
+        received = arrival.received
+        await arrival.until(lambda: not lines.is_partial_line(received))
+        if (line := lines.read_line(received)) is None:
+            return
+        if not self.nodes.is_node(arrival.client.host):
+            self.nodes.resolve()
+            raise malformed("it begins with a PROXY line, and its address is that of no node")
+        arrival.take(line.size)
+        if not line.is_proxy:
+            if self.active is not None:
+                self.active.on_relay_ended(line.client)
+            raise EOFError
+        arrival.client = line.client
+        arrival.is_relayed = True
+        self._weigh(arrival)
+
+    async def _relay_or_hold(self, arrival: Arrival) -> bool:
+        """Returns True if the connection is relayed, and False if this server is to answer it."""
+        deadline = self._clock.now() + HOLD_S
+        while self.active is None and self._directory.problem is None and self._clock.now() < deadline:
+            may_relay = not arrival.is_relayed and not self.relays.problem
+            if may_relay and (upstream := await self.relays.connect(is_tls=arrival.socket.is_tls_port)):
+                self._relay(arrival, upstream)
+                return True
+            await self._tasks.sleep(HOLD_CHECK_S)
+        return False
+
+    def _relay(self, arrival: Arrival, upstream: Socket) -> None:
+        socket = arrival.socket
+        if (arrival.has_ended or socket.has_ended()) and not _has_second_packet(arrival):
+            upstream.close()
+            raise EOFError
+        socket.set_reading(True)
+        self.relays.begin(socket, upstream, arrival.take(), partial(self._forget, arrival))
+        if arrival.has_ended:
+            socket.receiver.on_end()
+
+    def _check_active(self) -> Active:
+        if self.active is None:
+            problem = self._directory.problem
+            raise Refusal(
+                Reason.UNAVAILABLE, problem.clause if problem else self.relays.problem or "no server is active"
+            )
+        return self.active
+
+    async def _log_in(self, arrival: Arrival, connect: Connect) -> None:
+        del self._checks[arrival]
+        try:
+            user = await self._logins.user_of(connect)
+            if arrival not in self._arrivals or arrival.is_abandoned():
+                self._close(arrival)
+                return
+            active = self._check_active()
+            connection = active.accept(arrival.socket, arrival.client, connect, user, is_relayed=arrival.is_relayed)
+        except Refusal as refusal:
+            self._refuse(arrival, refusal)
+            return
+        self._forget(arrival)
+        arrival.socket.set_reading(True)
+        connection.on_data(arrival.take())
+        if arrival.has_ended:
+            connection.on_end()
+
+
+def _has_second_packet(arrival: Arrival) -> bool:
+    with contextlib.suppress(Refusal):
+        body = None if arrival.socket.is_tls_port else find_body(arrival.received, 0)
+        return body is not None and body[1] < len(arrival.received)
+    return False

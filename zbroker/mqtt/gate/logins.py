@@ -1,0 +1,71 @@
+"""Finds the user of a CONNECT. Hosts take turns, so that guessing passwords delays only the guesser's own host."""
+
+from __future__ import annotations
+
+from zbroker._util.text import command_line
+from zbroker.mqtt.events import shown
+from zbroker.mqtt.store.directory import Directory
+from zbroker.mqtt.tasks import Lanes, Tasks, result_of
+from zbroker.mqtt.wire.decoding import Connect
+from zbroker.mqtt.wire.properties import Property
+from zbroker.mqtt.wire.reasons import Reason, Refusal
+from zbroker.security.rights import ANONYMOUS
+
+CHECKS_MAX = 4
+"""Of one host at a time. A failed login keeps its place for `FAILURE_S`."""
+FAILURE_S = 0.1
+
+
+class LoginFailed(Refusal):
+    """A refused login. The client does not learn whether the user exists, but the log has `cause`."""
+
+    def __init__(self, cause: str) -> None:
+        super().__init__(Reason.BAD_LOGIN, "the user name or the password is wrong")
+        self.cause = cause
+
+
+class Logins:
+    """Checks logins. Run `user_of` in the lane of the client's host."""
+
+    def __init__(self, tasks: Tasks, directory: Directory, anonymous: str) -> None:
+        self.lanes = Lanes(tasks, CHECKS_MAX)
+        self._tasks = tasks
+        self._directory = directory
+        self._anonymous = anonymous
+
+    async def user_of(self, connect: Connect) -> str:
+        """Returns the name of the user as whom a client acts. Raises `Refusal`."""
+        if Property.AUTHENTICATION_METHOD in connect.properties:
+            raise Refusal(Reason.BAD_AUTHENTICATION_METHOD, "this server takes only a user name and a password")
+        directory = self._directory
+        if not directory.has_keys:
+            return ANONYMOUS.name
+        if not connect.user and not self._anonymous:
+            raise Refusal(Reason.NOT_AUTHORIZED, "it has no user name, and the node's file names no `anonymous` user")
+        name = connect.user.decode() if connect.user else self._anonymous
+        checked = directory.users.get(name)
+        if await self._is_valid(name, connect):
+            return name
+        await self._tasks.sleep(FAILURE_S)
+        await directory.until_refreshed()  # the user or the password may be new
+        if directory.users.get(name) != checked and await self._is_valid(name, connect):
+            return name
+        raise LoginFailed(self._cause(name))
+
+    async def _is_valid(self, name: str, connect: Connect) -> bool:
+        user = self._directory.users.get(name)
+        if user is None or not connect.user:
+            return user is not None
+        host = self._tasks.host
+        password = connect.password or b""
+        is_right = await result_of(lambda resume: host.check_password(password, user.password_hash, resume))
+        present = self._directory.users.get(name)
+        return bool(is_right) and present is not None and present.password_hash == user.password_hash
+
+    def _cause(self, name: str) -> str:
+        user = self._directory.users.get(name)
+        if user is None:
+            return f"there is no user {shown(name.encode())}"
+        if not user.password_hash:
+            return f"user {name} has no password; run `{command_line('user password', name)}`"
+        return f"the password of user {name} is wrong"

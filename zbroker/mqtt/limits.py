@@ -1,0 +1,37 @@
+"""The limits of a server. Tests lower them; users cannot change them."""
+
+from __future__ import annotations
+
+import msgspec
+
+from zbroker.topics import KIB, MIB
+
+
+class Limits(msgspec.Struct, frozen=True, kw_only=True):
+    """See docs/mqtt-reference.md for what happens beyond each limit."""
+
+    connections: int = 10_000
+    spare_connections: int = 256
+    """Further connections for strangers, so that even a full server can read a CONNECT and answer it."""
+    stranger_bytes: int = 64 * MIB
+    """The memory of all connections that have not logged in."""
+    connect_bytes: int = 384 * KIB
+    """What a connection may send before it is accepted."""
+    login_seconds: float = 10.0
+    uncommitted_messages: int = 100
+    """Of one client."""
+    uncommitted_bytes: int = 64 * MIB
+    """Of all clients."""
+    unacknowledged: int = 1000
+    """Deliveries to one client."""
+    unsent_bytes: int = MIB
+    """Of one client."""
+    backlog: int = 1000
+    """The offsets that a session lists. Behind them, it has only a position."""
+    saved_sessions: int = 20_000
+    subscriptions: int = 200_000
+    filter_levels: int = 200
+    topic_aliases: int = 10
+    retained_messages: int = 100_000
+    retained_bytes: int = 128 * MIB
+    partitions: int = 64

@@ -1,0 +1,70 @@
+"""The users as whom clients act: their rights and their rates."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from zbroker.mqtt.cache import Cache
+from zbroker.protocol.messages import User
+from zbroker.security.rights import MqttRight, may_mqtt
+
+
+class Account:
+    """One user, shared by all its sessions. A user that was removed has no rights."""
+
+    __slots__ = ("_counted_at", "_credit", "_rights", "user")
+
+    def __init__(self, user: User, rights: Cache[tuple[Account, MqttRight, bytes], bool]) -> None:
+        self.user = user
+        self._rights = rights
+        self._credit = float(user.rate)
+        self._counted_at = 0.0
+
+    def may(self, right: MqttRight, mqtt_topic: bytes) -> bool:
+        """Returns whether the user may publish a message, or get it."""
+        return self.user.admin or self._rights[self, right, mqtt_topic]
+
+    def spend(self, size: int, now: float) -> float:
+        """Counts bytes against the user's rate, unless that is used up. Returns the seconds to wait if it is, or 0."""
+        rate = self.user.rate
+        self._credit = min(rate, self._credit + (now - self._counted_at) * rate)
+        self._counted_at = now
+        if self._credit < 0:
+            return max(0.01, -self._credit / rate)
+        self._credit -= size
+        return 0.0
+
+
+class Accounts:
+    """The accounts of all users that have had a session. Without keys, everybody may do everything."""
+
+    def __init__(self, users: Mapping[str, User], *, has_keys: bool) -> None:
+        self._users = users
+        self._has_keys = has_keys
+        self._accounts: dict[str, Account] = {}
+        self._rights: Cache[tuple[Account, MqttRight, bytes], bool] = Cache(
+            lambda key: may_mqtt(key[0].user, key[1], key[2].decode()), lambda key, _may: 100 + len(key[2])
+        )
+
+    def get(self, name: str) -> Account:
+        """Returns a user's account."""
+        if name not in self._accounts:
+            self._accounts[name] = Account(self._user(name), self._rights)
+        return self._accounts[name]
+
+    def update(self, users: Mapping[str, User]) -> set[Account]:
+        """Takes the present users. Returns the accounts whose logins no longer hold."""
+        former, self._users = self._users, users
+        self._rights.clear()
+        revoked = set()
+        for name, account in self._accounts.items():
+            user = self._user(name)
+            if user.password_hash != account.user.password_hash or (name in former and name not in users):
+                revoked.add(account)
+            account.user = user
+        return revoked
+
+    def _user(self, name: str) -> User:
+        if not self._has_keys:
+            return User(name=name, admin=True)
+        return self._users.get(name) or User(name=name)

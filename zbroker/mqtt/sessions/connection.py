@@ -1,0 +1,308 @@
+"""One accepted client: reads its packets in order, waits when a limit says so, and ends the connection."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator
+from functools import partial
+from typing import Any
+
+from zbroker.mqtt.interfaces import Socket
+from zbroker.mqtt.sessions.accounts import Account
+from zbroker.mqtt.sessions.link import Link
+from zbroker.mqtt.sessions.parts import Parts
+from zbroker.mqtt.sessions.publishing import Publishing
+from zbroker.mqtt.sessions.wills import Departure
+from zbroker.mqtt.snapshot import owner_in
+from zbroker.mqtt.wire import decoding, encoding
+from zbroker.mqtt.wire.decoding import (
+    DISCONNECT,
+    MQTT_5,
+    PINGREQ,
+    PUBACK,
+    PUBCOMP,
+    PUBLISH,
+    PUBREC,
+    PUBREL,
+    SUBSCRIBE,
+    UNSUBSCRIBE,
+    Connect,
+)
+from zbroker.mqtt.wire.fields import check_length, find_body
+from zbroker.mqtt.wire.properties import Property
+from zbroker.mqtt.wire.reasons import Reason, Refusal, protocol_error
+from zbroker.units import Address
+
+UNREAD_MAX = 64 << 10
+"""While a connection waits, the socket is read up to here, so that the end of a quiet client is noticed."""
+CHECK_S = 0.25
+"""How often `on_tick` is called."""
+_ACKS = (PUBACK, PUBREC, PUBCOMP)
+_ORDINARY_ENDS = (Reason.TAKEN_OVER, Reason.SHUTTING_DOWN, Reason.KEEP_ALIVE_TIMEOUT)
+
+
+class Connection:
+    """The receiver of a client's socket, from its CONNECT on.
+
+    Attributes:
+        is_relayed: a standby passes it on, and has not confirmed its end.
+    """
+
+    __slots__ = (
+        "_all", "_has_connack", "_has_disconnected", "_has_ended", "_has_heard", "_heard_at", "_is_blocked",
+        "_is_doubted", "_link", "_needed", "_packet_max", "_parts", "_publishing", "_socket", "_unread", "client",
+        "is_relayed", "session",
+    )  # fmt: skip
+
+    def __init__(
+        self, parts: Parts, everyone: dict[Connection, None], socket: Socket, client: Address, connect: Connect,
+        account: Account,
+    ) -> None:  # fmt: skip
+        """Opens the session, and answers the CONNECT. Raises `Refusal`."""
+        self.client = client
+        self.is_relayed = False
+        self._parts = parts
+        self._all = everyone
+        self._socket = socket
+        self._link = Link(parts.links, socket, connect, parts.limits)
+        self._packet_max = min(parts.log.record_max, encoding.PACKET_MAX - 5)
+        self._unread = bytearray()
+        self._needed = 0
+        self._is_blocked = True
+        self._has_connack = self._has_heard = self._has_disconnected = self._has_ended = self._is_doubted = False
+        self._heard_at = parts.clock.now()
+        if len(self._connack(connect, b"-" * 23, is_present=False)) > self._link.packet_max:
+            raise Refusal(Reason.TOO_LARGE, "its Maximum Packet Size is too small for a CONNACK")
+        self.session, is_present = parts.presence.open(connect, account, self._link)
+        self._publishing = Publishing(parts.log, parts.changes, parts.limits, self.session, self._link)
+        self._link.on_room = partial(parts.delivering.drain, self.session)
+        self._link.end = self.end
+        everyone[self] = None
+        socket.receiver = self
+        self._accept(self._connack(connect, owner_in(self.session.key)[1], is_present=is_present))
+
+    def _connack(self, connect: Connect, client_id: bytes, *, is_present: bool) -> bytes:
+        parts = self._parts
+        properties: dict[Property, Any] = {
+            Property.RECEIVE_MAXIMUM: parts.limits.uncommitted_messages,
+            Property.TOPIC_ALIAS_MAXIMUM: parts.limits.topic_aliases,
+            Property.MAXIMUM_PACKET_SIZE: self._packet_max,
+        }
+        if not connect.client_id:
+            properties[Property.ASSIGNED_CLIENT_ID] = client_id
+        if connect.properties.get(Property.SESSION_EXPIRY, 0) > parts.presence.absence_max:
+            properties[Property.SESSION_EXPIRY] = int(parts.presence.absence_max)
+        return encoding.connack(connect.version, is_present, properties)
+
+    def _accept(self, connack: bytes) -> None:
+        parts = self._parts
+        must_wait = parts.changes.concerns(self.session)
+        if must_wait:
+            self._link.hold()
+            parts.saver.save_now(self.session.key, self._on_saved)
+        self._link.send(connack)
+        self._has_connack = not must_wait
+        self._is_blocked = must_wait
+        parts.sending.on_connected(self.session)
+        parts.delivering.drain(self.session)
+
+    def _on_saved(self) -> None:
+        self._has_connack = True
+        self._link.release()
+        self._resume_soon()
+
+    # Reading ---
+
+    def on_data(self, data: bytes) -> None:
+        """See `Receiver`."""
+        self._has_heard = True
+        if not (self._unread or self._is_blocked):
+            self._read(data)
+            return
+        self._unread += data
+        if not self._is_blocked:
+            self._read_unread()
+        elif len(self._unread) >= UNREAD_MAX:
+            self._socket.set_reading(False)
+
+    def on_end(self) -> None:
+        """See `Receiver`. Packets that wait are still carried out."""
+        self._has_ended = True
+        self._is_doubted = self._parts.is_troubled() or not self._has_connack
+        if not self._is_blocked or not self._unread:
+            self.end(None)
+
+    def on_drained(self) -> None:
+        """See `Receiver`."""
+        self._link.on_written()
+
+    def block(self) -> None:
+        """Reads no more packets, because the server stops."""
+        self._is_blocked = True
+        self._needed = encoding.PACKET_MAX
+
+    def _resume_soon(self) -> None:
+        self._parts.host.call_later(0, self._resume)
+
+    def _resume(self) -> None:
+        if not self._link.is_open:
+            return
+        self._is_blocked = False
+        self._read_unread()
+        if self._has_ended and not self._is_blocked:
+            self.end(None)
+        elif self._link.is_open and (not self._is_blocked or len(self._unread) < UNREAD_MAX):
+            self._socket.set_reading(True)
+
+    def _read_unread(self) -> None:
+        if len(self._unread) >= self._needed:
+            data = bytes(self._unread)
+            self._unread.clear()
+            self._read(data)
+
+    def _read(self, data: bytes) -> None:
+        link = self._link
+        now = self._parts.host.wall_clock()
+        at = self._needed = 0
+        size = len(data)
+        try:
+            while at < size and link.is_open and (body := find_body(data, at)) is not None:
+                start, end = body
+                if start - at > 2:
+                    self._check_length(data, at, start, end)
+                if end > size:
+                    self._needed = end - at
+                    break
+                if not self._carry_out(data[at], data[start:end], now):
+                    self._is_blocked = True
+                    break
+                at = end
+        except Refusal as refusal:
+            self.end(refusal)
+        if at < size and link.is_open:
+            self._unread += memoryview(data)[at:]
+        if link.is_open and (self.session.is_waiting or self.session.shares):
+            self._parts.delivering.drain(self.session)
+
+    def _check_length(self, data: bytes, at: int, start: int, end: int) -> None:
+        if self._link.version == MQTT_5:
+            check_length(data, at, start)
+        if end - at > self._packet_max:
+            sentence = f"a packet has {end - at:,} bytes, and the topics take {self._packet_max:,} (max_batch)"
+            raise Refusal(Reason.TOO_LARGE, sentence)
+
+    def _carry_out(self, first: int, body: bytes, now: int) -> bool:
+        """Carries out a packet. Returns False if it has to wait, and then sees to it that reading goes on later."""
+        kind = first >> 4
+        version = self._link.version
+        if kind == PUBLISH:
+            if not self._may_publish(len(body)):
+                return False
+            self._publishing.on_publish(decoding.decode_publish(first, body, version), now)
+        elif kind in _ACKS:
+            self._parts.sending.on_ack(self.session, kind, *decoding.decode_ack(first, body, version))
+        elif kind == PUBREL:
+            self._publishing.on_release(decoding.decode_ack(first, body, version)[0])
+        elif kind == PINGREQ:
+            decoding.decode_ping(first, body, version)
+            self._link.send_ahead(encoding.PINGRESP)
+        elif kind in (SUBSCRIBE, UNSUBSCRIBE):
+            return self._change_subscriptions(first, body)
+        elif kind == DISCONNECT:
+            self._on_disconnect(first, body)
+            self.end(None)
+        else:
+            raise protocol_error(f"a client that is connected cannot send a packet of type {kind}")
+        return True
+
+    def _may_publish(self, size: int) -> bool:
+        parts = self._parts
+        account = self.session.account
+        if len(self._publishing.unacknowledged) >= parts.limits.uncommitted_messages:
+            self._publishing.on_progress = self._resume_soon
+        elif parts.log.size >= parts.limits.uncommitted_bytes:
+            parts.log.after_commit(self._resume_soon)
+        elif account.user.rate and (seconds := account.spend(size, parts.clock.now())):
+            parts.host.call_later(min(seconds, 1.0), self._resume)
+        else:
+            return True
+        return False
+
+    def _change_subscriptions(self, first: int, body: bytes) -> bool:
+        if self._publishing.unacknowledged:  # its own earlier messages must meet its earlier subscriptions
+            self._publishing.on_progress = self._resume_soon
+            return False
+        parts = self._parts
+        if first >> 4 == SUBSCRIBE:
+            parts.subscriptions.on_subscribe(self.session, decoding.decode_subscribe(first, body, self._link.version))
+        else:
+            packet_id, filters = decoding.decode_unsubscribe(first, body, self._link.version)
+            parts.subscriptions.on_unsubscribe(self.session, packet_id, filters)
+        parts.delivering.drain(self.session)
+        return True
+
+    # The end ---
+
+    def on_tick(self, now: float) -> None:
+        """Ends the connection of a client that is silent, or does not read. Silence counts only while it is read."""
+        keep_alive = self.session.keep_alive
+        if self._has_heard or self._is_blocked:
+            self._has_heard = False
+            self._heard_at = now
+        elif keep_alive and now - self._heard_at >= 1.5 * keep_alive:
+            self.end(
+                Refusal(Reason.KEEP_ALIVE_TIMEOUT, f"it was silent for 1.5 times its keep-alive of {keep_alive} s")
+            )
+        if self._link.is_flooded:
+            self.end(Refusal(Reason.QUOTA_EXCEEDED, "it does not read the answers to its packets"))
+
+    def end(self, refusal: Refusal | None) -> None:
+        """Ends the connection. Without a refusal, the client has ended it."""
+        link = self._link
+        if not link.is_open:
+            return
+        parts = self._parts
+        if refusal is not None and refusal.reason not in _ORDINARY_ENDS:
+            parts.events.on_refused(f"{self.session} at {self.client.host}", refusal, was_accepted=True)
+        self._find_disconnect()
+        link.close(
+            encoding.disconnect(link.version, refusal, link.packet_max) if refusal and self._has_connack else b""
+        )
+        del self._all[self]
+        parts.presence.on_left(self.session, self._departure(refusal))
+
+    def _departure(self, refusal: Refusal | None) -> Departure:
+        heard_at = self._heard_at - 2 * CHECK_S
+        if self._has_disconnected or (refusal is not None and refusal.reason not in _ORDINARY_ENDS):
+            return Departure(heard_at=heard_at, is_doubted=False)
+        is_stopping = refusal is not None and refusal.reason is Reason.SHUTTING_DOWN
+        is_doubted = is_stopping or self._is_doubted or not self._has_connack or self._parts.is_troubled()
+        return Departure(heard_at=heard_at, is_doubted=is_doubted, relayed_for=self.client if self.is_relayed else None)
+
+    def _on_disconnect(self, first: int, body: bytes) -> None:
+        reason, expiry = decoding.decode_disconnect(first, body, self._link.version)
+        session = self.session
+        if expiry and not session.expiry:
+            raise protocol_error("DISCONNECT has a session expiry interval, and CONNECT had none")
+        if expiry is not None and expiry != session.expiry:
+            session.expiry = expiry
+            self._parts.saver.save_now(session.key)
+        if reason == Reason.SUCCESS:
+            self._parts.wills.withdraw(session)
+        self._has_disconnected = True
+
+    def _find_disconnect(self) -> None:
+        """Looks for a DISCONNECT among the packets that will not be carried out any more."""
+        with contextlib.suppress(Refusal):
+            for first, body in _packets_in(bytes(self._unread)):
+                if first >> 4 == DISCONNECT:
+                    self._on_disconnect(first, body)
+                    break
+        self._unread.clear()
+
+
+def _packets_in(data: bytes) -> Iterator[tuple[int, bytes]]:
+    at = 0
+    while (body := find_body(data, at)) is not None and body[1] <= len(data):
+        yield data[at], data[body[0] : body[1]]
+        at = body[1]

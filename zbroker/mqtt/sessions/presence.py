@@ -1,0 +1,171 @@
+"""The life of sessions: a client comes, leaves, or stays away until its session ends."""
+
+from __future__ import annotations
+
+from math import inf
+
+from zbroker.mqtt.clock import RunClock
+from zbroker.mqtt.limits import Limits
+from zbroker.mqtt.messages import CLIENT, headers_of, record_size, value_of
+from zbroker.mqtt.sessions.accounts import Account
+from zbroker.mqtt.sessions.backlog import Backlog
+from zbroker.mqtt.sessions.changes import Changes
+from zbroker.mqtt.sessions.delivering import Delivering
+from zbroker.mqtt.sessions.link import Link
+from zbroker.mqtt.sessions.sending import Sending
+from zbroker.mqtt.sessions.session import Session
+from zbroker.mqtt.sessions.subscriptions import Subscriptions
+from zbroker.mqtt.sessions.wills import Departure, Wills
+from zbroker.mqtt.snapshot import Will, session_key
+from zbroker.mqtt.store.log import Log
+from zbroker.mqtt.wire.decoding import MQTT_5, MQTT_311, Connect
+from zbroker.mqtt.wire.properties import Property
+from zbroker.mqtt.wire.reasons import Reason, Refusal
+
+FOREVER = 0xFFFF_FFFF
+"""The expiry interval of a session that does not expire."""
+
+
+class Presence:
+    """All sessions.
+
+    Attributes:
+        sessions: by key.
+        absent: those without a connection.
+        absence_max: the seconds after which any absent session ends.
+    """
+
+    def __init__(
+        self, log: Log, changes: Changes, subscriptions: Subscriptions, sending: Sending, delivering: Delivering,
+        wills: Wills, clock: RunClock, limits: Limits,
+    ) -> None:  # fmt: skip
+        self.sessions: dict[bytes, Session] = {}
+        self.absent: dict[Session, None] = {}
+        self.absence_max = inf
+        self._host = log.requests.tasks.host
+        self._log = log
+        self._changes = changes
+        self._subscriptions = subscriptions
+        self._sending = sending
+        self._delivering = delivering
+        self._wills = wills
+        self._clock = clock
+        self._limits = limits
+
+    def open(self, connect: Connect, account: Account, link: Link) -> tuple[Session, bool]:
+        """Gives a connection its session. Returns the session, and whether it was there before. Raises `Refusal`."""
+        key = session_key(account.user.name, connect.client_id or self._new_client_id(connect))
+        expiry = connect.properties.get(Property.SESSION_EXPIRY, 0)
+        if connect.version != MQTT_5 and not connect.clean_start:
+            expiry = FOREVER
+        self._check_room(key, is_saved=bool(expiry or connect.will))
+        self._check_will(connect)
+        session = self._take_over(key, clean_start=connect.clean_start)
+        is_present = session is not None
+        if session is None:
+            session = self.sessions[key] = Session(key, account, self._host.new_token().encode())
+            self._changes.saved.pop(key, None)  # an ended session whose will is being written
+        self.absent.pop(session, None)
+        session.link = link
+        session.absent_since = None
+        session.expiry = expiry
+        session.keep_alive = connect.keep_alive
+        session.will = _will_of(connect, session)
+        session.live_from = self._log.applied()
+        session.is_waiting = is_present
+        self._changes.track(session)
+        self._subscriptions.on_presence(session)
+        self._wills.on_connected(session)
+        return session, is_present
+
+    def on_left(self, session: Session, departure: Departure) -> None:
+        """Notes that a session's connection has ended."""
+        session.link = None
+        session.absent_since = self._clock.now()
+        session.to_repeat.clear()
+        session.backlog.unload()
+        for turn in session.retained_turns.values():
+            turn.messages = None
+        lenders = self._sending.give_back(session)
+        self._subscriptions.on_presence(session)
+        self._wills.on_left(session, departure)
+        if session.expiry:
+            self.absent[session] = None
+            self._changes.track(session)
+        else:
+            self._end(session)
+        for share in lenders:
+            self._delivering.drain(share)
+
+    def expire(self) -> None:
+        """Ends the sessions that have been absent for too long."""
+        now = self._clock.now()
+        for session in [session for session in self.absent if self._has_expired(session, now)]:
+            self._end_expired(session)
+
+    def _has_expired(self, session: Session, now: float) -> bool:
+        if session.absent_since is None:
+            return False
+        return now - session.absent_since >= min(inf if session.expiry == FOREVER else session.expiry, self.absence_max)
+
+    def _end_expired(self, session: Session) -> None:
+        if count := len(session.backlog.refs) - len(session.retained_turns) + len(session.in_flight):
+            more = " or more" if session.backlog.behind else ""
+            sentence = f"the MQTT session of {session} has expired; waiting messages: {count:,}{more}"
+            self._log.requests.events.on_dropped("expired", session.key, sentence, count)
+        self._end(session)
+
+    def _end(self, session: Session) -> None:
+        """Ends a session. Its key stays in the snapshot for as long as its will waits."""
+        session.expiry = 0
+        self._subscriptions.remove_all(session)
+        session.backlog = Backlog()
+        session.in_flight.clear()
+        del self.sessions[session.key]
+        self.absent.pop(session, None)
+        self._changes.track(session)
+
+    def _take_over(self, key: bytes, *, clean_start: bool) -> Session | None:
+        """Ends what the client id has had before. Returns its session if that goes on."""
+        former = self.sessions.get(key)
+        if former is not None and former.link is not None:
+            former.link.end(Refusal(Reason.TAKEN_OVER, "another connection has the same client id"))
+        former = self.sessions.get(key)
+        if former is not None and self._has_expired(former, self._clock.now()):
+            self._end_expired(former)
+        elif former is not None and clean_start:
+            self._end(former)
+        self._wills.on_return(key, keeps_session=key in self.sessions)
+        return self.sessions.get(key)
+
+    def _new_client_id(self, connect: Connect) -> bytes:
+        if connect.version != MQTT_5 and not (connect.version == MQTT_311 and connect.clean_start):
+            raise Refusal(Reason.INVALID_CLIENT_ID, "it has no client id, which only a clean session of 3.1.1 may lack")
+        return b"zbroker" + self._host.new_token().encode()
+
+    def _check_room(self, key: bytes, *, is_saved: bool) -> None:
+        limits = self._limits
+        is_connected = key in self.sessions and self.sessions[key].link is not None
+        if len(self.sessions) - len(self.absent) >= limits.connections and not is_connected:
+            advice = "; raise the node's `ulimit -n`" if limits.connections < Limits().connections else ""
+            raise Refusal(Reason.QUOTA_EXCEEDED, f"the server has its limit of {limits.connections:,} clients{advice}")
+        if is_saved and key not in self._changes.saved and len(self._changes.saved) >= limits.saved_sessions:
+            raise Refusal(
+                Reason.QUOTA_EXCEEDED,
+                f"the server has {limits.saved_sessions:,} saved sessions; see `zbroker mqtt status` for unused ones",
+            )
+
+    def _check_will(self, connect: Connect) -> None:
+        if (will := connect.will) is None:
+            return
+        writer = self._log.writer_for(will.topic)
+        limit = min(writer.record_max, self._changes.saver.writer.record_max // 8)
+        if (size := record_size(will.topic, will.payload, headers_of(will))) > limit:
+            raise Refusal(Reason.TOO_LARGE, f"its will has {size:,} bytes, and the topics take {limit:,} (max_batch)")
+
+
+def _will_of(connect: Connect, session: Session) -> Will | None:
+    if (will := connect.will) is None:
+        return None
+    headers = headers_of(will) + (((CLIENT, session.token),) if session.no_local_count else ())
+    return Will(will.topic, value_of(will), headers, will.properties.get(Property.WILL_DELAY, 0))

@@ -1,0 +1,145 @@
+"""From one client's PUBLISH to a record, and from the record's commit to the acknowledgement."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from functools import partial
+
+from zbroker.mqtt.events import shown
+from zbroker.mqtt.limits import Limits
+from zbroker.mqtt.messages import CLIENT, PACKET, RECORD_BYTES, headers_of, record_size, value_of
+from zbroker.mqtt.sessions.changes import Changes
+from zbroker.mqtt.sessions.link import Link
+from zbroker.mqtt.sessions.session import Session
+from zbroker.mqtt.store.log import Log
+from zbroker.mqtt.store.writer import Write
+from zbroker.mqtt.wire import encoding
+from zbroker.mqtt.wire.decoding import PUBACK, PUBCOMP, PUBREC, Publish
+from zbroker.mqtt.wire.properties import Property
+from zbroker.mqtt.wire.reasons import Reason, Refusal, protocol_error
+from zbroker.security.rights import forbidden
+
+_ACK_KINDS = {1: PUBACK, 2: PUBREC}
+
+
+class Publishing:
+    """The messages of one connection.
+
+    Attributes:
+        unacknowledged: in the order of their arrival, which is also that of their acknowledgements.
+        on_progress: called once, when the next of them is acknowledged.
+    """
+
+    __slots__ = ("_aliases", "_changes", "_limits", "_link", "_log", "_session", "on_progress", "unacknowledged")
+
+    def __init__(self, log: Log, changes: Changes, limits: Limits, session: Session, link: Link) -> None:
+        self.unacknowledged: deque[Write] = deque()
+        self.on_progress: Callable[[], None] | None = None
+        self._log = log
+        self._changes = changes
+        self._limits = limits
+        self._session = session
+        self._link = link
+        self._aliases: dict[int, bytes] = {}
+
+    def on_publish(self, packet: Publish, now: int) -> None:
+        """Has a message stored, unless it is a repetition or is forbidden. Raises `Refusal`."""
+        session = self._session
+        if packet.properties and Property.TOPIC_ALIAS in packet.properties:
+            packet.topic = self._resolve_alias(packet.properties[Property.TOPIC_ALIAS], packet.topic)
+        if packet.qos == 2 and self._answer_repetition(packet.packet_id):
+            return
+        if not session.account.may("publish", packet.topic):
+            self._refuse(packet)
+            return
+        write = self._write_of(packet, now)
+        writer = self._log.writer_for(packet.topic)
+        if write.size > writer.record_max:
+            raise Refusal(
+                Reason.TOO_LARGE,
+                f"a message for {shown(packet.topic)} has {write.size:,} bytes, and the topic {writer.place.topic} "
+                f"takes {writer.record_max:,} (max_batch)",
+            )
+        if packet.qos == 2:
+            session.arriving[packet.packet_id] = write
+            write.on_commit = partial(self._on_stored, packet.packet_id)
+        self.unacknowledged.append(write)
+        self._log.append(writer, write)
+
+    def on_release(self, packet_id: int) -> None:
+        """Answers a PUBREL. After PUBCOMP, the client uses the packet id for a new message."""
+        if packet_id in self._session.received:
+            del self._session.received[packet_id]
+            self._changes.send_when_saved(self._session, encoding.ack(PUBCOMP, packet_id))
+        else:
+            self._link.send(encoding.ack(PUBCOMP, packet_id, Reason.UNKNOWN_PACKET_ID, self._link.version))
+
+    def _write_of(self, packet: Publish, now: int) -> Write:
+        session = self._session
+        qos = packet.qos
+        ack = encoding.ack(_ACK_KINDS[qos], packet.packet_id) if qos else b""
+        if qos == 1 and not (packet.retain or packet.properties or session.no_local_count):
+            size = RECORD_BYTES + len(packet.topic) + len(packet.payload)
+            return Write(now, packet.topic, packet.payload, (), size, self._on_done, ack)
+        headers = headers_of(packet)
+        if qos == 2 and session.expiry:  # so storing the message and remembering its id are one write
+            headers += (CLIENT, session.token), (PACKET, b"%d" % packet.packet_id)
+        elif session.no_local_count:
+            headers += ((CLIENT, session.token),)
+        value = value_of(packet)
+        return Write(now, packet.topic, value, headers, record_size(packet.topic, value, headers), self._on_done, ack)
+
+    def _resolve_alias(self, alias: int, topic: bytes) -> bytes:
+        if not 1 <= alias <= self._limits.topic_aliases:
+            raise Refusal(
+                Reason.INVALID_ALIAS, f"found the topic alias {alias}, expected 1 to {self._limits.topic_aliases}"
+            )
+        if topic:
+            self._aliases[alias] = topic
+        elif alias not in self._aliases:
+            raise protocol_error(f"the topic alias {alias} was not set on this connection")
+        return self._aliases[alias]
+
+    def _answer_repetition(self, packet_id: int) -> bool:
+        """Acknowledges a message with QoS 2 if the session has it already. Returns whether it has."""
+        if packet_id in self._session.received:
+            self._acknowledge_in_turn(encoding.ack(PUBREC, packet_id))
+            return True
+        first = self._session.arriving.get(packet_id)
+        if first is None or first.error:
+            return False
+        first.on_done = self._on_done  # it may have come on an earlier connection
+        self.unacknowledged.append(first)
+        return True
+
+    def _refuse(self, packet: Publish) -> None:
+        user = self._session.account.user.name
+        sentence = f"forbidden: a message is dropped: {forbidden(user, 'publish', packet.topic.decode())}"
+        self._log.requests.events.on_dropped("forbidden", (user, packet.topic), sentence)
+        if packet.qos:
+            kind = _ACK_KINDS[packet.qos]
+            self._acknowledge_in_turn(encoding.ack(kind, packet.packet_id, Reason.NOT_AUTHORIZED, self._link.version))
+
+    def _acknowledge_in_turn(self, ack: bytes) -> None:
+        answer = Write(0, b"", None, (), 0, ack=ack, is_done=True)
+        self.unacknowledged.append(answer)
+        self._on_done(answer)
+
+    def _on_stored(self, packet_id: int) -> None:
+        del self._session.arriving[packet_id]
+        self._session.received[packet_id] = None
+        self._changes.save_soon(self._session)
+
+    def _on_done(self, _write: Write) -> None:
+        waiting = self.unacknowledged
+        link = self._link
+        while waiting and waiting[0].is_done and link.is_open:
+            write = waiting.popleft()
+            if write.error:
+                link.end(Refusal(Reason.TOO_LARGE, f"a message for {shown(write.key)} was refused: {write.error}"))
+            elif write.ack:
+                link.send_ahead(write.ack)
+        if self.on_progress is not None:
+            on_progress, self.on_progress = self.on_progress, None
+            on_progress()

@@ -1,0 +1,112 @@
+"""The retained messages, sorted by MQTT topic, so that a filter looks only at those with its beginning."""
+
+from __future__ import annotations
+
+import re
+from bisect import bisect_left, bisect_right, insort
+
+from zbroker.mqtt.events import Events, shown
+from zbroker.mqtt.limits import Limits
+from zbroker.mqtt.messages import Message
+from zbroker.mqtt.snapshot import RETAINED_PREFIX
+from zbroker.mqtt.store.saver import Saver
+from zbroker.mqtt_shared.routes import STATE_TOPIC
+
+_AFTER_ALL_TEXT = b"\xff"
+_WILDCARD = re.compile(rb"[+#]")
+
+
+class Retained:
+    """The newest retained message of each MQTT topic."""
+
+    def __init__(self, saver: Saver, events: Events, limits: Limits) -> None:
+        self.messages: dict[bytes, Message] = {}
+        self._saver = saver
+        self._events = events
+        self._limits = limits
+        self._topics: list[bytes] = []
+        self._expiring: dict[bytes, None] = {}
+        self._cleared: dict[bytes, Message] = {}
+        """The messages that have cleared an MQTT topic since the last checkpoint."""
+        self._size = 0
+
+    def apply(self, message: Message) -> None:
+        """Takes a message with the retain flag. One that cannot be retained still removes the older message."""
+        topic = message.topic
+        if _is_overtaken(message, self.messages.get(topic) or self._cleared.get(topic)):
+            return
+        problem = self._problem_of(message) if message.payload else ""
+        if message.payload and not problem:
+            self.put(message)
+        elif topic in self.messages:
+            self._remove(topic)
+            self._cleared[topic] = Message(message.ref, message.timestamp, topic, b"", is_stray=message.is_stray)
+        if topic in self.messages or topic in self._cleared:
+            self._saver.lagging[RETAINED_PREFIX + topic] = None
+        if problem:
+            sentence = f"the MQTT message for {shown(topic)} is stored and delivered, but not retained: {problem}"
+            self._events.on_dropped("not_retained", topic, sentence)
+
+    def put(self, message: Message) -> None:
+        """Retains a message."""
+        topic = message.topic
+        if (former := self.messages.get(topic)) is None:
+            insort(self._topics, topic)
+        self._size += message.size - (former.size if former else 0)
+        self.messages[topic] = message
+        self._expiring.pop(topic, None)
+        if message.expiry is not None:
+            self._expiring[topic] = None
+
+    def tidy(self, now: int) -> None:
+        """Removes the messages that have expired. It is called before each checkpoint."""
+        for topic in [topic for topic in self._expiring if self.messages[topic].has_expired(now)]:
+            self._remove(topic)
+            self._saver.lagging[RETAINED_PREFIX + topic] = None
+        self._cleared.clear()
+
+    def find(self, topic_filter: bytes, after: bytes) -> tuple[list[Message], int]:
+        """Returns the messages that match a filter and come behind an MQTT topic, and how many were looked at."""
+        wildcard = _WILDCARD.search(topic_filter)
+        if wildcard is None:
+            message = self.messages.get(topic_filter)
+            return [message] if message and topic_filter > after else [], 1
+        beginning = topic_filter[: wildcard.start()].removesuffix(b"/")
+        first = max(bisect_left(self._topics, beginning), bisect_right(self._topics, after))
+        candidates = self._topics[first : bisect_left(self._topics, beginning + _AFTER_ALL_TEXT)]
+        if not candidates:
+            return [], 0
+        matching = filter(_pattern_of(topic_filter).fullmatch, candidates)
+        return [self.messages[topic] for topic in matching], len(candidates)
+
+    def _remove(self, topic: bytes) -> None:
+        self._size -= self.messages.pop(topic).size
+        self._expiring.pop(topic, None)
+        del self._topics[bisect_left(self._topics, topic)]
+
+    def _problem_of(self, message: Message) -> str:
+        limits = self._limits
+        former = self.messages.get(message.topic)
+        # A session is saved with the retained messages that it has in flight, so one must leave room for the rest.
+        if message.size > self._saver.writer.record_max // 2:
+            return f"it has more than half the max_batch of the topic {STATE_TOPIC}; raise that setting"
+        if former is None and len(self.messages) >= limits.retained_messages:
+            return f"there are {limits.retained_messages:,} retained messages; clear those that are not needed"
+        if self._size + message.size - (former.size if former else 0) > limits.retained_bytes:
+            return f"retained messages have {limits.retained_bytes >> 20} MiB; clear those that are not needed"
+        return ""
+
+
+def _is_overtaken(message: Message, known: Message | None) -> bool:
+    """Returns whether a message is older than the known one. Only a stray will lies in another partition."""
+    if known is None or message.is_stray == known.is_stray:
+        return False
+    return message.timestamp <= known.timestamp if message.is_stray else message.timestamp < known.timestamp
+
+
+def _pattern_of(topic_filter: bytes) -> re.Pattern[bytes]:
+    levels = topic_filter.split(b"/")
+    has_rest = levels[-1] == b"#"
+    parts = [rb"[^/]*" if level == b"+" else re.escape(level) for level in levels[: -1 if has_rest else None]]
+    rest = (rb"(?:/.*)?" if parts else rb".*") if has_rest else b""
+    return re.compile((rb"(?!\$)" if _WILDCARD.match(topic_filter) else b"") + b"/".join(parts) + rest)

@@ -1,0 +1,177 @@
+"""Adds and removes subscriptions, and keeps the members of shared subscriptions."""
+
+from __future__ import annotations
+
+from zbroker.mqtt.events import Events, shown
+from zbroker.mqtt.limits import Limits
+from zbroker.mqtt.sessions.backlog import RETAINED_TURN, Backlog
+from zbroker.mqtt.sessions.changes import Changes
+from zbroker.mqtt.sessions.session import RetainedTurn, Session, Share, Subscription
+from zbroker.mqtt.sessions.tree import Tree
+from zbroker.mqtt.snapshot import owner_in, share_key
+from zbroker.mqtt.store.log import Log
+from zbroker.mqtt.wire import encoding
+from zbroker.mqtt.wire.decoding import (
+    NO_LOCAL,
+    QOS_BITS,
+    RETAIN_HANDLING_BITS,
+    RETAINED_IF_NEW,
+    RETAINED_NEVER,
+    Subscribe,
+    is_shared,
+    without_share,
+)
+from zbroker.mqtt.wire.reasons import Reason, Refusal
+from zbroker.mqtt_shared.routes import STATE_TOPIC
+from zbroker.security.rights import forbidden, may_get_some
+
+SUBSCRIPTION_BYTES = 24
+"""About what a subscription takes in the snapshot, beside its filter."""
+
+
+class Subscriptions:
+    """The subscriptions of all sessions. `shares` has the shared subscriptions, by key."""
+
+    def __init__(self, tree: Tree, log: Log, changes: Changes, events: Events, limits: Limits) -> None:
+        self.count = 0
+        self.shares: dict[bytes, Share] = {}
+        self._tree = tree
+        self._log = log
+        self._changes = changes
+        self._events = events
+        self._limits = limits
+
+    def on_subscribe(self, session: Session, request: Subscribe) -> None:
+        """Answers a SUBSCRIBE. The retained messages wait in the session's backlog."""
+        assert session.link is not None
+        has_backlog = session.backlog.refs or session.backlog.behind
+        starts = self._log.applied() if has_backlog else None
+        identifiers = (request.identifier,) if request.identifier else ()
+        reasons = []
+        has_changed = False
+        for topic_filter, options in request.filters:
+            former = session.subscriptions.get(topic_filter)
+            reasons.append(self._refusal(session, topic_filter) or options & QOS_BITS)
+            if reasons[-1] >= Reason.FAILURE:
+                continue
+            subscription = Subscription(options, identifiers, starts if former is None else former.starts)
+            if subscription != former:
+                self.add(session, topic_filter, subscription)
+                has_changed = True
+            handling = options & RETAIN_HANDLING_BITS
+            if not (is_shared(topic_filter) or handling == RETAINED_NEVER or (handling == RETAINED_IF_NEW and former)):
+                self.add_retained_turn(session, topic_filter, b"")
+        packet = encoding.suback(session.link.version, request.packet_id, reasons)
+        self._answer(session, packet, has_changed, list(session.shares.values()))
+
+    def on_unsubscribe(self, session: Session, packet_id: int, filters: list[bytes]) -> None:
+        """Answers an UNSUBSCRIBE."""
+        assert session.link is not None
+        reasons = []
+        for topic_filter in filters:
+            reasons.append(Reason.SUCCESS if topic_filter in session.subscriptions else Reason.NO_SUBSCRIPTION)
+            if topic_filter in session.subscriptions:
+                self._remove(session, topic_filter)
+        self._answer(
+            session, encoding.unsuback(session.link.version, packet_id, reasons), Reason.SUCCESS in reasons, []
+        )
+
+    def _answer(self, session: Session, packet: bytes, has_changed: bool, shares: list[Share]) -> None:
+        assert session.link is not None
+        if len(packet) > session.link.packet_max:
+            raise Refusal(Reason.TOO_LARGE, "the answer for so many filters exceeds the client's Maximum Packet Size")
+        if has_changed:
+            self._changes.send_when_saved(session, packet, *shares)
+        else:
+            self._changes.save_soon(session)
+            session.link.send(packet)
+
+    def _refusal(self, session: Session, topic_filter: bytes) -> Reason | None:
+        user = session.account.user
+        plain = without_share(topic_filter).decode()
+        if not may_get_some(user, plain):
+            self._events.log("forbidden", (user.name, plain), f"forbidden: {forbidden(user.name, 'subscribe', plain)}")
+            return Reason.NOT_AUTHORIZED
+        if topic_filter in session.subscriptions or not (problem := self._exceeded_limit(session, topic_filter)):
+            return None
+        self._events.log("mqtt_limit", session.key, f"{session} cannot subscribe to {shown(topic_filter)}: {problem}")
+        return Reason.QUOTA_EXCEEDED
+
+    def _exceeded_limit(self, session: Session, topic_filter: bytes) -> str:
+        limits = self._limits
+        if self.count >= limits.subscriptions:
+            return f"the MQTT server has {limits.subscriptions:,} subscriptions; use wildcards"
+        if topic_filter.count(b"/") >= limits.filter_levels:
+            return f"a filter has at most {limits.filter_levels} levels"
+        if session.filter_bytes + len(topic_filter) > self._changes.saver.writer.record_max // 4:
+            return f"its filters have a quarter of the max_batch of the topic {STATE_TOPIC}; use wildcards"
+        return ""
+
+    def add(self, session: Session, topic_filter: bytes, subscription: Subscription) -> None:
+        """Adds or replaces a subscription."""
+        if (former := session.subscriptions.get(topic_filter)) is not None:
+            self._count(session, topic_filter, former, -1)
+        self._count(session, topic_filter, subscription, 1)
+        session.subscriptions[topic_filter] = subscription
+        if not is_shared(topic_filter):
+            self._tree.add(topic_filter, session, subscription)
+            return
+        key = share_key(session.account.user.name, topic_filter)
+        share = self.shares.get(key) or self.shares.setdefault(key, Share(key, session.account))
+        session.shares[topic_filter] = share
+        share.members[session] = subscription
+        self._update(share, session)
+
+    def add_retained_turn(self, session: Session, topic_filter: bytes, after: bytes) -> None:
+        """Has a subscription get its retained messages, behind the messages that wait already."""
+        if topic_filter not in session.retained_turns:
+            session.backlog.refs.append(RETAINED_TURN)
+        session.retained_turns[topic_filter] = RetainedTurn(after)
+        session.is_waiting = True
+
+    def remove_all(self, session: Session) -> None:
+        """Removes the subscriptions of a session that ends."""
+        session.retained_turns.clear()
+        for topic_filter in list(session.subscriptions):
+            self._remove(session, topic_filter)
+
+    def on_presence(self, session: Session) -> None:
+        """Notes that a session's client has come or left."""
+        for share in session.shares.values():
+            self._update(share, session)
+
+    def _remove(self, session: Session, topic_filter: bytes) -> None:
+        self._count(session, topic_filter, session.subscriptions.pop(topic_filter), -1)
+        if session.retained_turns.pop(topic_filter, None) is not None:
+            session.backlog.refs.remove(RETAINED_TURN)
+        if (share := session.shares.pop(topic_filter, None)) is None:
+            self._tree.remove(topic_filter, session)
+        else:
+            del share.members[session]
+            self._update(share, session)
+
+    def _count(self, session: Session, topic_filter: bytes, subscription: Subscription, sign: int) -> None:
+        self.count += sign
+        session.filter_bytes += sign * (SUBSCRIPTION_BYTES + len(topic_filter))
+        session.no_local_count += sign * bool(subscription.options & NO_LOCAL)
+
+    def _update(self, share: Share, member: Session) -> None:
+        """Brings a shared subscription in line with a member that has changed."""
+        if member in share.online:
+            share.online.remove(member)
+        if member in share.members and member.link is not None:
+            if not share.online:
+                share.live_from = self._log.applied()
+            share.online.append(member)
+        if not share.online:
+            share.backlog.unload()
+        topic_filter = without_share(owner_in(share.key)[1])
+        if share.members:
+            qos = max(subscription.options & QOS_BITS for subscription in share.members.values())
+            self._tree.add(topic_filter, share, Subscription(qos))
+        else:
+            self._tree.remove(topic_filter, share)
+            share.backlog = Backlog()
+            del self.shares[share.key]
+        share.expiry = max((session.expiry for session in share.members), default=0)
+        self._changes.track(share)

@@ -1,0 +1,131 @@
+"""All routed partitions together: where a message is written, and what becomes of one that its topic refuses."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import NamedTuple
+
+from zbroker.client.periods import stamps_records
+from zbroker.client.producer.partitioner import partition_of
+from zbroker.errors import InvalidRecord, ZBrokerError
+from zbroker.mqtt.events import shown
+from zbroker.mqtt.messages import ERROR, TRUE, WILL, record_size
+from zbroker.mqtt.snapshot import Claim, Offsets
+from zbroker.mqtt.store.directory import settings_of
+from zbroker.mqtt.store.follower import Follower
+from zbroker.mqtt.store.requests import Place, Requests
+from zbroker.mqtt.store.routing import Routing
+from zbroker.mqtt.store.writer import Write, Writer
+from zbroker.mqtt.tasks import Resignation
+from zbroker.mqtt_shared.routes import DEFAULT_TOPIC, routed_topics
+from zbroker.protocol.messages import ProduceReply, Topic
+
+
+class Partition(NamedTuple):
+    """A partition that is routed, or was routed and still has waiting messages."""
+
+    writer: Writer
+    follower: Follower
+
+
+class Log:
+    """The partitions of the active server.
+
+    Attributes:
+        partitions: by name.
+        size: the bytes of the records that are not acknowledged yet.
+    """
+
+    def __init__(self, requests: Requests, claim: Claim, routing: Routing, topics: list[Topic]) -> None:
+        self.requests = requests
+        self.producer_id = claim.producer_id
+        self.routing = routing
+        self.partitions: dict[str, Partition] = {}
+        self.size = 0
+        self._writers: dict[str, list[Writer]] = {}
+        self._waiting_for_room: list[Callable[[], None]] = []
+        for topic in topics:
+            self._writers[topic.name] = [self._open(topic, number, claim) for number in range(len(topic.partitions))]
+            self.update(topic)
+
+    def _open(self, topic: Topic, number: int, claim: Claim) -> Writer:
+        writer = Writer(self.requests, Place(topic.name, topic.topic_id, number), claim, 0)
+        follower = Follower(self.requests, writer, claim.producer_id)
+        writer.on_committed = partial(self._on_committed, follower)
+        writer.on_refused = partial(self._on_refused, topic.name)
+        follower.on_done = self._on_done
+        self.partitions[writer.place.name] = Partition(writer, follower)
+        return writer
+
+    def update(self, topic: Topic) -> None:
+        """Takes the settings of a topic."""
+        for writer in self._writers.get(topic.name, ()):
+            writer.max_batch = settings_of(topic).max_batch
+            self.partitions[writer.place.name].follower.has_append_times = stamps_records(topic)
+
+    @property
+    def record_max(self) -> int:
+        """The size of the largest record that any routed topic takes."""
+        return max(self._writers[topic][0].record_max for topic in routed_topics(self.routing.routes))
+
+    def applied(self) -> Offsets:
+        """Returns the offsets below which all records are applied."""
+        return {name: partition.follower.offset for name, partition in self.partitions.items()}
+
+    def written(self) -> Offsets:
+        """Returns the offsets below which the server knows of all its records."""
+        return {name: partition.writer.end for name, partition in self.partitions.items()}
+
+    def is_stalled(self) -> bool:
+        """Returns whether a commit takes long, or has just taken long."""
+        return any(partition.writer.is_stalled() for partition in self.partitions.values())
+
+    def writer_for(self, mqtt_topic: bytes) -> Writer:
+        """Returns the writer of the partition that stores the messages of an MQTT topic."""
+        writers = self._writers[self.routing.topic_of[mqtt_topic]]
+        return writers[partition_of(mqtt_topic, len(writers))]
+
+    def append(self, writer: Writer, write: Write) -> None:
+        """Has a message written."""
+        self.size += write.size
+        writer.append(write)
+
+    def after_commit(self, action: Callable[[], None]) -> None:
+        """Calls a function once, when `size` has fallen."""
+        self._waiting_for_room.append(action)
+
+    def _on_committed(self, follower: Follower, writes: list[Write], reply: ProduceReply) -> None:
+        self.requests.events.received += len(writes)
+        for write in writes:
+            if write.on_commit is not None:
+                write.on_commit()
+        follower.on_committed(writes, reply)
+
+    def _on_done(self, writes: list[Write]) -> None:
+        for write in writes:
+            self.size -= write.size
+            write.is_done = True
+            write.on_done(write)
+        waiting, self._waiting_for_room = self._waiting_for_room, []
+        for action in waiting:
+            action()
+
+    def _on_refused(self, topic: str, write: Write, error: ZBrokerError) -> None:
+        if not isinstance(error, InvalidRecord):
+            write.error = str(error)
+            self._on_done([write])
+        elif topic == DEFAULT_TOPIC:
+            raise Resignation(f"the topic {DEFAULT_TOPIC} has got a schema")
+        else:
+            self._set_aside(write, str(error))
+
+    def _set_aside(self, write: Write, cause: str) -> None:
+        """Writes a message that does not fit its topic's schema to `mqtt`. There, only a will reaches subscribers."""
+        sentence = f"an MQTT message for {shown(write.key)} is set aside in the topic {DEFAULT_TOPIC}: {cause}"
+        self.requests.events.on_dropped("schema", write.key, sentence, count=0 if write.is_will else 1)
+        self.size -= write.size
+        write.headers += ((ERROR, cause.encode()), (WILL, TRUE)) if write.is_will else ((ERROR, cause.encode()),)
+        write.size = record_size(write.key, write.value, write.headers)
+        writers = self._writers[DEFAULT_TOPIC]
+        self.append(writers[partition_of(write.key, len(writers))], write)

@@ -1,0 +1,132 @@
+"""Writes the snapshot: which keys have changed, and when each is saved.
+
+A value is encoded when it is written, so many changes cost one write. Keys that wait are written in the order of their
+arrival. So `positions`, which a checkpoint adds last, follows all keys that had changed before it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from itertools import islice
+
+from zbroker.errors import MessageTooLarge, ZBrokerError
+from zbroker.mqtt.events import shown
+from zbroker.mqtt.messages import record_size
+from zbroker.mqtt.snapshot import POSITIONS_KEY, SHARE_PREFIX
+from zbroker.mqtt.store.writer import Write, Writer
+from zbroker.mqtt.tasks import Signal, Tasks
+from zbroker.protocol.messages import ProduceReply
+
+ROUND_KEYS = 500
+ROUND_BYTES = 1 << 20
+"""What a round takes of the keys that nobody waits for. Encoding more would hold up the clients."""
+
+
+class Saver:
+    """The writer of the table.
+
+    Attributes:
+        changed: the keys to save within a second.
+        lagging: the keys whose changes a successor would find in the log. They are saved at the next checkpoint.
+        encode: returns the present value of a key; None if it has none.
+    """
+
+    def __init__(self, tasks: Tasks, writer: Writer, stored: Iterable[bytes]) -> None:
+        self.writer = writer
+        self.changed: dict[bytes, None] = {}
+        self.lagging: dict[bytes, None] = {}
+        self.encode: Callable[[bytes], bytes | None] = lambda _key: None
+        self._host = tasks.host
+        self._stored = set(stored)
+        self._urgent: dict[bytes, None] = {}
+        self._due: dict[bytes, None] = {}
+        self._waiting: list[Callable[[], None]] = []
+        self._positions: bytes | None = None
+        self._uncommitted = 0
+        self._is_writing = False
+        self._signal = Signal(tasks.host)
+        writer.batch_bytes = 4 * ROUND_BYTES
+        writer.on_committed = self._on_committed
+        writer.on_refused = self._on_refused
+
+    @property
+    def has_checkpoint(self) -> bool:
+        """Whether a checkpoint is still being written."""
+        return POSITIONS_KEY in self._due
+
+    def is_stored(self, key: bytes) -> bool:
+        """Returns whether the table may have a value for a key."""
+        return key in self._stored
+
+    def save_now(self, key: bytes, on_saved: Callable[[], None] | None = None) -> None:
+        """Saves a key in the next round. The callbacks are called in the order of these calls."""
+        self._urgent[key] = None
+        if on_saved is not None:
+            self._waiting.append(on_saved)
+        self._signal.notify()
+
+    def save_changed(self) -> None:
+        """Begins to save the changed keys."""
+        self._due |= self.changed
+        self.changed.clear()
+        self._signal.notify()
+
+    def checkpoint(self, positions: bytes) -> None:
+        """Begins to save all keys that have changed in any way, and then the positions at which that was so."""
+        self.save_changed()
+        self._due |= self.lagging
+        self.lagging.clear()
+        self._due.pop(POSITIONS_KEY, None)
+        self._due[POSITIONS_KEY] = None
+        self._positions = positions
+
+    async def until_saved(self) -> None:
+        """Waits until all that was begun is committed."""
+        await self._signal.until(lambda: not (self._urgent or self._due or self._is_writing))
+
+    async def run(self) -> None:
+        """Writes one round after the other."""
+        while True:
+            await self._signal.until(lambda: self._urgent or self._due)
+            self._is_writing = True
+            waiting, self._waiting = self._waiting, []
+            writes = self._take_round()
+            self._stored.update(write.key for write in writes)
+            self._uncommitted = len(writes)
+            for write in writes:
+                self.writer.append(write)
+            await self._signal.until(lambda: not self._uncommitted)
+            self._stored.difference_update(write.key for write in writes if write.value is None)
+            self._is_writing = False
+            for on_saved in waiting:
+                on_saved()
+            self._signal.notify()
+
+    def _take_round(self) -> list[Write]:
+        # If a round needs two batches, a member is saved before its shared subscription. No message is then lost.
+        urgent = sorted(self._urgent, key=lambda key: key.startswith(SHARE_PREFIX))
+        writes = [write for key in urgent if (write := self._take(key)) is not None]
+        size = 0
+        for key in list(islice(self._due, ROUND_KEYS)):
+            if (write := self._take(key)) is not None:
+                writes.append(write)
+                size += write.size
+            if size > ROUND_BYTES:
+                break
+        return writes
+
+    def _take(self, key: bytes) -> Write | None:
+        for keys in (self._urgent, self._due, self.changed, self.lagging):
+            keys.pop(key, None)
+        value = self._positions if key == POSITIONS_KEY else self.encode(key)
+        if value is None and key not in self._stored:
+            return None
+        return Write(self._host.wall_clock(), key, value, (), record_size(key, value, ()))
+
+    def _on_committed(self, writes: list[Write], _reply: ProduceReply) -> None:
+        self._uncommitted -= len(writes)
+        self._signal.notify()
+
+    def _on_refused(self, write: Write, error: ZBrokerError) -> None:
+        topic = self.writer.place.topic
+        raise MessageTooLarge(f"{shown(write.key)} cannot be saved: {error}; raise max_batch of the topic {topic}")

@@ -1,0 +1,168 @@
+"""How a chosen server gets active: it claims the table, fences its predecessor, and reads what the snapshot lacks."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import TYPE_CHECKING
+
+from zbroker.client.records import Record
+from zbroker.mqtt import snapshot
+from zbroker.mqtt.clock import RunClock
+from zbroker.mqtt.limits import Limits
+from zbroker.mqtt.sessions.accounts import Accounts
+from zbroker.mqtt.sessions.parts import Parts
+from zbroker.mqtt.sessions.restoring import Restoring
+from zbroker.mqtt.snapshot import FORMAT, POSITIONS_KEY, Claim, Era, Offsets, Positions
+from zbroker.mqtt.store.directory import Directory, settings_of
+from zbroker.mqtt.store.log import Log, Partition
+from zbroker.mqtt.store.reading import fetch
+from zbroker.mqtt.store.requests import Requests
+from zbroker.mqtt.store.resumption import find_divergence
+from zbroker.mqtt.store.routing import Routing
+from zbroker.mqtt.store.saver import Saver
+from zbroker.mqtt.store.table import Table
+from zbroker.mqtt.store.writer import Writer
+from zbroker.mqtt_shared.routes import STATE_TOPIC, routed_topics
+from zbroker.protocol.messages import Topic
+from zbroker.serving.positions import Position
+
+if TYPE_CHECKING:
+    from zbroker.mqtt_shared.settings import MqttSettings
+
+
+class TakeOver:
+    """One take-over.
+
+    Attributes:
+        must_save: whether the snapshot has to be saved before the first client is accepted.
+    """
+
+    def __init__(
+        self, requests: Requests, directory: Directory, table: Table, settings: MqttSettings, clock: RunClock,
+        limits: Limits,
+    ) -> None:  # fmt: skip
+        self.must_save = False
+        self._requests = requests
+        self._tasks = requests.tasks
+        self._directory = directory
+        self._table = table
+        self._settings = settings
+        self._clock = clock
+        self._limits = limits
+        self._saved = Positions(format=FORMAT, positions={}, routes=settings.routes)
+        self._ends: Offsets = {}
+        """By partition: where the records of former servers end."""
+        self._valid_below: Offsets = {}
+        """By partition: up to where the snapshot's offsets still mean the same records."""
+        self._has_diverged = False
+
+    async def run(self) -> Parts:
+        """Returns the memory of the former server. Nothing of it runs yet."""
+        table = self._table
+        claim = await table.take(self._settings)
+        self._saved = snapshot.decode(table.values.get(POSITIONS_KEY), Positions) or self._saved
+        log = Log(self._requests, claim, Routing(self._settings.routes), await self._topics())
+        await self._tasks.gather(partial(self._open, partition) for partition in log.partitions.values())
+        self._set_routing(log)
+        is_restored = table.former is not None and table.former.producer_id != claim.producer_id
+        parts = self._new_parts(log, claim)
+        restoring = Restoring(parts, self._valid_below, has_history=not (is_restored or self._has_diverged))
+        await restoring.load(table.values)
+        table.values.clear()
+        # In order, so that an added partition follows those from which it has taken keys.
+        for partition in log.partitions.values():
+            await self._replay(parts, restoring, partition)
+        log.routing.forget_eras(restoring.oldest_offsets())
+        restoring.finish(self._saved.time)
+        self.must_save |= is_restored or self._has_diverged
+        return parts
+
+    async def _topics(self) -> list[Topic]:
+        """Returns the routed topics, and those that were routed and may still have waiting messages."""
+        routed = routed_topics(self._settings.routes)
+        topics = [self._directory.topics[name] for name in routed]
+        if former := {_topic_in(place) for place in self._saved.positions}.difference(routed):
+            found = (await self._directory.describe(former)).topics
+            topics += [topic for topic in found if not (topic.restoring or settings_of(topic).compacts)]
+        return topics
+
+    async def _open(self, partition: Partition) -> None:
+        """Fences a partition, and finds where to read on."""
+        writer, follower = partition
+        name = writer.place.name
+        topic = writer.place.topic
+        saved = self._saved
+        was_routed = topic in routed_topics(saved.routes) and any(_topic_in(one) == topic for one in saved.positions)
+        if was_routed or topic in routed_topics(self._settings.routes):
+            await writer.fence()
+            end = writer.end
+        else:
+            end = await writer.find_end()
+        position = Position(*saved.positions.get(name, (0,)))
+        valid_below = end
+        if (offset := await find_divergence(self._requests, writer.place, position, end)) is not None:
+            self._on_diverged(name, position.offset, offset)
+            position = Position(offset)
+            valid_below = offset
+        if not was_routed and topic in routed_topics(self._settings.routes):
+            position = Position(end)
+        elif not was_routed:
+            end = min(end, max((era.ends.get(name, 0) for era in saved.eras), default=0))
+        self.must_save |= name not in saved.positions
+        self._ends[name] = end
+        self._valid_below[name] = valid_below
+        follower.begin_at(position)
+
+    def _on_diverged(self, name: str, saved: int, offset: int) -> None:
+        self._has_diverged = True
+        sentence = (
+            f"{name} has lost records before offset {saved}, as after a restore or a start from an old disk image; "
+            f"the MQTT server reads on at offset {offset}"
+        )
+        self._requests.events.log("mqtt_gap", name, sentence)
+
+    def _set_routing(self, log: Log) -> None:
+        """Lets the former routes hold for all records before the fence."""
+        saved = self._saved
+        eras = [
+            Era(era.routes, {name: min(era.ends[name], end) for name, end in self._ends.items() if name in era.ends})
+            for era in saved.eras
+        ]
+        if saved.routes != self._settings.routes:
+            eras.append(Era(saved.routes, dict(self._ends)))
+            self.must_save = True
+        log.routing = Routing(self._settings.routes, eras)
+
+    def _new_parts(self, log: Log, claim: Claim) -> Parts:
+        table = self._table
+        max_batch = settings_of(self._directory.topics[STATE_TOPIC]).max_batch
+        writer = Writer(self._requests, table.place, claim, max_batch, sequence=1)
+        writer.end = table.offset
+        accounts = Accounts(self._directory.users, has_keys=self._directory.has_keys)
+        return Parts(log, Saver(self._tasks, writer, table.values), accounts, self._clock, self._limits)
+
+    async def _replay(self, parts: Parts, restoring: Restoring, partition: Partition) -> None:
+        writer, follower = partition
+        end = self._ends[writer.place.name]
+
+        def on_records(place: str, records: list[Record], is_own: bool) -> None:
+            if is_own and restoring.wants_receipts:
+                restoring.note_receipts(place, records)
+            parts.delivering.on_records(place, records, is_own)
+
+        follower.on_records = on_records
+        await follower.catch_up(end)
+        follower.on_records = parts.delivering.on_records
+        follower.end = None if writer.place.topic in routed_topics(self._settings.routes) else end
+        # Behind an open transaction, the server's own records are committed all the same.
+        offset = follower.offset
+        while offset < end and restoring.wants_receipts:
+            chunk = await fetch(self._requests, writer.place, offset, isolation="uncommitted")
+            for records, producer_id in chunk.runs(offset, parts.events):
+                if producer_id == parts.log.producer_id:
+                    restoring.note_receipts(writer.place.name, records)
+            offset = max(offset, chunk.reply.next_offset)
+
+
+def _topic_in(place: str) -> str:
+    return place.rpartition("/")[0]

@@ -1,0 +1,1 @@
+"""MQTT's packets, in the versions 3.1, 3.1.1 and 5, as a server reads and writes them. Pure."""
