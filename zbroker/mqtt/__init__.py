@@ -38,6 +38,7 @@ module                    owns
 `sessions/sending`        one message to one client, with the steps of its QoS
 `sessions/retained`       retained messages
 `sessions/wills`          when a will is published
+`sessions/standby`        whether a standby was alive when a relayed connection ended
 `sessions/accounts`       rights and rates
 `sessions/changes`        which sessions are saved, and which packets wait for that
 `sessions/saving`         from memory to the snapshot; `restoring` is the way back

@@ -11,6 +11,7 @@ from zbroker.mqtt.interfaces import Socket
 from zbroker.mqtt.sessions.connection import CHECK_S, Connection
 from zbroker.mqtt.sessions.parts import Parts
 from zbroker.mqtt.sessions.saving import encode_value, positions_of
+from zbroker.mqtt.sessions.standby import Standby
 from zbroker.mqtt.snapshot import Positions
 from zbroker.mqtt.store.directory import Directory, settings_of
 from zbroker.mqtt.tasks import Task
@@ -25,6 +26,7 @@ CHECKPOINT_S = 10.0
 TIME_SAVE_S = 600.0
 """How often an idle server saves the active time, while that counts for an absent session."""
 ABSENCE_MIN_MS = 7 * DAY
+STANDBY_PORTS_MAX = 64
 DRAIN_S = 1.0
 """For how long a stopping server waits for the commit of the messages that it has read."""
 
@@ -37,7 +39,7 @@ class Active:
         self._tasks = parts.log.requests.tasks
         self._directory = directory
         self._connections: dict[Connection, None] = {}
-        self._relayed: dict[Address, Connection] = {}
+        self._standbys: dict[Address, Standby] = {}
         self._chores: list[Task] = []
         self._checkpointed = positions_of(parts)
         parts.saver.encode = partial(encode_value, parts)
@@ -80,19 +82,23 @@ class Active:
         self._checkpoint(positions_of(parts))
         await parts.saver.until_saved()
 
-    def accept(self, socket: Socket, client: Address, connect: Connect, user: str, *, is_relayed: bool) -> Connection:
-        """Returns the connection of a client that has logged in. Raises `Refusal`."""
+    def accept(self, socket: Socket, client: Address, connect: Connect, user: str, via: Address | None) -> Connection:
+        """Returns the connection of a client that has logged in. `via` names its standby. Raises `Refusal`."""
         connection = Connection(self.parts, self._connections, socket, client, connect, self.parts.accounts.get(user))
-        if is_relayed:
-            connection.is_relayed = True
-            self._relayed[client] = connection
+        if via is not None:
+            connection.note_relay(self._standbys.get(via))
         return connection
 
-    def on_relay_ended(self, client: Address) -> None:
-        """Takes a standby's word that a client's connection has ended. The word may come before the end itself."""
-        if (connection := self._relayed.pop(client, None)) is not None:
-            connection.is_relayed = False
-        self.parts.wills.on_confirmed(client)
+    def add_standby(self, socket: Socket, ports: tuple[int, ...]) -> bool:
+        """Takes the connection with a standby's beats, unless there are implausibly many. Returns whether it has."""
+        if len(self._standbys) >= STANDBY_PORTS_MAX:
+            return False
+        standby = Standby(socket, self.parts.clock)
+        for address in (Address(socket.peer.host, port) for port in ports):
+            if (former := self._standbys.get(address)) is not None and former is not standby:
+                former.on_end()
+            self._standbys[address] = standby
+        return True
 
     def on_directory_changed(self) -> None:
         """Takes the present users, and the present settings of topics."""
@@ -128,7 +134,8 @@ class Active:
     def _each_second(self) -> None:
         self.parts.presence.expire()
         self.parts.saver.save_changed()
-        self._relayed = {client: one for client, one in self._relayed.items() if one in self._connections}
+        for address in [address for address, standby in self._standbys.items() if standby.is_gone]:
+            self._standbys.pop(address).on_end()
 
     def _checkpoint_if_changed(self) -> None:
         parts = self.parts

@@ -47,8 +47,8 @@ class Events:
     def on_refused(self, client: str, refusal: Refusal, *, was_accepted: bool = False) -> None:
         """Counts and logs a connection that the server refuses, or closes for a fault."""
         self.refused[refusal.reason.name.lower()] += 1
-        event, verb = ("mqtt_closed", "closed the") if was_accepted else ("refused", "refused an")
-        self.log(event, (client, refusal.reason), f"{verb} MQTT connection of {client}: {refusal}")
+        event, what = ("mqtt_closed", "disconnected") if was_accepted else ("refused", "refused an MQTT client at")
+        self.log(event, (client, refusal.reason), f"{what} {client}: {refusal}")
 
     def on_tick(self) -> None:
         """Begins the next period when it is due."""

@@ -81,7 +81,7 @@ class Host(Protocol):
         """Finds the numeric addresses of a host; none if that fails."""
 
     def connect(self, address: Address, on_connected: Callable[[Socket | None], None]) -> None:
-        """Connects to a numeric address, and gives up after about a second. The callback sets the receiver."""
+        """Connects to a numeric address, for about a second at most. A socket that gets no receiver is closed."""
 
     def log(self, level: Level, event: str, sentence: str) -> None:
         """Writes a line to the log."""

@@ -88,7 +88,9 @@ class Server:
             return Problem("the server stops")
         if self.active is not None or self._directory.problem is not None:
             return self._directory.problem
-        clause = "the server is taking over" if self._is_chosen else self._gate.relays.problem
+        ports = ((self._settings.listen, False), (self._settings.tls_listen, True))
+        clauses = [self._gate.relays.problem(is_tls=is_tls) for address, is_tls in ports if address is not None]
+        clause = "the server is taking over" if self._is_chosen else max(clauses)
         if clause and self._requests.problem:
             clause = f"the server waits for the cluster ({self._requests.problem})"
         return Problem(clause) if clause else None
@@ -114,7 +116,7 @@ class Server:
         self._layout = {STATE_TOPIC: directory.layout[STATE_TOPIC]}
         table = Table(self._requests, Place(STATE_TOPIC, directory.topics[STATE_TOPIC].topic_id, 0), relays.on_claim)
         self._heartbeats = self._tasks.spawn(self._membership.run())
-        standing_by = [self._tasks.spawn(table.follow()), self._tasks.spawn(relays.probe())]
+        standing_by = [self._tasks.spawn(table.follow()), self._tasks.spawn(relays.beat())]
         await self._membership.until_owner()
         for task in standing_by:
             self._tasks.cancel(task)

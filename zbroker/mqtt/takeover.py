@@ -159,7 +159,7 @@ class TakeOver:
         while offset < end and restoring.wants_receipts:
             chunk = await fetch(self._requests, writer.place, offset, isolation="uncommitted")
             for records, producer_id in chunk.runs(offset, parts.events):
-                if producer_id == parts.log.producer_id:
+                if producer_id == parts.log.claim.producer_id:
                     restoring.note_receipts(writer.place.name, records)
             offset = max(offset, chunk.reply.next_offset)
 

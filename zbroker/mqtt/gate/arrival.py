@@ -11,6 +11,7 @@ from zbroker.mqtt.wire.decoding import CONNECT, MQTT_5, MQTT_311, Connect
 from zbroker.mqtt.wire.fields import check_length, find_body
 from zbroker.mqtt.wire.properties import Property
 from zbroker.mqtt.wire.reasons import Reason, Refusal, malformed
+from zbroker.units import Address
 
 BASE_BYTES = 6 << 10
 TLS_BYTES = 64 << 10
@@ -23,6 +24,7 @@ class Arrival:
 
     Attributes:
         client: the peer's address, or the one that a standby has named.
+        standby: the host and the port of the standby that relays it.
         received: the bytes that were not taken yet. After `start_tls`, they are decrypted.
         on_growth: called when `size` has grown.
         evict: closes the connection.
@@ -33,7 +35,7 @@ class Arrival:
         self.deadline = deadline
         self.client = socket.peer
         self.received = bytearray()
-        self.is_relayed = False
+        self.standby: Address | None = None
         self.has_ended = False
         self.on_growth: Callable[[], None] = lambda: None
         self.evict: Callable[[], None] = lambda: None
@@ -83,7 +85,7 @@ class Arrival:
     async def read_connect(self, size_max: int) -> Connect:
         """Returns the first packet. Raises `Refusal` or `EOFError`."""
         await self.until(self.received.__len__)
-        if self.received[0] >> 4 != CONNECT:
+        if self.received[0] >> 4 != CONNECT or self.received[0] == _TLS_HANDSHAKE:
             raise malformed(_describe_beginning(self.received))
         await self.until(lambda: find_body(self.received, 0))
         start, end = find_body(self.received, 0) or (0, 0)

@@ -32,6 +32,7 @@ from zbroker.mqtt.tasks import Task
 from zbroker.mqtt.wire.decoding import Connect
 from zbroker.mqtt.wire.fields import find_body
 from zbroker.mqtt.wire.reasons import Reason, Refusal, malformed
+from zbroker.units import Address
 
 if TYPE_CHECKING:
     from zbroker.mqtt_shared.settings import MqttSettings
@@ -121,13 +122,16 @@ class Gate:
 
     async def _serve(self, arrival: Arrival) -> None:
         try:
-            await self._read_line(arrival)
-            if await self._relay_or_hold(arrival):
+            line = await self._read_line(arrival)
+            if await self._relay_or_hold(arrival, may_relay=line is None):
+                return
+            if line is not None and line.client is None:
+                self._add_standby(arrival, line.ports)
                 return
             if arrival.socket.is_tls_port:
                 arrival.start_tls()
             connect = await arrival.read_connect(self._limits.connect_bytes)
-            self._check_active()
+            self._check_active(arrival)
         except Refusal as refusal:
             self._refuse(arrival, refusal)
         except EOFError:
@@ -138,30 +142,29 @@ class Gate:
             self._checks[arrival] = partial(self._log_in, arrival, connect)
             self._logins.lanes.add(arrival.client.host, self._checks[arrival])
 
-    async def _read_line(self, arrival: Arrival) -> None:
-        """Waits for the first bytes, and takes a standby's line. Raises `EOFError` if nothing else follows."""
-        received = arrival.received
-        await arrival.until(lambda: not lines.is_partial_line(received))
-        if (line := lines.read_line(received)) is None:
-            return
+    async def _read_line(self, arrival: Arrival) -> lines.Line | None:
+        """Waits for the first bytes. Returns a standby's line if they are one."""
+        await arrival.until(lambda: not lines.is_partial_line(arrival.received))
+        if (line := lines.read_line(arrival.received)) is None:
+            return None
         if not self.nodes.is_node(arrival.client.host):
             self.nodes.resolve()
-            raise malformed("it begins with a PROXY line, and its address is that of no node")
+            raise malformed("it begins with a line that only nodes may send, and its address is that of no node")
         arrival.take(line.size)
-        if not line.is_proxy:
-            if self.active is not None:
-                self.active.on_relay_ended(line.client)
-            raise EOFError
-        arrival.client = line.client
-        arrival.is_relayed = True
+        arrival.client = line.client or arrival.client
+        arrival.standby = Address(arrival.socket.peer.host, line.ports[0])
         self._weigh(arrival)
+        return line
 
-    async def _relay_or_hold(self, arrival: Arrival) -> bool:
+    async def _relay_or_hold(self, arrival: Arrival, *, may_relay: bool) -> bool:
         """Returns True if the connection is relayed, and False if this server is to answer it."""
+        is_tls = arrival.socket.is_tls_port
+        if self._directory.problem is not None:
+            await self._directory.until_refreshed()  # a missing topic may just have been created
         deadline = self._clock.now() + HOLD_S
         while self.active is None and self._directory.problem is None and self._clock.now() < deadline:
-            may_relay = not arrival.is_relayed and not self.relays.problem
-            if may_relay and (upstream := await self.relays.connect(is_tls=arrival.socket.is_tls_port)):
+            is_reachable = may_relay and not self.relays.problem(is_tls=is_tls)
+            if is_reachable and (upstream := await self.relays.connect(is_tls=is_tls)):
                 self._relay(arrival, upstream)
                 return True
             await self._tasks.sleep(HOLD_CHECK_S)
@@ -177,13 +180,19 @@ class Gate:
         if arrival.has_ended:
             socket.receiver.on_end()
 
-    def _check_active(self) -> Active:
-        if self.active is None:
-            problem = self._directory.problem
-            raise Refusal(
-                Reason.UNAVAILABLE, problem.clause if problem else self.relays.problem or "no server is active"
-            )
-        return self.active
+    def _add_standby(self, arrival: Arrival, ports: tuple[int, ...]) -> None:
+        if self.active is not None and not arrival.has_ended and self.active.add_standby(arrival.socket, ports):
+            self._forget(arrival)
+        else:
+            self._close(arrival)
+
+    def _check_active(self, arrival: Arrival) -> Active:
+        if self.active is not None:
+            return self.active
+        if (problem := self._directory.problem) is not None:
+            raise Refusal(Reason.UNAVAILABLE, problem.clause)
+        clause = self.relays.problem(is_tls=arrival.socket.is_tls_port)
+        raise Refusal(Reason.UNAVAILABLE, clause or "this server is not the active one")
 
     async def _log_in(self, arrival: Arrival, connect: Connect) -> None:
         del self._checks[arrival]
@@ -192,8 +201,8 @@ class Gate:
             if arrival not in self._arrivals or arrival.is_abandoned():
                 self._close(arrival)
                 return
-            active = self._check_active()
-            connection = active.accept(arrival.socket, arrival.client, connect, user, is_relayed=arrival.is_relayed)
+            active = self._check_active(arrival)
+            connection = active.accept(arrival.socket, arrival.client, connect, user, arrival.standby)
         except Refusal as refusal:
             self._refuse(arrival, refusal)
             return

@@ -1,25 +1,27 @@
 """The two lines that a standby sends to the active server, each at the beginning of a connection.
 
-`PROXY` is version 1 of HAProxy's PROXY protocol, and precedes a client's bytes. `ENDED` has a connection of its own,
-and says that the standby lives and has seen a client's connection end.
+`PROXY` is version 1 of HAProxy's PROXY protocol, and precedes a client's bytes. `STANDBY` precedes the standby's beats,
+and names the ports on which the standby listens. By these, the active server tells apart standbys on one machine.
 """
 
 from __future__ import annotations
 
 import re
+from collections.abc import Iterable
 from typing import NamedTuple
 
 from zbroker.units import Address
 
 LINE_MAX = 200
-_LINE = re.compile(rb"(?:PROXY TCP[46] ([!-~]+) [!-~]+ ([0-9]{1,5}) [0-9]{1,5}|ENDED ([!-~]+) ([0-9]{1,5}))\r\n")
+_PROXY = re.compile(rb"PROXY TCP[46] ([!-~]+) [!-~]+ ([0-9]{1,5}) ([0-9]{1,5})\r\n")
+_STANDBY = re.compile(rb"STANDBY((?: [0-9]{1,5}){1,2})\r\n")
 
 
 class Line(NamedTuple):
-    """A line that was read. `size` is its bytes."""
+    """A line that was read. `client` is None in a `STANDBY` line, `ports` are the standby's, and `size` is in bytes."""
 
-    is_proxy: bool
-    client: Address
+    client: Address | None
+    ports: tuple[int, ...]
     size: int
 
 
@@ -33,21 +35,22 @@ def proxy_line(client: Address, local: Address) -> bytes:
     return f"PROXY {family} {client.host} {local.host} {client.port} {local.port}\r\n".encode()
 
 
-def ended_line(client: Address) -> bytes:
-    """Returns the line that confirms the end of a client's connection."""
-    return f"ENDED {client.host} {client.port}\r\n".encode()
+def standby_line(ports: Iterable[int]) -> bytes:
+    """Returns the line that begins a standby's beats."""
+    return f"STANDBY {' '.join(map(str, ports))}\r\n".encode()
 
 
 def is_partial_line(data: bytes | bytearray) -> bool:
     """Returns whether the first bytes of a connection may still become a line."""
     if len(data) >= LINE_MAX or b"\n" in data:
         return False
-    return any(word.startswith(data[: len(word)]) for word in (b"PROXY ", b"ENDED "))
+    return any(word.startswith(data[: len(word)]) for word in (b"PROXY ", b"STANDBY "))
 
 
 def read_line(data: bytes | bytearray) -> Line | None:
     """Returns the line with which some bytes begin; None if they have no whole and well-formed line."""
-    if (found := _LINE.match(data, 0, LINE_MAX)) is None:
-        return None
-    host, port = (found[1], found[2]) if found[1] else (found[3], found[4])
-    return Line(bool(found[1]), Address(host.decode(), int(port)), found.end())
+    if found := _PROXY.match(data, 0, LINE_MAX):
+        return Line(Address(found[1].decode(), int(found[2])), (int(found[3]),), found.end())
+    if found := _STANDBY.match(data, 0, LINE_MAX):
+        return Line(None, tuple(map(int, found[1].split())), found.end())
+    return None

@@ -6,18 +6,17 @@ from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING
 
-from zbroker.mqtt.clock import RunClock
-from zbroker.mqtt.gate.lines import ended_line, proxy_line
+from zbroker.mqtt.clock import AFTERMATH_S, TICK_S, RunClock
+from zbroker.mqtt.gate.lines import proxy_line, standby_line
 from zbroker.mqtt.gate.nodes import NodeAddresses
 from zbroker.mqtt.interfaces import Socket
+from zbroker.mqtt.sessions.standby import BEAT, BEAT_S, SILENCE_MAX_S
 from zbroker.mqtt.snapshot import Claim
 from zbroker.mqtt.tasks import Tasks, result_of
 from zbroker.units import Address
 
 if TYPE_CHECKING:
     from zbroker.mqtt_shared.settings import MqttSettings
-
-PROBE_S = 0.1
 
 
 class _Side:
@@ -42,71 +41,105 @@ class _Side:
         self._other.set_reading(True)
 
 
+class _Beats:
+    """The connection on which the active server answers this standby's beats."""
+
+    def __init__(self, socket: Socket, clock: RunClock) -> None:
+        self.is_open = True
+        self._socket = socket
+        self._clock = clock
+        self._heard_at = clock.now()
+        self._was_answered = False
+        socket.receiver = self
+
+    @property
+    def is_answered(self) -> bool:
+        return self.is_open and self._was_answered and self._clock.now() < self._heard_at + AFTERMATH_S
+
+    @property
+    def is_silent(self) -> bool:
+        return self._clock.now() > self._heard_at + SILENCE_MAX_S
+
+    def on_data(self, data: bytes) -> None:
+        self._heard_at = self._clock.now()
+        self._was_answered = data.startswith(BEAT)
+
+    def on_end(self) -> None:
+        self.is_open = False
+        self._socket.close()
+
+    def on_drained(self) -> None:
+        pass
+
+
 class Relays:
     """The relays of one standby.
 
     Attributes:
         upstreams: by each relayed client's socket, the socket to the active server.
-        problem: why clients cannot be relayed, as a clause; empty if they can.
     """
 
     def __init__(self, tasks: Tasks, nodes: NodeAddresses, clock: RunClock, settings: MqttSettings) -> None:
         self.upstreams: dict[Socket, Socket] = {}
-        self.problem = "no server is active yet"
         self._tasks = tasks
         self._nodes = nodes
         self._clock = clock
         self._settings = settings
         self._claim: Claim | None = None
+        self._beats: _Beats | None = None
         self._failures = 0
         self._is_retired = False
+
+    def problem(self, *, is_tls: bool) -> str:
+        """Returns why the clients of a port cannot be relayed, as a clause; empty if they can."""
+        if (claim := self._claim) is None:
+            return "no server is active yet"
+        address = self._address(claim, is_tls)
+        if not address.port:
+            return f"the active server, on {claim.node}, has no `{'tls_listen' if is_tls else 'listen'}`"
+        if self._beats is None or not self._beats.is_answered:
+            return f"the active server, on {claim.node}, does not answer at {address}"
+        return ""
 
     def on_claim(self, claim: Claim | None) -> None:
         """Closes all relays, because another server is active, or none."""
         is_usable = claim is not None and claim.node != self._settings.node and not self._is_retired
         self._claim = claim if is_usable else None
-        self.problem = "no server is active yet"
-        for client in list(self.upstreams):
-            self.close(client)
+        self._close_all()
 
     def retire(self) -> None:
         """Closes all relays for good, because this server takes over or stops."""
         self._is_retired = True
         self.on_claim(None)
 
-    async def probe(self) -> None:
-        """Tries to reach the active server whenever that is in doubt, also while no client comes."""
-        settings = self._settings
+    async def beat(self) -> None:
+        """Shows the active server that this standby lives, and finds out whether that server does."""
         while True:
             claim = self._claim
-            if self.problem and claim is not None:
-                has_plain = settings.listen is not None and claim.port
-                if (socket := await self.connect(is_tls=not has_plain)) is not None:
-                    socket.close()
-            await self._tasks.sleep(PROBE_S)
+            if claim is None or (socket := await self.connect(is_tls=not claim.port)) is None:
+                await self._tasks.sleep(TICK_S)
+                continue
+            beats = self._beats = _Beats(socket, self._clock)
+            socket.write(standby_line(address.port for address in self._settings.addresses))
+            while beats.is_open:
+                socket.write(BEAT)
+                await self._tasks.sleep(BEAT_S)
+                if beats.is_silent:  # its clients would only notice by their keep-alive
+                    self._close_all()
 
     async def connect(self, *, is_tls: bool) -> Socket | None:
-        """Returns a new connection to the active server's port, or None."""
+        """Returns a new connection to a port of the active server, or None."""
         if (claim := self._claim) is None:
             return None
-        port = claim.tls_port if is_tls else claim.port
-        hosts = self._nodes.of(claim.node)
         socket: Socket | None = None
-        address = Address(hosts[self._failures % len(hosts)] if hosts else claim.node, port)
-        if hosts and port:
-            socket = await result_of(partial(self._tasks.host.connect, address))
-        if claim is not self._claim:
-            if socket is not None:
-                socket.close()
-            return None
-        if socket is not None:
-            self.problem = ""
-        elif not port:
-            self.problem = f"the active server, on {claim.node}, has no `{'tls_listen' if is_tls else 'listen'}`"
-        else:
-            self.problem = f"the active server, on {claim.node}, does not answer at {address}"
+        if self._nodes.of(claim.node):
+            socket = await result_of(partial(self._tasks.host.connect, self._address(claim, is_tls)))
+        if socket is None:
             self._failures += 1
             self._nodes.resolve()
+        elif claim is not self._claim:
+            socket.close()
+            return None
         return socket
 
     def begin(self, client: Socket, upstream: Socket, received: bytes, on_end: Callable[[], None]) -> None:
@@ -117,18 +150,22 @@ class Relays:
         _Side(client, upstream, end).on_data(proxy_line(client.peer, client.local) + received)
 
     def close(self, client: Socket) -> None:
-        """Closes a relay without a word to the active server, which then gives the client's will its grace."""
+        """Closes a client's relay, if it has one."""
         if (upstream := self.upstreams.pop(client, None)) is not None:
             upstream.close()
             client.close()
 
+    def _address(self, claim: Claim, is_tls: bool) -> Address:
+        hosts = self._nodes.of(claim.node) or (claim.node,)
+        return Address(hosts[self._failures % len(hosts)], claim.tls_port if is_tls else claim.port)
+
     def _on_end(self, client: Socket, on_end: Callable[[], None]) -> None:
         self.close(client)
         on_end()
-        if not self._clock.was_paused():  # or the client may have given up because of this standby
-            self._tasks.spawn(self._confirm(client))
 
-    async def _confirm(self, client: Socket) -> None:
-        if (socket := await self.connect(is_tls=client.is_tls_port)) is not None:
-            socket.write(ended_line(client.peer))
-            socket.close()
+    def _close_all(self) -> None:
+        """Ends the beats first, so that the wills of the relayed clients get their grace."""
+        if self._beats is not None:
+            self._beats.on_end()
+        for client in list(self.upstreams):
+            self.close(client)

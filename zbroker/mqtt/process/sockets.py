@@ -68,7 +68,10 @@ class TcpSocket(asyncio.BufferedProtocol):
         """See `Socket`."""
         if self._transport.is_closing() or self.problem:
             return 0
-        self._transport.write(data if self._tls is None else self._tls.encrypt(data))
+        try:
+            self._transport.write(data if self._tls is None else self._tls.encrypt(data))
+        except ssl.SSLError:
+            self._transport.abort()
         return self._transport.get_write_buffer_size()
 
     def set_reading(self, is_reading: bool) -> None:
@@ -112,6 +115,8 @@ class TcpSocket(asyncio.BufferedProtocol):
         self._transport = transport
         transport.set_write_buffer_limits(0)  # so `resume_writing` says that everything is sent
         self._on_made(self)
+        if self.receiver is _NOBODY:  # whoever has asked for it has gone
+            self.close()
 
     def get_buffer(self, _sizehint: int) -> memoryview:
         return _BUFFER

@@ -7,11 +7,13 @@ from collections.abc import Iterator
 from functools import partial
 from typing import Any
 
+from zbroker.mqtt.clock import AFTERMATH_S
 from zbroker.mqtt.interfaces import Socket
 from zbroker.mqtt.sessions.accounts import Account
 from zbroker.mqtt.sessions.link import Link
 from zbroker.mqtt.sessions.parts import Parts
 from zbroker.mqtt.sessions.publishing import Publishing
+from zbroker.mqtt.sessions.standby import Standby
 from zbroker.mqtt.sessions.wills import Departure
 from zbroker.mqtt.snapshot import owner_in
 from zbroker.mqtt.wire import decoding, encoding
@@ -42,16 +44,12 @@ _ORDINARY_ENDS = (Reason.TAKEN_OVER, Reason.SHUTTING_DOWN, Reason.KEEP_ALIVE_TIM
 
 
 class Connection:
-    """The receiver of a client's socket, from its CONNECT on.
-
-    Attributes:
-        is_relayed: a standby passes it on, and has not confirmed its end.
-    """
+    """The receiver of a client's socket, from its CONNECT on."""
 
     __slots__ = (
-        "_all", "_has_connack", "_has_disconnected", "_has_ended", "_has_heard", "_heard_at", "_is_blocked",
-        "_is_doubted", "_link", "_needed", "_packet_max", "_parts", "_publishing", "_socket", "_unread", "client",
-        "is_relayed", "session",
+        "_all", "_began_at", "_has_connack", "_has_disconnected", "_has_ended", "_has_heard", "_heard_at",
+        "_is_blocked", "_is_doubted", "_is_stopping", "_link", "_needed", "_packet_max", "_parts", "_publishing",
+        "_socket", "_standby", "_unread", "client", "session",
     )  # fmt: skip
 
     def __init__(
@@ -60,7 +58,7 @@ class Connection:
     ) -> None:  # fmt: skip
         """Opens the session, and answers the CONNECT. Raises `Refusal`."""
         self.client = client
-        self.is_relayed = False
+        self._standby: Standby | None = None
         self._parts = parts
         self._all = everyone
         self._socket = socket
@@ -69,8 +67,9 @@ class Connection:
         self._unread = bytearray()
         self._needed = 0
         self._is_blocked = True
+        self._is_stopping = False
         self._has_connack = self._has_heard = self._has_disconnected = self._has_ended = self._is_doubted = False
-        self._heard_at = parts.clock.now()
+        self._began_at = self._heard_at = parts.clock.now()
         if len(self._connack(connect, b"-" * 23, is_present=False)) > self._link.packet_max:
             raise Refusal(Reason.TOO_LARGE, "its Maximum Packet Size is too small for a CONNACK")
         self.session, is_present = parts.presence.open(connect, account, self._link)
@@ -80,6 +79,11 @@ class Connection:
         everyone[self] = None
         socket.receiver = self
         self._accept(self._connack(connect, owner_in(self.session.key)[1], is_present=is_present))
+
+    def note_relay(self, standby: Standby | None) -> None:
+        """Notes that a standby passes the connection on. None stands for one whose beats do not come."""
+        self._standby = standby
+        self._is_doubted = standby is None
 
     def _connack(self, connect: Connect, client_id: bytes, *, is_present: bool) -> bytes:
         parts = self._parts
@@ -128,7 +132,7 @@ class Connection:
     def on_end(self) -> None:
         """See `Receiver`. Packets that wait are still carried out."""
         self._has_ended = True
-        self._is_doubted = self._parts.is_troubled() or not self._has_connack
+        self._is_doubted |= self._parts.is_troubled() or not self._has_connack
         if not self._is_blocked or not self._unread:
             self.end(None)
 
@@ -138,14 +142,13 @@ class Connection:
 
     def block(self) -> None:
         """Reads no more packets, because the server stops."""
-        self._is_blocked = True
-        self._needed = encoding.PACKET_MAX
+        self._is_blocked = self._is_stopping = True
 
     def _resume_soon(self) -> None:
         self._parts.host.call_later(0, self._resume)
 
     def _resume(self) -> None:
-        if not self._link.is_open:
+        if self._is_stopping or not self._link.is_open:
             return
         self._is_blocked = False
         self._read_unread()
@@ -272,12 +275,13 @@ class Connection:
         parts.presence.on_left(self.session, self._departure(refusal))
 
     def _departure(self, refusal: Refusal | None) -> Departure:
-        heard_at = self._heard_at - 2 * CHECK_S
+        heard_at = max(self._began_at, self._heard_at - AFTERMATH_S)
         if self._has_disconnected or (refusal is not None and refusal.reason not in _ORDINARY_ENDS):
             return Departure(heard_at=heard_at, is_doubted=False)
         is_stopping = refusal is not None and refusal.reason is Reason.SHUTTING_DOWN
-        is_doubted = is_stopping or self._is_doubted or not self._has_connack or self._parts.is_troubled()
-        return Departure(heard_at=heard_at, is_doubted=is_doubted, relayed_for=self.client if self.is_relayed else None)
+        if is_stopping or self._is_doubted or not self._has_connack or self._parts.is_troubled():
+            return Departure(heard_at=heard_at, is_doubted=True)
+        return Departure(heard_at=heard_at, is_doubted=self._standby is not None, witness=self._standby)
 
     def _on_disconnect(self, first: int, body: bytes) -> None:
         reason, expiry = decoding.decode_disconnect(first, body, self._link.version)

@@ -69,19 +69,19 @@ class Loading:
         for offset in wanted:
             backlog.keep((place, offset), None)
         if wanted:
-            sentence = f"{session} has lost waiting messages: {len(wanted):,} of {place} were deleted or are damaged"
+            sentence = f"{session} has lost {len(wanted):,} waiting messages of {place}, {_cause(chunk)}"
             self._events.on_dropped("deleted", session.key, sentence, len(wanted))
 
     async def _read_on(self, session: Session, place: str) -> None:
-        backlog = session.backlog
+        backlog = session.backlog  # a session that ends meanwhile gets an empty one, and is never online again
         follower = self._log.partitions[place].follower
         if session.is_online and (first := backlog.behind[place]) < follower.offset:
             chunk = await self._fetch(place, first, LOAD_BYTES)
-            if session.is_online and session.backlog is backlog:
+            if session.is_online:
                 del backlog.behind[place]  # added again as the last, so that partitions take turns
                 backlog.behind[place] = self._list(session, place, first, chunk, follower.offset)
                 self._changes.save_soon(session)
-        if backlog.behind[place] >= follower.offset:
+        if session.is_online and backlog.behind[place] >= follower.offset:
             del backlog.behind[place]
         self._finish(session)
 
@@ -89,7 +89,7 @@ class Loading:
         """Lists a session's messages below an offset. Returns where to read on."""
         backlog = session.backlog
         if chunk.gap is not None:
-            sentence = f"{session} may have lost waiting messages: {chunk.gap.describe(place)}"
+            sentence = f"{session} may have lost waiting messages, {_cause(chunk)}: {chunk.gap.describe(place)}"
             self._events.on_dropped("deleted", session.key, sentence)
         for record, is_own in self._records(chunk, first):
             is_full = len(backlog.refs) >= self._limits.backlog or backlog.loaded_bytes >= self._limits.unsent_bytes
@@ -107,7 +107,7 @@ class Loading:
     def _records(self, chunk: Chunk, first: int) -> Iterator[tuple[Record, bool]]:
         for records, producer_id in chunk.runs(first, self._events):
             for record in records:
-                yield record, producer_id == self._log.producer_id
+                yield record, producer_id == self._log.claim.producer_id
 
     def _message_of(self, place: str, record: Record, is_own: bool) -> Message | None:
         topic = self._log.routing.at(place, record.offset)[record.key]
@@ -117,6 +117,11 @@ class Loading:
     def _finish(self, session: Session) -> None:
         session.backlog.is_loading = False
         self._on_loaded(session)
+
+
+def _cause(chunk: Chunk) -> str:
+    is_deleted = chunk.gap is not None and chunk.gap.reason == "deleted"
+    return "which retention has removed" if is_deleted else "whose records cannot be read"
 
 
 def _unloaded(session: Session, place: str) -> Iterator[int]:

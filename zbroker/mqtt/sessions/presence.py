@@ -111,7 +111,7 @@ class Presence:
     def _end_expired(self, session: Session) -> None:
         if count := len(session.backlog.refs) - len(session.retained_turns) + len(session.in_flight):
             more = " or more" if session.backlog.behind else ""
-            sentence = f"the MQTT session of {session} has expired; waiting messages: {count:,}{more}"
+            sentence = f"the session of {session} has expired; waiting messages: {count:,}{more}"
             self._log.requests.events.on_dropped("expired", session.key, sentence, count)
         self._end(session)
 

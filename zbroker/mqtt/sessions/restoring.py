@@ -53,10 +53,6 @@ class Restoring:
                 self._parts.events.log("mqtt_snapshot", key, sentence)
             if count % SLICE_KEYS == 0:
                 await self._parts.log.requests.tasks.sleep(0)
-        if self._has_history:  # what loading has marked is as the table has it
-            saver = self._parts.saver
-            saver.lagging |= saver.changed
-            saver.changed.clear()
 
     @property
     def wants_receipts(self) -> bool:
@@ -103,7 +99,8 @@ class Restoring:
                 return False
             self._parts.retained.put(_message_of(topic, message))
         elif key.startswith((SESSION_PREFIX, SHARE_PREFIX)):
-            if (saved := snapshot.decode(value, SavedSession)) is None:
+            saved = snapshot.decode(value, SavedSession)
+            if saved is None or (saved.will is not None and not is_topic(saved.will.topic)):
                 return False
             self._time = max(self._time, saved.time)
             if key.startswith(SESSION_PREFIX):

@@ -128,7 +128,7 @@ class Session:
 
     def __str__(self) -> str:
         user, client_id = owner_in(self.key)
-        return f"client {shown(client_id)} of user {user}"
+        return f"MQTT client {shown(client_id)} of user {user}"
 
     @property
     def is_online(self) -> bool:

@@ -4,7 +4,7 @@
 a connection ends without DISCONNECT                      its will
 ========================================================= ===========================================================
 a direct one                                              is published after its delay
-a relayed one, and its standby confirms that              the same
+a relayed one, while its standby's beats are steady       the same
 a relayed one otherwise                                   gets the grace
 during a stall or a pause, before CONNACK, or at a stop   gets the grace
 with the former server                                    gets the grace
@@ -20,16 +20,16 @@ from math import inf
 
 import msgspec
 
-from zbroker.mqtt.clock import AFTERMATH_S, RunClock
+from zbroker.mqtt.clock import RunClock
 from zbroker.mqtt.events import shown
 from zbroker.mqtt.messages import record_size
 from zbroker.mqtt.sessions.changes import Changes
 from zbroker.mqtt.sessions.session import Session
+from zbroker.mqtt.sessions.standby import Standby
 from zbroker.mqtt.snapshot import Will
 from zbroker.mqtt.store.log import Log
 from zbroker.mqtt.store.writer import Write
 from zbroker.security.rights import forbidden
-from zbroker.units import Address
 
 GRACE_MIN_S = 30.0
 
@@ -43,12 +43,12 @@ class Departure(msgspec.Struct, frozen=True, kw_only=True):
     Attributes:
         heard_at: by the run clock, a moment before the client's last sign of life.
         is_doubted: the cluster may be the cause.
-        relayed_for: the client's address, if a standby has yet to confirm the end.
+        witness: the standby whose beats can remove that doubt.
     """
 
     heard_at: float
     is_doubted: bool
-    relayed_for: Address | None = None
+    witness: Standby | None = None
 
 
 class _Pending(msgspec.Struct):
@@ -70,7 +70,6 @@ class Wills:
         self._clock = clock
         self._pending: dict[bytes, _Pending] = {}
         self._doubted: dict[Subject, dict[bytes, None]] = {}
-        self._unconfirmed: dict[Address, tuple[_Pending, float]] = {}
         self._newest: dict[Subject, tuple[Session, float]] = {}
         """The session that has connected last with such a will, and when."""
 
@@ -105,22 +104,19 @@ class Wills:
             return
         now = self._clock.now()
         self._forget_newest(session, will)
-        is_doubted = departure.is_doubted or departure.relayed_for is not None
-        pending = self._add(session, will, now + min(will.delay, session.expiry), is_doubted)
-        if not is_doubted:
+        pending = self._add(session, will, now + min(will.delay, session.expiry), departure.is_doubted)
+        if not departure.is_doubted:
             self._trust(pending)
-        elif self._newest.get(_subject(session, will), (None, -inf))[1] >= departure.heard_at:
+        elif self._newest.get(_subject(session, will), (None, -inf))[1] > departure.heard_at:
             self._cancel(pending)  # the device is back already, under another client id
         else:
             # A stalled cluster would keep the device from returning, so the grace begins with the next commit.
             self._changes.saver.save_now(session.key, partial(self._begin_grace, pending))
-            if not departure.is_doubted and departure.relayed_for is not None:
-                self._unconfirmed[departure.relayed_for] = pending, now + AFTERMATH_S
+            if departure.witness is not None:
+                departure.witness.confirm(departure.heard_at, partial(self._on_confirmed, pending))
 
-    def on_confirmed(self, client: Address) -> None:
-        """Takes a standby's word that it lives, and that a relayed connection has ended."""
-        pending, _ = self._unconfirmed.pop(client, (None, 0))
-        if pending is not None and self._pending.get(pending.session.key) is pending:
+    def _on_confirmed(self, pending: _Pending) -> None:
+        if self._pending.get(pending.session.key) is pending:
             self._undoubt(pending)
             self._trust(pending)
 
@@ -135,7 +131,6 @@ class Wills:
         now = self._clock.now()
         for pending in [pending for pending in self._pending.values() if pending.due <= now]:
             self._publish(pending)
-        self._unconfirmed = {client: entry for client, entry in self._unconfirmed.items() if entry[1] > now}
 
     def _add(self, session: Session, will: Will, delay_end: float, is_doubted: bool) -> _Pending:
         pending = self._pending[session.key] = _Pending(session, will, delay_end, is_doubted)

@@ -39,7 +39,7 @@ class Log:
 
     def __init__(self, requests: Requests, claim: Claim, routing: Routing, topics: list[Topic]) -> None:
         self.requests = requests
-        self.producer_id = claim.producer_id
+        self.claim = claim
         self.routing = routing
         self.partitions: dict[str, Partition] = {}
         self.size = 0

@@ -1,0 +1,176 @@
+"""The server's process on real nodes, with paho as the client: sockets, TLS, logins, relays and the commands."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import socket
+import ssl
+import threading
+
+import paho.mqtt.client as paho
+import pytest
+import trustme
+from click.testing import CliRunner
+from mqtt import packets
+from support.patience import PATIENCE
+
+from zbroker import Consumer, Producer
+from zbroker.cli.root import cli
+from zbroker.security.keys import cluster_key
+from zbroker.testing.nodes import ClusterProcesses, running_node, wait_for
+from zbroker.units import parse_address
+
+pytestmark = pytest.mark.keyless("the node has no key, and the cluster has its own")
+
+
+class Device:
+    """A paho client that reconnects by itself, and keeps what it gets."""
+
+    def __init__(self, address, name, *, login=None, tls=None, will=None):
+        self.messages = []
+        self.connacks = []
+        self.client = client = paho.Client(paho.CallbackAPIVersion.VERSION2, name, clean_session=False)
+        client.on_connect = lambda _client, _data, flags, reason, _: self.connacks.append((flags, reason))
+        client.on_message = lambda _client, _data, message: self.messages.append((message.topic, message.payload))
+        client.reconnect_delay_set(0.1, 0.1)
+        if login:
+            client.username_pw_set(*login)
+        if tls:
+            client.tls_set_context(tls)
+        if will:
+            client.will_set(will, "gone", 1)
+        client.connect_async(*parse_address(address))
+        client.loop_start()
+
+    def __enter__(self):
+        wait_for(self.client.is_connected, PATIENCE, "a CONNACK")
+        return self
+
+    def __exit__(self, *_):
+        self.client.disconnect()
+        self.client.loop_stop()
+
+    def subscribe(self, topic_filter):
+        granted = threading.Event()
+        self.client.on_subscribe = lambda *_: granted.set()
+        self.client.subscribe(topic_filter, 1)
+        assert granted.wait(PATIENCE)
+
+    def publish(self, topic, payload, qos=1, **options):
+        self.client.publish(topic, payload, qos, **options).wait_for_publish(PATIENCE)
+
+    def wait_for(self, topic, payload):
+        wait_for(lambda: (topic, payload) in self.messages, PATIENCE, f"a message for {topic}")
+
+
+def exchange(address, data):
+    """Sends bytes, and returns all that the server sends until it closes."""
+    with socket.create_connection(parse_address(address), PATIENCE) as connection:
+        connection.sendall(data)
+        with contextlib.suppress(ConnectionResetError):
+            return b"".join(iter(lambda: connection.recv(4096), b""))
+        return b""
+
+
+def run(*arguments):
+    result = CliRunner().invoke(cli, arguments)
+    return result.exit_code, result.output
+
+
+@pytest.fixture(scope="module")
+def served(tmp_path_factory):
+    """A node whose server has waited for `zbroker mqtt init`. Also what a client and the commands got before that."""
+    with running_node(tmp_path_factory.mktemp("node"), key="", mqtt={}, mqtt_routes={"plant/#": "readings"}) as node:
+        node.admin.create_topic("readings")
+        before = (
+            exchange(node.mqtt, packets.connect("early", version=4)),
+            run("mqtt", "status", "--servers", node.servers),
+        )
+        assert "created the topic _mqtt" in run("mqtt", "init", "--servers", node.servers)[1]
+        wait_for(node.serves_mqtt, PATIENCE)
+        yield node, before
+
+
+def test_init_ends_the_refusals_and_status_shows_the_sessions(served):
+    node, (connack, (code, output)) = served
+    assert connack == b"\x20\x02\x00\x03"
+    assert (code, "run `zbroker mqtt init`" in output) == (1, True)
+    assert "exists already" in run("mqtt", "init", "--servers", node.servers)[1]
+    with Device(node.mqtt, "lamp", will="status/lamp") as lamp:
+        lamp.subscribe("lamps/#")
+        status = json.loads(run("mqtt", "status", "--json", "--servers", node.servers)[1])
+        table = run("mqtt", "status", "--servers", node.servers)[1]
+    (session,) = [one for one in status["sessions"] if one["client"] == "lamp"]
+    assert (status["active"], session["is_connected"], session["subscriptions"]) == ("node1", True, ["lamps/#"])
+    assert ["anonymous", "lamp", "connected", "1", "0", "status/lamp"] in map(str.split, table.splitlines())
+    assert "only a node runs this" in run("mqtt", "serve")[1]
+
+
+def test_messages_are_records_and_misfits_are_set_aside(served):
+    node, _ = served
+    node.admin.set_schema("readings", {"type": "number"})
+    large = bytes(range(256)) * 12_000
+    with Device(node.mqtt, "oven") as oven, Producer(node.servers) as producer:
+        oven.subscribe("valves/#")
+        for payload, qos in (("1", 0), ("warm", 1), ("2", 2)):
+            oven.publish("plant/oven", payload, qos)
+        oven.publish("valves/large", large)
+        producer.send("mqtt", b"open", key="valves/7")
+        oven.wait_for("valves/7", b"open")
+        assert oven.messages == [("valves/large", large), ("valves/7", b"open")]
+    with Consumer(node.servers, ["readings", "mqtt"], start="earliest", until_end=True) as consumer:
+        records = [record for record in consumer if record.key == b"plant/oven"]
+    found = sorted((record.topic, record.value, "zbroker.error" in dict(record.headers)) for record in records)
+    assert found == [("mqtt", b"warm", True), ("readings", b"1", False), ("readings", b"2", False)]
+
+
+def test_an_open_transaction_delays_no_acknowledgement(served):
+    node, _ = served
+    with Device(node.mqtt, "press") as press, Producer(node.servers, transactional_id="app") as producer:
+        press.subscribe("order")
+        with producer.transaction():
+            producer.send("mqtt", b"first", key="order")
+            producer.flush()
+            press.publish("order", "second", 2)
+            assert press.messages == []
+        press.wait_for("order", b"second")
+        assert press.messages == [("order", b"first"), ("order", b"second")]
+
+
+def test_sessions_outlast_a_killed_node_with_logins_and_tls_through_a_standby(tmp_path):
+    authority = trustme.CA()
+    authority.issue_cert("127.0.0.1").private_key_and_cert_chain_pem.write_to_path(tmp_path / "mqtt.pem")
+    tls = ssl.create_default_context()
+    authority.configure_trust(tls)
+    cluster_key(tmp_path / "cluster.key").write()
+    options = {"key": tmp_path / "cluster.key", "mqtt": {"tls_cert": str(tmp_path / "mqtt.pem")}}
+    with ClusterProcesses(tmp_path, 3, **options) as cluster:
+        cluster.start_mqtt(PATIENCE)
+        cluster.admin.add_user("plant", None, publish="#", subscribe="#")
+        login = "plant", cluster.admin.set_password("plant")
+        (active,) = [member.instance for member in cluster.admin.describe_group("_mqtt").members if member.assignment]
+        one, other = (node for name, node in cluster.nodes.items() if name != active)
+        assert exchange(one.mqtt, packets.connect("a", version=4, user="plant", password="x")) == b"\x20\x02\x00\x04"
+        assert b"\x20\x02" not in exchange(
+            one.mqtt_tls, packets.connect("a", version=4, user=login[0], password=login[1])
+        )
+        with (
+            Device(one.mqtt_tls, "watcher", login=login, tls=tls, will="status/watcher") as watcher,
+            Device(other.mqtt, "oven", login=login, will="status/oven") as oven,
+        ):
+            watcher.subscribe("#")
+            oven.publish("large", b"x" * 1_000_000)
+            sent = [oven.client.publish("temperature", str(number), 1) for number in range(200)]
+            sent[20].wait_for_publish(PATIENCE)
+            cluster.kill(active)
+            wait_for(lambda: sum(not reason.is_failure for _, reason in oven.connacks) > 1, PATIENCE, "a successor")
+            with socket.create_connection(parse_address(one.mqtt), PATIENCE) as doomed:
+                will = packets.Will("status/doomed")
+                doomed.sendall(packets.connect("doomed", version=4, will=will, user=login[0], password=login[1]))
+                assert doomed.recv(4) == b"\x20\x02\x00\x00"
+            watcher.wait_for("temperature", b"199")
+            watcher.wait_for("status/doomed", b"gone")
+            assert watcher.connacks[-1][0].session_present
+        temperatures = [("temperature", b"%d" % number) for number in range(200)]
+        assert set(watcher.messages) == {("large", b"x" * 1_000_000), *temperatures, ("status/doomed", b"gone")}
