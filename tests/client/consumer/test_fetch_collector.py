@@ -108,7 +108,7 @@ def test_memory_goes_by_what_records_come_to_and_not_by_how_well_they_are_compre
         assert sum(polls) == size * count
         assert max(polls) <= MAX_UNPACKED_BYTES + (1 << 20), "no more than that, and a batch"
     with Consumer(broker.server, "t", start="earliest", buffer_bytes=1 << 20) as consumer:
-        begin(consumer, 1)
+        begin(consumer, 3)  # of 500 kB each
         assert consumer._fetcher.buffer.is_full(), "what waits counts as what it comes to"
 
 
