@@ -1,10 +1,11 @@
 """Installs the systems that zbroker is measured beside, each from its own packages by the ordinary clients.
 
-    bench/peers/install [kafka] [nats] [rabbitmq] [redis] [dramatiq] [quix] [bytewax] [faust] [kafka-streams]
+    bench/peers/install [kafka] [nats] [rabbitmq] [redis] [mosquitto] [dramatiq] [quix] [bytewax] [faust]
+                        [kafka-streams]
 
-Everything goes into `bench/peers/.installed` (or `$ZBROKER_BENCH_PEERS`), but for Debian's packages of RabbitMQ and
-Redis, which take root. What cannot be installed is said in a sentence and is skipped later; how long it took and what
-it takes of the disk is kept beside it. Uses the standard library alone.
+Everything goes into `bench/peers/.installed` (or `$ZBROKER_BENCH_PEERS`), but for Debian's packages of RabbitMQ,
+Redis and Mosquitto, which take root. What cannot be installed is said in a sentence and is skipped later; how long it
+took and what it takes of the disk is kept beside it. Uses the standard library alone.
 """
 
 from __future__ import annotations
@@ -37,6 +38,7 @@ CLIENTS = {
 DEBIAN = {
     "rabbitmq": ("/usr/lib/rabbitmq/bin/rabbitmq-server", ["rabbitmq-server", "erlang-*"]),
     "redis": ("/usr/bin/redis-server", ["redis-server", "redis-tools"]),
+    "mosquitto": ("/usr/sbin/mosquitto", ["mosquitto"]),
 }
 
 
@@ -152,6 +154,7 @@ INSTALLERS: dict[str, Callable[[], None]] = {
     "nats": nats,
     "rabbitmq": rabbitmq,
     "redis": redis,
+    "mosquitto": partial(debian, "mosquitto"),
     **{name: partial(client, name) for name in ("dramatiq", "quix", "bytewax", "faust")},
     "kafka-streams": kafka_streams,
 }

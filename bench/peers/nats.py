@@ -86,6 +86,9 @@ class Nats:
 class NatsServers(Servers):
     """Servers n0, n1, …"""
 
+    more_jetstream = ""
+    """Further settings of JetStream, each after a comma."""
+
     def __init__(self, folder: Path, deployment: Deployment, wait: bool) -> None:
         super().__init__(folder, deployment)
         self._wait = wait
@@ -100,7 +103,7 @@ class NatsServers(Servers):
         text = (
             f'server_name: n{number}\nlisten: "127.0.0.1:{self._base + number}"\nmax_payload: 4MB\n'
             f'jetstream {{ store_dir: "{self.folder}/n{number}", max_file: 50GB, max_mem: 2GB'
-            f"{SYNC[self.deployment.fsync]} }}\n"
+            f"{SYNC[self.deployment.fsync]}{self.more_jetstream} }}\n"
         )
         if nodes > 1:
             listen = f"127.0.0.1:{self._base + nodes + number}"

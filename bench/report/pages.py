@@ -12,6 +12,7 @@ from pathlib import Path
 
 from bench.harness.results import Results, Row, better
 from bench.harness.worker import ROOT
+from bench.mqtt import page as mqtt_page
 from bench.queues import page as queue_page
 from bench.report import chart, figures, further
 from bench.report.figures import TITLES, Figure, mine, peers, said
@@ -141,9 +142,20 @@ def queues(path: Path) -> str:
     return "\n".join((said, table(header, races), table(("zbroker alone", "measured"), alone)))
 
 
+def mqtt(path: Path) -> str:
+    """Returns the figures of `python -m bench mqtt`, which has a file of its own."""
+    if not path.exists():
+        return "No run has been published.\n"
+    results = mqtt_page.publishable(path)
+    header, *rows = mqtt_page.medians(results)
+    goals = table(("zbroker's goal", "limit", "measured", "met"), mqtt_page.goals(results))
+    return "\n".join((mqtt_page.conditions(results), table(header, rows), goals))
+
+
 WRITERS: dict[str, Callable[[Results], str]] = {
     **{writer.__name__: writer for writer in (headline, slower, conditions, medians, clients)},
     "queues": lambda _: queues(RESULTS / "queues.json"),
+    "mqtt": lambda _: mqtt(RESULTS / "mqtt.json"),
     **{name: partial(further_figures, name) for name in further.METRICS},
 }
 

@@ -49,6 +49,7 @@ NOT_OURS = {
     "plain.md": "TIMESTAMP",
     "CONTRIBUTING.md": "mypy smoke timed tox",
     "alternatives.md": "sync_interval",
+    "benchmarks.md": "sync_interval",
     "notify.md": "followed redirect",
     "bridges.md": "autosave_on_changes ERROR OK persistence persistence_location plant SSL_CERT_FILE",
     "clients.md": """

@@ -5,6 +5,8 @@
 // One thread speaks each server's protocol itself, so a record costs it one write and one read whatever the system.
 // It says "ready", and then runs a lap for each line of input, which gives the lap's milliseconds. A lap ends when all
 // its records are acknowledged, and read if there is a live consumer. Its figures are one line of JSON.
+//
+// mqtt.go and mqtt_failover.go have the actions for MQTT servers.
 package main
 
 import (
@@ -38,10 +40,14 @@ var (
 	idempotent bool
 )
 
-// A wire is a system's protocol.
-type wire interface {
+type framing interface {
 	// Length of the first frame, if there are bytes enough to tell; otherwise 0.
 	length(data []byte) int
+}
+
+// A wire is a system's protocol.
+type wire interface {
+	framing
 	// Sets up a connection for producing.
 	open(d *device)
 	// Appends the request for the device's next record.
@@ -55,7 +61,7 @@ type wire interface {
 }
 
 type link struct {
-	wire   wire
+	frames framing
 	fd     int
 	socket *os.File // closes fd when it is collected
 	unread []byte
@@ -63,6 +69,7 @@ type link struct {
 
 type device struct {
 	*link
+	wire     wire
 	number   int
 	topic    string
 	offsets  *offsets
@@ -110,7 +117,7 @@ func number(name string) int {
 	return found
 }
 
-func connect(w wire, address string) *link {
+func connect(frames framing, address string) *link {
 	connection, err := net.DialTimeout("tcp4", address, patience)
 	check(err)
 	socket, err := connection.(*net.TCPConn).File()
@@ -119,7 +126,7 @@ func connect(w wire, address string) *link {
 	fd, timeout := int(socket.Fd()), syscall.NsecToTimeval(int64(patience))
 	check(syscall.SetNonblock(fd, false))
 	check(syscall.SetsockoptTimeval(fd, syscall.SOL_SOCKET, syscall.SO_RCVTIMEO, &timeout))
-	return &link{wire: w, fd: fd, socket: socket}
+	return &link{frames: frames, fd: fd, socket: socket}
 }
 
 func (l *link) write(data []byte) {
@@ -138,7 +145,7 @@ func (l *link) fill(buffer []byte) {
 
 // The next frame; nil if it is not all here.
 func (l *link) take() []byte {
-	size := l.wire.length(l.unread)
+	size := l.frames.length(l.unread)
 	if size == 0 || size > len(l.unread) {
 		return nil
 	}
@@ -183,7 +190,7 @@ func insist(step func() error) {
 
 // Connects, and writes a first record, which is not measured.
 func (d *device) start(w wire, address string) {
-	d.link = connect(w, address)
+	d.link, d.wire = connect(w, address), w
 	w.open(d)
 	insist(func() error {
 		for frame := d.ask(d.request(nil, make([]byte, valueSize))); ; frame = d.ask(nil) {
@@ -201,6 +208,7 @@ func (d *device) start(w wire, address string) {
 }
 
 type fleet struct {
+	wire               wire
 	devices            []*device
 	consumer           *link
 	poller, timer      int
@@ -231,7 +239,7 @@ func (f *fleet) send(d *device) {
 func (f *fleet) consume() {
 	f.consumer.fill(f.buffer)
 	for frame := f.consumer.take(); frame != nil; frame = f.consumer.take() {
-		records := f.consumer.wire.delivered(f.consumer, frame)
+		records := f.wire.delivered(f.consumer, frame)
 		for at := bytes.Index(records, mark); at >= 0; at = bytes.Index(records, mark) {
 			d, got := f.devices[be.Uint32(records[at+len(mark):])], int64(be.Uint32(records[at+len(mark)+4:]))
 			if got > 0 {
@@ -357,6 +365,17 @@ func main() {
 		name, value, _ := strings.Cut(word, "=")
 		words[name] = value
 	}
+	switch os.Args[1] {
+	case "mqtt":
+		mqttLaps()
+	case "mqtt_failover":
+		mqttFailover()
+	default:
+		fleetLaps()
+	}
+}
+
+func fleetLaps() {
 	idempotent = number("idempotent") == 1
 	wires := map[string]wire{"zbroker": zbroker{}, "kafka": kafka{}, "nats": nats{}, "rabbitmq": rabbitmq{}, "redis": redis{}}
 	w := wires[words["wire"]]
@@ -365,7 +384,7 @@ func main() {
 	check(err)
 	const clockMonotonic = 1
 	timer, _, _ := syscall.Syscall(syscall.SYS_TIMERFD_CREATE, clockMonotonic, syscall.O_NONBLOCK, 0)
-	f := fleet{poller: poller, timer: int(timer), rate: int64(number("rate")), buffer: make([]byte, 1<<18)}
+	f := fleet{wire: w, poller: poller, timer: int(timer), rate: int64(number("rate")), buffer: make([]byte, 1<<18)}
 	f.value = bytes.Repeat([]byte("21.5 "), valueSize/5)
 	f.watch(f.timer, timerEvent)
 	if number("live") == 1 {

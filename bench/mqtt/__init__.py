@@ -1,0 +1,1 @@
+"""`python -m bench mqtt`: zbroker's MQTT server beside Mosquitto and NATS."""

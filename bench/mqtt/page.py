@@ -1,0 +1,72 @@
+"""The part of docs/benchmarks.md that is written from `bench/results/mqtt.json`."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from bench.harness.results import Results, Row
+from bench.mqtt import cases
+from bench.mqtt.command import SECONDS
+from bench.mqtt.goals import GOALS, measured
+from bench.mqtt.servers import SYSTEMS
+from bench.report import further
+from bench.report.figures import is_lower_bound, number, with_spread
+
+TITLES = {
+    (cases.DEVICES, cases.RATE): "acknowledged messages a second",
+    (cases.DEVICES, cases.REACHED): "reached the subscriber, %",
+    (cases.DEVICES, cases.CPU): "CPU time of a message, µs",
+    (cases.FANOUT, cases.DELIVERIES): "deliveries a second",
+    (cases.FANOUT, cases.CPU): "CPU time of a delivery, µs",
+    (cases.LONE, cases.MEDIAN): "median, ms",
+    (cases.CROWD, cases.MEMORY): "the MQTT server's memory, MiB",
+    (cases.CROWD, cases.ALL_MEMORY): "with zbroker's node, MiB",
+    (cases.KILL, cases.GAP): "until all devices publish again, s",
+    (cases.KILL, cases.MISSING): "acknowledged messages missing",
+}
+"""The figures that are published, by case and metric."""
+
+
+def publishable(path: Path) -> Results:
+    """Returns a file's results; ends the program unless they were measured by the method."""
+    results = further.read(path)
+    faults = {
+        f"it has a shorter --seconds than {SECONDS:g}": results.head["seconds"] < SECONDS,
+        "a system is missing": SYSTEMS.keys() - results.head["versions"].keys(),
+        "a figure is missing": len(list(measured(results))) < len(GOALS),
+    }
+    if reasons := [reason for reason, applies in faults.items() if applies]:
+        raise SystemExit(f"{path} cannot be published: {'; '.join(reasons)}.")
+    return results
+
+
+def conditions(results: Results) -> str:
+    """Returns a sentence on what was run, where, and beside what."""
+    head, machine, versions = results.head, results.head["machine"], results.head["versions"]
+    return (
+        f"`python -m bench mqtt` measured commit `{head['commit']}` on {head['date'].split()[0]}: "
+        f"{machine['cores']} cores ({machine['cpu']}), Python {machine['python']}, "
+        f"beside Mosquitto {versions['mosquitto']} and NATS {versions['nats']}.\n"
+    )
+
+
+def medians(results: Results) -> list[list[str]]:
+    """Returns a table with its header: a column for each system, and a row for each figure."""
+
+    def cell(row: Row) -> str:
+        is_limited = row.metric != cases.REACHED and is_lower_bound(results, row)
+        return "at least " * is_limited + with_spread(row)
+
+    lines = [["case", *(system.title for system in SYSTEMS.values())]]
+    for (case, metric), title in TITLES.items():
+        cells = {row.system: cell(row) for row in results.of(cases.SCENARIO, case, metric)}
+        lines.append([f"{case}: {title}", *(cells.get(name, "") for name in SYSTEMS)])
+    return lines
+
+
+def goals(results: Results) -> list[list[str]]:
+    """Returns a row for each goal: its limit, what was measured, and whether that meets it."""
+    return [
+        [goal.title, goal.bound, number(value), "yes" if goal.is_met(value) else "**no**"]
+        for goal, value in measured(results)
+    ]
