@@ -1,0 +1,128 @@
+"""Other people's MQTT clients, each set up to publish the lines of its input and to print what `plant/#` brings.
+
+All have their usual settings, but for a login, a QoS above 0, and a persistent session for the subscription: a clean
+session misses what is published while it reconnects.
+"""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+from pathlib import Path
+from typing import NamedTuple
+
+from support.tools import missing, need
+
+HERE = Path(__file__).parent
+Commands = list[list[object]]
+"""A client's processes. The first one reads the lines."""
+
+
+class Login(NamedTuple):
+    """What a client is told. Its name is its user, its client id and the end of its topic."""
+
+    name: str
+    password: str
+    addresses: list[str]
+    folder: Path
+
+
+def mosquitto(login: Login) -> Commands:
+    (address,) = login.addresses
+    host, port = address.split(":")
+    common = ["-h", host, "-p", port, "-u", login.name, "-P", login.password, "-q", 1]
+    return [
+        [need("mosquitto_pub"), *common, "-t", f"plant/{login.name}", "-l"],
+        [need("mosquitto_sub"), *common, "-t", "plant/#", "-i", login.name, "-c"],
+    ]
+
+
+def paho3(login: Login) -> Commands:
+    return [[sys.executable, HERE / "paho_client.py", *login.addresses, login.name, login.password, "3.1.1"]]
+
+
+def paho5(login: Login) -> Commands:
+    return [[sys.executable, HERE / "paho_client.py", *login.addresses, login.name, login.password, "5"]]
+
+
+def install_javascript() -> None:
+    """Installs the packages of package-lock.json, unless they are there."""
+    stamp = HERE / "node_modules" / ".package-lock.json"
+    if stamp.exists() and stamp.stat().st_mtime >= (HERE / "package-lock.json").stat().st_mtime:
+        return
+    done = subprocess.run([need("npm"), "ci"], cwd=HERE, capture_output=True, text=True)
+    if done.returncode:
+        missing(f"npm could not install MQTT.js and Node-RED: {done.stderr[-500:]}")
+    stamp.touch()
+
+
+def mqttjs(login: Login) -> Commands:
+    return [[need("node"), HERE / "mqttjs_client.js", ",".join(login.addresses), login.name, login.password]]
+
+
+def node_red(login: Login) -> Commands:
+    """Node-RED drops the lines that come while it is not connected, so it prints the others after `acked`."""
+    (address,) = login.addresses
+    host, port = address.split(":")
+    broker = {"broker": host, "port": port, "clientid": login.name, "cleansession": False, "keepalive": 60}
+    nodes = {
+        "start": {"type": "inject", "once": True, "wires": [["lines"]]},
+        "lines": {"type": "file in", "filename": "/dev/stdin", "format": "lines", "wires": [["out"]]},
+        "out": {"type": "mqtt out", "broker": "server", "topic": f"plant/{login.name}", "qos": "1"},
+        "done": {"type": "complete", "scope": ["out"], "wires": [["mark"]]},
+        "mark": {"type": "template", "field": "payload", "template": "acked {{{payload}}}", "wires": [["print"]]},
+        "in": {"type": "mqtt in", "broker": "server", "topic": "plant/#", "qos": "2", "wires": [["print"]]},
+        "print": {"type": "debug", "active": True, "console": True, "tosidebar": False, "complete": "payload"},
+    }
+    flows = [
+        {"id": "tab", "type": "tab"},
+        {"id": "server", "type": "mqtt-broker", "protocolVersion": "4", **broker},
+        *({"id": name, "z": "tab", "x": 0, "y": 0, "wires": [], **node} for name, node in nodes.items()),
+    ]
+    files = {
+        "flows.json": flows,
+        "flows_cred.json": {"server": {"user": login.name, "password": login.password}},
+        # Without an editor, Node-RED opens no port. Without telemetry, it connects to nothing but the broker.
+        "settings.json": {"httpRoot": False, "credentialSecret": False, "telemetry": {"enabled": False}},
+    }
+    for name, content in files.items():
+        (login.folder / name).write_text(json.dumps(content))
+    program = HERE / "node_modules" / "node-red" / "red.js"
+    return [[need("node"), program, "-u", login.folder, "-s", login.folder / "settings.json", "flows.json"]]
+
+
+def telegraf(login: Login) -> Commands:
+    server = f"""
+        servers = {json.dumps([f"tcp://{address}" for address in login.addresses])}
+        username = "{login.name}"
+        password = "{login.password}"
+        qos = 1
+    """
+    # By default it would flush every 10 s.
+    agent = '[agent]\nomit_hostname = true\nflush_interval = "200ms"'
+    publisher = f"""{agent}
+        [[inputs.tail]]
+        files = ["/dev/stdin"]
+        pipe = true
+        path_tag = ""
+        data_format = "influx"
+        [[outputs.mqtt]]
+        {server}
+        topic = "plant/{login.name}"
+        data_format = "influx"
+    """
+    subscriber = f"""{agent}
+        [[inputs.mqtt_consumer]]
+        {server}
+        topics = ["plant/#"]
+        topic_tag = ""
+        client_id = "{login.name}"
+        persistent_session = true
+        data_format = "influx"
+        [[outputs.file]]
+    """
+    configs = {login.folder / "publisher.conf": publisher, login.folder / "subscriber.conf": subscriber}
+    for path, text in configs.items():
+        path.write_text(text)
+    return [[need("telegraf"), "--config", path] for path in configs]

@@ -1,0 +1,167 @@
+"""Other people's clients publish and subscribe while the active node of three is killed, and miss nothing.
+
+All clients of a test share one cluster and one kill. Each publishes numbered lines, and must get those of all.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import re
+import subprocess
+import time
+
+import psutil
+import pytest
+from mqtt.clients import programs
+from support.metrics import metrics_of
+from support.patience import PATIENCE
+
+from zbroker import Consumer
+from zbroker.security.keys import cluster_key
+from zbroker.testing.nodes import ClusterProcesses, wait_for
+
+pytestmark = pytest.mark.keyless("its cluster has a key of its own")
+
+LINE = re.compile(r"(acked )?reading,from=(\w+) n=(\d+)i")
+"""A line is in InfluxDB's format, which Telegraf passes on."""
+TRAFFIC = re.compile(r"reading,from=|\[debug:print\]")
+PERIOD = 0.05
+
+
+class Client:
+    """A client's running processes."""
+
+    def __init__(self, stack, program, login):
+        self.name = login.name
+        self._drops_lines = program is programs.node_red
+        self._output = login.folder / "output"
+        login.folder.mkdir()
+        output = stack.enter_context(self._output.open("ab"))
+        self._processes = []
+        for command in program(login):
+            words = list(map(str, command))
+            process = subprocess.Popen(words, 0, stdin=subprocess.PIPE, stdout=output, stderr=output, cwd=login.folder)
+            self._processes.append(stack.enter_context(process))
+            stack.callback(process.kill)
+
+    def give(self, number):
+        self.check_running()
+        self._processes[0].stdin.write(f"reading,from={self.name} n={number}i\n".encode())
+
+    def check_running(self):
+        ended = [process.args[0] for process in self._processes if process.poll() is not None]
+        assert not ended, f"{ended} ended. {self.log()}"
+
+    def log(self):
+        lines = [line for line in self._output.read_text().splitlines() if line and not TRAFFIC.search(line)]
+        return "\n".join([f"{self.name} said:", *lines[-15:]])
+
+    def received(self):
+        return {(name, int(number)) for acked, name, number in LINE.findall(self._output.read_text()) if not acked}
+
+    def owed(self, given):
+        """Returns the lines that must arrive. Most clients repeat a line until it is acknowledged, so all must."""
+        if self._drops_lines:
+            acknowledged = {int(number) for acked, _, number in LINE.findall(self._output.read_text()) if acked}
+            given = acknowledged.intersection(given)
+        return {(self.name, number) for number in given}
+
+
+class Traffic:
+    """Gives all clients the same numbers to publish, while it waits for something."""
+
+    def __init__(self, clients):
+        self.clients = clients
+        self.next_number = 0
+        self._due = 0.0
+
+    def _give_if_due(self):
+        if time.monotonic() >= self._due:
+            for client in self.clients:
+                client.give(self.next_number)
+            self.next_number += 1
+            self._due = time.monotonic() + PERIOD
+
+    def until(self, condition, what):
+        def step():
+            self._give_if_due()
+            return condition()
+
+        try:
+            return wait_for(step, PATIENCE, what)
+        except TimeoutError as error:
+            pytest.fail("\n".join([str(error), *(client.log() for client in self.clients)]))
+
+    def until_all_hear_all(self, lines):
+        """Goes on until each client has got a line of each that is at least so many lines ahead."""
+        least, names = self.next_number + lines, {client.name for client in self.clients}
+
+        def hears_all(client):
+            return names == {name for name, number in client.received() if number >= least}
+
+        self.until(lambda: all(map(hears_all, self.clients)), "all clients to hear each other")
+
+
+def active_among(nodes):
+    return next((node for node in nodes if metrics_of(node).get("zbroker_mqtt_active")), None)
+
+
+def kill_machine(node):
+    """Kills a node and its MQTT server, which gets no time to notice the node's end."""
+    (server,) = psutil.Process(node.pid).children()
+    server.suspend()
+    node.kill()
+    server.kill()
+
+
+def stored(cluster, key):
+    with Consumer(cluster.servers, "readings", start="earliest", until_end=True, key=key) as consumer:
+        lines = [LINE.match(record.value.decode()) for record in consumer]
+    return {(line[2], int(line[3])) for line in lines}
+
+
+def go_through_a_kill(folder, nodes_by_program):
+    """Runs each program with the addresses of its nodes. Node 0 is active; it is killed, and returns as a standby."""
+    key = folder / "cluster.key"
+    cluster_key(key).write()
+    with contextlib.ExitStack() as stack:
+        cluster = ClusterProcesses(folder, key=key, http=True, mqtt={}, mqtt_routes={"plant/#": "readings"})
+        stack.enter_context(cluster).start_mqtt(PATIENCE).wait_until_healed(PATIENCE)
+        active = wait_for(lambda: active_among(cluster.nodes.values()), PATIENCE, "an active server")
+        standbys = [node for node in cluster.nodes.values() if node is not active]
+        clients = []
+        for program, numbers in nodes_by_program.items():
+            name = program.__name__
+            cluster.admin.add_user(name, None, publish=f"plant/{name}", subscribe="plant/#")
+            addresses = [[active, *standbys][number].mqtt for number in numbers]
+            login = programs.Login(name, cluster.admin.set_password(name), addresses, folder / name)
+            clients.append(Client(stack, program, login))
+        traffic = Traffic(clients)
+        traffic.until_all_hear_all(lines=0)
+        first = traffic.next_number  # all subscriptions are in place from here on
+        traffic.until_all_hear_all(lines=10)
+
+        kill_machine(active)
+        traffic.until(lambda: active_among(standbys), "a standby to take over")
+        active.spawn()
+        traffic.until_all_hear_all(lines=10)
+
+        owed = set().union(*(client.owed(range(first, traffic.next_number)) for client in clients))
+        with contextlib.suppress(TimeoutError):  # the assertions say what is missing
+            wait_for(lambda: all(owed <= client.received() for client in clients), PATIENCE)
+        assert {name for name, _ in owed} == {client.name for client in clients}
+        assert owed - stored(cluster, key) == set()
+        for client in clients:
+            client.check_running()
+            assert owed - client.received() == set(), client.log()
+
+
+def test_mosquitto_s_clients_and_paho(tmp_path):
+    go_through_a_kill(tmp_path, {programs.mosquitto: [1], programs.paho3: [2], programs.paho5: [1]})
+
+
+@pytest.mark.long
+@pytest.mark.timeout(600)  # npm may have to install Node-RED
+def test_mqtt_js_node_red_and_telegraf(tmp_path):
+    programs.install_javascript()
+    go_through_a_kill(tmp_path, {programs.mqttjs: [0, 1, 2], programs.node_red: [0], programs.telegraf: [0, 1, 2]})
