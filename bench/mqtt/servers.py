@@ -70,9 +70,9 @@ class ZBrokerMqtt(Servers):
         """Kills the active MQTT server and its node."""
         (active,) = retry(lambda: [node for node in self._nodes if _is_active(node)])
         child = psutil.Process(self.mqtt_pid(self._nodes.index(active)))
-        child.suspend()  # or it could say goodbye when its node ends
-        active.kill()
+        active.freeze()  # so that neither notices the other's end
         child.kill()
+        active.kill()
 
 
 def _is_active(node: NodeProcess) -> bool:

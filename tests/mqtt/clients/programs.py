@@ -6,6 +6,7 @@ session misses what is published while it reconnects.
 
 from __future__ import annotations
 
+import fcntl
 import json
 import subprocess
 import sys
@@ -49,12 +50,15 @@ def paho5(login: Login) -> Commands:
 def install_javascript() -> None:
     """Installs the packages of package-lock.json, unless they are there."""
     stamp = HERE / "node_modules" / ".package-lock.json"
-    if stamp.exists() and stamp.stat().st_mtime >= (HERE / "package-lock.json").stat().st_mtime:
-        return
-    done = subprocess.run([need("npm"), "ci"], cwd=HERE, capture_output=True, text=True)
-    if done.returncode:
-        missing(f"npm could not install MQTT.js and Node-RED: {done.stderr[-500:]}")
-    stamp.touch()
+    wanted = HERE / "package-lock.json"
+    with wanted.open() as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)  # two tests may come here at once
+        if stamp.exists() and stamp.stat().st_mtime >= wanted.stat().st_mtime:
+            return
+        done = subprocess.run([need("npm"), "ci"], cwd=HERE, capture_output=True, text=True)
+        if done.returncode:
+            missing(f"npm could not install MQTT.js and Node-RED: {done.stderr[-500:]}")
+        stamp.touch()
 
 
 def mqttjs(login: Login) -> Commands:

@@ -17,6 +17,7 @@ from support.metrics import metrics_of
 from support.patience import PATIENCE
 
 from zbroker import Consumer
+from zbroker.mqtt.gate.gate import HOLD_S
 from zbroker.security.keys import cluster_key
 from zbroker.testing.nodes import ClusterProcesses, wait_for
 
@@ -107,11 +108,11 @@ def active_among(nodes):
 
 
 def kill_machine(node):
-    """Kills a node and its MQTT server, which gets no time to notice the node's end."""
-    (server,) = psutil.Process(node.pid).children()
-    server.suspend()
+    """Kills a node and its MQTT server. Neither gets the time to notice the other's end."""
+    node.freeze()
+    for server in psutil.Process(node.pid).children():
+        server.kill()
     node.kill()
-    server.kill()
 
 
 def stored(cluster, key):
@@ -120,8 +121,24 @@ def stored(cluster, key):
     return {(line[2], int(line[3])) for line in lines}
 
 
-def go_through_a_kill(folder, nodes_by_program):
-    """Runs each program with the addresses of its nodes. Node 0 is active; it is killed, and returns as a standby."""
+def kill_the_active_node(traffic, active, standbys):
+    kill_machine(active)
+    traffic.until(lambda: active_among(standbys), "a standby to take over")
+    active.spawn()
+
+
+def lose_the_majority(traffic, active, standbys):
+    """Leaves only the last node, for so long that it gives up on the connections that wait for a server."""
+    for node in (active, standbys[0]):
+        kill_machine(node)
+    end = time.monotonic() + 3 * HOLD_S
+    traffic.until(lambda: time.monotonic() > end, "the outage to end")
+    for node in (active, standbys[0]):
+        node.spawn()
+
+
+def go_through(fault, folder, nodes_by_program):
+    """Runs each program with the addresses of its nodes, of which node 0 is active at first."""
     key = folder / "cluster.key"
     cluster_key(key).write()
     with contextlib.ExitStack() as stack:
@@ -141,9 +158,7 @@ def go_through_a_kill(folder, nodes_by_program):
         first = traffic.next_number  # all subscriptions are in place from here on
         traffic.until_all_hear_all(lines=10)
 
-        kill_machine(active)
-        traffic.until(lambda: active_among(standbys), "a standby to take over")
-        active.spawn()
+        fault(traffic, active, standbys)
         traffic.until_all_hear_all(lines=10)
 
         owed = set().union(*(client.owed(range(first, traffic.next_number)) for client in clients))
@@ -157,11 +172,20 @@ def go_through_a_kill(folder, nodes_by_program):
 
 
 def test_mosquitto_s_clients_and_paho(tmp_path):
-    go_through_a_kill(tmp_path, {programs.mosquitto: [1], programs.paho3: [2], programs.paho5: [1]})
+    go_through(kill_the_active_node, tmp_path, {programs.mosquitto: [1], programs.paho3: [2], programs.paho5: [1]})
 
 
 @pytest.mark.long
 @pytest.mark.timeout(600)  # npm may have to install Node-RED
 def test_mqtt_js_node_red_and_telegraf(tmp_path):
     programs.install_javascript()
-    go_through_a_kill(tmp_path, {programs.mqttjs: [0, 1, 2], programs.node_red: [0], programs.telegraf: [0, 1, 2]})
+    nodes_by_program = {programs.mqttjs: [0, 1, 2], programs.node_red: [0], programs.telegraf: [0, 1, 2]}
+    go_through(kill_the_active_node, tmp_path, nodes_by_program)
+
+
+@pytest.mark.long
+@pytest.mark.timeout(600)
+def test_clients_that_give_up_at_a_refusal_return_after_an_outage(tmp_path):
+    """mosquitto_sub exits after one CONNACK that refuses it, and MQTT.js stops reconnecting."""
+    programs.install_javascript()
+    go_through(lose_the_majority, tmp_path, {programs.mosquitto: [2], programs.mqttjs: [2]})
