@@ -1,7 +1,7 @@
 """Measures zbroker's MQTT server beside Mosquitto and NATS, each by default and at its most durable.
 
-Each run measures every system once, in turn, and the table gives medians. The exit status is 1 if a measurement fails,
-or if zbroker misses a goal. A short look at one figure:
+Each run of a case measures every system once, in turn, and the table gives medians. The exit status is 1 if a
+measurement fails, or if zbroker misses a goal. A short look at one figure:
 
     python -m bench mqtt --systems zbroker --case devices --runs 1 --seconds 2
 """
@@ -18,7 +18,7 @@ from bench.harness import keys
 from bench.harness.results import Results, head
 from bench.harness.session import Plan, Session
 from bench.mqtt import goals
-from bench.mqtt.cases import CASES, SCENARIO
+from bench.mqtt.cases import CASES, CROWD, SCENARIO
 from bench.mqtt.servers import SYSTEMS, MqttSystem
 from bench.peers import fleet
 from bench.peers.base import Unsupported
@@ -41,9 +41,11 @@ def main(argv: Sequence[str]) -> int:
     versions = {system.name: system.version() for system in systems}
     command = ["python -m bench mqtt", *map(shlex.quote, argv)]
     found.head = head(command, versions, runs=args.runs, seconds=args.seconds)
-    plan = Plan(runs=args.runs, seconds=args.seconds)
     try:
-        Session(plan, systems, args.cases, found, lambda line: print(line, flush=True)).run()
+        for case in args.cases:
+            runs = 1 if case.name == CROWD else args.runs  # memory hardly varies, and NATS takes long to get there
+            plan = Plan(runs=runs, seconds=args.seconds)
+            Session(plan, systems, [case], found, lambda line: print(line, flush=True)).run()
     except KeyboardInterrupt:
         found.fail("", "", "", "interrupted")
     if args.json:

@@ -110,7 +110,6 @@ class Mosquitto(Servers):
             f"user {getpass.getuser()}",  # root would become the user mosquitto, who may not write here
             f"listener {self._port} 127.0.0.1",
             "allow_anonymous true",
-            "set_tcp_nodelay true",
             f"persistence_location {self.folder}/",
             *(MOSQUITTO_DURABLE if self.deployment.fsync == "always" else ()),
             "log_type error",

@@ -21,7 +21,7 @@ from zbroker.mqtt.gate.gate import HOLD_S
 from zbroker.security.keys import cluster_key
 from zbroker.testing.nodes import ClusterProcesses, wait_for
 
-pytestmark = pytest.mark.keyless("its cluster has a key of its own")
+pytestmark = [pytest.mark.tools, pytest.mark.keyless("its cluster has a key of its own")]
 
 LINE = re.compile(r"(acked )?reading,from=(\w+) n=(\d+)i")
 """A line is in InfluxDB's format, which Telegraf passes on."""
