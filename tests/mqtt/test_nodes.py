@@ -119,7 +119,7 @@ def test_messages_are_records_and_misfits_are_set_aside(served):
         producer.send("mqtt", b"open", key="valves/7")
         oven.wait_for("valves/7", b"open")
         assert oven.messages == [("valves/large", large), ("valves/7", b"open")]
-    with Consumer(node.servers, ["readings", "mqtt"], start="earliest", until_end=True) as consumer:
+    with Consumer(node.servers, "readings", "mqtt", start="earliest", until_end=True) as consumer:
         records = [record for record in consumer if record.key == b"plant/oven"]
     found = sorted((record.topic, record.value, "zbroker.error" in dict(record.headers)) for record in records)
     assert found == [("mqtt", b"warm", True), ("readings", b"1", False), ("readings", b"2", False)]
@@ -129,8 +129,8 @@ def test_an_open_transaction_delays_no_acknowledgement(served):
     node, _ = served
     with Device(node.mqtt, "press") as press, Producer(node.servers, transactional_id="app") as producer:
         press.subscribe("order")
-        with producer.transaction():
-            producer.send("mqtt", b"first", key="order")
+        with producer.transaction() as transaction:
+            transaction.send("mqtt", b"first", key="order")
             producer.flush()
             press.publish("order", "second", 2)
             assert press.messages == []

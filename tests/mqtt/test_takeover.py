@@ -316,4 +316,17 @@ def test_a_standby_connects_only_to_a_node_of_the_metadata(new_rig):
     rig.cluster.produce("_mqtt", [(b"server", forged, ())])
     rig.run(1)
     assert "does not answer" in rig.servers["n2"].server.report().problem
-    rig.connect("a", node="n2", reason=0x88)
+
+
+@pytest.mark.parametrize("outage", ["no cluster", "restore"])
+def test_an_outage_closes_without_the_connack_after_which_some_clients_give_up(rig, outage):
+    rig.servers["n1"].kill()
+    if outage == "restore":
+        rig.cluster.topics["_mqtt"].restoring = True
+    else:
+        rig.cluster.cut_off.add("n1")
+    rig.start(wait=False)
+    client = rig.open()
+    client.send(packets.connect("a"))
+    rig.run_until(lambda: client.is_closed, 6)
+    assert client.take() == []

@@ -6,7 +6,8 @@ this server                              the connection
 is active                                logs in, and gets its session
 is a standby that reaches the active one is relayed
 is neither yet                           waits for up to `HOLD_S`, which is sooner than a client's next attempt
-lacks a topic, or has waited in vain     is refused with "server unavailable"
+is still neither, or awaits a restore    is closed
+lacks a topic                            is refused with "server unavailable"
 ======================================== ==========================================================================
 """
 
@@ -39,6 +40,10 @@ if TYPE_CHECKING:
 
 HOLD_S = 5.0
 HOLD_CHECK_S = 0.1
+
+
+class _Outage(Refusal):
+    """A refusal without a CONNACK. After one, Mosquitto's clients and MQTT.js would never try again."""
 
 
 class Gate:
@@ -113,7 +118,8 @@ class Gate:
         arrival.socket.close()
 
     def _refuse(self, arrival: Arrival, refusal: Refusal) -> None:
-        arrival.refuse(refusal)
+        if not isinstance(refusal, _Outage):
+            arrival.refuse(refusal)
         told = Refusal(refusal.reason, refusal.cause) if isinstance(refusal, LoginFailed) else refusal
         self._events.on_refused(arrival.client.host, told)
         self._close(arrival)
@@ -189,10 +195,11 @@ class Gate:
     def _check_active(self, arrival: Arrival) -> Active:
         if self.active is not None:
             return self.active
-        if (problem := self._directory.problem) is not None:
+        problem = self._directory.problem
+        if problem is not None and not problem.will_pass:
             raise Refusal(Reason.UNAVAILABLE, problem.clause)
-        clause = self.relays.problem(is_tls=arrival.socket.is_tls_port)
-        raise Refusal(Reason.UNAVAILABLE, clause or "this server is not the active one")
+        clause = problem.clause if problem else self.relays.problem(is_tls=arrival.socket.is_tls_port)
+        raise _Outage(Reason.UNAVAILABLE, clause or "this server is not the active one")
 
     async def _log_in(self, arrival: Arrival, connect: Connect) -> None:
         del self._checks[arrival]
