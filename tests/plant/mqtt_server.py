@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from typing import ClassVar
 
 from plant.clients import Producer
@@ -9,6 +10,9 @@ from plant.outcomes import NOT_RELEASED, Event, Outcome, Promise, Round
 from plant.part import LOSES_UNSAVED, PROGRAMS, Part, Reader
 
 from zbroker.mqtt_shared.routes import OWN_TOPICS
+
+NEW_TOPIC = "the MQTT server starts again: .*topic"
+STARTS_AGAIN = "The MQTT server logs a warning and starts again with the new topic. All devices connect again."
 
 
 class MqttDevice(Part):
@@ -38,14 +42,18 @@ class MqttDevice(Part):
     def said(self):
         """MQTT cannot warn a device, so what the nodes' logs say about it counts too."""
         lines = [line for node in self.plant.nodes for line in node.log.read_text().splitlines(keepends=True)]
-        return super().said + "".join(line for line in lines if self.name in line and "MQTT" in line)
+        return super().said + "".join(filter(re.compile(f"{NEW_TOPIC}|'{self.name}'.* waiting messages").search, lines))
 
 
 class MqttPublisher(MqttDevice, Producer):
     name = "device-in"
     title = "MQTT server: device that publishes"
     role = "publish"
-    outcomes: ClassVar = {Event.RESTORE: LOSES_UNSAVED, Event.ALL_IMAGES: LOSES_UNSAVED}
+    outcomes: ClassVar = {
+        Event.RESTORE: LOSES_UNSAVED,
+        Event.ALL_IMAGES: LOSES_UNSAVED,
+        Event.NEW_TOPIC: Outcome(STARTS_AGAIN, lost=(Round.BEFORE,), says=NEW_TOPIC),
+    }
 
 
 class MqttSubscriber(MqttDevice, Reader):
@@ -55,10 +63,11 @@ class MqttSubscriber(MqttDevice, Reader):
     promise = Promise.AT_LEAST_ONCE
     group_expires = False
     outcomes: ClassVar = {
+        Event.NEW_TOPIC: Outcome(STARTS_AGAIN, says=NEW_TOPIC),
         Event.AWAY_60_DAYS: Outcome(
             "Retention has deleted the oldest waiting messages. The node's log names the device.",
             lost=(Round.EARLY,),
-            says="retention",
+            says=r"has lost \d+ waiting messages",
         ),
     }
 

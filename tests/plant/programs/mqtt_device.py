@@ -9,6 +9,7 @@ import itertools
 import json
 import os
 import queue
+import signal
 import sys
 import threading
 import time
@@ -24,6 +25,7 @@ numbers = {}
 def read_input():
     for line in sys.stdin:
         lines.put(line)
+    os._exit(0)  # the test has ended
 
 
 def on_connect(client, _data, _flags, reason, _properties):
@@ -36,6 +38,7 @@ client.username_pw_set(user, os.environ["PASSWORD"])
 client.on_connect = on_connect
 client.on_publish = lambda _client, _data, packet, *_: print(numbers.pop(packet))
 client.on_message = lambda _client, _data, message: print(json.loads(message.payload)["n"])
+signal.signal(signal.SIGTERM, lambda *_: os._exit(0))
 threading.Thread(target=read_input, daemon=True).start()
 
 for address in itertools.cycle(addresses):

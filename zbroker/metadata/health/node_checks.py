@@ -219,6 +219,8 @@ def mqtt_not_serving(facts: NodeFacts) -> Iterator[Problem]:
     outage = facts.mqtt_outage
     if outage is not None and outage.is_finding:
         cause = outage.problem or "see that node's log"
+        if outage.command and not facts.topics:  # a restore needs a cluster without the topics
+            cause += ". If a backup is to be restored, run `zbroker restore DIR` and create no topic"
         yield Problem(facts.node, f"{facts.node} accepts no MQTT clients: {cause}", outage.command)
 
 
