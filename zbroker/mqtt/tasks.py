@@ -11,7 +11,7 @@ from typing import Any
 from zbroker.errors import ZBrokerError
 from zbroker.mqtt.interfaces import Host
 
-Task = Coroutine[Any, Any, None]
+Job = Coroutine[Any, Any, None]
 Resume = Callable[[Any], None]
 
 
@@ -25,6 +25,20 @@ def result_of(begin: Callable[[Resume], object]) -> Generator[Any, Any, Any]:
     return (yield begin)
 
 
+class Task:
+    """A coroutine that was started."""
+
+    __slots__ = ("job",)
+
+    def __init__(self, job: Job) -> None:
+        self.job = job
+
+    @property
+    def is_running(self) -> bool:
+        """Whether the caller is this coroutine, or was called by it."""
+        return isinstance(self.job, types.CoroutineType) and self.job.cr_running
+
+
 class Tasks:
     """The coroutines of one server. `on_error` gets the `ZBrokerError` with which a coroutine ends."""
 
@@ -34,10 +48,11 @@ class Tasks:
         self._tasks: dict[Task, None] = {}
         self._is_closed = False
 
-    def spawn(self, task: Task) -> Task:
-        """Starts a coroutine in the next turn, and returns it."""
+    def spawn(self, job: Job) -> Task:
+        """Starts a coroutine in the next turn."""
+        task = Task(job)
         if self._is_closed:
-            task.close()
+            job.close()
         else:
             self._tasks[task] = None
             self.host.call_later(0, partial(self._step, task, None))
@@ -46,8 +61,8 @@ class Tasks:
     def cancel(self, task: Task) -> None:
         """Ends a coroutine where it waits, or will wait next."""
         self._tasks.pop(task, None)
-        if not task.cr_running:
-            task.close()
+        if not task.is_running:
+            task.job.close()
 
     def close(self) -> None:
         """Ends all coroutines, for good."""
@@ -59,7 +74,7 @@ class Tasks:
         if task not in self._tasks:
             return
         try:
-            begin = task.send(value)
+            begin = task.job.send(value)
         except StopIteration:
             self._tasks.pop(task, None)
         except ZBrokerError as error:
@@ -69,7 +84,7 @@ class Tasks:
             if task in self._tasks:
                 begin(partial(self._step, task))
             else:
-                task.close()
+                task.job.close()
 
     async def sleep(self, seconds: float) -> None:
         """Waits. With 0, it lets other work have a turn."""
@@ -85,12 +100,12 @@ class Tasks:
 
         return self.spawn(run())
 
-    async def gather(self, tasks: Iterable[Callable[[], Task]]) -> None:
+    async def gather(self, jobs: Iterable[Callable[[], Job]]) -> None:
         """Runs coroutines side by side to their end."""
-        running = list(tasks)
+        running = list(jobs)
         ended = Signal(self.host)
 
-        async def run(begin: Callable[[], Task]) -> None:
+        async def run(begin: Callable[[], Job]) -> None:
             await begin()
             running.remove(begin)
             ended.notify()
@@ -124,17 +139,17 @@ class Lanes:
     def __init__(self, tasks: Tasks, width: int) -> None:
         self._tasks = tasks
         self._width = width
-        self._waiting: dict[str, deque[Callable[[], Task]]] = {}
+        self._waiting: dict[str, deque[Callable[[], Job]]] = {}
         self._workers: dict[str, int] = {}
 
-    def add(self, lane: str, job: Callable[[], Task]) -> None:
+    def add(self, lane: str, job: Callable[[], Job]) -> None:
         """Runs a job once its lane has room."""
         self._waiting.setdefault(lane, deque()).append(job)
         if self._workers.get(lane, 0) < self._width:
             self._workers[lane] = self._workers.get(lane, 0) + 1
             self._tasks.spawn(self._work(lane))
 
-    def discard(self, lane: str, job: Callable[[], Task]) -> None:
+    def discard(self, lane: str, job: Callable[[], Job]) -> None:
         """Forgets a job, unless it has begun."""
         if job in self._waiting.get(lane, ()):
             self._waiting[lane].remove(job)

@@ -29,7 +29,7 @@ from zbroker.mqtt.interfaces import Socket
 from zbroker.mqtt.limits import Limits
 from zbroker.mqtt.store.directory import Directory
 from zbroker.mqtt.store.requests import Requests
-from zbroker.mqtt.tasks import Task
+from zbroker.mqtt.tasks import Job, Task
 from zbroker.mqtt.wire.decoding import Connect
 from zbroker.mqtt.wire.fields import find_body
 from zbroker.mqtt.wire.reasons import Reason, Refusal, malformed
@@ -68,7 +68,7 @@ class Gate:
         self._strangers = Strangers()
         self._arrivals: dict[Arrival, Task] = {}
         """In the order of their deadlines. A relay stays here until the active server would have refused it."""
-        self._checks: dict[Arrival, partial[Task]] = {}
+        self._checks: dict[Arrival, partial[Job]] = {}
 
     def accept(self, socket: Socket) -> None:
         """Takes a new connection."""
