@@ -15,7 +15,7 @@ from collections import Counter, defaultdict
 
 import pytest
 import zmq
-from plant import bridges, clients, notify, plain_port, web  # noqa: F401  (they define the parts)
+from plant import bridges, clients, notify, outbox, plain_port, web  # noqa: F401  (they define the parts)
 from plant.outcomes import GOES_ON, Event, Round
 from plant.part import KEYS, PARTS, PROGRAMS, ZBROKER, Message, Reader, Writer
 from support.bridges import Mosquitto

@@ -47,6 +47,13 @@ def send_with_asyncio(setting, readings):
     asyncio.run(send_all())
 
 
+def send_through_an_outbox(setting, readings):
+    with Producer(setting.servers, outbox="outbox.db", compression="lz4") as producer:
+        for each in readings:
+            producer.send(setting.topic, each.value, each.key, timestamp=each.timestamp)
+        producer.drain(PATIENCE)
+
+
 def transaction_after_an_abort(setting, readings):
     with Producer(setting.servers, transactional_id=setting.topic) as producer:
         for aborts in (True, False):
@@ -150,7 +157,7 @@ def _as_object(reading):
 WAYS_IN = (
     send, send_many_from_pandas, send_with_asyncio, transaction_after_an_abort, client_without_bin, kafka_producer,
     produce_command, http_batch, http_body, console_form, zeromq_source, mqtt_source, plain_without_ticket,
-    plain_long_form,
+    plain_long_form, send_through_an_outbox,
 )  # fmt: skip
 WITHOUT_TOMBSTONES = (http_body, zeromq_source, mqtt_source, plain_without_ticket)
 WITH_ARRIVAL_TIME = (console_form, zeromq_source, mqtt_source, plain_without_ticket)

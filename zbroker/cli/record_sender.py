@@ -60,6 +60,7 @@ class RecordSender:
         unit: what the numbers of records count, for messages.
         headers: of `job_headers`, for every record. They take the place of a record's own delay.
         key: the key of every record, in place of its own.
+        delivered: what the summary calls a delivered record.
     """
 
     def __init__(
@@ -73,7 +74,9 @@ class RecordSender:
         unit: str = "record",
         headers: Sequence[tuple[str, bytes]] = (),
         key: bytes | None = None,
+        delivered: str = "acknowledged",
     ) -> None:
+        self._delivered = delivered
         self._headers = headers
         self._key = key
         self._producer: Producer | Transaction = producer
@@ -210,7 +213,7 @@ class RecordSender:
         """What became of all records. Those that are still in flight count as unknown."""
         while self._in_flight:
             self._count(*self._in_flight.popleft())
-        parts = [f"{format_count(self.acknowledged, 'record')} acknowledged"]
+        parts = [f"{format_count(self.acknowledged, 'record')} {self._delivered}"]
         if self.undelivered:
             parts.append(f"{self.undelivered:,} not delivered")
         if self.unknown:

@@ -33,6 +33,7 @@ COMMANDS = {
     "topic": "zbroker.cli.commands.topic:topic",
     "schema": "zbroker.cli.commands.schema:schema",
     "produce": "zbroker.cli.commands.produce:produce",
+    "outbox": "zbroker.cli.commands.outbox:outbox",
     "consume": "zbroker.cli.commands.consume:consume",
     "query": "zbroker.cli.commands.query:query",
     "table": "zbroker.cli.commands.table:table",

@@ -15,14 +15,15 @@ REST_S = 30.0
 class LastingWarning:
     """The warnings of one kind of trouble."""
 
-    def __init__(self) -> None:
+    def __init__(self, remind_s: float = REMIND_S) -> None:
+        self._remind_s = remind_s
         self._began_at: float | None = None
         """When the present trouble was first logged."""
         self._said_at = -inf
 
     def note(self, sentence: str, now: float) -> bool:
         """Notes that the trouble goes on. Returns whether the sentence was logged."""
-        if now < self._said_at + (REST_S if self._began_at is None else REMIND_S):
+        if now < self._said_at + (REST_S if self._began_at is None else self._remind_s):
             return False
         self._said_at = now
         if self._began_at is None:

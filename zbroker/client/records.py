@@ -44,7 +44,8 @@ class RecordMetadata(msgspec.Struct, frozen=True, gc=False):
     """The position in the log at which a delivered record is stored.
 
     `offset` is -1 with `acks="none"`. `durability` is `"flushed"` (on disk, after fsync), `"written"` (in the
-    operating system's cache) or `"none"` (given to the socket).
+    operating system's cache) or `"none"` (given to the socket). With an outbox it is `"outbox"` (on the device's
+    disk), and `partition` and `offset` are -1.
     """
 
     topic: str

@@ -29,7 +29,7 @@ def reporting(*kinds):
         print(f"{type(error).__name__}: {error}", file=sys.stderr)
 
 
-def produce(topic):
+def produce(topic, **options):
     """Sends each line of its input, and prints the numbers that are acknowledged."""
 
     def report(number):
@@ -41,10 +41,14 @@ def produce(topic):
 
         return on_delivery
 
-    with Producer() as producer:
+    with Producer(**options) as producer:
         for line in sys.stdin:
             key, value = line.split(" ", 1)
             producer.send(topic, value, key=key, on_delivery=report(json.loads(value)["n"]))
+
+
+def produce_through_outbox(topic):
+    produce(topic, outbox="outbox.db")
 
 
 def consume(topic, group=None):

@@ -15,6 +15,7 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, nullcontext
 from functools import partial
 from itertools import chain
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, BinaryIO, Literal
 
 import click
@@ -25,6 +26,7 @@ from zbroker.cli.file_options import check_file_options, file_options
 from zbroker.cli.formatting import format_count, format_size
 from zbroker.cli.parsing import (
     SECONDS,
+    LocalPath,
     ParsedText,
     TopicName,
     check_exclusive,
@@ -46,7 +48,7 @@ from zbroker.cli.terminal import (
     progress_bar,
     stop_client_log,
 )
-from zbroker.errors import ZBrokerError
+from zbroker.errors import WaitTimedOut, ZBrokerError
 from zbroker.formats.escapes import escape_bytes
 from zbroker.formats.times import parse_moment
 
@@ -63,6 +65,9 @@ JSON_READ_SIZE = 1 << 18
 
 FILE_BUFFER = 16 << 20
 """The producer's buffer for rows. Each takes several times its size while it waits, with its key and its time."""
+
+OUTBOX_RECORD_MAX = 4 << 20
+"""The default `max_batch`. With an outbox, the topic's own is not known at the start."""
 
 JSON_OVERHEAD_MAX = 6
 """Bytes that one byte of a record takes at most in JSON, as in `\\u0000`."""
@@ -112,6 +117,7 @@ def _read_input_name(text: str) -> str:
         "zbroker produce readings --csv --key-field sensor --time-field time < readings.csv",
         "zbroker produce rooms --csv --record-key room1 --once room1.csv < room1.csv",
         "echo cat.jpg | zbroker produce photos --delay 10s",
+        "read-sensor | zbroker produce readings --outbox /var/lib/robot/outbox.db",
     )
 )
 @click.argument("topic", type=TopicName())
@@ -131,6 +137,12 @@ def _read_input_name(text: str) -> str:
 )
 @click.option("--finished", is_flag=True, help="With --once, also load a last line that has no line end.")
 @click.option("--accept-changes", is_flag=True, help="With --once, continue although loaded rows were edited.")
+@click.option(
+    "--outbox",
+    metavar="FILE",
+    type=LocalPath(dir_okay=False),
+    help="Save records in FILE first, and upload them whenever a node answers.",
+)
 @file_options
 @click.option(
     "--delay",
@@ -186,6 +198,7 @@ def produce(
     input_name: str | None,
     finished: bool,
     accept_changes: bool,
+    outbox: Path | None,
     delay: dict[str, Any] | None,
     not_before: dict[str, Any] | None,
     acks: Literal["all", "leader", "none"],
@@ -216,6 +229,10 @@ def produce(
 
     At the start, a node must answer within --timeout. After that, the command retries each record for
     --delivery-timeout, so it survives restarts of nodes. The exit status is 0 only if every record was acknowledged.
+
+    With --outbox, no node has to answer, and the exit status is 0 once the input is saved. The command uploads while it
+    runs, and for up to 5 s more; the rest waits for the next command. With empty input it only uploads, until the
+    outbox is empty or the upload has been stuck for --timeout. The topic's schema is not consulted.
     """
     check_exclusive(json=as_json, null=null)
     check_exclusive(json=as_json, key_separator=separator)
@@ -225,32 +242,25 @@ def produce(
         check_exclusive(csv=as_csv, jsonl=jsonl, **other)
     check_exclusive(record_key=record_key, key_field=how["key_field"], key_separator=separator)
     _check_once_options(input_name, acks, finished=finished, accept_changes=accept_changes)
+    check_exclusive(outbox=outbox, once=input_name)
+    if outbox is not None and acks != "all":
+        raise click.UsageError(f"--outbox and --acks {acks} cannot be used together")
     check_file_options(how, is_csv=as_csv, is_jsonl=jsonl)
     check_separator(separator, null)
     from zbroker import Producer, job_headers
-    from zbroker.errors import Forbidden
     from zbroker.schemas.encodings import has_packed_numbers
-    from zbroker.security.rights import forbidden
 
     headers = job_headers(**(delay or not_before or {}))
     log_to_stderr()
     if sys.stdin is None:
         raise click.ClickException("standard input is closed, but records are read from it")
-    with open_admin(servers, timeout) as admin:  # this also checks that a server answers and has the topic
-        try:
-            described = admin.describe_topic(topic)
-        except Forbidden as error:  # the user has no right on the topic, and the right to read would not help
-            raise forbidden(str(error.details["user"]), "write", topic) from None
-    if how["time_fields"] and described.settings.get("timestamp") == "append":
-        print_error(
-            f"topic {topic} has timestamp=append, so records get their time of arrival instead of --time-field",
-            kind="warning",
-        )
-    limit = units.parse_size(described.settings["max_batch"])
+    limit, schema = OUTBOX_RECORD_MAX, None
+    if outbox is None:
+        limit, schema = _look_up_topic(servers, topic, timeout, has_times=bool(how["time_fields"]))
     if sys.stdin.isatty() and sys.stderr.isatty():
         print_info("type one record per line; Ctrl-D ends the input")
     is_file = as_csv or jsonl
-    if not (is_file or as_json) and has_packed_numbers(described.schema):
+    if not (is_file or as_json) and has_packed_numbers(schema):
         print_error(
             f"the schema of topic {topic} reads values as MessagePack, so the line 5 means 53; to send numbers, use "
             '--json with lines such as {"value": 5}',
@@ -267,22 +277,23 @@ def produce(
         "unit": "line" if is_file else "record",
         "headers": headers,
         "key": record_key,
+        "delivered": "acknowledged" if outbox is None else "saved",
     }
     once: OnceSender | None = None
 
     def send_all(show: ShowProgress) -> None:
         with once.loading() if once else nullcontext():
             if is_file:
-                _send_file(sender, how | {"schema": described.schema}, as_csv, show, once)
+                _send_file(sender, how | {"schema": schema}, as_csv, show, once)
             elif as_json:
                 longest = limit * JSON_OVERHEAD_MAX + (64 << 10)
-                _send_json(sys.stdin.buffer, sender, longest, _count_progress(show), described.schema, once)
+                _send_json(sys.stdin.buffer, sender, longest, _count_progress(show), schema, once)
             else:
                 _send_lines(sender, separator, _count_progress(show), once, null=null, text=text)
 
     with ExitStack() as clients:
         if input_name is None:
-            producer = connect()
+            producer = connect(outbox=outbox)
             sender = RecordSender(producer, topic, **sending)
         else:
             from zbroker.cli import file_checkpoints, file_loading, file_once
@@ -299,7 +310,44 @@ def produce(
                 would_wait=partial(file_loading.would_wait, sys.stdin.buffer),
                 **sending,
             )
-        _run(producer, sender, send_all, timeout)
+        upload = None if outbox is None else partial(_upload, producer, sender, timeout)
+        _run(producer, sender, send_all, timeout, upload)
+
+
+def _look_up_topic(servers: str, topic: str, timeout: float, *, has_times: bool) -> tuple[int, TopicSchema | None]:
+    """Returns a topic's `max_batch` and schema. This also checks that a server answers and has the topic."""
+    from zbroker.errors import Forbidden
+    from zbroker.security.rights import forbidden
+
+    with open_admin(servers, timeout) as admin:
+        try:
+            described = admin.describe_topic(topic)
+        except Forbidden as error:  # the user has no right on the topic, and the right to read would not help
+            raise forbidden(str(error.details["user"]), "write", topic) from None
+    if has_times and described.settings.get("timestamp") == "append":
+        print_error(
+            f"topic {topic} has timestamp=append, so records get their time of arrival instead of --time-field",
+            kind="warning",
+        )
+    return units.parse_size(described.settings["max_batch"]), described.schema
+
+
+def _upload(producer: Producer, sender: RecordSender, timeout: float) -> None:
+    """Closes a producer with an outbox. After empty input, it first uploads for as long as that makes progress."""
+    from zbroker.client.logger import log
+
+    assert producer._outbox is not None
+    waiting = producer._outbox.loop.count
+    while not sender.acknowledged:
+        try:
+            producer.drain(timeout)
+            break
+        except WaitTimedOut as error:
+            if error.details["trouble"] and error.details["waiting"] >= waiting:
+                break
+            waiting = error.details["waiting"]
+    producer.close(None if sender.acknowledged else 0)
+    log.flush(timeout)  # what stays in the outbox is said before the summary
 
 
 def _check_once_options(name: str | None, acks: str, *, finished: bool, accept_changes: bool) -> None:
@@ -309,13 +357,21 @@ def _check_once_options(name: str | None, acks: str, *, finished: bool, accept_c
         raise click.UsageError(f"--once and --acks {acks} cannot be used together")
 
 
-def _run(producer: Producer, sender: RecordSender, send_all: Callable[[ShowProgress], None], timeout: float) -> None:
+def _run(
+    producer: Producer,
+    sender: RecordSender,
+    send_all: Callable[[ShowProgress], None],
+    timeout: float,
+    upload: Callable[[], None] | None = None,
+) -> None:
     """Sends all records and waits for their acknowledgements. However that ends, it says what became of them."""
     try:
         with progress_bar(hidden=sys.stdin.isatty()) as show:
             send_all(show)
             producer.flush()
         sender.count_done()
+        if upload is not None:
+            upload()
     except KeyboardInterrupt as signal:
         why = _finish(producer, STOP_TIMEOUT_S if isinstance(signal, Terminated) else INTERRUPT_TIMEOUT_S)
         raise Interrupted("; ".join(filter(None, (sender.summary(), why)))) from None

@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Collection, Generator, Iterable
 from datetime import datetime
+from os import PathLike
 from time import monotonic
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Literal
@@ -18,7 +19,7 @@ from zbroker.client.aio.bridge import LOOP_SLICE, Bridge, task_waiter
 from zbroker.client.base_client import EXIT_TIMEOUT, wait_for_orphans
 from zbroker.client.latch import check_timeout
 from zbroker.client.producer.delivery import Delivery, DeliveryGroup, OnDelivery, ProducerBatch, unsettled
-from zbroker.client.producer.producer import BATCH_BYTES, BUFFER_BYTES, CLOSE_LINGER, Producer
+from zbroker.client.producer.producer import BATCH_BYTES, BUFFER_BYTES, CLOSE_LINGER, OUTBOX_BYTES, Producer
 from zbroker.client.producer.transaction import (
     SEND_MANY_REFUSALS,
     SEND_REFUSALS,
@@ -176,6 +177,8 @@ class AsyncProducer:
         client_id: str = "zbroker-producer",
         transactional_id: str | None = None,
         transaction_timeout: float = 60.0,
+        outbox: str | PathLike[str] | None = None,
+        outbox_bytes: int = OUTBOX_BYTES,
     ) -> None:
         self._bridge = Bridge()
         self._sends = 0
@@ -199,6 +202,8 @@ class AsyncProducer:
             client_id=client_id,
             transactional_id=transactional_id,
             transaction_timeout=transaction_timeout,
+            outbox=outbox,
+            outbox_bytes=outbox_bytes,
         )
         self._transactions: Transactions | None = None
         if (blocking := self._producer._transactions) is not None:
@@ -302,8 +307,9 @@ class AsyncProducer:
             if not bulk_send.buffer_full:
                 await asyncio.sleep(0)
             elif not await self._wait_for_free_bytes(deadline):
+                reason = self._producer._accumulator.full_reason or "the buffer is full"
                 raise BufferFull(
-                    "the buffer is full; details say how many records are on their way",
+                    f"{reason}; details say how many records are on their way",
                     accepted=bulk_send.group.accepted(),
                 )
         return AsyncDelivery(self._bridge, bulk_send.group)
@@ -340,6 +346,13 @@ class AsyncProducer:
         if self._transactions is not None:
             await self._transactions.flush(deadline, is_closing=self._producer._closed_reason is not None)
 
+    async def drain(self, timeout: float | None = None) -> None:
+        """Waits until the cluster has committed the outbox's records, like `Producer.drain`."""
+        began = monotonic()
+        await self.flush(timeout)
+        if self._producer._outbox is not None:
+            await self._producer._outbox.drain(task_waiter(), timeout, began)
+
     async def close(self, timeout: float | None = None) -> None:
         """Waits for pending records and then closes the producer, like `Producer.close`."""
         deadline, linger = self._producer._begin_close(timeout), 0.0
@@ -354,6 +367,8 @@ class AsyncProducer:
                     deadline = self._producer._extend_close(timeout)
                     if deadline <= monotonic():
                         raise
+            if self._producer._outbox is not None:
+                await self._producer._outbox.upload_before_close(task_waiter(), deadline)
             linger = min(CLOSE_LINGER, deadline - monotonic())
         except WaitTimedOut:
             pass  # records that were not sent are reported in the log

@@ -23,6 +23,9 @@ SendFrames = Callable[[Address, bytes, Body], SendOutcome]
 class LoopHandler:
     """One client's core. Each client overrides what it needs; the loop keeps the metadata up to date."""
 
+    outlasts_refused_keys = False
+    """Whether the client keeps trying when all nodes refuse its key, instead of ending."""
+
     def __init__(self, network: NetworkClient, metadata: MetadataCache) -> None:
         self.network = network
         self.metadata = metadata

@@ -149,7 +149,7 @@ class MetadataCache:
         """When a node last answered the cache's own request."""
         self.recovered_at = -1e9
         """When a node last did so after a time in which none did."""
-        self._outage_warning = LastingWarning()
+        self.outage_warning = LastingWarning()
         network.disconnect_listener = self._on_disconnect
         network.connect_listener = self._on_connect
 
@@ -435,13 +435,13 @@ class MetadataCache:
         if not isinstance(outcome, messages.MetadataReply):
             self.unreachable_reason = f"no server answers ({self.describe_failures()})"
             if self._is_needed(now):
-                self._outage_warning.note(f"{self.unreachable_reason}; trying on", now)
+                self.outage_warning.note(f"{self.unreachable_reason}; trying on", now)
                 self.request_refresh(now, self._backoff.next())
             return
         if self.unreachable_reason:  # all nodes may have been down, and none could say so
             self.node_addresses.on_metadata(None, now)
             self.recovered_at = now
-            self._outage_warning.end("a server answers again", now)
+            self.outage_warning.end("a server answers again", now)
         self.answered_at = now
         self.unreachable_reason = ""
         self._compare_epochs(outcome, address, now)

@@ -296,6 +296,8 @@ class ClientSockets:
         self._check_refusals()
 
     def _check_refusals(self) -> None:
+        if self._handler.outlasts_refused_keys:
+            return
         metadata = self._handler.metadata
         self.refusal = self._handshakes.final_error((*metadata.bootstrap_servers, *metadata.addresses()))
 

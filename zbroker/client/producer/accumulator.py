@@ -118,6 +118,8 @@ class Accumulator:
         self.running_callback: OnDelivery | None = None
         """The `on_delivery` that the client's thread is running."""
         self.free_bytes = buffer_bytes
+        self.full_reason = ""
+        """Why no batch may be opened even if there is free memory; see `set_full`."""
         self.wake: Callable[[float], None] = lambda _by: None
         """Wakes the client's thread, unless it wakes by itself before the monotonic time given."""
         self.send_directly: Callable[[str, int, PreparedRecords], Delivery | None] | None = None
@@ -314,11 +316,11 @@ class Accumulator:
         """Why the calling thread must not wait for the client's thread; None if it may."""
         if self.lock._is_owned():  # type: ignore[attr-defined]
             return "a signal's handler that has interrupted a send cannot wait for it: have it set a flag, or raise"
-        return ON_CLIENT_THREAD if self.incomplete and on_client_thread() else None
+        return ON_CLIENT_THREAD if (self.incomplete or self.full_reason) and on_client_thread() else None
 
     def _will_free_bytes(self) -> bool:
-        """Whether any batch is unfinished and will free memory. The lock is held."""
-        return self.closed_reason is None and bool(self.incomplete)
+        """Whether there is room to wait for: in an outbox, or that of an unfinished batch. The lock is held."""
+        return self.closed_reason is None and bool(self.incomplete or self.full_reason)
 
     def batches_of(self, topic: str) -> TopicBatches:
         """The topic's open batches. The lock is held."""
@@ -382,7 +384,7 @@ class Accumulator:
         open_appender(batch)
         delivery = batch.append(records)
         # From here until the batch is registered everywhere nothing is called, so no signal's handler can run.
-        if self.free_bytes < batch.reserved_bytes or not batches.by_partition[partition].sealed:
+        if self.free_bytes < batch.reserved_bytes or self.full_reason or not batches.by_partition[partition].sealed:
             return None
         self.free_bytes -= batch.reserved_bytes
         batches.by_partition[partition] = batch
@@ -422,7 +424,8 @@ class Accumulator:
                 if latch.set in self._waiters:
                     self._waiters.remove(latch.set)
         raise BufferFull(
-            f"{self.buffer_bytes} bytes wait to be sent and buffer_bytes allows no more; "
+            self.full_reason
+            or f"{self.buffer_bytes} bytes wait to be sent and buffer_bytes allows no more; "
             "send again later, or give the producer a larger buffer"
         )
 
@@ -432,6 +435,16 @@ class Accumulator:
         self.lock = threading.RLock()
 
     # The client's thread ---
+
+    def set_full(self, reason: str) -> None:
+        """Makes the buffer count as full for a reason, such as a full outbox. An empty reason ends that."""
+        if reason == self.full_reason:
+            return
+        with self.lock:
+            self.full_reason = reason
+            waiting, self._waiters = self._waiters, []
+        for waiter in waiting:
+            waiter()
 
     def take_sealed(self) -> list[ProducerBatch]:
         """The batches that were sealed since the last call, in order."""

@@ -10,9 +10,10 @@ import random
 from collections.abc import Collection, Iterable
 from datetime import datetime
 from functools import partial
+from os import PathLike, fspath
 from time import monotonic
 from types import TracebackType
-from typing import Any, Literal
+from typing import TYPE_CHECKING, Any, Literal
 
 from zbroker.client.base_client import (
     EXIT_TIMEOUT,
@@ -50,13 +51,21 @@ from zbroker.client.records import Record
 from zbroker.client.serializers import Serializer, checked_headers, make_serializer, to_bytes
 from zbroker.client.waiter import run, thread_waiter
 from zbroker.errors import BufferFull, InvalidRequest, InvalidTopic, WaitTimedOut, ZBrokerError
+from zbroker.protocol.batch import MAX_UNCOMPRESSED
 from zbroker.protocol.compression import CODECS, Compression
 from zbroker.protocol.messages import TopicSchema
 from zbroker.schemas.encodings import contradicts
 from zbroker.security.keys import KeyOption, find_key
 
+if TYPE_CHECKING:
+    from zbroker.client.outbox.outbox import Outbox
+
 BATCH_BYTES = 512 * 1024
 BUFFER_BYTES = 64 << 20
+OUTBOX_BYTES = 1 << 30
+OUTBOX_BYTES_MIN = 64 << 10
+OUTBOX_BUFFER_DIVISOR = 16
+"""The buffer is at most `outbox_bytes` divided by this, because its records are saved even if the outbox is full."""
 CLOSE_LINGER = 1.0
 """Seconds that sockets have to send what they were given, once the producer is closed."""
 TIMEOUT_MAX = 1_000_000
@@ -98,13 +107,21 @@ class Producer(BaseClient):
             the same id, so that the earlier producer can no longer write. Keep the id across restarts, and give each
             running producer its own id.
         transaction_timeout: seconds after which the cluster aborts a transaction that is still open.
+        outbox: the path of a file in which records wait until the cluster has them, through outages and reboots. They
+            arrive once and in order. A record then counts as delivered when it is flushed to this file: deliveries,
+            `flush` and `delivery_timeout` cover only that step, and `drain` waits for the cluster. The producer starts
+            to upload immediately. It needs `acks="all"`, no `transactional_id`, and a file of its own.
+        outbox_bytes: the size of the outbox. A full outbox, or a full disk, counts as a full buffer.
 
     Raises:
-        InvalidRequest: an argument is invalid. The constructor does not wait for the network.
+        InvalidRequest: an argument is invalid, or the outbox is in use or cannot be opened. The constructor does not
+            wait for the network.
+        UnsupportedVersion: a newer version has written the outbox.
     """
 
     _is_gapless = False
     _late_attempts: LateAttempts | None = None
+    _outbox: Outbox | None = None
 
     def __init__(
         self,
@@ -125,6 +142,8 @@ class Producer(BaseClient):
         client_id: str = "zbroker-producer",
         transactional_id: str | None = None,
         transaction_timeout: float = 60.0,
+        outbox: str | PathLike[str] | None = None,
+        outbox_bytes: int = OUTBOX_BYTES,
     ) -> None:
         if transactional_id is not None:
             check_transactional_id(transactional_id)
@@ -147,12 +166,20 @@ class Producer(BaseClient):
             f"linger_ms is 0 or more, and less than delivery_timeout ({delivery_timeout} s), not {linger_ms!r}",
         )
         check_timeout(max_block, "max_block")
+        record_max = DEFAULT_MAX_BATCH
+        if outbox is not None:
+            _check_outbox(outbox, outbox_bytes, acks, transactional_id)
+            buffer_bytes = min(buffer_bytes, outbox_bytes // OUTBOX_BUFFER_DIVISOR)
+            batch_bytes = min(batch_bytes, buffer_bytes)
+            record_max = MAX_UNCOMPRESSED  # or `send` would wait for the topic's `max_batch`
+        self._serialize = make_serializer(serializer, "value")
+        self._serialize_key = make_serializer(key_serializer, "key")
         key_file = find_key(key)
         addresses = parse_server_argument(servers, key_file)
         random_float = random.Random().random
         self._accumulator = accumulator = Accumulator(
             batch_bytes=batch_bytes, buffer_bytes=buffer_bytes, linger=linger_ms / 1000,
-            delivery_timeout=delivery_timeout, record_max=DEFAULT_MAX_BATCH,
+            delivery_timeout=delivery_timeout, record_max=record_max,
             first_partition=int(random_float() * 4096),
         )  # fmt: skip
         network = NetworkClient()
@@ -166,22 +193,34 @@ class Producer(BaseClient):
             transaction_timeout,
             self._is_gapless,
         )
-        sender = ProducerLoop(settings, accumulator, network, metadata, random_float, self._late_attempts)
-        connection = Connection(sender, client_id, key=key_file)
+        manager = None
+        if outbox is None:
+            sender = ProducerLoop(settings, accumulator, network, metadata, random_float, self._late_attempts)
+            connection = Connection(sender, client_id, key=key_file)
+            accumulator.stall_reason = sender.stall_reason
+            manager = sender.transactions
+        else:
+            from zbroker.client.outbox.outbox import Outbox
+            from zbroker.client.outbox.outbox_loop import OutboxLoop
+            from zbroker.client.outbox.store import OutboxStore
+
+            loop = OutboxLoop(OutboxStore(outbox, outbox_bytes), settings, accumulator, network, metadata, random_float)
+            connection = Connection(loop, client_id, key=key_file)
+            accumulator.stall_reason = loop.stall_reason
+            self._outbox = Outbox(loop, connection)
         accumulator.wake = connection.wake
-        accumulator.stall_reason = sender.stall_reason
         super().__init__(connection)
         self._max_block = 0.0 if not block_on_full else max_block
         self._delivery_timeout = delivery_timeout
-        self._serialize = make_serializer(serializer, "value")
-        self._serialize_key = make_serializer(key_serializer, "key")
         plain = self._serialize is None and self._serialize_key is None
         self._topics = self._accumulator.unlocked_topics if plain else {}
         self._appenders: dict[str, Appender] = self._accumulator.keyless_appenders if plain else {}
         self._transactions: Transactions | None = None
-        if sender.transactions is not None:
-            self._transactions = Transactions(self, sender.transactions, thread_waiter(), sender.stall_reason)
+        if manager is not None:
+            self._transactions = Transactions(self, manager, thread_waiter(), accumulator.stall_reason)
             self._start()  # consumers wait for the offsets that a former producer has left pending
+        if self._outbox is not None:
+            self._outbox.start(self._start)
 
     @property
     def _awaits_first_block(self) -> bool:
@@ -362,7 +401,8 @@ class Producer(BaseClient):
     def flush(self, timeout: float | None = None) -> None:
         """Sends all batches now, and waits until every record sent so far is acknowledged or has failed.
 
-        It also waits for the outcome of a transaction that is being committed.
+        It also waits for the outcome of a transaction that is being committed. With an outbox, it waits only until the
+        records are saved there.
 
         Raises:
             WaitTimedOut: records are still pending after `timeout` seconds; the producer keeps trying.
@@ -380,11 +420,30 @@ class Producer(BaseClient):
         if self._transactions is not None:
             run(self._transactions.flush, deadline, is_closing=self._closed_reason is not None)
 
+    def drain(self, timeout: float | None = None) -> None:
+        """Waits until the cluster has committed all records that were sent so far, or that the outbox had at the start.
+
+        Records that the cluster refuses are logged, and not waited for. Without an outbox, this is the same as `flush`.
+
+        Raises:
+            WaitTimedOut: records are still waiting after `timeout` seconds; the producer keeps trying. The message
+                names the cause, if it is known.
+            InvalidRequest: called from `on_delivery` or a signal handler, where waiting would deadlock.
+        """
+        began = monotonic()
+        self.flush(timeout)
+        if self._outbox is not None:
+            self._accumulator.check_wait(timeout)
+            run(self._outbox.drain, thread_waiter(), timeout, began)
+
     def _timed_out(self, timeout: float | None) -> WaitTimedOut:
         return wait_timed_out("some records were", timeout, self._accumulator.stall_reason())
 
     def close(self, timeout: float | None = None) -> None:
         """Waits until all records are acknowledged or have failed, then closes. A second call does nothing.
+
+        With an outbox, it saves all records, uploads for up to 5 s unless no node answers, and logs how many records
+        stay for the next start.
 
         Args:
             timeout: the longest wait, in seconds. Defaults to `delivery_timeout`. After this time, records that are
@@ -405,6 +464,8 @@ class Producer(BaseClient):
                     deadline = self._extend_close(timeout)
                     if deadline <= monotonic():
                         raise
+            if self._outbox is not None:
+                run(self._outbox.upload_before_close, thread_waiter(), deadline)
             linger = min(CLOSE_LINGER, deadline - monotonic())
         except ZBrokerError:
             pass  # records that were not sent are reported in the log
@@ -429,6 +490,8 @@ class Producer(BaseClient):
     def _stop(self, linger: float) -> None:
         """Ends the client's thread; pending records fail."""
         self._unregister()
+        if self._outbox is not None:
+            self._outbox.close()
         self._connection.stop(max(0.0, linger))
 
     def __enter__(self) -> Producer:
@@ -490,6 +553,17 @@ def check_destination(
         None if partition is None else checked_partition(partition),
         None if timestamp is None else checked_timestamp(timestamp),
     )
+
+
+def _check_outbox(path: object, size: int, acks: str, transactional_id: str | None) -> None:
+    text = fspath(path) if isinstance(path, str | PathLike) else None
+    require(isinstance(text, str) and text != "" and "\0" not in text, f"outbox is the path of a file, not {path!r}")
+    require(
+        _is_int(size) and size >= OUTBOX_BYTES_MIN,
+        f"outbox_bytes is a whole number, {OUTBOX_BYTES_MIN} or more, not {size!r}",
+    )
+    require(acks == "all", f'an outbox needs acks="all", not {acks!r}')
+    require(transactional_id is None, "a producer with an outbox has no transactions; leave out transactional_id")
 
 
 def _warn_of_other_encoding(serializer: str, topic: str, schema: TopicSchema) -> None:

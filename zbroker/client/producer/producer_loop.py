@@ -164,29 +164,7 @@ class ProducerLoop(LoopHandler):
             self._accumulator.finish(finished)
             for batch in finished:
                 if batch.callbacks:
-                    self._run_callbacks(batch)
-
-    def _run_callbacks(self, batch: ProducerBatch) -> None:
-        """Calls the `on_delivery` of each record that has one."""
-        callbacks, batch.callbacks = batch.callbacks or [], None
-        not_run = 0
-        for index, function in callbacks:
-            self._accumulator.running_callback = function
-            try:
-                if batch.error is not None:
-                    result = function(None, batch.error)
-                else:
-                    result = function(batch.metadata(index), None)
-                if isinstance(result, CoroutineType):
-                    result.close()
-                    not_run += 1
-            except BaseException as error:  # SystemExit, too: other records need this thread
-                log.error("on_delivery %r failed; the record itself is as it was", function, cause=error)
-        self._accumulator.running_callback = None
-        if not_run:
-            log.error("an async on_delivery was not run; pass a plain function, or await the delivery")
-        if batch.unreported is not None:
-            batch.unreported.count -= len(callbacks) - not_run
+                    run_callbacks(self._accumulator, batch)
 
     def wind_down(self, _now: float) -> bool:
         """Sends what is left without lingering; True once every batch is finished."""
@@ -348,6 +326,29 @@ class ProducerLoop(LoopHandler):
                 self._context.fail(child, _no_partition(child, view))
             else:
                 self._enqueue(child)
+
+
+def run_callbacks(accumulator: Accumulator, batch: ProducerBatch) -> None:
+    """Calls the `on_delivery` of each record that has one."""
+    callbacks, batch.callbacks = batch.callbacks or [], None
+    not_run = 0
+    for index, function in callbacks:
+        accumulator.running_callback = function
+        try:
+            if batch.error is not None:
+                result = function(None, batch.error)
+            else:
+                result = function(batch.metadata(index), None)
+            if isinstance(result, CoroutineType):
+                result.close()
+                not_run += 1
+        except BaseException as error:  # SystemExit, too: other records need this thread
+            log.error("on_delivery %r failed; the record itself is as it was", function, cause=error)
+    accumulator.running_callback = None
+    if not_run:
+        log.error("an async on_delivery was not run; pass a plain function, or await the delivery")
+    if batch.unreported is not None:
+        batch.unreported.count -= len(callbacks) - not_run
 
 
 def _no_partition(batch: ProducerBatch, view: TopicView | None) -> ZBrokerError:

@@ -607,7 +607,7 @@ class Sender:
         if len(parts) > 1:
             groups = [(self.tp.partition, part) for part in parts]
             children = self._context.accumulator.divide(batch, groups, batch.decode())
-        errors = _misfit_errors(self.tp.topic, refusal)
+        errors = misfit_errors(self.tp.topic, refusal)
         for child, error in zip(children, errors[: len(misfits)], strict=False):
             self._context.fail(child, with_unknown_outcome(error) if refusal.outcome_unknown else error)
         return children[-1:] if others else []
@@ -713,7 +713,7 @@ class Sender:
         self._out_of_order_count = 0
 
 
-def _misfit_errors(topic: str, refusal: ZBrokerError) -> list[ZBrokerError]:
+def misfit_errors(topic: str, refusal: ZBrokerError) -> list[ZBrokerError]:
     """Returns the errors for a batch's first misfit and for its other misfits. A node explains only the first."""
     field = refusal.details.get("field", "")
     cause = refusal.details.get("cause", "")

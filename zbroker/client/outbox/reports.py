@@ -1,0 +1,66 @@
+"""Logs the records that an outbox sets aside, at most once a minute, since a program may send nothing but misfits."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Iterable
+from math import inf
+from pathlib import Path
+
+from zbroker.client.logger import log
+from zbroker.client.outbox.contents import Change
+
+REPORT_INTERVAL = 60.0
+
+
+class RefusalReporter:
+    """The refusals that the next report will have."""
+
+    def __init__(self, path: Path) -> None:
+        self._path = path
+        self._refused: dict[str, tuple[int, str]] = {}
+        """By topic, the number of records and the first one's reason."""
+        self._dropped = 0
+        self._report_at = -inf
+
+    def add(self, changes: Iterable[Change], dropped: int) -> None:
+        """Notes the refusals of a transaction, and how many older refused records it has dropped."""
+        self._dropped += dropped
+        for change in changes:
+            if change.refused:
+                count, reason = self._refused.get(change.topic, (0, change.refused[0].reason))
+                self._refused[change.topic] = (count + len(change.refused), reason)
+
+    def step(self, now: float) -> float | None:
+        """Reports if the last report is old enough; returns when to call again."""
+        if not (self._refused or self._dropped):
+            return None
+        if now < self._report_at:
+            return self._report_at
+        self._report_at = now + REPORT_INTERVAL
+        self.report()
+        return None
+
+    def report(self) -> None:
+        """Logs what was noted since the last report."""
+        for topic, (count, reason) in self._refused.items():
+            log.error(
+                "the outbox has set aside %s for %r: %s; when this program has ended, `zbroker outbox %s --refused` "
+                "prints such records", count_records(count), topic, reason, shlex.quote(str(self._path)),
+            )  # fmt: skip
+        if self._dropped:
+            log.error(
+                "the outbox %s has dropped its oldest refused records, %s in all, because such records get only a "
+                "tenth of outbox_bytes", self._path, f"{self._dropped:,}",
+            )  # fmt: skip
+        self._refused = {}
+        self._dropped = 0
+
+
+def count_records(count: int) -> str:
+    """Returns a number of records in words.
+
+    >>> count_records(1), count_records(1200)
+    ('1 record', '1,200 records')
+    """
+    return f"{count:,} record{'' if count == 1 else 's'}"

@@ -1,0 +1,343 @@
+"""An outbox's file, which is an SQLite database. Owns its format, its lock and its room on the disk. Never decides.
+
+======== ==============================================================================================================
+table    rows
+======== ==============================================================================================================
+waiting  chunks. A topic's records are numbered, so two lookups count them
+sending  encoded batches
+refused  single records. A row's `position` is the bytes of all rows before it, so one lookup finds the oldest tenth
+======== ==============================================================================================================
+
+Uploading needs writes too. So a file named `…-reserve` occupies room, which is given to SQLite when a write without
+new records fails. New records are saved only while the reserve exists, or the database has as much room inside.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import itertools
+import os
+import sqlite3
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Sequence
+from pathlib import Path
+
+import msgspec
+
+from zbroker.client.outbox.contents import Backlog, Batch, Change, Chunk, Refused, SavedRecord
+from zbroker.errors import InvalidRequest, UnsupportedVersion
+
+FORMAT = 1
+APPLICATION_ID = int.from_bytes(b"ZBOX")
+PAGE_BYTES = 1024
+"""A commit writes whole pages, so small pages spare an SD card."""
+CHECKPOINT_PAGES = 512
+LOCK_TIMEOUT = 0.5
+"""Seconds to wait for the lock, which `zbroker outbox` may hold for a moment."""
+RESERVE_BYTES_MAX = 16 << 20
+"""Room for a checkpoint, and for a round in the WAL and in the database, even with a record of 4 MiB."""
+STEP_BYTES = 4 << 20
+"""The least room that is worth waiting for on a full disk, or giving back. Also the most that is copied for that."""
+REFUSED_SHARE = 10
+
+_TABLES = f"""
+begin;
+create table waiting (topic text, number integer, count integer, crc integer, records blob);
+create unique index waiting_order on waiting (topic, number);
+create table sending (
+    id integer primary key, topic text, partition integer, cluster_id text, topic_id text, count integer, chosen blob,
+    batch blob
+);
+create table refused (position integer primary key, size integer, topic text, reason text, record blob);
+pragma application_id = {APPLICATION_ID};
+pragma user_version = {FORMAT};
+commit;
+"""
+
+_open_databases: set[sqlite3.Connection] = set()
+
+
+def _keep_open_in_child() -> None:
+    """Keeps a forked child from ever closing its parent's files, even at its exit. That would delete their WALs."""
+    while _open_databases:
+        import ctypes
+
+        ctypes.pythonapi.Py_IncRef(ctypes.py_object(_open_databases.pop()))
+
+
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=_keep_open_in_child)
+
+
+class StoreFailed(Exception):
+    """The file cannot be read or written at present, as on a full disk."""
+
+
+class StoreDamaged(StoreFailed):
+    """The file is no intact database."""
+
+
+@contextlib.contextmanager
+def _translating_errors() -> Iterator[None]:
+    try:
+        yield
+    except sqlite3.DatabaseError as error:
+        is_damaged = _code_of(error) in (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB)
+        raise (StoreDamaged if is_damaged else StoreFailed)(str(error)) from error
+    except OSError as error:
+        raise StoreFailed(error.strerror) from error
+
+
+def _code_of(error: BaseException | None) -> int:
+    return getattr(error, "sqlite_errorcode", 0) & 0xFF
+
+
+class OutboxStore:
+    """One file. Only one thread at a time may use it. Its methods raise `StoreFailed`.
+
+    Args:
+        limit: the producer's `outbox_bytes`.
+    """
+
+    def __init__(self, path: str | os.PathLike[str], limit: int) -> None:
+        self.path = Path(os.path.realpath(os.path.expanduser(path)))
+        self.limit = limit
+        self._reserve = Path(f"{self.path}-reserve")
+        self._reserve_bytes = min(RESERVE_BYTES_MAX, STEP_BYTES + 2 * limit)
+        self._is_reserved = False
+        self._database: sqlite3.Connection
+
+    # Opening and closing ---
+
+    def open(self) -> dict[str, Backlog]:
+        """Locks the file, creates it if needed, and returns each topic's backlog.
+
+        Raises:
+            InvalidRequest: the file is in use, or is another program's database.
+            UnsupportedVersion: a newer version has written it.
+        """
+        try:
+            with _translating_errors(), contextlib.ExitStack() as on_error:
+                self._database = sqlite3.connect(
+                    self.path, timeout=LOCK_TIMEOUT, isolation_level=None, check_same_thread=False
+                )
+                _open_databases.add(self._database)
+                on_error.callback(self.close)
+                self._prepare()
+                backlogs = self._read_backlogs()
+                on_error.pop_all()
+                return backlogs
+        except StoreFailed as error:
+            if _code_of(error.__cause__) != sqlite3.SQLITE_BUSY:
+                raise
+        raise InvalidRequest(
+            f"the outbox {self.path} is in use; stop the producer that has it, since only one program can open it"
+        )
+
+    def _prepare(self) -> None:
+        self._database.executescript("pragma locking_mode = exclusive; pragma synchronous = full")
+        is_new = not self._number("select count(*) from sqlite_master")
+        if not is_new and self._number("pragma application_id") != APPLICATION_ID:
+            raise InvalidRequest(f"{self.path} is another program's database, not an outbox; name another file")
+        if not is_new and (found := self._number("pragma user_version")) != FORMAT:
+            raise UnsupportedVersion(
+                f"the outbox {self.path} has format {found}, and this version knows {FORMAT}; use the newer zbroker "
+                "that wrote it"
+            )
+        self._database.executescript(
+            f"pragma page_size = {PAGE_BYTES}; pragma journal_mode = wal; pragma fullfsync = on;"
+            f"pragma wal_autocheckpoint = {CHECKPOINT_PAGES}; pragma secure_delete = off; pragma temp_store = memory;"
+            "begin exclusive; commit"
+        )
+        if is_new:
+            self._database.executescript(_TABLES)
+        # A killed process may have left a commit that is not flushed. Its batches must not be sent before it is.
+        self._checkpoint()
+
+    def _read_backlogs(self) -> dict[str, Backlog]:
+        backlogs: defaultdict[str, Backlog] = defaultdict(Backlog)
+        execute = self._database.execute
+        topic = ""
+        following = "select topic, number from waiting where topic > ? order by topic, number limit 1"
+        while row := execute(following, (topic,)).fetchone():
+            topic, first = row
+            last = "select number + count from waiting where topic = ? order by number desc limit 1"
+            backlogs[topic] = Backlog(first, self._number(last, topic))
+        for row in execute("select * from sending order by id").fetchall():
+            row_id, topic, partition, cluster_id, topic_id, count, chosen, data = row
+            indexes = msgspec.msgpack.decode(chosen)
+            backlogs[topic].batches.append(Batch(row_id, partition, cluster_id, topic_id, count, indexes, data))
+        return dict(backlogs)
+
+    def close(self) -> None:
+        """Closes the file. A second call does nothing."""
+        _open_databases.discard(self._database)
+        self._database.close()
+
+    def set_aside(self) -> Path:
+        """Closes and renames the file with its WAL, and returns the new name."""
+        self.close()
+        names = (Path(f"{self.path}.damaged-{number}") for number in itertools.count(1))
+        target = next(name for name in names if not name.exists())
+        with _translating_errors():
+            with contextlib.suppress(FileNotFoundError):
+                os.replace(f"{self.path}-wal", f"{target}-wal")  # first, so that no new file ever gets this WAL
+            os.replace(self.path, target)
+        return target
+
+    # Reading ---
+
+    def _number(self, query: str, *values: object) -> int:
+        with _translating_errors():
+            rows = self._database.execute(query, values).fetchall()
+        return int(rows[0][0]) if rows else 0
+
+    def used_bytes(self) -> int:
+        """Returns the size of the file without its free pages."""
+        return self._number("pragma page_count") * PAGE_BYTES - self._free_bytes()
+
+    def _free_bytes(self) -> int:
+        return self._number("pragma freelist_count") * PAGE_BYTES
+
+    def read_waiting(self, topic: str, size: int) -> list[Chunk]:
+        """Returns a topic's first chunks, until they have `size` bytes."""
+        chunks = []
+        query = "select count, crc, records, number from waiting where topic = ? order by number"
+        with _translating_errors(), contextlib.closing(self._database.execute(query, (topic,))) as rows:
+            for row in rows:
+                chunks.append(Chunk(*row))
+                size -= len(chunks[-1].data)
+                if size <= 0:
+                    break
+        return chunks
+
+    def count_refused(self) -> dict[str, tuple[int, str]]:
+        """Returns, by topic, the number of refused records and the reason of the newest."""
+        query = "select topic, count(*), reason, max(position) from refused group by topic"
+        with _translating_errors():
+            return {topic: (count, reason) for topic, count, reason, _ in self._database.execute(query)}
+
+    def read_refused(self, topic: str) -> Iterator[Refused]:
+        """Yields a topic's refused records, the oldest first."""
+        query = "select record, reason from refused where topic = ? order by position"
+        with _translating_errors():
+            for record, reason in self._database.execute(query, (topic,)):
+                yield Refused(msgspec.msgpack.decode(record, type=SavedRecord), reason)
+
+    # Writing ---
+
+    def write(self, changes: Sequence[Change], *, has_new_records: bool = False) -> int:
+        """Commits changes in one flushed transaction. Returns how many old refused records it has dropped."""
+
+        def statements() -> int:
+            for change in changes:
+                self._write_change(change)
+            oldest_kept = self._refused_end() - self.limit // REFUSED_SHARE
+            return self._database.execute("delete from refused where position < ?", (oldest_kept,)).rowcount
+
+        return self._commit(statements, may_take_reserve=not has_new_records)
+
+    def drop(self, topic: str, *, only_refused: bool) -> None:
+        """Removes a topic's records."""
+        tables = ("refused",) if only_refused else ("waiting", "sending", "refused")
+
+        def statements() -> int:
+            return sum(
+                self._database.execute(f"delete from {each} where topic = ?", (topic,)).rowcount for each in tables
+            )
+
+        self._commit(statements, may_take_reserve=True)
+
+    def _write_change(self, change: Change) -> None:
+        database, topic = self._database, change.topic
+        database.executemany("delete from sending where id = ?", [(row_id,) for row_id in change.removed])
+        database.execute("delete from waiting where topic = ? and number < ?", (topic, change.first))
+        for chunk in change.saved:
+            values = (topic, chunk.number, chunk.count, chunk.crc, chunk.data)
+            database.execute("insert into waiting values (?, ?, ?, ?, ?)", values)
+        for batch in change.added:
+            place = (topic, batch.partition, batch.cluster_id, batch.topic_id)
+            row = (batch.id, *place, batch.count, msgspec.msgpack.encode(batch.chosen), batch.data)
+            database.execute("insert into sending values (?, ?, ?, ?, ?, ?, ?, ?)", row)
+        position = self._refused_end() if change.refused else 0
+        for refused in change.refused:
+            record = msgspec.msgpack.encode(refused.record)
+            size = len(topic) + len(refused.reason) + len(record)
+            database.execute(
+                "insert into refused values (?, ?, ?, ?, ?)", (position, size, topic, refused.reason, record)
+            )
+            position += size
+
+    def _refused_end(self) -> int:
+        return self._number("select position + size from refused order by position desc limit 1")
+
+    def _commit(self, statements: Callable[[], int], *, may_take_reserve: bool) -> int:
+        """Runs a transaction. If that fails, makes room and tries once more."""
+        try:
+            return self._transact(statements)
+        except StoreDamaged:
+            raise
+        except StoreFailed:
+            self._is_reserved = False
+            if not may_take_reserve:
+                raise
+        with _translating_errors():
+            self._reserve.unlink(missing_ok=True)
+            self._checkpoint()
+        return self._transact(statements)
+
+    def _transact(self, statements: Callable[[], int]) -> int:
+        with _translating_errors(), self._database:
+            self._database.execute("begin")
+            return statements()
+
+    def _checkpoint(self, mode: str = "passive") -> None:
+        """Flushes the WAL, and copies it to the database if there is room, so that its own room is used again."""
+        try:
+            self._database.execute(f"pragma wal_checkpoint({mode})").fetchall()
+        except sqlite3.OperationalError as error:
+            if _code_of(error) != sqlite3.SQLITE_FULL:
+                raise
+
+    # Room on the disk ---
+
+    def check_room(self) -> None:
+        """Makes the reserve if it is missing. Raises unless there is room for new records and for their upload."""
+        if self._is_reserved:
+            return
+        with _translating_errors():
+            try:
+                self._make_reserve()
+            except OSError:
+                if self._free_bytes() < self._reserve_bytes:
+                    raise
+                self._checkpoint()
+
+    def _make_reserve(self) -> None:
+        with self._reserve.open("ab") as file:
+            kept = min(file.tell(), self._reserve_bytes)
+            try:
+                _allocate(file.fileno(), self._reserve_bytes + STEP_BYTES)
+                kept = self._reserve_bytes
+            finally:
+                file.truncate(kept)
+        self._is_reserved = True
+
+    def shrink(self) -> None:
+        """Gives free pages back to the file system, if the file is nearly empty. A failure does no harm."""
+        with contextlib.suppress(StoreFailed), _translating_errors():
+            if self._free_bytes() >= (STEP_BYTES if self._is_reserved else 1) and self.used_bytes() <= STEP_BYTES:
+                self._database.execute("vacuum")
+                self._checkpoint("truncate")
+
+
+def _allocate(descriptor: int, size: int) -> None:
+    """Makes a file occupy so many bytes of its disk, without writing them."""
+    if hasattr(os, "posix_fallocate"):
+        try:
+            return os.posix_fallocate(descriptor, 0, size)
+        except OSError as error:
+            if error.errno not in (errno.EINVAL, errno.EOPNOTSUPP):
+                raise
+    return os.ftruncate(descriptor, size)  # this allocates on Windows
