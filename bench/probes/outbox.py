@@ -30,6 +30,8 @@ from zbroker.testing.nodes import NodeProcess, free_ports, running_node
 RATE_MIN = 50_000
 LONE_KB_MAX = 12
 MEMORY_GROWTH_MAX = 1.1
+BUFFER_BYTES = 4 << 20
+"""A loop that outruns the disk fills the buffer. The default's 64 MiB would hide what waiting records cost."""
 VALUE = b"x" * 100
 KEYS = [b"sensor-%d" % number for number in range(100)]
 
@@ -74,7 +76,7 @@ def run(work: Work, servers: str, file: Path | None, topic: str, count: int) -> 
     import zbroker.client.outbox.outbox  # noqa: F401  (not on the clock)
 
     began, cpu, written = time.monotonic(), time.process_time(), proc_number("io", "write_bytes")
-    producer = Producer(servers, outbox=file)
+    producer = Producer(servers, outbox=file, buffer_bytes=BUFFER_BYTES)
     work(producer, topic, count)
     figures = Figures(
         count / (time.monotonic() - began),

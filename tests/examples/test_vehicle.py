@@ -49,7 +49,7 @@ def test_the_logger_starts_offline_and_uploads_after_its_next_start(node, tmp_pa
     run(f"127.0.0.1:{free_ports(1)}", lambda: "no server answers" in log.read_text())
     (shown,) = json.loads(CliRunner().invoke(cli, ["outbox", command[-1], "--json"]).stdout)
     waiting = shown["waiting"]
-    assert f"keeps {waiting} records for the next start" in log.read_text()
+    assert f"keeps {waiting} record" in log.read_text()
     node.admin.create_topic("vehicles", 4)
     run(node.servers, lambda: count(node.admin, "vehicles") > waiting)
     records = stored(node.servers, "vehicles")

@@ -7,6 +7,7 @@ import contextlib
 import os
 import random
 import shutil
+import signal
 import subprocess
 import sys
 import time
@@ -120,17 +121,18 @@ def is_refused(plant, key):
 
 
 @pytest.mark.long
-def test_a_restore_that_lacks_acknowledged_records_is_reported(plant, tmp_path, caplog):
+def test_a_restore_that_lacks_acknowledged_records_is_reported(plant, tmp_path, caplog, monkeypatch):
+    monkeypatch.setenv("ZBROKER_KEY", plant.key)
     plant.admin.create_topic("restored")
     with Producer(plant.servers, key=plant.key, outbox=tmp_path / "outbox.db") as producer:
         producer.send("restored", b"in the backup")
         producer.drain(PATIENCE)
-        backup(plant.servers, tmp_path / "backup", topics=["restored"], key=plant.key)
+        backup(plant.servers, tmp_path / "backup", topics=["restored"])
         producer.send("restored", b"lost")
         producer.drain(PATIENCE)
         plant.admin.delete_topic("restored")
         producer.send("restored", b"meanwhile")
-        restore(plant.servers, tmp_path / "backup", key=plant.key)
+        restore(plant.servers, tmp_path / "backup")
         producer.drain(PATIENCE)
     assert values(plant, "restored") == [b"in the backup", b"meanwhile"]
     assert any("restored/0 has lost acknowledged records" in line for line in logged(caplog))
@@ -226,6 +228,9 @@ def test_power_cuts_on_a_real_file_system_lose_and_double_nothing(tmp_path, cuts
                 if run % 8 == 4:
                     cluster.kill(cluster.leader_of("t"))
                 time.sleep(rng.uniform(0, 0.05))
+                if nodes == 1:  # the short series leaves out cuts within a flush, whose outcome is up to the kernel
+                    logger.send_signal(signal.SIGSTOP)
+                    os.waitid(os.P_PID, logger.pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT)
                 disk.cut_power()
             finally:
                 logger.kill()
