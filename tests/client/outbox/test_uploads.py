@@ -378,6 +378,15 @@ def test_damage_that_shows_while_it_runs_begins_a_new_file(site, caplog):
     assert b"in the damaged file" in (site.folder / "outbox.db.damaged-1").read_bytes()
 
 
+def test_a_row_that_cannot_be_decoded_does_not_keep_the_device_from_starting(site):
+    device = site.start_device()
+    lose_reply(site, device, [b"1"])
+    device.cut_power()
+    change_file(site.folder / "outbox.db", "update sending set chosen = x'c1'")
+    assert site.start_device().loop.count == 0
+    assert (site.folder / "outbox.db.damaged-1").exists()
+
+
 def test_rows_with_wrong_bytes_are_reported_and_hold_up_no_others(site, caplog):
     device = site.start_device()
     lose_reply(site, device, [b"sent"])

@@ -85,6 +85,8 @@ def _translating_errors() -> Iterator[None]:
     except sqlite3.DatabaseError as error:
         is_damaged = _code_of(error) in (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB)
         raise (StoreDamaged if is_damaged else StoreFailed)(str(error)) from error
+    except msgspec.DecodeError as error:
+        raise StoreDamaged(f"a row cannot be decoded: {error}") from error
     except OSError as error:
         raise StoreFailed(error.strerror) from error
 
