@@ -153,6 +153,7 @@ def test_pull_and_sub_lose_only_what_a_killed_bridge_had(kind, cluster, admin, f
     assert later[-1000:] == list(range(15_000, 16_000))
 
 
+@pytest.mark.long
 def test_mqtt_messages_are_stored_at_least_once(cluster, admin, fragile, bridge, tmp_path):
     with Mosquitto(tmp_path) as broker:
         command = (f"{broker.url}/plant/#", f"topic:{fragile}")
@@ -271,6 +272,7 @@ def copies(records):
     return sorted(kept, key=lambda one: one[0])
 
 
+@pytest.mark.long
 def test_a_copy_has_every_record_once_and_in_order(cluster, admin, name, bridge, shared_node):
     edge = shared_node.servers
     with Admin(edge) as edge_admin:
@@ -302,6 +304,7 @@ def test_a_copy_outlasts_the_leader_of_its_source(cluster, admin, topic, bridge)
     assert copies(stored(cluster.servers, f"copy.{topic}")) == copies(stored(cluster.servers, topic))
 
 
+@pytest.mark.long
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize(("total", "seconds"), [(10_000, 5), pytest.param(100_000, 30, marks=pytest.mark.soak)])
 def test_each_record_is_one_row_whatever_is_killed_or_frozen(total, seconds, cluster, admin, name, bridge, postgres):

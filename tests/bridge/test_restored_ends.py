@@ -171,7 +171,7 @@ def test_bridges_that_an_image_still_has_as_members_skip_nothing(epochs, request
 
 @pytest.mark.parametrize("is_quiet", [False, True])
 @pytest.mark.parametrize("event", ["restore", "boot_image"])
-@pytest.mark.long_cases("restore-False", "boot_image-True")
+@pytest.mark.long_cases("restore-False", "boot_image-True", "restore-True")
 def test_a_copy_runs_through_the_loss_of_its_sink(event, is_quiet, site, servers, topic, bridge, run):
     command = (f"topic:{topic}", f"topic:{topic}", "--group", topic, "--to-servers", site.servers)
     fill(servers, topic, numbers(0, 5))

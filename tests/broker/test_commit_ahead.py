@@ -126,6 +126,7 @@ class Run:
             [(0, b"key", b"last", ())], base_timestamp=1, max_timestamp=1)), ProduceReply)  # fmt: skip
 
 
+@pytest.mark.long_cases("[1-4]")
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(5))
 def test_it_says_the_same_without_committing_ahead(seed: int) -> None:

@@ -81,6 +81,7 @@ def changed(rng: random.Random, frames: list[bytes]) -> list[bytes]:
     return [frames[0], msgspec.msgpack.encode(fields), *bodies]
 
 
+@pytest.mark.long_cases("[1-3]")
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 def test_no_message_of_a_peer_reaches_an_assertion(seed: int) -> None:

@@ -88,6 +88,7 @@ def dev(folder: Path, nodes: int, *options: str, port: int | None = None) -> Ite
                     os.kill(pid, signal.SIGKILL)
 
 
+@pytest.mark.long_cases("2")
 @pytest.mark.parametrize("nodes", [1, 2, 3])
 def test_a_broker_of_so_many_nodes(tmp_path: Path, nodes: int) -> None:
     with dev(tmp_path, nodes) as running:

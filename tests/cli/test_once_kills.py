@@ -113,9 +113,8 @@ def test_killed_commands_store_each_row_once_and_in_order(node, tmp_path, seed, 
         logger.finish()
 
 
-@pytest.mark.parametrize(
-    ("seed", "rounds"), [(0, 1), *(pytest.param(seed, 4, marks=pytest.mark.long) for seed in (1, 2))]
-)
+@pytest.mark.long
+@pytest.mark.parametrize(("seed", "rounds"), [(0, 1), (1, 4), (2, 4)])
 def test_a_load_goes_on_through_a_fail_over(tmp_path, seed, rounds):
     with ClusterProcesses(tmp_path, 3) as cluster, Logger(tmp_path, cluster.servers, seed) as logger:
         with Admin(cluster.servers, PATIENCE) as admin:

@@ -105,6 +105,7 @@ class Lines:
 # JavaScript ---
 
 
+@pytest.mark.long_cases("none", "lz4")
 @pytest.mark.parametrize("compression", CODECS)
 def test_javascript_produces(compression: str, javascript: Path, shared: NodeProcess, client: RawClient) -> None:
     topic = f"js-{compression}"

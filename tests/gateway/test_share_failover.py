@@ -91,6 +91,7 @@ def test_no_job_is_lost_while_every_node_fails_in_turn(tmp_path, fault):
         assert not [node.name for node in cluster.nodes.values() if "Traceback" in node.log.read_text()]
 
 
+@pytest.mark.long
 @pytest.mark.tools
 @pytest.mark.processes
 @pytest.mark.keyless("it is about feature levels")

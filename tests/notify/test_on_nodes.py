@@ -139,6 +139,7 @@ class Site:
         self.cluster.start(PATIENCE).wait_until_healed(PATIENCE)
 
 
+@pytest.mark.long
 def test_three_copies_send_one_message_for_a_finding_for_its_end_and_for_a_lost_majority(tmp_path, stack, start, key):
     """It counts sentences, since a busy machine may stall the nodes for long enough to cause other true reports."""
     site = Site(tmp_path, stack, start, key, after="5s")

@@ -39,7 +39,7 @@ def test_a_backup_is_restored_whole(expected, tmp_path):
 
 
 @pytest.mark.parametrize("state", ["state", "no-local-copy"])
-@pytest.mark.long_cases("450fbdc-no-local-copy", "f7217dc-*", "183117b-state")
+@pytest.mark.long_cases("450fbdc-no-local-copy", "f7217dc-*", "183117b-state", "5d30de6-no-local-copy")
 def test_an_app_goes_on_with_its_state(expected, tmp_path, state):
     with running_node(tmp_path) as node:
         found = shop.run_round(node.servers, tmp_path / state, 1)

@@ -54,6 +54,7 @@ def admin(servers):
         yield admin
 
 
+@pytest.mark.long_cases("backup-f7217dc", "data-183117b")
 def test_each_job_is_in_its_state_and_the_unfinished_ones_run(origin, servers, admin):
     def jobs(state):
         return [(job.offset, job.attempts, job.error) for job in admin.jobs("resize", state)]
@@ -80,6 +81,7 @@ def test_each_job_is_in_its_state_and_the_unfinished_ones_run(origin, servers, a
     assert (left.waiting, left.delayed, left.leased, left.dead, left.lost) == (0, 2, 0, 0, 0)
 
 
+@pytest.mark.long_cases("f7217dc-backup", "183117b-data")
 def test_a_table_has_its_values_and_revisions(servers):
     with KeyValueTable(servers, "settings", request_timeout=PATIENCE) as table:
         assert [(one.key, one.value, one.offset) for one in table.records()] == [
@@ -92,6 +94,7 @@ def test_a_table_has_its_values_and_revisions(servers):
         assert table.create("lock", "line-3") == 6
 
 
+@pytest.mark.long_cases("backup-f7217dc", "data-183117b")
 def test_each_order_is_billed_once(origin, servers, admin):
     if origin == "data":
         still_open = admin.describe_transaction("biller")

@@ -13,6 +13,7 @@ from zbroker.testing.nodes import wait_for
 pytestmark = [pytest.mark.tools, pytest.mark.processes, pytest.mark.keyless("it is about feature levels")]
 
 
+@pytest.mark.long
 def test_configs_hold_beside_an_old_node_and_read_back_once_it_is_upgraded(install, tmp_path):
     cluster = MixedCluster(tmp_path, 2, session_timeout="5s", kafka={})
     try:

@@ -315,6 +315,7 @@ def test_a_log_of_the_other_release_is_refused_and_not_cut():
         stage(migrated(before))
 
 
+@pytest.mark.long
 @pytest.mark.slow
 def test_ten_times_the_data_takes_ten_times_the_work_in_the_same_memory(tmp_path):
     def migrate(batches):

@@ -18,6 +18,7 @@ def refuse_by_naming(cluster, old):
             assert admin.queues() == []
 
 
+@pytest.mark.long
 def test_the_first_queue_waits_for_the_last_old_node_and_ends_the_way_back(install, tmp_path):
     code = install(SECOND).folder
     cluster = MixedCluster(tmp_path, session_timeout="10s")

@@ -29,6 +29,7 @@ with Consumer(servers, "readings", start="earliest", until_end=True, key=key) as
 """
 
 
+@pytest.mark.long
 def test_a_rate_waits_for_the_last_old_node_and_then_slows_old_clients(install, tmp_path):
     old, key = install(SECOND), tmp_path / "cluster.key"
     cluster_key(key).write()

@@ -24,6 +24,7 @@ with zbroker.Producer(sys.argv[1], batch_bytes=1024) as producer:
 """
 
 
+@pytest.mark.long
 def test_an_old_node_is_named_and_holds_up_no_restore(install, node, tmp_path):
     with Admin(node.servers) as admin:
         admin.create_topic("saved")

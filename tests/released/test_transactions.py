@@ -113,6 +113,7 @@ def test_a_mixed_cluster_refuses_transactions_by_naming_the_old_node(install, tm
         assert cluster.admin.offsets("sales") == {0: 0}
 
 
+@pytest.mark.long
 def test_the_first_transaction_ends_the_way_back(install, tmp_path):
     old = install(SECOND).folder
     with contextlib.closing(MixedCluster(tmp_path, 1)) as cluster:

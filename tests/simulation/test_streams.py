@@ -15,6 +15,7 @@ from zbroker.streams.task.outbox import Outbox
 from zbroker.streams.task.task import Task
 
 
+@pytest.mark.long_cases("moves-2")
 @pytest.mark.parametrize(("profile", "seed"), [("mixed", 0), ("storm", 1), ("moves", 2)])
 def test_each_result_is_written_once_whatever_happens(profile: str, seed: int) -> None:
     result = simulate(seed, profile, streams=True)

@@ -84,7 +84,7 @@ def finished(kind, seed, shape, live, monkeypatch):
 @pytest.mark.parametrize(
     "seeds", [range(16), pytest.param(range(16, 1000), marks=pytest.mark.soak)], ids=["few", "many"]
 )
-@pytest.mark.long_cases("few-live-ttl", "few-live-lateness")
+@pytest.mark.long_cases("few-live-ttl", "few-live-lateness", "few-live-any")
 def test_a_random_pipeline_gives_the_rows_of_plain_python(seeds, shape, live, monkeypatch):
     for seed in seeds:
         with finished(Pipeline, seed, shape, live, monkeypatch) as (pipeline, test, report):

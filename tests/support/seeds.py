@@ -16,7 +16,7 @@ def seeds(count: int, first: int = 0) -> list[object]:
 
 
 def mark_repeated_seeds(items: list[pytest.Item]) -> None:
-    """Marks all but the first fifth of each series of consecutive seeds as `long`."""
+    """Marks all but the first tenth of each series of consecutive seeds as `long`."""
     series = defaultdict(lambda: defaultdict(list))
     for item in items:
         seed = item.callspec.params.get("seed") if hasattr(item, "callspec") else None
@@ -27,6 +27,6 @@ def mark_repeated_seeds(items: list[pytest.Item]) -> None:
         if len(by_seed) < SERIES_MIN:
             continue
         first = min(by_seed)
-        for seed in range(first + len(by_seed) // 5, first + len(by_seed)):
+        for seed in range(first + len(by_seed) // 10, first + len(by_seed)):
             for item in by_seed.get(seed, ()):
                 item.add_marker("long")

@@ -8,6 +8,7 @@ from simulation.invariants import Invariants
 from zbroker.testing.simulator.cluster import SimulatedCluster
 
 
+@pytest.mark.long_cases("40", "80")
 @pytest.mark.parametrize("first", range(0, 120, 40))
 @pytest.mark.slow
 def test_every_voter_knows_the_voters(first: int) -> None:
@@ -54,6 +55,7 @@ def test_nodes_that_do_not_vote_follow_the_metadata_and_serve() -> None:
     assert [name for name, machine in cluster.machines.items() if machine.broker.metadata.is_up(name)] == cluster.names
 
 
+@pytest.mark.long_cases("n2-1000.0")
 @pytest.mark.parametrize("slowness", [1.0, 1000.0])
 @pytest.mark.parametrize("which", ["n1", "n2"])
 @pytest.mark.slow

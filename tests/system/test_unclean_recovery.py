@@ -54,6 +54,7 @@ def seen(scenario: Scenario) -> Partition:
     return partition
 
 
+@pytest.mark.long_cases("[23]-*")
 @pytest.mark.parametrize("fsync", ["interval", "never"])
 @pytest.mark.parametrize("seed", range(4))
 def test_all_lose_their_power_and_the_longest_log_is_kept(seed: int, fsync: str) -> None:

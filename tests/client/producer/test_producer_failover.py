@@ -53,6 +53,7 @@ def test_after_a_crash_it_goes_on_with_the_push(seed: int) -> None:
     producer.check()
 
 
+@pytest.mark.long_cases("seed[1-4]")
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(5), ids=lambda seed: f"seed{seed}")
 def test_what_is_under_way_to_a_frozen_leader_goes_to_the_next_one_with_the_push(seed: int) -> None:

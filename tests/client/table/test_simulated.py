@@ -69,6 +69,7 @@ def test_one_create_wins():
         assert {table.items()[key] for table in tables} == {winner.name.encode()}
 
 
+@pytest.mark.long_cases("[2-4]")
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", [1, *(pytest.param(seed, marks=pytest.mark.slow) for seed in (2, 3, 4))])
 def test_a_counter_is_exact_through_fail_overs_and_lost_replies(seed):

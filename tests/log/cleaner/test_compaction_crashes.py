@@ -87,7 +87,7 @@ def test_a_crash_at_any_step_leaves_a_whole_log(crash_after: int, power: bool) -
 
 @pytest.mark.slow
 @pytest.mark.parametrize("crash_after", range(1, operations() + 1, 3))
-@pytest.mark.long_cases("*[1-8]")
+@pytest.mark.long_cases("*[1-8]", "19", "40")
 def test_a_crash_of_the_opening_after_the_crash(crash_after: int) -> None:
     for second in range(1, 40):
         keyed = written(second)
