@@ -71,6 +71,7 @@ NOT_OURS = {
         kafka_consumer
     """,
     "monitoring.md": "LimitNOFILE local",
+    "mqtt.md": "commands DNS keepalived readings",
     "performance.md": "sync_interval",
     "plant.md": "plant readings",
     "protocol.md": """

@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import contextlib
+import http.client
 import socket
 from types import SimpleNamespace
 
 import pytest
+from support.mqtt_devices import connected
+from support.patience import PATIENCE
 
 from zbroker import config
 from zbroker.errors import AddressInUse
@@ -14,7 +18,7 @@ from zbroker.metadata.health.node_checks import NodeFacts
 from zbroker.mqtt_shared.report import Report, decode_report, encode_report
 from zbroker.node import gateway_process, mqtt_process
 from zbroker.node.gateways import Gateways
-from zbroker.testing.nodes import free_ports
+from zbroker.testing.nodes import free_ports, running_node, wait_for
 
 NODE = "node: hall\ndata: data\ncluster: {name: lab, nodes: {hall: 127.0.0.1:5550}}\n"
 SERVING = Report(is_serving=True, is_active=True, counts={"dropped_messages_total": {"forbidden": 2}})
@@ -100,3 +104,24 @@ def test_a_taken_port_stops_the_start_and_leaves_the_other_port_free(monkeypatch
     with socket.create_server(("127.0.0.1", port + 1)), pytest.raises(AddressInUse, match="perhaps by Mosquitto"):
         Gateways(config.loads(f"{NODE}mqtt: {{{ports}, tls_cert: a.pem}}"), [], print)
     socket.create_server(("127.0.0.1", port)).close()
+
+
+@pytest.mark.long
+def test_a_node_serves_its_servers_metrics_and_lets_it_save_at_a_stop(tmp_path):
+    with running_node(tmp_path, http=True, mqtt={}) as node:
+        node.start_mqtt(PATIENCE)
+
+        def metrics():
+            with contextlib.closing(http.client.HTTPConnection("127.0.0.1", node.http_port, PATIENCE)) as connection:
+                connection.request("GET", "/metrics")
+                return connection.getresponse().read().decode()
+
+        wait_for(lambda: "\nzbroker_mqtt_active 1.0\n" in metrics(), PATIENCE, "the metrics")
+        login = ()
+        if node.key:
+            login = (node.admin.add_user("lamp", None, publish="lamp").name, node.admin.set_password("lamp"))
+        with connected(node.mqtt, login) as lamp:
+            lamp.publish("lamp", b"on", qos=1, retain=True).wait_for_publish(PATIENCE)
+        assert node.stop(PATIENCE) == 0
+    # Otherwise the server saves its retained messages only every 10 s.
+    assert any(b"retained/lamp" in file.read_bytes() for file in node.data.glob("topics/*/*/*.log"))
