@@ -71,7 +71,7 @@ NOT_OURS = {
         kafka_consumer
     """,
     "monitoring.md": "LimitNOFILE local",
-    "mqtt.md": "commands DNS keepalived readings",
+    "mqtt.md": "commands DNS keepalived oven1 readings",
     "performance.md": "sync_interval",
     "plant.md": "plant readings",
     "protocol.md": """
