@@ -107,6 +107,8 @@ class MemoryCluster:
     def restore(self):
         """Gives all topics new ids, and forgets the producers, as a restore does."""
         for name, topic in self.topics.items():
+            ends = tuple(log.end for log in self.logs[name])
+            topic.ancestors += (messages.Ancestor(topic.topic_id, end_offsets=ends),)
             topic.topic_id = self._new_id()
             for log in self.logs[name]:
                 log.forget_producers()

@@ -95,15 +95,21 @@ def test_the_oracle_reads_the_servers_other_packets():
     refusal = Refusal(Reason.QUOTA_EXCEEDED, "too many")
     quota = mqtt5.ConnAckReasonCode.QUOTA_EXCEEDED
     pairs = [
-        (encoding.connack(5, True, {Property.RECEIVE_MAXIMUM: 9}), mqtt5.ConnAckPacket(session_present=True, receive_max=9)),
+        (
+            encoding.connack(5, True, {Property.RECEIVE_MAXIMUM: 9}),
+            mqtt5.ConnAckPacket(session_present=True, receive_max=9),
+        ),
         (encoding.refusing_connack(5, refusal), mqtt5.ConnAckPacket(reason_code=quota, reason_str="too many")),
         (encoding.refusing_connack(5, refusal, 10), mqtt5.ConnAckPacket(reason_code=quota)),
-        (encoding.disconnect(5, refusal, 10), mqtt5.DisconnectPacket(reason_code=mqtt5.DisconnectReasonCode.QUOTA_EXCEEDED)),
+        (
+            encoding.disconnect(5, refusal, 10),
+            mqtt5.DisconnectPacket(reason_code=mqtt5.DisconnectReasonCode.QUOTA_EXCEEDED),
+        ),
         (encoding.ack(4, 258, 0x87), mqtt5.PubAckPacket(258, reason_code=mqtt5.PubAckReasonCode.NOT_AUTHORIZED)),
         (encoding.ack(6, 65535), mqtt5.PubRelPacket(65535)),
         (encoding.suback(5, 7, [0x87]), mqtt5.SubAckPacket(7, [mqtt5.SubAckReasonCode.NOT_AUTHORIZED])),
         (encoding.unsuback(5, 7, [0]), mqtt5.UnsubAckPacket(7, [mqtt5.UnsubAckReasonCode.SUCCESS])),
-    ]  # fmt: skip
+    ]
     assert [mqtt5.read(memoryview(data)) for data, _ in pairs] == [(packet, len(data)) for data, packet in pairs]
 
 

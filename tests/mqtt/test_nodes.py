@@ -94,7 +94,8 @@ def served(tmp_path_factory):
 
 def test_init_ends_the_refusals_and_status_shows_the_sessions(served):
     node, (connack, (code, output)) = served
-    assert connack == b"\x20\x02\x00\x03"
+    assert connack == b""
+    assert "refuses clients: the topic mqtt does not exist; run `zbroker mqtt init`" in node.said()
     assert (code, "run `zbroker mqtt init`" in output) == (1, True)
     assert "exists already" in run("mqtt", "init", "--servers", node.servers)[1]
     with Device(node.mqtt, "lamp", will="status/lamp") as lamp:

@@ -158,9 +158,10 @@ def test_a_server_with_unfit_topics_refuses_clients_and_says_what_helps(new_rig,
     rig.run_until(lambda: client.is_closed)
     rig.run_until(lambda: not rig.servers["n1"].is_alive)
     rig.start(wait=False)
-    refused = rig.connect("a", reason=0x88)
-    assert problem.encode() in refused.connack.properties[packets.REASON_STRING]
-    rig.connect("a", version=4, reason=3)
+    refused = rig.open()
+    refused.send(packets.connect("a"))
+    rig.run_until(lambda: refused.is_closed, 1)
+    assert refused.take() == []
     report = rig.servers["n1"].server.report()
     assert (report.is_serving, problem in report.problem, report.command) == (False, True, command)
     assert command in rig.log
@@ -300,6 +301,28 @@ def test_after_a_restore_or_a_divergence_sessions_go_on_and_received_ids_are_for
     assert rig.connect("s", persistent=True).payloads() == [b"kept", *middle, b"while away", b"new"]
     assert (claim_of(rig).producer_id != former.producer_id) == (event == "restore")
     assert ("mqtt/0 has lost records" in rig.log) == (event != "restore")
+
+
+@pytest.mark.parametrize("event", ["created again", "restored from an older backup"])
+def test_no_old_offset_hides_the_records_of_another_topic_of_the_same_name(rig, event):
+    away(rig)
+    end = rig.cluster.logs["mqtt"][0].end
+    rig.produce("a", b"lost")
+    rig.produce("a", b"lost")
+    rig.servers["n1"].server.stop()
+    rig.run(1)
+    if event == "created again":
+        rig.cluster.create_topic("mqtt")
+    else:
+        rig.cluster.logs["mqtt"][0].truncate(end)
+        rig.cluster.restore()
+    values = [b"%d" % number for number in range(6)]
+    for value in values:
+        rig.produce("a", value, timestamp=1)
+    rig.start()
+    rig.restart()
+    assert rig.connect("s", persistent=True).payloads() == values
+    assert event.split()[0] in rig.log
 
 
 def test_only_a_node_may_name_a_clients_address(rig):

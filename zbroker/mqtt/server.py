@@ -104,7 +104,7 @@ class Server:
         counts["delivered_messages_total"] = {"": events.delivered}
         counts["dropped_messages_total"] = dict(events.dropped)
         counts["refused_connections_total"] = dict(events.refused)
-        clause, command, _ = self.problem or Problem("")
+        clause, command = self.problem or Problem("")
         return Report(
             is_serving=not clause, is_active=self.active is not None, problem=clause, command=command, counts=counts
         )

@@ -3,8 +3,8 @@
 Later versions must read these values: add only fields with a default, and add them at the end. A change that an older
 server would misread needs the next format number.
 
-Partitions are named like `readings/0`, without the topic's id, which a restore changes. Times in seconds are *active
-time*: how long the cluster has had an active MQTT server.
+Partitions are named like `readings/0`, and only `positions` has their topics' ids, which a restore changes. Times in
+seconds are *active time*: how long the cluster has had an active MQTT server.
 """
 
 from __future__ import annotations
@@ -66,6 +66,7 @@ class Positions(Value, kw_only=True):
     routes: tuple[Route, ...]
     eras: tuple[Era, ...] = ()
     time: float = 0.0
+    topic_ids: dict[str, str] = {}
 
 
 class SavedMessage(Value, kw_only=True):

@@ -5,6 +5,7 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING
 
+from zbroker.client.lineage import Lineage
 from zbroker.client.records import Record
 from zbroker.mqtt import snapshot
 from zbroker.mqtt.clock import RunClock
@@ -16,7 +17,7 @@ from zbroker.mqtt.snapshot import FORMAT, POSITIONS_KEY, Claim, Era, Offsets, Po
 from zbroker.mqtt.store.directory import Directory, settings_of
 from zbroker.mqtt.store.log import Log, Partition
 from zbroker.mqtt.store.reading import fetch
-from zbroker.mqtt.store.requests import Requests
+from zbroker.mqtt.store.requests import Place, Requests
 from zbroker.mqtt.store.resumption import find_divergence
 from zbroker.mqtt.store.routing import Routing
 from zbroker.mqtt.store.saver import Saver
@@ -54,6 +55,7 @@ class TakeOver:
         """By partition: where the records of former servers end."""
         self._valid_below: Offsets = {}
         """By partition: up to where the snapshot's offsets still mean the same records."""
+        self._topics_by_name: dict[str, Topic] = {}
         self._has_diverged = False
 
     async def run(self) -> Parts:
@@ -61,7 +63,9 @@ class TakeOver:
         table = self._table
         claim = await table.take(self._settings)
         self._saved = snapshot.decode(table.values.get(POSITIONS_KEY), Positions) or self._saved
-        log = Log(self._requests, claim, Routing(self._settings.routes), await self._topics())
+        topics = await self._topics()
+        self._topics_by_name = {topic.name: topic for topic in topics}
+        log = Log(self._requests, claim, Routing(self._settings.routes), topics)
         await self._tasks.gather(partial(self._open, partition) for partition in log.partitions.values())
         self._set_routing(log)
         is_restored = table.former is not None and table.former.producer_id != claim.producer_id
@@ -98,12 +102,7 @@ class TakeOver:
             end = writer.end
         else:
             end = await writer.find_end()
-        position = Position(*saved.positions.get(name, (0,)))
-        valid_below = end
-        if (offset := await find_divergence(self._requests, writer.place, position, end)) is not None:
-            self._on_diverged(name, position.offset, offset)
-            position = Position(offset)
-            valid_below = offset
+        position, valid_below = await self._resume(writer.place, end)
         if not was_routed and topic in routed_topics(self._settings.routes):
             position = Position(end)
         elif not was_routed:
@@ -113,19 +112,34 @@ class TakeOver:
         self._valid_below[name] = valid_below
         follower.begin_at(position)
 
-    def _on_diverged(self, name: str, saved: int, offset: int) -> None:
+    async def _resume(self, place: Place, end: int) -> tuple[Position, int]:
+        """Returns where to read on in a partition, and up to where the snapshot's offsets mean the same records."""
+        position = Position(*self._saved.positions.get(place.name, (0,)))
+        saved_id = self._saved.topic_ids.get(place.topic, place.topic_id)
+        self.must_save |= saved_id != place.topic_id
+        shared_end = Lineage(self._topics_by_name[place.topic], place.partition).shared_ends.get(saved_id)
+        offset: int | None
+        if shared_end is None:
+            offset = 0
+            cause = "belongs to a topic that was deleted and created again"
+        elif position.offset > shared_end:
+            offset = shared_end
+            cause = f"was restored without its last records before offset {position.offset}"
+        else:
+            if (offset := await find_divergence(self._requests, place, position, end)) is None:
+                return position, min(end, shared_end)
+            cause = f"has lost records before offset {position.offset}, as after a start from an old disk image"
         self._has_diverged = True
-        sentence = (
-            f"{name} has lost records before offset {saved}, as after a restore or a start from an old disk image; "
-            f"the MQTT server reads on at offset {offset}"
-        )
-        self._requests.events.log("mqtt_gap", name, sentence)
+        sentence = f"{place.name} {cause}; the MQTT server reads on at offset {offset}"
+        self._requests.events.log("mqtt_gap", place.name, sentence)
+        return Position(offset), offset
 
     def _set_routing(self, log: Log) -> None:
         """Lets the former routes hold for all records before the fence."""
         saved = self._saved
+        valid = self._valid_below
         eras = [
-            Era(era.routes, {name: min(era.ends[name], end) for name, end in self._ends.items() if name in era.ends})
+            Era(era.routes, {name: min(era.ends[name], end) for name, end in valid.items() if name in era.ends})
             for era in saved.eras
         ]
         if saved.routes != self._settings.routes:

@@ -6,8 +6,7 @@ this server                              the connection
 is active                                logs in, and gets its session
 is a standby that reaches the active one is relayed
 is neither yet                           waits for up to `HOLD_S`, which is sooner than a client's next attempt
-is still neither, or awaits a restore    is closed
-lacks a topic                            is refused with "server unavailable"
+lacks a topic, or has waited in vain     is closed without a CONNACK
 ======================================== ==========================================================================
 """
 
@@ -40,10 +39,6 @@ if TYPE_CHECKING:
 
 HOLD_S = 5.0
 HOLD_CHECK_S = 0.1
-
-
-class _Outage(Refusal):
-    """A refusal without a CONNACK. After one, Mosquitto's clients and MQTT.js would never try again."""
 
 
 class Gate:
@@ -118,7 +113,7 @@ class Gate:
         arrival.socket.close()
 
     def _refuse(self, arrival: Arrival, refusal: Refusal) -> None:
-        if not isinstance(refusal, _Outage):
+        if refusal.reason is not Reason.UNAVAILABLE:  # after that CONNACK, some clients would never try again
             arrival.refuse(refusal)
         told = Refusal(refusal.reason, refusal.cause) if isinstance(refusal, LoginFailed) else refusal
         self._events.on_refused(arrival.client.host, told)
@@ -196,10 +191,8 @@ class Gate:
         if self.active is not None:
             return self.active
         problem = self._directory.problem
-        if problem is not None and not problem.will_pass:
-            raise Refusal(Reason.UNAVAILABLE, problem.clause)
         clause = problem.clause if problem else self.relays.problem(is_tls=arrival.socket.is_tls_port)
-        raise _Outage(Reason.UNAVAILABLE, clause or "this server is not the active one")
+        raise Refusal(Reason.UNAVAILABLE, clause or "this server is not the active one")
 
     async def _log_in(self, arrival: Arrival, connect: Connect) -> None:
         del self._checks[arrival]

@@ -36,12 +36,16 @@ def positions_of(parts: Parts) -> Positions:
     routing = parts.log.routing
     topics = routed_topics(routing.routes)
     positions = {}
+    topic_ids = {}
     for name, (writer, follower) in parts.log.partitions.items():
         if writer.place.topic in topics or any(name in era.ends for era in routing.eras):
             position = follower.position
             positions[name] = position.offset, position.fingerprint, position.since
+            topic_ids[writer.place.topic] = writer.place.topic_id
     time = parts.clock.now() + parts.time_offset
-    return Positions(format=FORMAT, positions=positions, routes=routing.routes, eras=routing.eras, time=time)
+    return Positions(
+        format=FORMAT, positions=positions, routes=routing.routes, eras=routing.eras, time=time, topic_ids=topic_ids
+    )
 
 
 def _saved_message(message: Message) -> SavedMessage:

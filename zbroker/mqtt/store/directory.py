@@ -22,8 +22,6 @@ class Problem(NamedTuple):
 
     clause: str
     command: str = ""
-    will_pass: bool = False
-    """Whether it ends without anybody's help."""
 
 
 def settings_of(topic: Topic) -> TopicSettings:
@@ -108,7 +106,7 @@ class Directory:
 
     def _find_problem(self) -> Problem | None:
         if restoring := [name for name, topic in self.topics.items() if topic.restoring]:
-            return Problem(f"the topic {restoring[0]} is being restored", will_pass=True)
+            return Problem(f"the topic {restoring[0]} is being restored")
         for name in dict.fromkeys([*OWN_TOPICS, *self._routed]):
             if name not in self.topics:
                 command = "zbroker mqtt init" if name in OWN_TOPICS else command_line("topic create", name)

@@ -33,7 +33,6 @@ class Reason(IntEnum):
 RETURN_CODES = {
     Reason.UNSUPPORTED_VERSION: 1,
     Reason.INVALID_CLIENT_ID: 2,
-    Reason.UNAVAILABLE: 3,
     Reason.QUOTA_EXCEEDED: 3,
     Reason.BAD_LOGIN: 4,
     Reason.NOT_AUTHORIZED: 5,
