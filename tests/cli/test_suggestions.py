@@ -34,7 +34,7 @@ def said(line: str) -> str:
                 "or `zbroker service list` or `zbroker user list`?"
             ),
         ),
-        ("status", "did you mean `zbroker cluster status`?"),
+        ("status", "did you mean `zbroker cluster status` or `zbroker mqtt status`?"),
         ("topic delet sales", "did you mean 'delete'?"),
         ("publish sales", "did you mean 'produce'?"),
         ("topic alter sales --retention-size 1GB", "did you mean '--set retention_size=…'?"),

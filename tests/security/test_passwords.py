@@ -176,6 +176,7 @@ def test_imported_passwords_outlast_the_users_file(lab, zbroker):
     Path("passwd").write_text(f"{FILE}admin:{SIX}\n")
     said = zbroker("password --import passwd", status=1).stderr
     assert re.search(r"passwd:3: .*another name\n.*imported 2 passwords\n.*no rights yet: seven;", said)
+    assert "gone cannot be read" in zbroker("password --import gone", status=1).stderr
     assert "has no user with a hash" in zbroker("password --import -", "listener 1883\n", status=1).stderr
 
     Path("users.yaml").write_text("six: {subscribe: [valves/6]}\nseven: {}\nnew: {publish: ['#']}\n")

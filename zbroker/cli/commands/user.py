@@ -6,7 +6,7 @@ import functools
 import sys
 from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, BinaryIO
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -186,11 +186,11 @@ def retire(admin: Admin, name: str) -> None:
 @click.argument("name", metavar="[USER]", required=False)
 @click.option("--stdin", "is_given", is_flag=True, help="Read the password from standard input, or ask for it.")
 @click.option(
-    "--import", "file", metavar="FILE", type=click.File("rb"),
-    help="Take all passwords of Mosquitto's password file, and add the missing users.",
+    "--import", "file", metavar="FILE", type=click.Path(allow_dash=True, readable=False),
+    help="Take all passwords of Mosquitto's password file, and add the missing users. - is standard input.",
 )  # fmt: skip
 @with_admin
-def password(admin: Admin, name: str | None, is_given: bool, file: BinaryIO | None) -> None:
+def password(admin: Admin, name: str | None, is_given: bool, file: str | None) -> None:
     """Give a user a new password for MQTT.
 
     The command prints 20 random letters and digits, once. The cluster keeps only a hash. The password works only for
@@ -222,13 +222,17 @@ def _read_password() -> str:
     return text
 
 
-def _import_passwords(admin: Admin, file: BinaryIO) -> None:
+def _import_passwords(admin: Admin, name: str) -> None:
     """Imports the usable lines, and fails afterwards if there are others."""
     from zbroker.security.password_file import parse_password_file
     from zbroker.security.rights import grants_of
 
-    name = getattr(file, "name", "<stdin>")
-    found = parse_password_file(file.read())
+    try:
+        with click.open_file(name, "rb") as file:
+            found = parse_password_file(file.read())
+    except OSError as error:
+        advice = "; pipe it from `sudo cat` to --import -" if isinstance(error, PermissionError) else ""
+        raise click.ClickException(f"{name} cannot be read: {error.strerror}{advice}") from None
     for number, problem in list(found.problems.items())[:LINES_SHOWN]:
         print_error(f"{name}:{number}: {problem}", "warning")
     if not found.hashes:
