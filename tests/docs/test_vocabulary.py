@@ -49,6 +49,7 @@ NOT_OURS = {
     "plain.md": "TIMESTAMP",
     "CONTRIBUTING.md": "mypy smoke timed tox",
     "alternatives.md": "sync_interval",
+    "benchmarks.md": "sync_interval",
     "notify.md": "followed redirect",
     "bridges.md": "autosave_on_changes ERROR OK persistence persistence_location plant SSL_CERT_FILE",
     "clients.md": """
@@ -70,6 +71,7 @@ NOT_OURS = {
         kafka_consumer
     """,
     "monitoring.md": "LimitNOFILE local",
+    "mqtt.md": "commands DNS keepalived oven1 readings",
     "performance.md": "sync_interval",
     "plant.md": "plant readings",
     "protocol.md": """
