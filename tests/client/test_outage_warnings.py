@@ -2,6 +2,7 @@
 
 import errno
 import socket
+from functools import partial
 from unittest.mock import Mock
 
 import pytest
@@ -44,6 +45,33 @@ def test_ten_minutes_without_a_network_give_one_warning_and_one_at_the_end(start
     assert ended == "a server answers again, after 10m"
 
 
+@pytest.mark.parametrize("start", [start_producer, SimConsumer])
+def test_a_gap_is_logged_soon_and_with_its_length_although_each_node_fails_at_its_own_time(start, caplog):
+    world = SimCluster(1)
+    start(world)
+    world.run_for(10)
+    warnings(caplog)
+    (client,) = world.clients
+
+    def fail_to_connect(node, pause):
+        if node.state == "dark":
+            client.lost(node.address, "nobody answers")
+            world.at(pause, lambda: fail_to_connect(node, pause))
+
+    for node, pause in zip(world.nodes.values(), (1.3, 1.7, 1.9), strict=True):
+        node.state = "dark"
+        world.at(10 + pause, partial(fail_to_connect, node, pause))
+    world.run_for(16)
+    (began,) = warnings(caplog)
+    assert began.startswith("no server answers (")
+    world.run_for(52)
+    for node in world.nodes.values():
+        node.state = "up"
+    world.run_for(30)
+    (ended,) = warnings(caplog)
+    assert 68 <= int(ended.removeprefix("a server answers again, after ").removesuffix("s")) <= 72
+
+
 def test_a_partition_is_blamed_only_while_other_nodes_answer(caplog):
     world = SimCluster(1)
     start_producer(world)
@@ -56,7 +84,7 @@ def test_a_partition_is_blamed_only_while_other_nodes_answer(caplog):
     world.run_for(30)
     began, ended = warnings(caplog)
     assert began.startswith(f"t/0 takes no records now: {leader.address}")
-    assert ended.startswith("t/0 takes records again, after ")
+    assert ended == "t/0 takes records again, after 5m"
 
 
 def test_a_lasting_trouble_gets_reminders_and_a_flapping_one_gets_few_warnings(caplog):
@@ -76,5 +104,8 @@ def test_a_missing_network_is_not_called_a_refused_connection(monkeypatch):
     server = sockets.ServerSockets(Address("127.0.0.1", 1))
     server.addresses = ["127.0.0.1"]
     assert sockets._why_not_connected(server, 0) == "the connection was refused"
+    server.addresses = ["192.0.2.1"]
+    monkeypatch.setattr(socket.socket, "connect", Mock())
+    assert sockets._why_not_connected(server, 0) == "the machine cannot be reached, or refuses the connection"
     monkeypatch.setattr(socket.socket, "connect", Mock(side_effect=OSError(errno.ENETUNREACH, "unreachable")))
     assert sockets._why_not_connected(server, 0) == "this machine has no network that leads there"

@@ -18,16 +18,16 @@ class LastingWarning:
     def __init__(self, remind_s: float = REMIND_S) -> None:
         self._remind_s = remind_s
         self._began_at: float | None = None
-        """When the present trouble was first logged."""
+        """When the present trouble began; None unless it was logged."""
         self._said_at = -inf
 
-    def note(self, sentence: str, now: float) -> bool:
-        """Notes that the trouble goes on. Returns whether the sentence was logged."""
+    def note(self, sentence: str, now: float, since: float = inf) -> bool:
+        """Notes that the trouble goes on, which began at `since` or now. Returns whether the sentence was logged."""
         if now < self._said_at + (REST_S if self._began_at is None else self._remind_s):
             return False
         self._said_at = now
         if self._began_at is None:
-            self._began_at = now
+            self._began_at = min(since, now)
         log.warning("%s", sentence)
         return True
 

@@ -161,6 +161,19 @@ def test_nodes_that_have_failed_are_asked_again_while_the_last_keeps_silent() ->
     assert len(asking.ended) == 1
 
 
+def test_the_last_round_ends_although_silent_nodes_never_fail_at_the_same_time() -> None:
+    asking = Asking(A, B, C, rounds=1)
+    asking.request.step(0.1)
+    asking.request.step(0.2)
+    for now, address in enumerate((A, B, C), 1):
+        assert not asking.ended
+        asking.exchange.on_disconnect(address, "nobody answers", now)
+        asking.request.step(now + 0.5)
+    assert asking.sent() == [A, B, C, A, B]
+    assert isinstance(asking.error, ServersUnreachable)
+    assert not asking.exchange.requests
+
+
 def test_a_node_that_is_likely_to_know_is_asked_while_others_are() -> None:
     asking = Asking(A, B, C)
     asking.request.hedge_to(C, 0.01)

@@ -138,6 +138,9 @@ class MetadataCache:
         self._rotation = 0
         self._rotate = False
         """Whether the next request goes to another node first."""
+        self._asked_at = -1e9
+        self._heard_at = -1e9
+        """When a node last sent metadata or its beacon."""
         self._last_refresh_at = -1e9
         self._leader_missing_since = -1e9
         self._leader_missing_at = -1e9
@@ -199,6 +202,7 @@ class MetadataCache:
         """A node has announced the version of its metadata."""
         if self.cluster_id and change.cluster_id and change.cluster_id != self.cluster_id:
             return
+        self._heard_at = now
         sender = self.nodes.get(change.node)
         if sender is not None and change.metadata_offset > self.announced_versions.get(sender, -1):
             self.announced_versions[sender] = change.metadata_offset
@@ -221,6 +225,7 @@ class MetadataCache:
 
     def update(self, reply: messages.MetadataReply, now: float) -> None:
         """Takes the metadata of a reply to another request than the cache's own."""
+        self._heard_at = now
         if self.is_up_to_date(reply):
             self._compare_epochs(reply, None, now)
             self._apply(reply, [], now)
@@ -296,6 +301,7 @@ class MetadataCache:
         if now < self._refresh_at:
             return self._refresh_at
         self._refresh_at = None
+        self._asked_at = now
         self._requested_topics = list(self._tracked) if not self._all_topics and names_fit(self._tracked) else None
         self._refresh_request = RoutedRequest(
             messages.Metadata(topics=self._requested_topics), self, self._network, RetryBackoff(self._random),
@@ -434,15 +440,17 @@ class MetadataCache:
         self._last_refresh_at = now
         if not isinstance(outcome, messages.MetadataReply):
             self.unreachable_reason = f"no server answers ({self.describe_failures()})"
-            if self._is_needed(now):
-                self.outage_warning.note(f"{self.unreachable_reason}; trying on", now)
+            if self._is_needed():
+                gets_beacons = self._follow_changes and bool(self.nodes)
+                since = self._heard_at if gets_beacons else self._asked_at
+                self.outage_warning.note(f"{self.unreachable_reason}; trying on", now, since)
                 self.request_refresh(now, self._backoff.next())
             return
         if self.unreachable_reason:  # all nodes may have been down, and none could say so
             self.node_addresses.on_metadata(None, now)
             self.recovered_at = now
             self.outage_warning.end("a server answers again", now)
-        self.answered_at = now
+        self.answered_at = self._heard_at = now
         self.unreachable_reason = ""
         self._compare_epochs(outcome, address, now)
         self._backoff.reset()
@@ -458,13 +466,13 @@ class MetadataCache:
             else:
                 self._schedule_refresh(now + NEWS_BACKOFF)
 
-    def _is_needed(self, now: float) -> bool:
-        """Whether the client is waiting for metadata."""
+    def _is_needed(self) -> bool:
+        """Returns whether the client was waiting for the metadata that it has last asked for."""
         return (
             self.version < 0
             or not self.update_count
             or self._older_since is not None
-            or now - self._leader_missing_at <= URGENT_RESET_AFTER
+            or self._asked_at - self._leader_missing_at <= URGENT_RESET_AFTER
             or self._announced_version > self.version
             or any(name not in self.topics for name in self._tracked)
         )

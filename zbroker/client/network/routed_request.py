@@ -11,7 +11,8 @@ waiting the route says that no node ever can         done    the route's error
 asked   a node answers                               done    the reply; the other nodes are not waited for
 asked   a node refuses for good                      done    its error
 asked   a node refuses for now, or is lost           asked   the next node is asked at once
-asked   the same, and it was the last node           waiting a pause; after the last of `rounds`, the error
+asked   the same, and it was the last node           waiting a pause
+asked   each node has failed, in the last `rounds`   done    the error; nodes that were asked again are not waited for
 asked   the nodes are silent for `hedge_delay`       asked   the next node is asked as well; after the last one, those
                                                              that have failed are asked again
 asked   the route leads to another node by now       waiting that node is asked, without a pause
@@ -147,6 +148,8 @@ class RoutedRequest:
         """Nodes that were not asked in this round so far."""
         self._failed: deque[Address] = deque()
         """Nodes that failed in this round. They may be back before the others answer."""
+        self._not_failed: set[Address] = set()
+        """Nodes that have not failed even once in this round."""
         self._in_flight: dict[Address, InFlightRequest] = {}
 
     @property
@@ -209,6 +212,7 @@ class RoutedRequest:
             self.state = "asked"
             self._remaining = deque(dict.fromkeys(found))
             self._failed.clear()
+            self._not_failed = set(found)
             self._send_to(self._remaining.popleft(), now, first=True)
 
     def _send_to(self, address: Address, now: float, *, first: bool = False) -> None:
@@ -252,10 +256,13 @@ class RoutedRequest:
             self._refusals[address] = error
         self.maybe_applied = self.maybe_applied or error.outcome_unknown
         self._failed.append(address)
+        self._not_failed.discard(address)
         next_node = self.route.on_failure(address, error, now)
         if next_node is not None and next_node in self._remaining:
             self._remaining.remove(next_node)
             self._remaining.appendleft(next_node)
+        if self._rounds is not None and not self._not_failed:
+            self._cancel_in_flight()  # silent nodes fail at different times, so one would always be in flight
         if self._remaining and now < self.deadline:
             self._send_to(self._remaining.popleft(), now)
         elif self._in_flight:

@@ -27,6 +27,7 @@ import threading
 from collections import deque
 from collections.abc import Callable
 from functools import partial
+from ipaddress import ip_address
 from time import monotonic
 
 import zmq
@@ -580,7 +581,10 @@ def _why_not_connected(server: ServerSockets, now: float) -> str:
         return "this machine has no network that leads there"
     if now - server.opened_at >= CONNECT_TIMEOUT / 1000:
         return "nobody answers"
-    return "the connection was refused"
+    if all(ip_address(host).is_loopback for host in server.addresses):
+        return "the connection was refused"
+    # Where a link is down, the kernel or a router may give up as quickly as a machine refuses.
+    return "the machine cannot be reached, or refuses the connection"
 
 
 def resolve_in_background(host: str, on_resolved: Callable[[list[str] | str], object]) -> None:

@@ -43,7 +43,7 @@ class StalledPartitions:
         if not is_answer and (metadata.unreachable_reason or metadata.answered_at < self._stalled_at):
             return
         has_waited = now >= max(since, metadata.recovered_at) + WARN_AFTER
-        if has_waited and self._warning.note(f"{self.describe()}; trying on", now):
+        if has_waited and self._warning.note(f"{self.describe()}; trying on", now, since):
             self.warned_of = next(reversed(self.reasons))
 
     def on_accepted(self, tp: tuple[str, int], now: float) -> None:
