@@ -261,6 +261,31 @@ def test_an_outage_takes_one_line_of_the_log_and_one_more_at_its_end(site, caplo
     assert [line[:17] for line in logged(caplog)] == ["no server answers", "a server answers "]
 
 
+def test_rounds_grow_on_a_fast_link_and_are_small_again_after_a_gap(site):
+    device = site.start_device(offline=True)
+    rounds = []
+    write = device.store.write
+
+    def note_round(changes, **options):
+        rounds.extend(batch.count for change in changes for batch in change.added)
+        return write(changes, **options)
+
+    def upload_backlog():
+        site.cluster.isolate(device.name)
+        for _ in range(40):
+            put_all(device, [bytes(8 << 10)])
+        site.cluster.run(70)
+        site.cluster.heal()
+        device.drain()
+
+    device.store.write = note_round
+    upload_backlog()
+    assert rounds == [2, 4, 8, 16, 10]
+    rounds.clear()
+    upload_backlog()
+    assert rounds == [1, 2, 4, 8, 16, 9]
+
+
 @pytest.mark.parametrize("was_sent", [True, False])
 def test_batches_for_a_recreated_topic_are_encoded_anew_for_its_partitions(site, caplog, was_sent):
     device = site.start_device()

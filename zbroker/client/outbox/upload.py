@@ -50,6 +50,9 @@ from zbroker.errors import (
 from zbroker.protocol.messages import Produce, ProduceReply
 from zbroker.units import Address
 
+ROUND_SECONDS = 2.0
+"""How long a round should take. A batch that is cut off begins again, so it has to fit a short stay on a weak link."""
+ROUND_BYTES_MIN = 16 << 10
 DELETE_DELAY = 1.0
 """Seconds that a stored batch waits for a write to share. It cannot stay: after a week, its leader forgets it."""
 REFUSED_PAUSE = 30.0
@@ -61,14 +64,14 @@ RECORD_FAULTS = (InvalidBatch, InvalidRecord, InvalidTimestamp, MessageTooLarge)
 
 
 class UploadContext(msgspec.Struct):
-    """What the topics of one outbox share. `round_bytes` is the size from which a round takes no more chunks."""
+    """What the topics of one outbox share. `round_bytes_max` limits the size of rounds on a fast link."""
 
     network: NetworkClient
     metadata: MetadataCache
     encoder: BatchEncoder
     random: Callable[[], float]
     request_timeout: float
-    round_bytes: int
+    round_bytes_max: int
 
 
 class _Partition(msgspec.Struct):
@@ -110,6 +113,9 @@ class TopicUpload:
         self._stored: list[int] = []
         """The ids of the settled batches that are still in the file."""
         self._delete_at = inf
+        self._round_bytes = min(ROUND_BYTES_MIN, context.round_bytes_max)
+        """The size from which a round takes no more chunks."""
+        self._round_sent_at = inf
         self._acknowledged: dict[int, tuple[str, int]] = {}
         """By partition, the topic id and the last offset of the newest acknowledged batch."""
         self._trouble_since = inf
@@ -150,7 +156,7 @@ class TopicUpload:
         if view is not None and self._partitions:
             self._plan_replacements(view, change)
         elif view is not None and self._first < self.end:
-            self._plan_round(read_waiting(self.name, self._context.round_bytes), view, change)
+            self._plan_round(read_waiting(self.name, self._round_bytes), view, change)
         elif view is not None and fresh:  # they skip the waiting table, which halves the writes
             self._plan_round(fresh, view, change)
         change.saved = [chunk for chunk in fresh if chunk.number >= change.first]
@@ -173,7 +179,7 @@ class TopicUpload:
             records += chunk.records()
             change.first = chunk.number + chunk.count
             size += len(chunk.data)
-            if size >= self._context.round_bytes:
+            if size >= self._round_bytes:
                 break
         change.damaged = change.first - self._first - len(records)
         self._context.encoder.spread(records, view, change)
@@ -262,6 +268,7 @@ class TopicUpload:
 
     def _request(self, partition: _Partition, address: Address, now: float) -> None:
         batch, timeout = partition.batches[0], self._context.request_timeout
+        self._round_sent_at = min(self._round_sent_at, now)
 
         def answered(_request: InFlightRequest, outcome: ReplyOrError, _body: Body, at: float) -> None:
             partition.request = None
@@ -303,6 +310,13 @@ class TopicUpload:
             del self._partitions[batch.partition]
         if not self._partitions:
             self.settled_end = self._first
+            self._resize_rounds(now - self._round_sent_at)
+            self._round_sent_at = inf
+
+    def _resize_rounds(self, seconds: float) -> None:
+        """Fits the next round to the time that the last round has taken. The size doubles at most."""
+        fitting = int(self._round_bytes * ROUND_SECONDS / max(seconds, ROUND_SECONDS / 2))
+        self._round_bytes = min(max(fitting, ROUND_BYTES_MIN), self._context.round_bytes_max)
 
     def _on_error(self, partition: _Partition, error: ZBrokerError, now: float) -> None:
         metadata, batch = self._context.metadata, partition.batches[0]
@@ -361,5 +375,6 @@ class TopicUpload:
         warn_at = max(self._trouble_since, metadata.recovered_at) + WARN_AFTER
         if now < warn_at:
             return warn_at
-        self._warning.note(f"the records for {self.name!r} wait in the outbox: {self.trouble}", now)
+        sentence = f"the records for {self.name!r} wait in the outbox: {self.trouble}"
+        self._warning.note(sentence, now, self._trouble_since)
         return inf
