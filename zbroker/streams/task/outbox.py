@@ -41,7 +41,7 @@ from zbroker.protocol.batch import NO_PRODUCER, Buffer, read_header, set_produce
 from zbroker.protocol.chunks import Batch
 from zbroker.streams.state_store import Changes
 from zbroker.streams.task.commit_log import OUTPUT, CommitLog, TaskMigrated, encode_records
-from zbroker.streams.task.partition import RemotePartition
+from zbroker.streams.task.partition import RemotePartition, unreadable_topics
 from zbroker.streams.task.progress import OutputProgress, Skip, Undelivered, failure
 from zbroker.streams.task.scheduler import TOPIC_GONE, Scheduler
 from zbroker.streams.topology import is_app_topic
@@ -81,7 +81,7 @@ class Outbox:
         """Committed outputs, by their key in the commit log."""
         self._delivered_keys: list[bytes] = []
         self._committed_epochs: dict[str, int] = {}
-        self._may_read: dict[str, bool] = {}
+        self._unreadable: set[str] = set()
         self._sending: set[str] = set()
         self._staged: tuple[dict[bytes, list[Buffer]], dict[str, int]] = ({}, {})
 
@@ -101,9 +101,11 @@ class Outbox:
 
     # Taking over ---
 
-    async def open(self, topics: Mapping[str, messages.Topic], skip: Skip | None) -> None:
+    async def open(self, app: str, topics: Mapping[str, messages.Topic], skip: Skip | None) -> None:
         """Finds the outputs that earlier owners have left, and compares the sequences with those of the partitions."""
         self._follow_topics(topics)
+        foreign = [name for name in topics if not is_app_topic(name)]
+        self._unreadable = await unreadable_topics(self._scheduler, app, foreign)
         queued = [undelivered for output in self._outputs.values() for undelivered in output.queue]
         found = await self._log.read_outputs(
             {undelivered.key for undelivered in queued},
@@ -162,11 +164,11 @@ class Outbox:
 
     async def _ends(self, name: str) -> messages.ListOffsetsReply:
         """A partition's start and end; -1 if the app may only write it."""
-        if self._may_read.get(topic := self._outputs[name].topic, True):
+        if (topic := self._outputs[name].topic) not in self._unreadable:
             try:
                 return await self._partitions[name].offsets()
             except Forbidden:
-                self._may_read[topic] = False
+                self._unreadable.add(topic)
         return messages.ListOffsetsReply(offset=-1, log_start_offset=-1)
 
     async def _probe(self, name: str) -> tuple[int, int]:

@@ -6,11 +6,12 @@ import contextlib
 from collections.abc import Callable, Collection
 from typing import Any
 
+from zbroker.client.admin.right_probes import read_probes, refused_topics
 from zbroker.errors import Forbidden, InvalidApp, InvalidBatch, InvalidRequest
 from zbroker.protocol import messages
 from zbroker.protocol.batch import Buffer, PayloadRecord
 from zbroker.protocol.chunks import Batch, ChunkReader
-from zbroker.security.rights import Right, forbidden
+from zbroker.security.rights import ADMIN, ANONYMOUS, Right, forbidden
 from zbroker.streams.task.scheduler import Scheduler
 from zbroker.units import parse_size
 
@@ -101,6 +102,17 @@ async def describe(scheduler: Scheduler, names: list[str], right: Right = "read"
         if topic.error == Forbidden.code:
             raise forbidden(reply.user, right, topic.name)
     return {topic.name: topic for topic in reply.topics if topic.error is None}
+
+
+async def unreadable_topics(scheduler: Scheduler, app: str, names: list[str]) -> set[str]:
+    """Returns those topics that an app's user may not read. To try them would put a refusal into the nodes' log."""
+    unreadable: set[str] = set()
+    user = (await scheduler.request(messages.Metadata(topics=names))).user if names else ""
+    if user not in ("", ANONYMOUS.name, ADMIN.name):
+        with contextlib.suppress(Forbidden):  # an app also runs without the right on the group that shows its lag
+            for probe in read_probes(app, names):
+                unreadable |= refused_topics(await scheduler.request(probe))
+    return unreadable
 
 
 async def partitions_of(scheduler: Scheduler, names: list[str]) -> list[RemotePartition]:

@@ -303,7 +303,7 @@ class Task:
             await self._find_topics(former) if former else {}
         )
         self.outbox = Outbox(self.scheduler, self._log, progress.outputs)
-        await self.outbox.open(outputs, skip)
+        await self.outbox.open(self.stage.pipeline.app, outputs, skip)
         if skip is not None and skip.kind == "event":
             progress.skipped.append(skip.name)
         elif skip is not None and skip.kind == "sequences":
