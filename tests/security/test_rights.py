@@ -100,6 +100,7 @@ def test_without_its_right_a_request_tells_nothing_and_changes_nothing(lab: Lab,
         there, missing = ask(client, kind, secret), ask(client, kind, "missing")
         assert (there.code, there.hint, there.outcome_unknown) == ("forbidden", "give_up", False), kind
         assert f"`zbroker user allow {key.stem} --{right}" in there.message
+        assert ("if that name is spelt right" in there.message) == (right != "admin")
         assert there.message.replace(secret, "missing") == missing.message
         for name in ("", own) if "topic_id" in kind.__struct_fields__ else ():
             by_id = ask(client, kind, name, before.id)

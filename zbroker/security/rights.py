@@ -125,7 +125,9 @@ def forbidden(user: str, right: Right | Literal["admin"], name: str) -> Forbidde
     else:
         what, option = _VERBS[right].replace(" ", " that "), "NAME"
     command = command_line("user allow", user, **{right: option})
-    sentence = f"user {user} may not {what}; an administrator can run `{command}`"
+    # A user without the right does not learn whether the name exists, so a typo gives this error too.
+    doubt = "if that name is spelt right, " if name and right != "admin" else ""
+    sentence = f"user {user} may not {what}; {doubt}an administrator can run `{command}`"
     return Forbidden(sentence, user=user, right=right, name=name)
 
 
