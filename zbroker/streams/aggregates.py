@@ -21,6 +21,8 @@ from zbroker.streams.codec import IMMUTABLE, identity, pack, snapshot, unpack
 from zbroker.streams.functions import FIELD
 
 Field = str | Callable[[Any], Any] | None
+FILL_IN = ".map(lambda row: {{{field!r}: None, **row}}) before the window or aggregate"
+FILTER_OUT = ".filter(lambda row: {field!r} in row) before .key()"
 SMALL_SET_MAX = 100
 """A larger set of `distinct` has a key in the store for each member."""
 _NUMBER_OR_GAP = re.compile(r" *(?:[-+]?(?:\d+(?:[.,]\d*)?|\.\d+)(?:[eE][-+]\d+)?|nan|NaN)? *").fullmatch
@@ -86,23 +88,27 @@ class Aggregate(msgspec.Struct, frozen=True):
         return ""
 
 
-def getter(field: Field) -> Callable[[Any], Any]:
-    """The function that reads a field."""
+def getter(field: Field, way_out: str = FILL_IN) -> Callable[[Any], Any]:
+    """Returns the function that reads a field. `way_out` is the step that its error advises for a dict without it."""
     if isinstance(field, str):
-        return _field_reader(field)
+        return _field_reader(field, way_out.format(field=field))
     if field is not None and not callable(field):
         raise InvalidApp(f"found {field!r}, expected a field's name or a function")
     return field or _same
 
 
-def _field_reader(field: str) -> Callable[[Any], Any]:
+def _field_reader(field: str, way_out: str) -> Callable[[Any], Any]:
     def read(value: Any) -> Any:
         try:
             return value[field] if isinstance(value, dict) else getattr(value, field)
         except (KeyError, AttributeError) as error:
             if hasattr(type(value), field) and not isinstance(value, dict):  # a property has raised it
                 raise
-            raise type(error)(f"the value has no field {field!r}: {value!r:.200}") from None
+            missing = type(error)(f"the value has no field {field!r}: {value!r:.200}")
+            if way_out and isinstance(value, dict):  # a function in place of the field's name would need a reset
+                advice = f"if only some records lack it, put {way_out}, which keeps the state"
+                missing.add_note(f"so check the spelling; {advice}")
+            raise missing from None
 
     setattr(read, FIELD, field)
     return read

@@ -161,7 +161,7 @@ class App:
             deserializer: `"json"`, `"msgpack"`, or a function that decodes the bytes.
         """
         nullable = type(None) in get_args(value_type)
-        read_time = None if time is None else Function(getter(time)).check(1)
+        read_time = None if time is None else Function(getter(time, way_out="")).check(1)
         decode = self._decoder(value_type, deserializer)
         return Stream(
             self._builder,

@@ -14,7 +14,7 @@ import msgspec
 from zbroker.client.serializers import Serializer
 from zbroker.errors import InvalidApp
 from zbroker.streams import lineage
-from zbroker.streams.aggregates import Aggregate, Field, field_name, getter
+from zbroker.streams.aggregates import FILTER_OUT, Aggregate, Field, field_name, getter
 from zbroker.streams.codec import forget_classes
 from zbroker.streams.functions import Function
 from zbroker.streams.notebook import CellRun, current_run
@@ -212,7 +212,7 @@ class Stream:
         """
         if field is msgspec.UNSET:
             return Stream(self._builder, Repartition(self._builder.use(self), "its own key"))
-        step = self._step(SelectKey, getter(field))
+        step = self._step(SelectKey, getter(field, FILTER_OUT))
         return Stream(self._builder, Repartition(step, field_name(field)))
 
     def merge(self, *others: Stream) -> Stream:
