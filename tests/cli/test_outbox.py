@@ -10,6 +10,7 @@ import sys
 import pytest
 from click.testing import CliRunner
 from support.bridges import stored, values
+from support.outboxes import is_saved
 from support.patience import PATIENCE
 
 from zbroker import Producer
@@ -102,15 +103,15 @@ def test_a_mistake_gets_one_sentence_and_changes_no_file(tmp_path, nowhere, line
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, pytest.param(signal.SIGINT, marks=pytest.mark.long)])
-def test_a_running_command_locks_its_outbox_and_a_signal_saves_its_input(nowhere, tmp_path, number):
+def test_a_running_command_locks_its_outbox_and_its_input_outlasts_a_signal(nowhere, tmp_path, number):
     log = tmp_path / "log"
     command = [sys.executable, "-m", "zbroker", "produce", "t", "--outbox", "o.db", "--servers", nowhere]
     with (
         log.open("wb") as output,
         subprocess.Popen(command, stdin=subprocess.PIPE, stderr=output, bufsize=0) as process,
     ):
-        process.stdin.write(b"1\n2\n")
-        wait_for(lambda: "no server answers" in log.read_text(), PATIENCE, "an attempt to upload")
+        process.stdin.write(b"first line\nsecond line\n")
+        wait_for(lambda: is_saved(b"second line", tmp_path / "o.db"), PATIENCE, "the input to be saved")
         assert "is in use" in run("outbox o.db", status=1).stderr
         assert "is in use" in run(f"produce t --outbox o.db --servers {nowhere}", status=1).stderr
         process.send_signal(number)

@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 from support.bridges import count, stored
+from support.outboxes import is_saved
 from support.patience import PATIENCE
 
 from zbroker.cli.root import cli
@@ -46,7 +47,7 @@ def test_the_logger_starts_offline_and_uploads_after_its_next_start(node, tmp_pa
             status = logger.wait(PATIENCE)
         assert status == 0, log.read_text()
 
-    run(f"127.0.0.1:{free_ports(1)}", lambda: "no server answers" in log.read_text())
+    run(f"127.0.0.1:{free_ports(1)}", lambda: is_saved(b"battery", Path(command[-1])))
     (shown,) = json.loads(CliRunner().invoke(cli, ["outbox", command[-1], "--json"]).stdout)
     waiting = shown["waiting"]
     assert f"keeps {waiting} record" in log.read_text()
@@ -60,24 +61,50 @@ def test_the_logger_starts_offline_and_uploads_after_its_next_start(node, tmp_pa
     ]
 
 
-def test_a_late_upload_corrects_its_minute():
-    test = runpy.run_path(str(VEHICLE / "minutes.py"))["app"].simulate(partitions=1)
+def simulate(program=VEHICLE / "minutes.py"):
+    return runpy.run_path(str(program))["app"].simulate(partitions=1)
+
+
+def test_an_upload_after_a_holiday_corrects_its_minute_and_a_later_one_raises_one_alarm():
+    test = simulate()
     start = test.now
 
-    def let_two_days_pass():
-        test.advance("2d")
+    def let_four_weeks_pass():
+        test.advance("28d")
         test.send("vehicles", {"speed": 0, "battery": 100}, key="agv-8")
         test.advance("2m")
 
     test.send("vehicles", {"speed": 1, "battery": 80}, key="agv-7")
-    let_two_days_pass()
+    let_four_weeks_pass()
     test.send("vehicles", {"speed": 3, "battery": 79}, key="agv-7", timestamp=start + 1000)
-    let_two_days_pass()
-    test.send("vehicles", {"speed": 9, "battery": 78}, key="agv-7", timestamp=start + 2000)
+    let_four_weeks_pass()
+    assert not test.read("vehicle-alarms")
+    for delay in (2000, 3000):
+        test.send("vehicles", {"speed": 9, "battery": 78}, key="agv-7", timestamp=start + delay)
     test.advance("1m")
     minute = {"start": start, "end": start + 60_000}
     assert [record.value for record in test.read("vehicle-minutes") if record.key == "agv-7"] == [
         {"readings": 1, "speed": 1, "battery": 80} | minute,
         {"readings": 2, "speed": 2, "battery": 79} | minute,
     ]
-    assert len(test.read("vehicles-too-late")) == 1
+    assert len(test.read("vehicles-too-late")) == 2
+    assert [record.key for record in test.read("vehicle-alarms")] == ["agv-7"]
+
+
+def test_a_reading_without_speed_counts_and_a_malformed_one_stops_nothing():
+    test = simulate()
+    for reading in ({"battery": 80}, {"speed": "fast"}, {"speed": 30, "battery": 81}):
+        test.send("vehicles", reading, key="agv-7")
+    test.advance("2m")
+    (minute,) = test.read("vehicle-minutes")
+    assert (minute.value["readings"], minute.value["speed"], minute.value["battery"]) == (2, 30, 80)
+    assert [record.value for record in test.read("vehicles-rejected")] == [{"speed": "fast"}]
+
+
+def test_a_misspelt_field_is_an_error(tmp_path):
+    program = tmp_path / "minutes.py"
+    program.write_text((VEHICLE / "minutes.py").read_text().replace('mean("speed")', 'mean("sped")'))
+    test = simulate(program)
+    test.send("vehicles", {"speed": 30, "battery": 81}, key="agv-7")
+    (rejected,) = test.read("vehicles-rejected")
+    assert b"no field 'sped'" in dict(rejected.headers)["zbroker.error"]
