@@ -28,7 +28,7 @@ from zbroker.client.admin.operations import (
 )
 from zbroker.client.admin.past_ends import past_end
 from zbroker.client.admin.requests import AdminRequest, AdminRequests, GroupCoordinator, QueueCoordinator, Target
-from zbroker.client.admin.right_probes import PROBE_PASSED, manage_probe, read_probes, refused_topics, write_probe
+from zbroker.client.admin.right_probes import PROBE_PASSED, manage_probe, write_probe
 from zbroker.client.admin.suspension import retry_if_suspended
 from zbroker.client.network.network_client import Body, ReplyOrError
 from zbroker.client.network.request_size import split_list
@@ -37,6 +37,7 @@ from zbroker.errors import Forbidden, NotReady, UnknownQueue, UnknownTopic, ZBro
 from zbroker.protocol import messages
 from zbroker.protocol.chunks import joined
 from zbroker.protocol.markers import is_blank
+from zbroker.security.read_probes import read_probes, refused_topics
 from zbroker.security.rights import forbidden
 
 FRAME_MAX = 64 << 10

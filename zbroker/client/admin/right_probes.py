@@ -2,15 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
-from itertools import islice
-
 from zbroker.client.admin.operations import new_request_id
-from zbroker.errors import Forbidden, InvalidSetting, TopicExists
+from zbroker.errors import InvalidSetting, TopicExists
 from zbroker.protocol import messages
 from zbroker.topics import PARTITIONS_MAX
 
-NAMES_PER_PROBE = 150
 PROBE_PASSED = (InvalidSetting, TopicExists)
 """The answers to `manage_probe` for a user who has the right."""
 
@@ -23,15 +19,3 @@ def manage_probe(name: str) -> messages.CreateTopic:
 def write_probe(name: str) -> messages.Produce:
     """A request for a partition that no topic has. A node checks the right `write` before it finds that out."""
     return messages.Produce(topic=name, partition=PARTITIONS_MAX)
-
-
-def read_probes(group: str, topics: Iterable[str]) -> Iterator[messages.FetchOffsets]:
-    """Requests whose replies tell which topics a user of a group may not read, whether or not these exist."""
-    wanted = (messages.TopicPartitions(topic_id="", topic=name, partitions=[0]) for name in topics)
-    while part := list(islice(wanted, NAMES_PER_PROBE)):
-        yield messages.FetchOffsets(group=group, partitions=part)
-
-
-def refused_topics(reply: messages.FetchOffsetsReply) -> set[str]:
-    """Those topics of one of the `read_probes` that the user may not read."""
-    return {offset.topic for offset in reply.offsets if offset.error == Forbidden.code}

@@ -9,7 +9,7 @@ from functools import partial
 from time import monotonic
 from typing import Any
 
-from zbroker.client.admin.right_probes import PROBE_PASSED, manage_probe, read_probes, refused_topics
+from zbroker.client.admin.right_probes import PROBE_PASSED, manage_probe
 from zbroker.client.network.loop_connection import LoopConnection
 from zbroker.client.network.network_client import Body, ReplyOrError
 from zbroker.errors import (
@@ -28,6 +28,7 @@ from zbroker.kafka.pacing import paced
 from zbroker.protocol import messages
 from zbroker.protocol.frames import HEAD_MAX
 from zbroker.security.keys import KeyFile
+from zbroker.security.read_probes import read_probes, refused_topics
 from zbroker.topics import NAME_MAX, check_name
 from zbroker.units import Address
 

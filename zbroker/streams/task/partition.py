@@ -6,11 +6,11 @@ import contextlib
 from collections.abc import Callable, Collection
 from typing import Any
 
-from zbroker.client.admin.right_probes import read_probes, refused_topics
 from zbroker.errors import Forbidden, InvalidApp, InvalidBatch, InvalidRequest
 from zbroker.protocol import messages
 from zbroker.protocol.batch import Buffer, PayloadRecord
 from zbroker.protocol.chunks import Batch, ChunkReader
+from zbroker.security.read_probes import read_probes, refused_topics
 from zbroker.security.rights import ADMIN, ANONYMOUS, Right, forbidden
 from zbroker.streams.task.scheduler import Scheduler
 from zbroker.units import parse_size
