@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from decimal import Decimal
 
 import pytest
@@ -19,6 +20,7 @@ ROWS = [
         "day": "1.3.2026",
         "v": 1,
         "mixed": "1",
+        "ENERGY": {"Power": 40, "Phase 1": {"Volt": 230}},
         "note": "\x1b[2J\nzbroker",
     },
     {"takings": "0.125", "time": "2026-03-01 11:00", "day": "2.3.2026", "v": 2, "mixed": "1e3"},
@@ -57,6 +59,8 @@ def test_with_a_schema_decimals_from_files_and_from_programs_are_summed_together
         ("select date_trunc('day', {})::varchar from hours", "time", "_timestamp"),
         ("select strftime({}, '%Y') from hours", "day", "_timestamp"),
         ("select v from hours where {} between now() and now()", "time", '"time"::timestamptz'),
+        ("select avg({}) from hours", "ENERGY.Power", "(ENERGY->>'Power')::double"),
+        ("select avg({}) from hours h", 'h.ENERGY."Phase 1".Volt', "(h.ENERGY->'Phase 1'->>'Volt')::double"),
         ("select v, 1-2 from {} where v-1 > 0", "rooms-daily", '"rooms-daily"'),
         ("select count(*) from hours join {} using (v)", "rooms-daily", '"rooms-daily"'),
     ],
@@ -99,3 +103,22 @@ def test_archived_decimals_of_both_forms_are_summed_together(archive, topic, adm
     archive.catch_up()
     admin.delete_records(topic, 0, 3)
     assert archive.query("select sum(total::decimal(18, 2)) from T") == [(Decimal("3.30"),)]
+
+
+@pytest.mark.parametrize(
+    ("sql", "objects"),
+    [
+        ("select _key, avg(_number) from T group by _key", 1),
+        ("select _key, avg(_number) from T where _key <> 'updated' group by all", 0),
+        ("select avg(_number) from T", 3),
+        ("select _key, avg(_number) from T group by rollup (_key)", 3),
+        ("select _key from T group by 1 having max(_number) > 100", 3),
+    ],
+)
+def test_objects_get_a_note_unless_the_result_shows_that_their_key_has_no_number(sql, objects, topic, servers):
+    with zbroker.Producer(servers) as producer:
+        for key, value in [("plain", b"1"), ("updated", b"2"), ("updated", b'{"c": 3}'), *[("json", b'{"c": 4}')] * 2]:
+            producer.send(topic, value, key=key)
+    found = []
+    zbroker.query(sql.replace("T", f'"{topic}"'), servers=servers, archive="", on_basis=found.append).fetchall()
+    assert re.findall(r"in place of (\d+) object", " ".join(found[0].notes)) == ([str(objects)] if objects else [])

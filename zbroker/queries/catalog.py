@@ -19,7 +19,7 @@ from zbroker.queries.expressions import Expressions, column_of
 from zbroker.queries.pitfalls import Pitfalls
 from zbroker.queries.scope import Rows, Scope
 from zbroker.queries.sql_errors import first_line
-from zbroker.queries.statement import Node, TablePath, identifier, may_use, rename_table, syntax_nodes
+from zbroker.queries.statement import Node, TablePath, identifier, may_use, nodes_in, rename_table, syntax_nodes
 from zbroker.queries.views import create_view
 
 _NAMES_OF_DUCKDB = frozenset(("temp", "system", "memory", "main", "information_schema", "pg_catalog"))
@@ -95,6 +95,8 @@ class Catalog:
         for path in self._with_number:
             layout = self._views[path].layout
             rows = scopes[layout.topic].narrowed(f"from {_name(path)}")
+            if _shows_each_key(nodes):
+                rows = _of_keys_with_numbers(rows)
             yield from self._number_notes(layout, rows, sql)
 
     def _count(self, rows: Rows, conditions: Iterable[str]) -> tuple[int, ...]:
@@ -144,6 +146,23 @@ class Catalog:
                 create_view(self._connection, _free_path(path), corrections.with_number(view.rows, view.layout))
                 if has_column(view.layout, VALUE):
                     self._with_number.append(path)
+
+
+def _shows_each_key(nodes: list[Node]) -> bool:
+    """Returns whether a query is grouped by key, so that its result shows which keys have no number."""
+    selects = [node for node in nodes if node.get("type") == "SELECT_NODE"]
+    if len(selects) != 1:
+        return False
+    (select,) = selects
+    is_grouped = len(select["group_sets"]) == 1 or select["aggregate_handling"] == "FORCE_AGGREGATES"
+    may_hide_keys = select["having"] or NUMBER in map(column_of, nodes_in(select["where_clause"]))
+    return is_grouped and not may_hide_keys and "_key" in map(column_of, select["select_list"])
+
+
+def _of_keys_with_numbers(rows: Rows) -> Rows:
+    keys = f"select distinct _key from ({rows.sql}) where {NUMBER} is not null"
+    sql = f"from ({rows.sql}) one semi join ({keys}) numeric_keys on one._key is not distinct from numeric_keys._key"
+    return Rows(sql, rows.parameters)
 
 
 def _describe_nan_column(topic: str, column: str, count: int) -> str:

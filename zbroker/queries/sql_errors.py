@@ -20,6 +20,7 @@ LINES_MAX = 8
 
 _FAILED_CALL = re.compile(r"""(?:argument types '|function call ")"?(.+?)"?\(""")
 _FAILED_COMPARISON = re.compile(r"Cannot (compare|mix) values")
+_FAILED_FIELD = re.compile(r"Cannot extract field '(.+?)' from expression")
 _COMPARISONS = ("COMPARISON", "BETWEEN", "OPERATOR", "CASE")
 _ODD_TABLE = re.compile(
     r"(?:\b(?:from|join|describe|summarize|pivot)\s|,)\s*((?:[\w.]*-|(?:[\w.]*\.)?\d)[\w.-]*)", re.I
@@ -81,12 +82,26 @@ class TypeMismatch:
 
     def message(self, nodes: Sequence[Node]) -> str:
         """Returns the error's message, given all nodes of the query's syntax tree."""
+        if field := _FAILED_FIELD.search(self._cause):
+            hints = [hint for node in nodes for hint in self._nested_hints(node, field[1])]
+            return message_of(self._error, list(dict.fromkeys(hints)))
         culprits = self._culprits(nodes)
         places = [f"in {self._expressions.text(node)}" for node in culprits]
         hints = [hint for node in culprits for hint in self._text_hints(node)] if "VARCHAR" in self._cause else []
         if hints:  # DuckDB's list of signatures would only hide them
             return _joined(dict.fromkeys([self._cause, *places, *hints]))
         return message_of(self._error, list(dict.fromkeys(places)))
+
+    def _nested_hints(self, node: Node, field: str) -> Iterator[str]:
+        """Yields what to write for a name such as `oven.celsius`, which has `field` behind a column."""
+        names = node.get("column_names", [])
+        if field not in names[1:]:
+            return
+        start = names.index(field, 1)
+        column = self._expressions.text(node | {"column_names": names[:start]})
+        value = "->".join([column, *map(literal, names[start:-1])]) + f"->>{literal(names[-1])}"
+        written = self._expressions.text(node)
+        yield f"{column} has no columns; for {written} in its JSON, write {value}, or ({value})::double for a number"
 
     def _culprits(self, nodes: Sequence[Node]) -> list[Node]:
         """Returns the innermost expression that has the same error by itself, or else all calls of the function."""
