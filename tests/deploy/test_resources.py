@@ -179,6 +179,10 @@ def test_a_preview_writes_no_key_and_gives_the_nodes_only_the_keys_of_services(p
     assert {file.name for file in plant.rglob("*.key")} == {"cluster.key"}
 
 
+def test_a_user_without_a_value_has_no_rights(read):
+    assert read("users:\n  spare:\n").users == [User(name="spare")]
+
+
 def test_a_service_does_not_get_a_second_key_beside_its_users_first(plant):
     (plant / "keys").mkdir()
     (plant / "keys/sensors.key").touch()

@@ -35,7 +35,9 @@ def read_users(section: YamlValue) -> list[User]:
 
     users = []
     for name, (place, entry) in section.entries("a mapping of user names to their rights").items():
-        fields = entry.fields((*_LISTS, "admin", "rate"), expected="rights, such as {read: [orders]}")
+        fields = {}
+        if not entry.is_nothing:
+            fields = entry.fields((*_LISTS, "admin", "rate"), expected="rights, such as {read: [orders]}")
         is_admin = "admin" in fields and fields.pop("admin").flag()
         rate = fields.pop("rate").text("a rate such as 1MiB/s") if "rate" in fields else None
         names = {
