@@ -9,6 +9,7 @@ from unittest.mock import Mock
 import pytest
 
 from zbroker.client.records import ClusterDescription, Finding, NodeDescription, Record, ServiceDescription
+from zbroker.errors import ClientClosed
 from zbroker.metadata.health.checks import CLUSTER_CHECKS, NODE_CHECKS
 from zbroker.notify import messages, silence, tracker
 from zbroker.notify.context import NotifySettings
@@ -569,6 +570,15 @@ def test_the_time_in_which_a_copy_was_frozen_silences_no_key(polls_first):
         assert not reader.observe(now, has_leaders=True).problems
         reader._note_poll(now)
     assert reader.observe(HOUR + 603, has_leaders=True).problems
+
+
+@pytest.mark.parametrize("is_stopping", [False, True])
+def test_a_table_that_fails_at_the_stop_causes_no_warning(is_stopping, monkeypatch):
+    monkeypatch.setattr("zbroker.notify.readers.SavedSilences", Mock(side_effect=ClientClosed("the client was closed")))
+    context = Mock(settings=Mock(silent={"readings": 600_000}), cluster_id="id")
+    context.stopping.is_set.return_value = is_stopping
+    SilenceReader(context, "readings")._save_silences()
+    assert context.warn.called != is_stopping
 
 
 @pytest.mark.parametrize("silent_s", [0, HOUR])

@@ -174,7 +174,7 @@ class SilenceReader(TopicReader):
                 if silences != saved:
                     row.write(silences)
         except ZBrokerError as error:
-            if error.code != self._saving_error:
+            if error.code != self._saving_error and not self._context.stopping.is_set():
                 self._context.warn(
                     f"topic {table} cannot be used, so restarts postpone reports of keys in {detector.topic}: {error}"
                 )
