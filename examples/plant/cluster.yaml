@@ -10,9 +10,10 @@ nodes:
   store: 192.168.1.12:5550
   office: 192.168.1.13:5550
 
-# The nodes' MQTT servers store the sensors' messages in the topic readings.
+# The nodes' MQTT servers store the ovens' readings in the topic readings. A state such as plant/oven-1/status does not
+# match, and goes to the topic mqtt.
 mqtt_routes:
-  plant/#: readings
+  plant/+: readings
 
 services:
   # Stands in for the ovens. Remove it in a real plant.

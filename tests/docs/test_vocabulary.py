@@ -71,7 +71,7 @@ NOT_OURS = {
         kafka_consumer
     """,
     "monitoring.md": "LimitNOFILE local",
-    "mqtt.md": "commands DNS keepalived oven1 readings",
+    "mqtt.md": "commands DNS keepalived oven1 persistence_location readings",
     "performance.md": "sync_interval",
     "plant.md": "plant readings",
     "protocol.md": """
