@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from functools import partial
+from math import inf
 
 import msgspec
 
@@ -135,6 +136,11 @@ class MemoryCluster:
     def table(self):
         values = {record.key: record.value for record in self.records("_mqtt")}
         return {key: value for key, value in values.items() if value is not None}
+
+    def stall(self):
+        """Answers nothing until `release`, as without a majority. No member times out meanwhile."""
+        self.cut_off.update(self.hosts)
+        self._members = {name: (member_id, inf) for name, (member_id, _) in self._members.items()}
 
     def release(self):
         self.held.clear()

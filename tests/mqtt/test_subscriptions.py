@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 
+import pytest
 from mqtt import packets
 from mqtt.packets import MESSAGE_EXPIRY, PUBACK, PUBLISH, RECEIVE_MAXIMUM, SUBSCRIPTION_ID
 
@@ -178,3 +179,15 @@ def test_a_shared_subscription_keeps_messages_through_a_fail_over_and_ends_with_
     assert b"share/anonymous/work/jobs" not in rig.cluster.table()
     member.subscribe("$share/work/jobs")
     assert member.payloads() == []
+
+
+@pytest.mark.parametrize("qos", [0, 2])
+def test_a_message_that_is_retained_while_a_subscription_waits_comes_once_and_in_its_place(rig, qos):
+    client, publisher = rig.connect("s", properties={packets.RECEIVE_MAXIMUM: 1}), rig.connect()
+    client.subscribe("first")
+    publisher.publish("first", "fills the window")
+    publisher.publish("a/kept", "old", retain=True)
+    client.subscribe("a/#", qos)
+    for payload in ("1", "2"):
+        publisher.publish("a/new", payload, 2, retain=True)
+    assert client.payloads() == [b"fills the window", b"old", b"1", b"2"]

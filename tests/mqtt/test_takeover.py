@@ -353,3 +353,33 @@ def test_an_outage_closes_without_the_connack_after_which_some_clients_give_up(r
     client.send(packets.connect("a"))
     rig.run_until(lambda: client.is_closed, 6)
     assert client.take() == []
+
+
+def test_a_checkpoint_does_not_pass_a_record_with_qos_2_whose_commit_the_server_has_not_heard_of(rig, monkeypatch):
+    client = rig.connect("p", persistent=True)
+    submit = rig.cluster.submit
+
+    def lose_the_reply(node, message, body, on_reply):
+        submit(node, message, body, (lambda *_: None) if body and message.topic == "mqtt" else on_reply)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(rig.cluster, "submit", lose_the_reply)
+        client.send(packets.publish("a", "once", 2))
+        rig.run(11)
+    rig.restart()
+    client = rig.connect("p", persistent=True)
+    client.send(packets.publish("a", "once", 2, dup=True))
+    assert (client.expect(PUBREC).reason, rig.values()) == (0, [b"once"])
+
+
+def test_a_forged_will_in_a_routed_topic_reaches_no_other_route(new_rig):
+    rig = new_rig(routes={"plant/#": "readings", "valves/#": "commands"})
+    valve = rig.connect()
+    valve.subscribe("valves/#")
+    claim = claim_of(rig)
+    forged = encode_batch(
+        [(0, b"valves/7", b"open", (("mqtt.will", b"1"),))], base_timestamp=1, max_timestamp=1,
+        producer_id=claim.producer_id, producer_epoch=claim.generation, base_sequence=1,
+    )  # fmt: skip
+    rig.cluster.logs["readings"][0].append(forged)
+    assert valve.messages() == []

@@ -169,3 +169,11 @@ def test_a_connect_that_its_client_has_given_up_takes_no_session(new_rig):
     rig.servers["n2"].thaw()
     rig.run(GRACE + 1)
     assert (client.is_closed, rig.values()) == (False, [])
+
+
+def test_an_idle_server_notices_a_stall_by_its_heartbeats(rig):
+    rig.connect("oven", will=WILL, keep_alive=2)
+    rig.cluster.stall()
+    rig.run(4)
+    rig.cluster.release()
+    assert published_between(rig, GRACE - 1, GRACE + 1)

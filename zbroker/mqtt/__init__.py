@@ -28,6 +28,7 @@ module                    owns
 `gate/lines`, `nodes`     what a standby tells the active server, and who may say so
 `sessions/parts`          how the modules below are put together
 `sessions/connection`     the packets of one accepted client, and its keep-alive
+`sessions/intake`         the memory of large packets that are still arriving
 `sessions/link`           the order of the packets to one client
 `sessions/session`        a session and a shared subscription, with their `backlog`
 `sessions/presence`       when a session begins and ends

@@ -110,6 +110,8 @@ class Active:
         parts.saver.writer.max_batch = settings_of(topics[STATE_TOPIC]).max_batch
         retentions = [settings_of(topic).retention or inf for topic in routed]
         parts.presence.absence_max = max(ABSENCE_MIN_MS, *retentions) / 1000
+        if self._directory.users == parts.accounts.users:  # any wrong password brings a refresh
+            return
         revoked = parts.accounts.update(self._directory.users)
         parts.tree.targets.clear()
         for connection in [connection for connection in self._connections if connection.session.account in revoked]:

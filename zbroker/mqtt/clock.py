@@ -27,8 +27,12 @@ class RunClock:
         return self._run + min(self._host.clock() - self._ticked_at, PAUSE_S)
 
     def was_paused(self) -> bool:
-        """Returns whether the process has just come out of a pause."""
+        """Returns whether the process has just come out of a pause, or has just missed the cluster."""
         return self._host.clock() - self._ticked_at > PAUSE_S or self._run < self._paused_at + AFTERMATH_S
+
+    def on_silence(self) -> None:
+        """Notes that the cluster does not answer. The same fault may keep clients from reaching this server."""
+        self._paused_at = self._run
 
     def on_tick(self) -> None:
         """Notes that the process runs."""

@@ -22,6 +22,10 @@ class Limits(msgspec.Struct, frozen=True, kw_only=True):
     """Of one client."""
     uncommitted_bytes: int = 64 * MIB
     """Of all clients."""
+    arriving_bytes: int = 64 * MIB
+    """Of all large packets that are not carried out yet."""
+    turn_deliveries: int = 25_000
+    """After so many, the event loop gets a turn. A server that sends no heartbeat for 3 s is replaced."""
     unacknowledged: int = 1000
     """Deliveries to one client."""
     unsent_bytes: int = MIB
@@ -29,7 +33,10 @@ class Limits(msgspec.Struct, frozen=True, kw_only=True):
     backlog: int = 1000
     """The offsets that a session lists. Behind them, it has only a position."""
     saved_sessions: int = 20_000
+    saved_bytes: int = 256 * MIB
+    """Of all saved sessions. Beyond it, only those with a small will and client id are added."""
     subscriptions: int = 200_000
+    subscription_bytes: int = 256 * MIB
     filter_levels: int = 200
     topic_aliases: int = 10
     retained_messages: int = 100_000

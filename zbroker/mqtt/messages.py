@@ -11,6 +11,7 @@ from zbroker.mqtt.wire.decoding import Publish
 from zbroker.mqtt.wire.fields import is_text, is_topic
 from zbroker.mqtt.wire.properties import Property, encode_property
 from zbroker.mqtt_shared.filters import BYTES_MAX
+from zbroker.mqtt_shared.routes import DEFAULT_TOPIC
 from zbroker.protocol.batch import Headers
 
 PREFIX = "mqtt."
@@ -110,6 +111,8 @@ def message_of(place: str, record: Record, is_own: bool) -> Message:
     message = Message((place, record.offset), record.timestamp, record.key, record.value or b"", record.headers)
     if record.headers:
         read_headers(message, is_own)
+        # A producer id can be forged. The writers of a route must not reach other routes by that.
+        message.is_stray &= record.topic == DEFAULT_TOPIC
     return message
 
 

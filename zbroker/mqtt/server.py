@@ -145,6 +145,8 @@ class Server:
 
     def _on_tick(self) -> None:
         self._clock.on_tick()
+        if self._membership.is_late:
+            self._clock.on_silence()
         self._events.on_tick()
         self._gate.on_tick()
         if self._membership.is_cut_off:

@@ -101,7 +101,7 @@ class TakeOver:
             await writer.fence()
             end = writer.end
         else:
-            end = await writer.find_end()
+            end = writer.end = await writer.find_end()
         position, valid_below = await self._resume(writer.place, end)
         if not was_routed and topic in routed_topics(self._settings.routes):
             position = Position(end)
@@ -153,16 +153,17 @@ class TakeOver:
         writer = Writer(self._requests, table.place, claim, max_batch, sequence=1)
         writer.end = table.offset
         accounts = Accounts(self._directory.users, has_keys=self._directory.has_keys)
-        return Parts(log, Saver(self._tasks, writer, table.values), accounts, self._clock, self._limits)
+        return Parts(log, Saver(self._requests, writer, table.values), accounts, self._clock, self._limits)
 
     async def _replay(self, parts: Parts, restoring: Restoring, partition: Partition) -> None:
         writer, follower = partition
         end = self._ends[writer.place.name]
 
-        def on_records(place: str, records: list[Record], is_own: bool) -> None:
+        def on_records(place: str, records: list[Record], is_own: bool) -> int:
+            count = parts.delivering.on_records(place, records, is_own)
             if is_own and restoring.wants_receipts:
-                restoring.note_receipts(place, records)
-            parts.delivering.on_records(place, records, is_own)
+                restoring.note_receipts(place, records[:count])
+            return count
 
         follower.on_records = on_records
         await follower.catch_up(end)

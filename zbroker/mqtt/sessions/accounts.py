@@ -34,12 +34,17 @@ class Account:
         self._credit -= size
         return 0.0
 
+    def charge(self, size: int) -> None:
+        """Counts further bytes against the user's rate, if it has one."""
+        if self.user.rate:
+            self._credit -= size
+
 
 class Accounts:
     """The accounts of all users that have had a session. Without keys, everybody may do everything."""
 
     def __init__(self, users: Mapping[str, User], *, has_keys: bool) -> None:
-        self._users = users
+        self.users = users
         self._has_keys = has_keys
         self._accounts: dict[str, Account] = {}
         self._rights: Cache[tuple[Account, MqttRight, bytes], bool] = Cache(
@@ -54,7 +59,7 @@ class Accounts:
 
     def update(self, users: Mapping[str, User]) -> set[Account]:
         """Takes the present users. Returns the accounts whose logins no longer hold."""
-        former, self._users = self._users, users
+        former, self.users = self.users, users
         self._rights.clear()
         revoked = set()
         for name, account in self._accounts.items():
@@ -67,4 +72,4 @@ class Accounts:
     def _user(self, name: str) -> User:
         if not self._has_keys:
             return User(name=name, admin=True)
-        return self._users.get(name) or User(name=name)
+        return self.users.get(name) or User(name=name)

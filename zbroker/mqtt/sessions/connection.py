@@ -10,6 +10,7 @@ from typing import Any
 from zbroker.mqtt.clock import AFTERMATH_S
 from zbroker.mqtt.interfaces import Socket
 from zbroker.mqtt.sessions.accounts import Account
+from zbroker.mqtt.sessions.intake import PATIENCE_S
 from zbroker.mqtt.sessions.link import Link
 from zbroker.mqtt.sessions.parts import Parts
 from zbroker.mqtt.sessions.publishing import Publishing
@@ -36,7 +37,10 @@ from zbroker.mqtt.wire.reasons import Reason, Refusal, protocol_error
 from zbroker.units import Address
 
 UNREAD_MAX = 64 << 10
-"""While a connection waits, the socket is read up to here, so that the end of a quiet client is noticed."""
+"""While a connection waits, the socket is read up to here, so that the end of a quiet client is noticed.
+
+A larger packet needs a place in the intake.
+"""
 CHECK_S = 0.25
 """How often `on_tick` is called."""
 _ACKS = (PUBACK, PUBREC, PUBCOMP)
@@ -48,8 +52,8 @@ class Connection:
 
     __slots__ = (
         "_all", "_began_at", "_has_connack", "_has_disconnected", "_has_ended", "_has_heard", "_heard_at",
-        "_is_blocked", "_is_doubted", "_is_stopping", "_link", "_needed", "_packet_max", "_parts", "_publishing",
-        "_socket", "_standby", "_unread", "client", "session",
+        "_is_blocked", "_is_doubted", "_is_in_intake", "_is_stopping", "_link", "_needed", "_packet_max", "_parts",
+        "_publishing", "_socket", "_standby", "_unread", "client", "session",
     )  # fmt: skip
 
     def __init__(
@@ -67,7 +71,7 @@ class Connection:
         self._unread = bytearray()
         self._needed = 0
         self._is_blocked = True
-        self._is_stopping = False
+        self._is_stopping = self._is_in_intake = False
         self._has_connack = self._has_heard = self._has_disconnected = self._has_ended = self._is_doubted = False
         self._began_at = self._heard_at = parts.clock.now()
         if len(self._connack(connect, b"-" * 23, is_present=False)) > self._link.packet_max:
@@ -184,8 +188,17 @@ class Connection:
             self.end(refusal)
         if at < size and link.is_open:
             self._unread += memoryview(data)[at:]
+        if self._is_in_intake and at:
+            self._leave_intake()
+        if self._needed > UNREAD_MAX:
+            self._is_in_intake = True
+            self._is_blocked = not self._parts.intake.reserve(link, self._needed, self._resume_soon)
         if link.is_open and (self.session.is_waiting or self.session.shares):
             self._parts.delivering.drain(self.session)
+
+    def _leave_intake(self) -> None:
+        self._is_in_intake = False
+        self._parts.intake.release(self._link)
 
     def _check_length(self, data: bytes, at: int, start: int, end: int) -> None:
         if self._link.version == MQTT_5:
@@ -258,6 +271,9 @@ class Connection:
             )
         if self._link.is_flooded:
             self.end(Refusal(Reason.QUOTA_EXCEEDED, "it does not read the answers to its packets"))
+        elif self._is_in_intake and not self._is_blocked and self._parts.intake.is_overdue(self._link):
+            sentence = f"it has not finished a large packet within {PATIENCE_S:.0f} s, and those of others wait"
+            self.end(Refusal(Reason.QUOTA_EXCEEDED, sentence))
 
     def end(self, refusal: Refusal | None) -> None:
         """Ends the connection. Without a refusal, the client has ended it."""
@@ -272,6 +288,8 @@ class Connection:
             encoding.disconnect(link.version, refusal, link.packet_max) if refusal and self._has_connack else b""
         )
         del self._all[self]
+        if self._is_in_intake:
+            self._leave_intake()
         parts.presence.on_left(self.session, self._departure(refusal))
 
     def _departure(self, refusal: Refusal | None) -> Departure:

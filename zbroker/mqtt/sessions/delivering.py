@@ -6,6 +6,7 @@ A session gets first its unacknowledged messages again, then its backlog, and on
 from __future__ import annotations
 
 from functools import partial
+from math import inf
 
 from zbroker.client.records import Record
 from zbroker.mqtt.events import shown
@@ -16,13 +17,13 @@ from zbroker.mqtt.sessions.changes import Changes
 from zbroker.mqtt.sessions.loading import Loading
 from zbroker.mqtt.sessions.retained import Retained
 from zbroker.mqtt.sessions.sending import Form, Sending, delivery_of
-from zbroker.mqtt.sessions.session import Delivery, Session, Share, Subscription
+from zbroker.mqtt.sessions.session import Delivery, RetainedTurn, Session, Share, Subscription
 from zbroker.mqtt.sessions.tree import Targets, Tree
 from zbroker.mqtt.store.log import Log
 from zbroker.mqtt.wire.decoding import QOS_BITS
 
 SEARCH_MAX = 2000
-"""After a search through so many retained messages, other clients get a turn."""
+"""After a session's searches through so many retained messages, other clients get a turn."""
 
 
 class Delivering:
@@ -40,24 +41,36 @@ class Delivering:
         self._changes = changes
         self._limits = limits
         self._loading = Loading(log, tree, changes, limits, self.drain)
+        self._deliveries = 0
+        """Of this turn of the event loop."""
 
     # New messages ---
 
-    def on_records(self, place: str, records: list[Record], is_own: bool) -> None:
-        """Applies committed records of one batch."""
+    def on_records(self, place: str, records: list[Record], is_own: bool) -> int:
+        """Applies committed records of one batch, as far as they fit into this turn. Returns how many."""
         topic_of = self._routing.at(place, records[0].offset)
         targets_of = self._tree.targets
-        for record in records:
+        deliveries_max = self._limits.turn_deliveries
+        for index, record in enumerate(records):
             topic = topic_of[record.key]
             if not topic or not (targets_of[record.key] or record.headers):
                 continue
+            if self._deliveries >= deliveries_max:
+                return index
             message = message_of(place, record, is_own)
             if topic != record.topic and not message.is_stray:  # whoever writes one topic must not reach all devices
                 continue
             if message.retain:
                 self._retained.apply(message)
             if (targets := targets_of[record.key]) and not self._has_expired(message):
+                if not self._deliveries:
+                    self._host.call_later(0, self._begin_turn)
+                self._deliveries += len(targets)
                 self._fan_out(message, targets)
+        return len(records)
+
+    def _begin_turn(self) -> None:
+        self._deliveries = 0
 
     def _fan_out(self, message: Message, targets: Targets) -> None:
         forms: dict[tuple[int, int, tuple[int, ...]], Form] = {}
@@ -190,7 +203,9 @@ class Delivering:
         if turn.messages is None:
             found, searched = self._retained.find(topic_filter, turn.after)
             turn.messages = found[::-1]
-            if searched > SEARCH_MAX:
+            session.searched += searched
+            if session.searched > SEARCH_MAX:
+                session.searched = 0
                 session.backlog.is_loading = True
                 self._host.call_later(0, partial(self._resume, session))
                 return False
@@ -204,9 +219,10 @@ class Delivering:
         message = turn.messages.pop()
         turn.after = message.topic
         self._changes.save_soon(session)
-        if session.account.may("subscribe", message.topic) and not self._has_expired(message):
-            subscription = session.subscriptions[topic_filter]
-            qos = min(message.qos, subscription.options & QOS_BITS)
+        subscription = session.subscriptions[topic_filter]
+        qos = min(message.qos, subscription.options & QOS_BITS)
+        is_due = session.account.may("subscribe", message.topic) and not _comes_as_new(session, turn, message, qos)
+        if is_due and not self._has_expired(message):
             self._send(session, message, Delivery(NO_REF, qos, True, subscription.identifiers, message))
         return True
 
@@ -218,6 +234,12 @@ class Delivering:
         assert session.link is not None
         form = self._sending.form_of(message, delivery, session.link.version)
         return self._sending.send(session, message, form, share)
+
+
+def _comes_as_new(session: Session, turn: RetainedTurn, message: Message, qos: int) -> bool:
+    """Returns whether a retained message is newer than its subscription, and so waits in the backlog anyway."""
+    place, offset = message.ref
+    return offset >= turn.ends.get(place, inf) and (qos > 0 or offset >= session.live_from.get(place, 0))
 
 
 def _has_room(session: Session) -> bool:

@@ -7,6 +7,7 @@ from zbroker.mqtt.limits import Limits
 from zbroker.mqtt.sessions.accounts import Accounts
 from zbroker.mqtt.sessions.changes import Changes
 from zbroker.mqtt.sessions.delivering import Delivering
+from zbroker.mqtt.sessions.intake import Intake
 from zbroker.mqtt.sessions.link import Links
 from zbroker.mqtt.sessions.presence import Presence
 from zbroker.mqtt.sessions.retained import Retained
@@ -35,6 +36,7 @@ class Parts:
         self.limits = limits
         self.time_offset = 0.0
         self.links = Links(self.host)
+        self.intake = Intake(clock, limits.arriving_bytes)
         self.tree = Tree()
         self.changes = Changes(saver)
         self.retained = Retained(saver, self.events, limits)

@@ -6,7 +6,7 @@ from math import inf
 
 from zbroker.mqtt.clock import RunClock
 from zbroker.mqtt.limits import Limits
-from zbroker.mqtt.messages import CLIENT, headers_of, record_size, value_of
+from zbroker.mqtt.messages import headers_of, record_size, value_of
 from zbroker.mqtt.sessions.accounts import Account
 from zbroker.mqtt.sessions.backlog import Backlog
 from zbroker.mqtt.sessions.changes import Changes
@@ -24,6 +24,8 @@ from zbroker.mqtt.wire.reasons import Reason, Refusal
 
 FOREVER = 0xFFFF_FFFF
 """The expiry interval of a session that does not expire."""
+SMALL_BYTES = 1024
+"""What any client may add to the snapshot with its id and its will."""
 
 
 class Presence:
@@ -58,8 +60,10 @@ class Presence:
         expiry = connect.properties.get(Property.SESSION_EXPIRY, 0)
         if connect.version != MQTT_5 and not connect.clean_start:
             expiry = FOREVER
-        self._check_room(key, is_saved=bool(expiry or connect.will))
-        self._check_will(connect)
+        will = _will_of(connect)
+        self._check_room(key)
+        if expiry or will is not None:
+            self._check_snapshot(key, will)
         session = self._take_over(key, clean_start=connect.clean_start)
         is_present = session is not None
         if session is None:
@@ -70,7 +74,7 @@ class Presence:
         session.absent_since = None
         session.expiry = expiry
         session.keep_alive = connect.keep_alive
-        session.will = _will_of(connect, session)
+        session.will = will
         session.live_from = self._log.applied()
         session.is_waiting = is_present
         self._changes.track(session)
@@ -143,29 +147,38 @@ class Presence:
             raise Refusal(Reason.INVALID_CLIENT_ID, "it has no client id, which only a clean session of 3.1.1 may lack")
         return b"zbroker" + self._host.new_token().encode()
 
-    def _check_room(self, key: bytes, *, is_saved: bool) -> None:
+    def _check_room(self, key: bytes) -> None:
         limits = self._limits
         is_connected = key in self.sessions and self.sessions[key].link is not None
         if len(self.sessions) - len(self.absent) >= limits.connections and not is_connected:
             advice = "; raise the node's `ulimit -n`" if limits.connections < Limits().connections else ""
             raise Refusal(Reason.QUOTA_EXCEEDED, f"the server has its limit of {limits.connections:,} clients{advice}")
-        if is_saved and key not in self._changes.saved and len(self._changes.saved) >= limits.saved_sessions:
+
+    def _check_snapshot(self, key: bytes, will: Will | None) -> None:
+        limits = self._limits
+        saver = self._changes.saver
+        size = len(key) + (0 if will is None else self._checked_size(will))
+        if saver.session_bytes >= limits.saved_bytes and size > saver.size_of(key) + SMALL_BYTES:
+            raise Refusal(
+                Reason.QUOTA_EXCEEDED,
+                f"saved sessions take {limits.saved_bytes >> 20} MiB, and its will and id have {size:,} bytes; see "
+                "`zbroker mqtt status` for unused sessions",
+            )
+        if key not in self._changes.saved and len(self._changes.saved) >= limits.saved_sessions:
             raise Refusal(
                 Reason.QUOTA_EXCEEDED,
                 f"the server has {limits.saved_sessions:,} saved sessions; see `zbroker mqtt status` for unused ones",
             )
 
-    def _check_will(self, connect: Connect) -> None:
-        if (will := connect.will) is None:
-            return
+    def _checked_size(self, will: Will) -> int:
         writer = self._log.writer_for(will.topic)
         limit = min(writer.record_max, self._changes.saver.writer.record_max // 8)
-        if (size := record_size(will.topic, will.payload, headers_of(will))) > limit:
+        if (size := record_size(will.topic, will.value, will.headers)) > limit:
             raise Refusal(Reason.TOO_LARGE, f"its will has {size:,} bytes, and the topics take {limit:,} (max_batch)")
+        return size
 
 
-def _will_of(connect: Connect, session: Session) -> Will | None:
+def _will_of(connect: Connect) -> Will | None:
     if (will := connect.will) is None:
         return None
-    headers = headers_of(will) + (((CLIENT, session.token),) if session.no_local_count else ())
-    return Will(will.topic, value_of(will), headers, will.properties.get(Property.WILL_DELAY, 0))
+    return Will(will.topic, value_of(will), headers_of(will), will.properties.get(Property.WILL_DELAY, 0))

@@ -99,6 +99,8 @@ class Publishing:
             self._aliases[alias] = topic
         elif alias not in self._aliases:
             raise protocol_error(f"the topic alias {alias} was not set on this connection")
+        else:
+            self._session.account.charge(len(self._aliases[alias]))
         return self._aliases[alias]
 
     def _answer_repetition(self, packet_id: int) -> bool:
@@ -107,7 +109,7 @@ class Publishing:
             self._acknowledge_in_turn(encoding.ack(PUBREC, packet_id))
             return True
         first = self._session.arriving.get(packet_id)
-        if first is None or first.error:
+        if first is None:
             return False
         first.on_done = self._on_done  # it may have come on an earlier connection
         self.unacknowledged.append(first)
@@ -131,7 +133,10 @@ class Publishing:
         self._session.received[packet_id] = None
         self._changes.save_soon(self._session)
 
-    def _on_done(self, _write: Write) -> None:
+    def _on_done(self, done: Write) -> None:
+        if done.error:
+            arriving = self._session.arriving
+            self._session.arriving = {packet_id: one for packet_id, one in arriving.items() if one is not done}
         waiting = self.unacknowledged
         link = self._link
         while waiting and waiting[0].is_done and link.is_open:

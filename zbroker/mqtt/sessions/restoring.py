@@ -9,7 +9,7 @@ from zbroker.mqtt import snapshot
 from zbroker.mqtt.events import shown
 from zbroker.mqtt.messages import CLIENT, NO_REF, PACKET, Message, Ref, number_in, read_headers
 from zbroker.mqtt.sessions.parts import Parts
-from zbroker.mqtt.sessions.session import PACKET_ID_MAX, RELEASED, Delivery, Session, Subscription
+from zbroker.mqtt.sessions.session import PACKET_ID_MAX, RELEASED, Delivery, RetainedTurn, Session, Subscription
 from zbroker.mqtt.snapshot import (
     RETAINED_PREFIX,
     SESSION_PREFIX,
@@ -132,7 +132,7 @@ class Restoring:
             subscription = Subscription(one.options, (one.identifier,) if one.identifier else (), starts)
             parts.subscriptions.add(session, one.filter, subscription)
             if one.retained_after is not None:
-                parts.subscriptions.add_retained_turn(session, one.filter, one.retained_after)
+                parts.subscriptions.add_retained_turn(session, one.filter, RetainedTurn(one.retained_after, {}))
         for share in session.shares.values():  # in case the former server has ended before it could save the share
             share.known_below = share.known_below or session.known_below
         if self._has_history:

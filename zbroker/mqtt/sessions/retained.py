@@ -12,6 +12,8 @@ from zbroker.mqtt.snapshot import RETAINED_PREFIX
 from zbroker.mqtt.store.saver import Saver
 from zbroker.mqtt_shared.routes import STATE_TOPIC
 
+_PATTERN_COST = 10
+"""Compiling one byte of a filter takes about as long as looking at so many messages."""
 _AFTER_ALL_TEXT = b"\xff"
 _WILDCARD = re.compile(rb"[+#]")
 
@@ -66,7 +68,7 @@ class Retained:
         self._cleared.clear()
 
     def find(self, topic_filter: bytes, after: bytes) -> tuple[list[Message], int]:
-        """Returns the messages that match a filter and come behind an MQTT topic, and how many were looked at."""
+        """Returns the messages that match a filter and come behind an MQTT topic, and the work, counted in messages."""
         wildcard = _WILDCARD.search(topic_filter)
         if wildcard is None:
             message = self.messages.get(topic_filter)
@@ -77,7 +79,7 @@ class Retained:
         if not candidates:
             return [], 0
         matching = filter(_pattern_of(topic_filter).fullmatch, candidates)
-        return [self.messages[topic] for topic in matching], len(candidates)
+        return [self.messages[topic] for topic in matching], len(candidates) + _PATTERN_COST * len(topic_filter)
 
     def _remove(self, topic: bytes) -> None:
         self._size -= self.messages.pop(topic).size

@@ -13,6 +13,7 @@ from zbroker.mqtt.sessions.session import Delivery, Session, Share, Subscription
 from zbroker.mqtt.snapshot import (
     FORMAT,
     RETAINED_PREFIX,
+    Offsets,
     Positions,
     SavedDelivery,
     SavedMessage,
@@ -65,11 +66,12 @@ def _saved_session(parts: Parts, session: Session) -> SavedSession:
     if not session.expiry:
         return saved
     saved.token = session.token
-    saved.subscriptions = [_saved_subscription(session, *entry) for entry in session.subscriptions.items()]
+    oldest = _oldest_waiting(session)
+    saved.subscriptions = [_saved_subscription(session, oldest, *entry) for entry in session.subscriptions.items()]
     saved.received = list(session.received)
     saved.written = parts.log.written()
     # A member's messages with QoS 1 go back at a fail-over, so the shared subscription saves them.
-    saved.in_flight = [_saved_delivery(*entry) for entry in session.in_flight.items() if not entry[1].lender]
+    saved.in_flight = [_saved_delivery(*entry) for entry in session.in_flight.items() if not _is_lent(parts, entry[1])]
     saved.last_packet_id = session.last_packet_id
     lent = session.lent if isinstance(session, Share) else ()
     refs = [*lent, *(ref for ref in session.backlog.refs if ref != RETAINED_TURN)]
@@ -79,9 +81,22 @@ def _saved_session(parts: Parts, session: Session) -> SavedSession:
     return saved
 
 
-def _saved_subscription(session: Session, topic_filter: bytes, subscription: Subscription) -> SavedSubscription:
+def _is_lent(parts: Parts, delivery: Delivery) -> bool:
+    share = parts.subscriptions.shares.get(delivery.lender)
+    return share is not None and delivery.ref in share.lent
+
+
+def _oldest_waiting(session: Session) -> Offsets:
+    return session.backlog.behind | dict(ref for ref in reversed(session.backlog.refs) if ref != RETAINED_TURN)
+
+
+def _saved_subscription(
+    session: Session, oldest: Offsets, topic_filter: bytes, subscription: Subscription
+) -> SavedSubscription:
     turn = session.retained_turns.get(topic_filter)
-    starts = subscription.starts if session.backlog.refs or session.backlog.behind else None
+    starts = subscription.starts
+    if starts is not None:  # a start matters only where an older message waits
+        starts = {place: starts[place] for place, offset in oldest.items() if offset < starts.get(place, 0)} or None
     identifier = subscription.identifiers[0] if subscription.identifiers else 0
     return SavedSubscription(topic_filter, subscription.options, identifier, starts, turn.after if turn else None)
 

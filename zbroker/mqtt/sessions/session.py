@@ -17,6 +17,8 @@ from zbroker.mqtt.store.writer import Write
 from zbroker.mqtt.wire.decoding import NO_LOCAL, QOS_BITS, RETAIN_AS_PUBLISHED
 
 PACKET_ID_MAX = 0xFFFF
+IDENTIFIERS_MAX = 32
+"""Of one delivery. Thousands of a session's filters can match one MQTT topic, and each delivery is saved."""
 
 
 class Subscription(msgspec.Struct, gc=False):
@@ -41,12 +43,13 @@ class Subscription(msgspec.Struct, gc=False):
 
 
 def merged(parts: Sequence[Subscription]) -> Subscription:
-    """Returns one subscription with the highest QoS and all identifiers of some subscriptions."""
+    """Returns one subscription with the highest QoS and the identifiers of some subscriptions."""
     if len(parts) == 1:
         return parts[0]
     options = max(part.options & QOS_BITS for part in parts)
     options |= max(part.options & RETAIN_AS_PUBLISHED for part in parts)
-    return Subscription(options, tuple(identifier for part in parts for identifier in part.identifiers), None, parts)
+    identifiers = tuple(identifier for part in parts for identifier in part.identifiers)
+    return Subscription(options, identifiers[:IDENTIFIERS_MAX], None, parts)
 
 
 class Delivery(msgspec.Struct, frozen=True, gc=False):
@@ -72,10 +75,13 @@ RELEASED = Delivery(NO_REF, 0)
 class RetainedTurn(msgspec.Struct):
     """The retained messages that a new subscription has yet to get: those behind the MQTT topic `after`.
 
-    `messages` has them, the next one last, from the moment at which their turn comes.
+    Attributes:
+        ends: where the subscription was made; empty after a fail-over. Later records reach it as new messages.
+        messages: the next one last, from the moment at which their turn comes.
     """
 
-    after: bytes = b""
+    after: bytes
+    ends: Offsets
     messages: list[Message] | None = None
 
 
@@ -89,6 +95,7 @@ class Session:
         live_from: where the connection has begun. An earlier message with QoS 0 is not sent.
         known_below: during a take-over, the offsets below which the snapshot has the session's messages.
         is_waiting: False only if nothing waits, so that a new message may be sent at once.
+        searched: the work on its searches for retained messages since other clients last got a turn.
         in_flight: by packet id, in the order of sending.
         to_repeat: the packet ids of `in_flight` that this connection has not got yet.
         received: the packet ids of messages with QoS 2 that are stored and not released.
@@ -98,7 +105,7 @@ class Session:
     __slots__ = (
         "absent_since", "account", "arriving", "backlog", "content_bytes", "expiry", "filter_bytes", "in_flight",
         "is_waiting", "keep_alive", "key", "known_below", "last_packet_id", "link", "live_from", "no_local_count",
-        "received", "retained_turns", "shares", "subscriptions", "to_repeat", "token", "will",
+        "received", "retained_turns", "searched", "shares", "subscriptions", "to_repeat", "token", "will",
     )  # fmt: skip
 
     def __init__(self, key: bytes, account: Account, token: bytes) -> None:
@@ -119,6 +126,7 @@ class Session:
         self.is_waiting = False
         self.backlog = Backlog()
         self.retained_turns: dict[bytes, RetainedTurn] = {}
+        self.searched = 0
         self.in_flight: dict[int, Delivery] = {}
         self.to_repeat: dict[int, None] = {}
         self.content_bytes = 0

@@ -27,6 +27,8 @@ from zbroker.security.rights import forbidden, may_get_some
 
 SUBSCRIPTION_BYTES = 24
 """About what a subscription takes in the snapshot, beside its filter."""
+ENTRY_BYTES, LEVEL_BYTES, SHARE_BYTES = 150, 370, 2500
+"""About the memory of a subscription, of a level in the tree, and of a shared subscription, beside their filters."""
 
 
 class Subscriptions:
@@ -35,6 +37,7 @@ class Subscriptions:
     def __init__(self, tree: Tree, log: Log, changes: Changes, events: Events, limits: Limits) -> None:
         self.count = 0
         self.shares: dict[bytes, Share] = {}
+        self._size = 0
         self._tree = tree
         self._log = log
         self._changes = changes
@@ -45,7 +48,8 @@ class Subscriptions:
         """Answers a SUBSCRIBE. The retained messages wait in the session's backlog."""
         assert session.link is not None
         has_backlog = session.backlog.refs or session.backlog.behind
-        starts = self._log.applied() if has_backlog else None
+        applied = self._log.applied()
+        starts = applied if has_backlog else None
         identifiers = (request.identifier,) if request.identifier else ()
         reasons = []
         has_changed = False
@@ -60,7 +64,7 @@ class Subscriptions:
                 has_changed = True
             handling = options & RETAIN_HANDLING_BITS
             if not (is_shared(topic_filter) or handling == RETAINED_NEVER or (handling == RETAINED_IF_NEW and former)):
-                self.add_retained_turn(session, topic_filter, b"")
+                self.add_retained_turn(session, topic_filter, RetainedTurn(b"", applied))
         packet = encoding.suback(session.link.version, request.packet_id, reasons)
         self._answer(session, packet, has_changed, list(session.shares.values()))
 
@@ -101,6 +105,9 @@ class Subscriptions:
         limits = self._limits
         if self.count >= limits.subscriptions:
             return f"the MQTT server has {limits.subscriptions:,} subscriptions; use wildcards"
+        size = self._size + LEVEL_BYTES * self._tree.level_count + SHARE_BYTES * len(self.shares)
+        if size >= limits.subscription_bytes:
+            return f"all subscriptions take {limits.subscription_bytes >> 20} MiB of memory; use wildcards"
         if topic_filter.count(b"/") >= limits.filter_levels:
             return f"a filter has at most {limits.filter_levels} levels"
         if session.filter_bytes + len(topic_filter) > self._changes.saver.writer.record_max // 4:
@@ -122,11 +129,11 @@ class Subscriptions:
         share.members[session] = subscription
         self._update(share, session)
 
-    def add_retained_turn(self, session: Session, topic_filter: bytes, after: bytes) -> None:
+    def add_retained_turn(self, session: Session, topic_filter: bytes, turn: RetainedTurn) -> None:
         """Has a subscription get its retained messages, behind the messages that wait already."""
         if topic_filter not in session.retained_turns:
             session.backlog.refs.append(RETAINED_TURN)
-        session.retained_turns[topic_filter] = RetainedTurn(after)
+        session.retained_turns[topic_filter] = turn
         session.is_waiting = True
 
     def remove_all(self, session: Session) -> None:
@@ -152,6 +159,7 @@ class Subscriptions:
 
     def _count(self, session: Session, topic_filter: bytes, subscription: Subscription, sign: int) -> None:
         self.count += sign
+        self._size += sign * (ENTRY_BYTES + 2 * len(topic_filter))  # the tree has the levels once more
         session.filter_bytes += sign * (SUBSCRIPTION_BYTES + len(topic_filter))
         session.no_local_count += sign * bool(subscription.options & NO_LOCAL)
 

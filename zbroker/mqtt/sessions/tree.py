@@ -26,17 +26,22 @@ class Tree:
 
     Attributes:
         targets: by MQTT topic, the sessions that may get it and ask for it. Clear it when rights change.
+        level_count: the nodes of the tree.
     """
 
     def __init__(self) -> None:
-        self.targets: Cache[bytes, Targets] = Cache(self._find, lambda topic, found: len(topic) + 60 * (3 + len(found)))
+        self.targets: Cache[bytes, Targets] = Cache(self._find, _size_of)
+        self.level_count = 0
         self._root = _Node()
 
     def add(self, topic_filter: bytes, session: Session, subscription: Subscription) -> None:
         """Adds or replaces a session's subscription to a filter."""
         node = self._root
         for level in topic_filter.split(b"/"):
-            node = node.children.get(level) or node.children.setdefault(level, _Node())
+            if level not in node.children:
+                node.children[level] = _Node()
+                self.level_count += 1
+            node = node.children[level]
         node.targets[session] = subscription
         self.targets.clear()
 
@@ -50,6 +55,7 @@ class Tree:
         while levels and not (path[-1].targets or path[-1].children):
             path.pop()
             del path[-1].children[levels.pop()]
+            self.level_count -= 1
         self.targets.clear()
 
     def match(self, session: Session, message: Message) -> Subscription | None:
@@ -79,6 +85,10 @@ class Tree:
             allows_wildcards = True
         yield from nodes
         yield from _children(nodes, b"#")
+
+
+def _size_of(topic: bytes, targets: Targets) -> int:
+    return len(topic) + 180 + sum(60 + 60 * len(subscription.parts) for subscription in targets.values())
 
 
 def _children(nodes: list[_Node], level: bytes) -> Iterator[_Node]:

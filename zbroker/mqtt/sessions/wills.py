@@ -22,7 +22,7 @@ import msgspec
 
 from zbroker.mqtt.clock import RunClock
 from zbroker.mqtt.events import shown
-from zbroker.mqtt.messages import record_size
+from zbroker.mqtt.messages import CLIENT, record_size
 from zbroker.mqtt.sessions.changes import Changes
 from zbroker.mqtt.sessions.session import Session
 from zbroker.mqtt.sessions.standby import Standby
@@ -173,9 +173,10 @@ class Wills:
         will = pending.will
         account = pending.session.account
         if account.may("publish", will.topic):
+            headers = will.headers + (((CLIENT, pending.session.token),) if pending.session.no_local_count else ())
             write = Write(
-                self._log.requests.tasks.host.wall_clock(), will.topic, will.value, will.headers,
-                record_size(will.topic, will.value, will.headers), partial(self._on_done, pending), is_will=True,
+                self._log.requests.tasks.host.wall_clock(), will.topic, will.value, headers,
+                record_size(will.topic, will.value, headers), partial(self._on_done, pending), is_will=True,
             )  # fmt: skip
             self._log.append(self._log.writer_for(will.topic), write)
         else:

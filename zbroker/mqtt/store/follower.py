@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections import deque
 from collections.abc import Callable
 
@@ -13,8 +14,8 @@ from zbroker.mqtt.tasks import Signal
 from zbroker.protocol.messages import ProduceReply
 from zbroker.serving.positions import NONE, Position
 
-OnRecords = Callable[[str, list[Record], bool], None]
-"""Takes a partition's name, records, and whether an MQTT server has written them."""
+OnRecords = Callable[[str, list[Record], bool], int]
+"""Takes a partition's name, records, and whether an MQTT server has written them. Returns how many it has applied."""
 
 
 class Follower:
@@ -24,7 +25,7 @@ class Follower:
         offset: all records below it are applied.
         end: where to stop, in a partition that is no longer routed.
         has_append_times: whether the topic's leaders set the timestamps.
-        on_records: applies records.
+        on_records: applies records, or as many as fit into this turn.
         on_done: takes the server's own records, when they may be acknowledged.
     """
 
@@ -32,7 +33,7 @@ class Follower:
         self.offset = 0
         self.end: int | None = None
         self.has_append_times = False
-        self.on_records: OnRecords = lambda *_: None
+        self.on_records: OnRecords = lambda _place, records, _is_own: len(records)
         self.on_done: Callable[[list[Write]], None] = lambda _writes: None
         self._requests = requests
         self._writer = writer
@@ -41,6 +42,8 @@ class Follower:
         self._producer_id = producer_id
         self._start = Position(0)
         self._last: Record | None = None
+        self._before_own: tuple[Record | None, int] = None, -1
+        """The last record and the offset before the newest batch that was fetched before its commit was answered."""
         self._epoch = NONE
         self._is_held = False
         self._unapplied: deque[tuple[int, list[Write]]] = deque()
@@ -50,9 +53,18 @@ class Follower:
 
     @property
     def position(self) -> Position:
-        """`offset` with the fingerprint of the last record."""
-        position = self._start if self._last is None else Position.behind(self._last)
-        return position.moved_to(self.offset, NONE)
+        """Where a successor has to read on, with the fingerprint of the record before.
+
+        That is `offset`, but never behind a batch whose commit the writer still awaits: no session knows yet that its
+        messages with QoS 2 are stored.
+        """
+        last, offset = self._before_own if self._is_ahead else (self._last, self.offset)
+        position = self._start if last is None else Position.behind(last)
+        return position.moved_to(offset, NONE)
+
+    @property
+    def _is_ahead(self) -> bool:
+        return self._before_own[1] >= self._writer.end
 
     def begin_at(self, position: Position) -> None:
         """Sets the position, before anything is read."""
@@ -75,7 +87,7 @@ class Follower:
             await self._read()
 
     def on_committed(self, writes: list[Write], reply: ProduceReply) -> None:
-        """Takes a batch of the server."""
+        """Takes a batch of the server. What does not fit into this turn is fetched."""
         if reply.base_offset == self.offset:
             topic, _, number = self._place
             stamp = reply.append_time if self.has_append_times else 0
@@ -97,17 +109,27 @@ class Follower:
             events.log("mqtt_gap", self._place, f"{chunk.gap.describe(self._name)}, and reach no MQTT subscriber")
         if chunk.reply.next_offset > self.offset:
             for records, producer_id in chunk.runs(self.offset, events):
-                self._apply(records, producer_id == self._producer_id)
-            self.offset = chunk.reply.next_offset
-            self._epoch = chunk.reply.last_fetched_epoch
+                await self._apply_in_turns(records, producer_id == self._producer_id)
+            if chunk.reply.next_offset >= self.offset:
+                self.offset = chunk.reply.next_offset
+                self._epoch = chunk.reply.last_fetched_epoch
         self._is_held = chunk.is_held
         self._release()
         return chunk
 
-    def _apply(self, records: list[Record], is_own: bool) -> None:
-        self.on_records(self._name, records, is_own)
-        self._last = records[-1]
-        self.offset = self._last.offset + 1
+    async def _apply_in_turns(self, records: list[Record], is_own: bool) -> None:
+        """Applies fetched records. Between two turns, `on_committed` may apply some of them."""
+        if is_own and records[0].offset >= self._writer.end and not self._is_ahead:
+            self._before_own = self._last, records[0].offset
+        while rest := records[bisect_left(records, self.offset, key=lambda record: record.offset) :]:
+            if self._apply(rest, is_own) < len(rest):
+                await self._requests.tasks.sleep(0)
+
+    def _apply(self, records: list[Record], is_own: bool) -> int:
+        if count := self.on_records(self._name, records, is_own):
+            self._last = records[count - 1]
+            self.offset = self._last.offset + 1
+        return count
 
     def _release(self) -> None:
         # An open transaction may last an hour, so an acknowledgement does not wait for it.

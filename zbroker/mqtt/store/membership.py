@@ -5,7 +5,7 @@ from __future__ import annotations
 from math import inf
 
 from zbroker.errors import MemberFenced
-from zbroker.mqtt.clock import RunClock
+from zbroker.mqtt.clock import PAUSE_S, RunClock
 from zbroker.mqtt.store.requests import Requests
 from zbroker.mqtt.tasks import Resignation, Signal
 from zbroker.mqtt_shared.routes import GROUP, STATE_TOPIC
@@ -30,6 +30,11 @@ class Membership:
         self._owned: list[TopicPartitions] = []
         self._answered_at = inf
         self._changed = Signal(requests.tasks.host)
+
+    @property
+    def is_late(self) -> bool:
+        """Whether the coordinator's answer is overdue. An idle server has no other sign of a stall."""
+        return self._clock.now() > self._answered_at + HEARTBEAT_MS / 1000 + PAUSE_S
 
     @property
     def is_cut_off(self) -> bool:

@@ -6,15 +6,16 @@ arrival. So `positions`, which a checkpoint adds last, follows all keys that had
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Mapping
 from itertools import islice
 
 from zbroker.errors import MessageTooLarge, ZBrokerError
 from zbroker.mqtt.events import shown
 from zbroker.mqtt.messages import record_size
-from zbroker.mqtt.snapshot import POSITIONS_KEY, SHARE_PREFIX
+from zbroker.mqtt.snapshot import POSITIONS_KEY, RETAINED_PREFIX, SHARE_PREFIX
+from zbroker.mqtt.store.requests import Requests
 from zbroker.mqtt.store.writer import Write, Writer
-from zbroker.mqtt.tasks import Signal, Tasks
+from zbroker.mqtt.tasks import Signal
 from zbroker.protocol.messages import ProduceReply
 
 ROUND_KEYS = 500
@@ -29,22 +30,27 @@ class Saver:
         changed: the keys to save within a second.
         lagging: the keys whose changes a successor would find in the log. They are saved at the next checkpoint.
         encode: returns the present value of a key; None if it has none.
+        session_bytes: what the table has beside the retained messages.
     """
 
-    def __init__(self, tasks: Tasks, writer: Writer, stored: Iterable[bytes]) -> None:
+    def __init__(self, requests: Requests, writer: Writer, stored: Mapping[bytes, bytes]) -> None:
         self.writer = writer
         self.changed: dict[bytes, None] = {}
         self.lagging: dict[bytes, None] = {}
         self.encode: Callable[[bytes], bytes | None] = lambda _key: None
-        self._host = tasks.host
-        self._stored = set(stored)
+        self.session_bytes = 0
+        self._host = requests.tasks.host
+        self._events = requests.events
+        self._stored: dict[bytes, int] = {}
+        for key, value in stored.items():
+            self._note_size(key, record_size(key, value, ()))
         self._urgent: dict[bytes, None] = {}
         self._due: dict[bytes, None] = {}
         self._waiting: list[Callable[[], None]] = []
         self._positions: bytes | None = None
         self._uncommitted = 0
         self._is_writing = False
-        self._signal = Signal(tasks.host)
+        self._signal = Signal(self._host)
         writer.batch_bytes = 4 * ROUND_BYTES
         writer.on_committed = self._on_committed
         writer.on_refused = self._on_refused
@@ -57,6 +63,10 @@ class Saver:
     def is_stored(self, key: bytes) -> bool:
         """Returns whether the table may have a value for a key."""
         return key in self._stored
+
+    def size_of(self, key: bytes) -> int:
+        """Returns about the bytes of a key and its value in the table."""
+        return self._stored.get(key, 0)
 
     def save_now(self, key: bytes, on_saved: Callable[[], None] | None = None) -> None:
         """Saves a key in the next round. The callbacks are called in the order of these calls."""
@@ -91,16 +101,25 @@ class Saver:
             self._is_writing = True
             waiting, self._waiting = self._waiting, []
             writes = self._take_round()
-            self._stored.update(write.key for write in writes)
             self._uncommitted = len(writes)
             for write in writes:
+                self._note_size(write.key, write.size)
                 self.writer.append(write)
             await self._signal.until(lambda: not self._uncommitted)
-            self._stored.difference_update(write.key for write in writes if write.value is None)
+            for write in writes:
+                if write.value is None:
+                    self._note_size(write.key, 0)
             self._is_writing = False
             for on_saved in waiting:
                 on_saved()
             self._signal.notify()
+
+    def _note_size(self, key: bytes, size: int) -> None:
+        former = self._stored.pop(key, 0)
+        if size:
+            self._stored[key] = size
+        if not key.startswith(RETAINED_PREFIX):
+            self.session_bytes += size - former
 
     def _take_round(self) -> list[Write]:
         # If a round needs two batches, a member is saved before its shared subscription. No message is then lost.
@@ -121,12 +140,34 @@ class Saver:
         value = self._positions if key == POSITIONS_KEY else self.encode(key)
         if value is None and key not in self._stored:
             return None
-        return Write(self._host.wall_clock(), key, value, (), record_size(key, value, ()))
+        write = Write(self._host.wall_clock(), key, value, (), record_size(key, value, ()))
+        return write if write.size <= self.writer.record_max or self._give_up(write) else None
+
+    def _give_up(self, write: Write) -> bool:
+        """Turns a value that is too large into a tombstone. Returns whether that has to be written, and can be.
+
+        An older value would lack the messages below the next `positions`, and its session would not learn of that.
+        """
+        sentence = (
+            f"{shown(write.key)} has {write.size:,} bytes, and would not outlast a fail-over of the MQTT server; "
+            f"raise max_batch of the topic {self.writer.place.topic}"
+        )
+        if write.key == POSITIONS_KEY:
+            raise MessageTooLarge(sentence)
+        self._events.log("mqtt_limit", write.key, sentence)
+        write.value = None
+        write.size = record_size(write.key, None, ())
+        return write.key in self._stored and write.size <= self.writer.record_max
 
     def _on_committed(self, writes: list[Write], _reply: ProduceReply) -> None:
         self._uncommitted -= len(writes)
         self._signal.notify()
 
     def _on_refused(self, write: Write, error: ZBrokerError) -> None:
-        topic = self.writer.place.topic
-        raise MessageTooLarge(f"{shown(write.key)} cannot be saved: {error}; raise max_batch of the topic {topic}")
+        if not isinstance(error, MessageTooLarge):
+            raise error
+        if self._give_up(write):
+            self.writer.append(write)
+        else:
+            self._uncommitted -= 1
+            self._signal.notify()

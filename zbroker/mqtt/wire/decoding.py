@@ -23,6 +23,9 @@ QOS_BITS, NO_LOCAL, RETAIN_AS_PUBLISHED, RETAIN_HANDLING_BITS = 0x03, 0x04, 0x08
 RETAINED_IF_NEW, RETAINED_NEVER = 0x10, 0x20
 """The options of a subscription."""
 
+FILTERS_MAX = 5000
+"""Of one packet, which is carried out in one turn of the event loop."""
+
 _DUP = 0x08
 _SHARE_PREFIX = SHARE_PREFIX.encode()
 _LEVELS = {b"MQIsdp": (MQTT_31,), b"MQTT": (MQTT_311, MQTT_5)}
@@ -185,9 +188,9 @@ def decode_subscribe(first: int, body: bytes, version: int) -> Subscribe:
     fields = Fields(body)
     packet_id = _read_packet_id(fields)
     properties = read_properties(fields, allowed.OF_SUBSCRIBE) if version == MQTT_5 else {}
-    filters = []
+    filters: list[tuple[bytes, int]] = []
     while fields.has_more:
-        topic_filter = _read_filter(fields)
+        topic_filter = _read_filter(fields, len(filters))
         options = fields.number(1)
         _check_options(topic_filter, options, version)
         filters.append((topic_filter, options))
@@ -214,9 +217,9 @@ def decode_unsubscribe(first: int, body: bytes, version: int) -> tuple[int, list
     packet_id = _read_packet_id(fields)
     if version == MQTT_5:
         read_properties(fields, ())
-    filters = []
+    filters: list[bytes] = []
     while fields.has_more:
-        filters.append(_read_filter(fields))
+        filters.append(_read_filter(fields, len(filters)))
     if not filters:
         raise protocol_error("an UNSUBSCRIBE has no filter")
     return packet_id, filters
@@ -256,7 +259,9 @@ def without_share(topic_filter: bytes) -> bytes:
     return topic_filter.removeprefix(_SHARE_PREFIX).partition(b"/")[2]
 
 
-def _read_filter(fields: Fields) -> bytes:
+def _read_filter(fields: Fields, earlier: int) -> bytes:
+    if earlier == FILTERS_MAX:
+        raise Refusal(Reason.QUOTA_EXCEEDED, f"a packet has more than {FILTERS_MAX:,} filters; send several packets")
     topic_filter = fields.text()
     problem = filter_problem(without_share(topic_filter).decode())
     if is_shared(topic_filter) and not (is_topic(topic_filter.split(b"/")[1]) and without_share(topic_filter)):
