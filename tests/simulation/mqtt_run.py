@@ -27,6 +27,7 @@ from simulation.mqtt_devices import KEEP_ALIVE_S, Device
 from simulation.mqtt_servers import Servers
 
 from zbroker.client.batch_records import records_of
+from zbroker.mqtt.limits import Limits
 from zbroker.mqtt.sessions.wills import GRACE_MIN_S
 from zbroker.mqtt_shared.routes import OWN_TOPICS, Route
 from zbroker.protocol import messages
@@ -54,7 +55,8 @@ class Run:
         self.cluster = cluster = SimulatedCluster(seed, 3, keys=False, keep=keep)
         self.rng = random.Random(f"{seed} mqtt")
         self.lan = Lan(cluster.timeline)
-        self.servers = Servers(cluster, self.lan, routes=ROUTES)
+        limits = Limits(turn_deliveries=1) if seed % 2 else Limits()  # so that batches are also applied in parts
+        self.servers = Servers(cluster, self.lan, routes=ROUTES, limits=limits)
         self._partitions = self.rng.choice((1, 2))
         self._generations = {}
         """By generation: the offsets up to which its server had read when it was seen active."""
