@@ -14,6 +14,8 @@ from zbroker.testing.simulator.timeline import MS, SECOND
 from zbroker.units import Address
 
 PORT = 1883
+FIRST_ADDRESS = "10.0.9.9"
+"""The source of a server's connection that names none. It is not the address of the server's node."""
 LATENCY_US = 200
 KERNEL_BYTES = 64 << 10
 """What a connection holds for a receiver that does not read."""
@@ -34,12 +36,12 @@ class Lan:
     def is_open(self, one, other):
         return frozenset((one, other)) not in self.cuts and self.unpowered.isdisjoint((one, other))
 
-    def connect(self, owner, address):
+    def connect(self, owner, address, source=None):
         """Returns a socket for an owner; None if the address refuses, or cannot be reached."""
         listener = self.listeners.get(address)
         if listener is None or not self.is_open(owner.host, address.host):
             return None
-        local = Address(owner.host, next(self.ports))
+        local = Address(source or owner.host, next(self.ports))
         near, far = Socket(self, owner, local, address), Socket(self, listener, address, local)
         near.other, far.other = far, near
         listener.call(partial(listener.accept, far))
@@ -212,9 +214,9 @@ class ServerProcess:
     def resolve(self, name, on_resolved):
         self.call_later(0, lambda: on_resolved((name,)))
 
-    def connect(self, address, on_connected):
+    def connect(self, address, source, on_connected):
         if self._lan.is_open(self.host, address.host):
-            self.call_later(0.0004, lambda: on_connected(self._lan.connect(self, address)))
+            self.call_later(0.0004, lambda: on_connected(self._lan.connect(self, address, source or FIRST_ADDRESS)))
         else:
             self.call_later(1.5, lambda: on_connected(None))
 

@@ -73,6 +73,23 @@ def test_a_subscription_gets_what_its_user_may_see(rig):
     assert [(one.topic, one.payload) for one in client.messages()] == [("valves/1", b"retained"), ("valves/1", b"live")]
 
 
+def test_a_new_right_makes_a_refused_device_subscribe_again_without_its_will(rig):
+    will = Will("plant/oven/state")
+    refused = rig.connect("a", user="oven", will=will)
+    content = rig.connect("b", user="oven")
+    assert (refused.subscribe("valves/2"), content.subscribe("$SYS/#")) == (0x87, 0x87)
+    assert "$SYS" not in rig.log
+    rig.cluster.set_user(user("oven", publish=("plant/#",), subscribe=OVEN.subscribe))
+    rig.run(0.3)
+    assert not refused.is_closed
+    rig.cluster.set_user(user("oven", publish=("plant/#",), subscribe=("valves/#",)))
+    rig.run(0.3)
+    assert (refused.is_closed, content.is_closed) == (True, False)
+    assert rig.connect("a", user="oven", will=will, keep_alive=0).subscribe("valves/2") == 1
+    rig.run(100)
+    assert rig.values() == []
+
+
 def test_a_lost_right_also_stops_waiting_and_unacknowledged_messages(rig):
     client = rig.connect("a", user="oven", persistent=True)
     client.subscribe("#")

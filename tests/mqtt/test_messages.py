@@ -66,6 +66,17 @@ def test_a_record_is_delivered_only_if_its_key_routes_to_its_topic(new_rig):
     ]  # fmt: skip
 
 
+def test_only_a_command_in_the_wrong_topic_is_reported(new_rig):
+    rig = new_rig(routes=ROUTES)
+    rig.produce("valves/7", b"nobody listens")
+    rig.connect("valve").subscribe("#")
+    rig.produce("oven-1", b"a key that is not meant for MQTT", topic="readings")
+    assert rig.counts("dropped_messages_total") == {}
+    rig.produce("valves/7", b"open")
+    assert "'valves/7' in the topic mqtt reaches no MQTT subscriber; write it to the topic commands" in rig.log
+    assert rig.counts("dropped_messages_total") == {"misrouted": 1}
+
+
 def test_headers_that_mqtt_cannot_carry_are_ignored(rig):
     client = rig.connect("a")
     client.subscribe("a", 2)

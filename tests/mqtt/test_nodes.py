@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import json
 import socket
 import ssl
+import sys
 import threading
 
 import paho.mqtt.client as paho
@@ -17,9 +19,10 @@ from support.patience import PATIENCE
 
 from zbroker import Consumer, Producer
 from zbroker.cli.root import cli
+from zbroker.mqtt.process.host import LoopHost
 from zbroker.security.keys import cluster_key
 from zbroker.testing.nodes import ClusterProcesses, running_node, wait_for
-from zbroker.units import parse_address
+from zbroker.units import Address, parse_address
 
 pytestmark = pytest.mark.keyless("the node has no key, and the cluster has its own")
 
@@ -76,6 +79,22 @@ def exchange(address, data):
 def run(*arguments):
     result = CliRunner().invoke(cli, arguments)
     return result.exit_code, result.output
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux has several loopback addresses")
+@pytest.mark.parametrize(
+    ("source", "seen"), [("127.0.0.7", "127.0.0.7"), ("192.0.2.1", "127.0.0.1"), ("", "127.0.0.1")]
+)
+def test_a_connection_comes_from_its_source_if_the_machine_has_that_address(source, seen):
+    async def connect(address):
+        connected = asyncio.get_running_loop().create_future()
+        LoopHost(cluster=None).connect(address, source, connected.set_result)
+        local = (await connected).local
+        await asyncio.gather(*asyncio.all_tasks() - {asyncio.current_task()})
+        return local
+
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        assert asyncio.run(connect(Address(*listener.getsockname()))).host == seen
 
 
 @pytest.fixture(scope="module")

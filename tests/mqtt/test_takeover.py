@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
+
 import pytest
 from mqtt import packets
 from mqtt.packets import DISCONNECT, PUBLISH, PUBREC, PUBREL, Will
 from msgspec.structs import asdict
 
 from zbroker.mqtt import snapshot
+from zbroker.mqtt.gate.nodes import NodeAddresses
 from zbroker.protocol.batch import encode_batch
 from zbroker.protocol.markers import is_blank
 from zbroker.protocol.messages import ProduceIf
@@ -47,6 +50,20 @@ def test_a_standby_relays_with_the_clients_address_and_takes_over(new_rig):
     client = rig.connect("s", node="n3", persistent=True)  # it is held until a successor is active
     assert (client.connack.is_present, client.payloads(), retained(rig, "n2")) == (True, [], {"a": b"kept"})
     assert claim_of(rig).generation == 2
+
+
+@pytest.mark.parametrize(
+    ("own", "destination", "source"),
+    [
+        (("fd00::1", "10.0.0.1"), "10.0.0.2", "10.0.0.1"),
+        (("127.0.0.2",), "127.0.0.3", "127.0.0.2"),
+        (("127.0.1.1",), "10.0.0.2", ""),
+    ],
+)
+def test_a_standby_connects_from_an_address_of_its_node_that_reaches_the_active_server(own, destination, source):
+    nodes = NodeAddresses(SimpleNamespace(resolve=lambda _name, on_resolved: on_resolved(own)))
+    nodes.update({"hall": "hall.lan"})
+    assert nodes.source_for("hall", destination) == source
 
 
 def test_a_standby_stops_reading_while_its_client_does(new_rig):

@@ -110,12 +110,22 @@ class Active:
         parts.saver.writer.max_batch = settings_of(topics[STATE_TOPIC]).max_batch
         retentions = [settings_of(topic).retention or inf for topic in routed]
         parts.presence.absence_max = max(ABSENCE_MIN_MS, *retentions) / 1000
-        if self._directory.users == parts.accounts.users:  # any wrong password brings a refresh
-            return
+        if self._directory.users != parts.accounts.users:  # any wrong password brings a refresh
+            self._on_users_changed()
+
+    def _on_users_changed(self) -> None:
+        parts = self.parts
+        former_users = {connection: connection.session.account.user for connection in self._connections}
         revoked = parts.accounts.update(self._directory.users)
         parts.tree.targets.clear()
-        for connection in [connection for connection in self._connections if connection.session.account in revoked]:
-            connection.end(Refusal(Reason.NOT_AUTHORIZED, "its user was removed, or has a new password"))
+        for connection, former in former_users.items():
+            account, link = connection.session.account, connection.session.link
+            has_new_rights = account.user.admin > former.admin or set(account.user.subscribe) - set(former.subscribe)
+            if account in revoked:
+                connection.end(Refusal(Reason.NOT_AUTHORIZED, "its user was removed, or has a new password"))
+            elif has_new_rights and link is not None and link.was_forbidden:
+                # Devices subscribe only when they connect. This reason gives the will its grace.
+                connection.end(Refusal(Reason.SHUTTING_DOWN, "its user has new rights; connect and subscribe again"))
 
     def counts(self) -> Counts:
         """Returns the metrics that only an active server has."""

@@ -12,7 +12,9 @@ PERIOD_S = 60.0
 LINES_MAX = 20
 """Of one event in one period."""
 
-DropCause = Literal["forbidden", "slow_client", "too_large", "expired", "deleted", "not_retained", "schema"]
+DropCause = Literal[
+    "forbidden", "slow_client", "too_large", "expired", "deleted", "not_retained", "schema", "misrouted"
+]
 
 
 class Events:

@@ -80,8 +80,11 @@ class Host(Protocol):
     def resolve(self, name: str, on_resolved: Callable[[tuple[str, ...]], None]) -> None:
         """Finds the numeric addresses of a host; none if that fails."""
 
-    def connect(self, address: Address, on_connected: Callable[[Socket | None], None]) -> None:
-        """Connects to a numeric address, for about a second at most. A socket that gets no receiver is closed."""
+    def connect(self, address: Address, source: str, on_connected: Callable[[Socket | None], None]) -> None:
+        """Connects to a numeric address, for about a second at most. A socket that gets no receiver is closed.
+
+        The connection comes from the numeric address `source`, if this machine has it. Otherwise the system chooses.
+        """
 
     def log(self, level: Level, event: str, sentence: str) -> None:
         """Writes a line to the log."""

@@ -65,7 +65,7 @@ def status(as_json: bool, servers: str, timeout: float) -> None:
         print_json(found)
         return
     facts = [
-        ("active", found.active or "none; does a node's file have `mqtt:`? See `zbroker cluster status`"),
+        ("active", found.active or "none; if a node's file has `mqtt:`, that node's log says why"),
         ("standbys", ", ".join(found.standbys) or "-"),
         ("retained messages", f"{found.retained:,}"),
         ("saved sessions", f"{len(found.sessions):,}"),

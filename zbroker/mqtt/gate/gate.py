@@ -150,7 +150,10 @@ class Gate:
             return None
         if not self.nodes.is_node(arrival.client.host):
             self.nodes.resolve()
-            raise malformed("it begins with a line that only nodes may send, and its address is that of no node")
+            raise malformed(
+                "it begins with a line that only nodes may send, and its address is that of no node; if it is a "
+                "standby, remove the proxy or the NAT between the nodes"
+            )
         arrival.take(line.size)
         arrival.client = line.client or arrival.client
         arrival.standby = Address(arrival.socket.peer.host, line.ports[0])

@@ -33,11 +33,28 @@ class NodeAddresses:
         """Returns a node's addresses, as far as they are known."""
         return self._addresses.get(self._hosts.get(node, ""), ())
 
+    def source_for(self, node: str, destination: str) -> str:
+        """Returns the address from which a node should connect to another; empty if it has none that fits.
+
+        The active server knows a standby by its node's address, and the system may prefer another address of the
+        machine. On Debian, a machine's own name resolves to loopback, which reaches no other machine.
+        """
+        kind = _kind_of(destination)
+        return next((address for address in self.of(node) if _kind_of(address) == kind), "")
+
     def is_node(self, address: str) -> bool:
         """Returns whether an address is that of a node's machine. Loopback is that of this node."""
-        return address == "::1" or address.startswith("127.") or any(address in self.of(node) for node in self._hosts)
+        return _is_loopback(address) or any(address in self.of(node) for node in self._hosts)
 
     def _on_resolved(self, name: str, addresses: tuple[str, ...]) -> None:
         self._resolving.remove(name)
         if addresses:
             self._addresses[name] = addresses
+
+
+def _is_loopback(address: str) -> bool:
+    return address == "::1" or address.startswith("127.")
+
+
+def _kind_of(address: str) -> tuple[bool, bool]:
+    return ":" in address, _is_loopback(address)

@@ -133,7 +133,9 @@ class Relays:
             return None
         socket: Socket | None = None
         if self._nodes.of(claim.node):
-            socket = await result_of(partial(self._tasks.host.connect, self._address(claim, is_tls)))
+            address = self._address(claim, is_tls)
+            source = self._nodes.source_for(self._settings.node, address.host)
+            socket = await result_of(partial(self._tasks.host.connect, address, source))
         if socket is None:
             self._failures += 1
             self._nodes.resolve()

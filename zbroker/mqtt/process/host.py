@@ -97,9 +97,9 @@ class LoopHost:
 
         threading.Thread(target=look_up, name="zbroker-mqtt-resolver", daemon=True).start()
 
-    def connect(self, address: Address, on_connected: Callable[[Socket | None], None]) -> None:
+    def connect(self, address: Address, source: str, on_connected: Callable[[Socket | None], None]) -> None:
         """See `Host`."""
-        self._spawn(self._connect(address, on_connected))
+        self._spawn(self._connect(address, source, on_connected))
 
     def log(self, level: Level, event: str, sentence: str) -> None:
         """See `Host`."""
@@ -135,11 +135,13 @@ class LoopHost:
         except OSError:  # the peer has gone already
             raw.close()
 
-    async def _connect(self, address: Address, on_connected: Callable[[Socket | None], None]) -> None:
+    async def _connect(self, address: Address, source: str, on_connected: Callable[[Socket | None], None]) -> None:
         with contextlib.ExitStack() as stack:
             try:
                 raw = stack.enter_context(socket.socket(listening.family_of(address.host), socket.SOCK_STREAM))
                 raw.setblocking(False)
+                with contextlib.suppress(OSError):  # behind NAT, the node's address is not the machine's
+                    raw.bind(listening.socket_address(source, 0))
                 async with asyncio.timeout(CONNECT_TIMEOUT_S):
                     await self._loop.sock_connect(raw, listening.socket_address(*address))
                 await self._loop.create_connection(lambda: TcpSocket(raw, address, None, on_connected), sock=raw)

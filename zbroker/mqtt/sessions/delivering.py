@@ -21,6 +21,7 @@ from zbroker.mqtt.sessions.session import Delivery, RetainedTurn, Session, Share
 from zbroker.mqtt.sessions.tree import Targets, Tree
 from zbroker.mqtt.store.log import Log
 from zbroker.mqtt.wire.decoding import QOS_BITS
+from zbroker.mqtt_shared.routes import DEFAULT_TOPIC
 
 SEARCH_MAX = 2000
 """After a session's searches through so many retained messages, other clients get a turn."""
@@ -59,6 +60,8 @@ class Delivering:
                 return index
             message = message_of(place, record, is_own)
             if topic != record.topic and not message.is_stray:  # whoever writes one topic must not reach all devices
+                if topic != DEFAULT_TOPIC and not is_own and targets_of[record.key]:
+                    self._on_misrouted(record, topic)
                 continue
             if message.retain:
                 self._retained.apply(message)
@@ -68,6 +71,14 @@ class Delivering:
                 self._deliveries += len(targets)
                 self._fan_out(message, targets)
         return len(records)
+
+    def _on_misrouted(self, record: Record, topic: str) -> None:
+        """Reports a command in the wrong topic. A key that no route matches need not be meant as an MQTT topic."""
+        sentence = (
+            f"a record for {shown(record.key)} in the topic {record.topic} reaches no MQTT subscriber; write it to "
+            f"the topic {topic}, to which that key is routed"
+        )
+        self._events.on_dropped("misrouted", (record.topic, topic), sentence)
 
     def _begin_turn(self) -> None:
         self._deliveries = 0

@@ -23,13 +23,14 @@ class Link:
         window: how many deliveries may be unacknowledged.
         packet_max: the bytes of the largest packet that the client takes.
         unsent: bytes that are held, collected, or waiting in the socket.
+        was_forbidden: whether a subscription was refused for lack of a right.
         on_room: called when the link was full, and has room again.
         end: ends the connection.
     """
 
     __slots__ = (
         "_collected", "_held", "_in_socket", "_largest", "_links", "_socket", "end", "is_open", "on_room",
-        "packet_max", "unsent", "unsent_max", "version", "window",
+        "packet_max", "unsent", "unsent_max", "version", "was_forbidden", "window",
     )  # fmt: skip
 
     def __init__(self, links: Links, socket: Socket, connect: Connect, limits: Limits) -> None:
@@ -39,6 +40,7 @@ class Link:
         self.unsent = 0
         self.unsent_max = limits.unsent_bytes
         self.is_open = True
+        self.was_forbidden = False
         self.on_room: Callable[[], None] = _nothing
         self.end: Callable[[Refusal], None] = _nothing
         self._links = links

@@ -94,12 +94,20 @@ class Subscriptions:
         user = session.account.user
         plain = without_share(topic_filter).decode()
         if not may_get_some(user, plain):
-            self._events.log("forbidden", (user.name, plain), f"forbidden: {forbidden(user.name, 'subscribe', plain)}")
+            self._on_forbidden(session, plain)
             return Reason.NOT_AUTHORIZED
         if topic_filter in session.subscriptions or not (problem := self._exceeded_limit(session, topic_filter)):
             return None
         self._events.log("mqtt_limit", session.key, f"{session} cannot subscribe to {shown(topic_filter)}: {problem}")
         return Reason.QUOTA_EXCEEDED
+
+    def _on_forbidden(self, session: Session, topic_filter: str) -> None:
+        assert session.link is not None
+        name = session.account.user.name
+        if topic_filter.startswith("$SYS"):  # many tools ask for it, and a right would bring them nothing
+            return
+        session.link.was_forbidden = True
+        self._events.log("forbidden", (name, topic_filter), f"forbidden: {forbidden(name, 'subscribe', topic_filter)}")
 
     def _exceeded_limit(self, session: Session, topic_filter: bytes) -> str:
         limits = self._limits
