@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
+
 import pytest
 from mqtt import packets
 from mqtt.packets import DISCONNECT, PUBLISH, PUBREC, PUBREL, Will
 from msgspec.structs import asdict
 
 from zbroker.mqtt import snapshot
+from zbroker.mqtt.gate.nodes import NodeAddresses
 from zbroker.protocol.batch import encode_batch
 from zbroker.protocol.markers import is_blank
 from zbroker.protocol.messages import ProduceIf
@@ -47,6 +50,20 @@ def test_a_standby_relays_with_the_clients_address_and_takes_over(new_rig):
     client = rig.connect("s", node="n3", persistent=True)  # it is held until a successor is active
     assert (client.connack.is_present, client.payloads(), retained(rig, "n2")) == (True, [], {"a": b"kept"})
     assert claim_of(rig).generation == 2
+
+
+@pytest.mark.parametrize(
+    ("own", "destination", "source"),
+    [
+        (("fd00::1", "10.0.0.1"), "10.0.0.2", "10.0.0.1"),
+        (("127.0.0.2",), "127.0.0.3", "127.0.0.2"),
+        (("127.0.1.1",), "10.0.0.2", ""),
+    ],
+)
+def test_a_standby_connects_from_an_address_of_its_node_that_reaches_the_active_server(own, destination, source):
+    nodes = NodeAddresses(SimpleNamespace(resolve=lambda _name, on_resolved: on_resolved(own)))
+    nodes.update({"hall": "hall.lan"})
+    assert nodes.source_for("hall", destination) == source
 
 
 def test_a_standby_stops_reading_while_its_client_does(new_rig):
@@ -353,3 +370,33 @@ def test_an_outage_closes_without_the_connack_after_which_some_clients_give_up(r
     client.send(packets.connect("a"))
     rig.run_until(lambda: client.is_closed, 6)
     assert client.take() == []
+
+
+def test_a_checkpoint_does_not_pass_a_record_with_qos_2_whose_commit_the_server_has_not_heard_of(rig, monkeypatch):
+    client = rig.connect("p", persistent=True)
+    submit = rig.cluster.submit
+
+    def lose_the_reply(node, message, body, on_reply):
+        submit(node, message, body, (lambda *_: None) if body and message.topic == "mqtt" else on_reply)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(rig.cluster, "submit", lose_the_reply)
+        client.send(packets.publish("a", "once", 2))
+        rig.run(11)
+    rig.restart()
+    client = rig.connect("p", persistent=True)
+    client.send(packets.publish("a", "once", 2, dup=True))
+    assert (client.expect(PUBREC).reason, rig.values()) == (0, [b"once"])
+
+
+def test_a_forged_will_in_a_routed_topic_reaches_no_other_route(new_rig):
+    rig = new_rig(routes={"plant/#": "readings", "valves/#": "commands"})
+    valve = rig.connect()
+    valve.subscribe("valves/#")
+    claim = claim_of(rig)
+    forged = encode_batch(
+        [(0, b"valves/7", b"open", (("mqtt.will", b"1"),))], base_timestamp=1, max_timestamp=1,
+        producer_id=claim.producer_id, producer_epoch=claim.generation, base_sequence=1,
+    )  # fmt: skip
+    rig.cluster.logs["readings"][0].append(forged)
+    assert valve.messages() == []
