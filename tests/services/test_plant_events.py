@@ -133,6 +133,7 @@ class SupervisedPlant(Plant):
 
 
 @pytest.fixture
-def plant(tmp_path, database, nodes):
-    with SupervisedPlant(tmp_path, database, nodes, [MqttService, SqlService, AppService, WorkerService]) as plant:
+def plant(tmp_path, database, nodes, kinds):
+    services = [kind for kind in (MqttService, SqlService, AppService, WorkerService) if issubclass(kind, tuple(kinds))]
+    with SupervisedPlant(tmp_path, database, nodes, services) as plant:
         yield plant

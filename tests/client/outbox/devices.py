@@ -146,9 +146,11 @@ class Site:
         return found
 
     def _fetch(self, topic, part, offset):
+        """Asks for the leader each time, since a node that has returned takes its partitions back."""
+        leader = self.admin.call(Metadata(topics=[topic])).topics[0].partitions[part.partition].leader
         answers = []
         self.admin.network.send(
-            self.admin.addresses[part.leader], Fetch(topic=topic, partition=part.partition, offset=offset),
+            self.admin.addresses[leader], Fetch(topic=topic, partition=part.partition, offset=offset),
             lambda _request, reply, body, _now: answers.append((reply, body)), now=self.admin.now, timeout=5,
         )  # fmt: skip
         self.admin.wake_soon()
