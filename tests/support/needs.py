@@ -68,7 +68,8 @@ def _mentions(function: FunctionType) -> tuple[frozenset[str], list[FunctionType
     if not function.__code__.co_filename.startswith(str(TESTS)):
         return frozenset(function.__code__.co_names), []
     names = frozenset(_names(function.__code__))
-    return names, [helper for name in names for helper in _functions(function.__globals__.get(name))]
+    values = [function.__globals__.get(name) for name in names]
+    return names, [one for value in values for one in (_methods if inspect.isclass(value) else _functions)(value)]
 
 
 def _names(code: CodeType) -> Iterator[str]:
@@ -76,6 +77,11 @@ def _names(code: CodeType) -> Iterator[str]:
     for inner in code.co_consts:
         if isinstance(inner, CodeType):
             yield from _names(inner)
+
+
+@cache
+def _methods(cls: type) -> list[FunctionType]:
+    return list(_functions(cls))
 
 
 def _functions(value: object) -> Iterator[FunctionType]:

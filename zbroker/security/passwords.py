@@ -2,13 +2,13 @@
 
 `$6$SALT$DIGEST` is SHA-512 of the password and then the salt. `$7$ITERATIONS$SALT$DIGEST` is PBKDF2 with HMAC-SHA512.
 Salt and digest are in Base64.
+
+Nodes check only a hash's form. So `hashlib` is imported where it is used: it would be a tenth of an idle node's memory.
 """
 
 from __future__ import annotations
 
 import binascii
-import hashlib
-import hmac
 import re
 from typing import NamedTuple
 
@@ -36,6 +36,8 @@ def is_password(password: bytes, password_hash: str) -> bool:
 
     A check takes 0.1 ms for each 100 iterations, and releases the interpreter's lock.
     """
+    import hmac
+
     parsed = _parse(password_hash)
     if parsed is None or parsed.iterations > ITERATIONS_MAX:
         return False
@@ -64,6 +66,8 @@ def _parse(text: str) -> _Hash | None:
 
 
 def _digest(password: bytes, salt: bytes, iterations: int) -> bytes:
+    import hashlib
+
     if not iterations:
         return hashlib.sha512(password + salt).digest()
     return hashlib.pbkdf2_hmac("sha512", password, salt, iterations)

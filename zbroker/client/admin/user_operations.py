@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import secrets
 import string
 from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
@@ -112,6 +111,8 @@ def _exists(name: str) -> InvalidRequest:
 
 def set_password(name: str, password: str | None) -> Operation[str]:
     """See `Admin.set_password`."""
+    import secrets  # it loads OpenSSL, which most clients do without
+
     iterations = GIVEN_ITERATIONS
     if password is None:
         password = "".join(secrets.choice(string.ascii_letters + string.digits) for _ in range(PASSWORD_LENGTH))

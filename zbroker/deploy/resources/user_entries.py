@@ -5,8 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING
 
-from msgspec.structs import replace
-
 from zbroker._util.text import command_line
 from zbroker.errors import ZBrokerError
 
@@ -52,6 +50,8 @@ def read_users(section: YamlValue) -> list[User]:
 
 def needs_key(wanted: User, present: User | None) -> bool:
     """Returns whether a user gets a key file without asking for one. A user that has only MQTT has no use for it."""
+    from msgspec.structs import replace
+
     from zbroker.security.rights import has_only_mqtt
 
     return not has_only_mqtt(replace(wanted, password_hash=present.password_hash) if present else wanted)
