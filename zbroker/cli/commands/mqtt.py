@@ -13,7 +13,6 @@ from zbroker.cli.formatting import align_facts
 from zbroker.cli.parsing import client_options, epilog, json_option, open_admin, with_admin
 from zbroker.cli.terminal import print_info, print_json, print_table
 from zbroker.errors import UnknownGroup, UnknownTopic
-from zbroker.mqtt_shared.routes import GROUP, OWN_TOPICS, STATE_TOPIC
 
 if TYPE_CHECKING:
     from zbroker import Admin
@@ -35,6 +34,8 @@ def init(admin: Admin) -> None:
 
     Topics that exist stay as they are. Create the topics of `mqtt_routes` with `zbroker topic create`.
     """
+    from zbroker.mqtt_shared.routes import OWN_TOPICS
+
     for name, settings in OWN_TOPICS.items():
         is_new = admin.create_topics([name], exist_ok=True, **settings)  # type: ignore[arg-type]
         print_info(f"created the topic {name}" if is_new else f"the topic {name} exists already")
@@ -50,6 +51,7 @@ def status(as_json: bool, servers: str, timeout: float) -> None:
     """
     from zbroker.client.table.table import KeyValueTable
     from zbroker.mqtt.status import status_of
+    from zbroker.mqtt_shared.routes import GROUP, STATE_TOPIC
 
     try:
         with KeyValueTable(servers, STATE_TOPIC, request_timeout=timeout) as table:
