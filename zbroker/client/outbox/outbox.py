@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from time import monotonic
 
+from zbroker._util.text import format_count
 from zbroker.client.network.connection import Connection
 from zbroker.client.outbox.outbox_loop import CLOSE_UPLOAD, OutboxLoop
-from zbroker.client.outbox.reports import count_records
 from zbroker.client.waiter import Waiter
 from zbroker.errors import WaitTimedOut, clone_error
 
@@ -39,7 +39,7 @@ class Outbox:
         if self.loop.has_ended:
             raise clone_error(self._connection.failure)
         count, trouble = self.loop.count, self.loop.upload_trouble()
-        sentence = f"the outbox still has {count_records(count)} after {timeout or 0:g} s, and keeps uploading"
+        sentence = f"the outbox still has {format_count(count, 'record')} after {timeout or 0:g} s, and keeps uploading"
         raise WaitTimedOut(f"{sentence}; {trouble}" if trouble else sentence, trouble=trouble, waiting=count)
 
     async def upload_before_close(self, waiter: Waiter, deadline: float) -> None:

@@ -14,13 +14,14 @@ from collections import defaultdict, deque
 from collections.abc import Callable
 from math import inf
 
+from zbroker._util.text import format_count
 from zbroker.client.lasting_warning import LastingWarning
 from zbroker.client.logger import log
 from zbroker.client.network.loop_handler import LoopHandler
 from zbroker.client.network.metadata import MetadataCache
 from zbroker.client.network.network_client import NetworkClient
 from zbroker.client.outbox.contents import Backlog, BatchEncoder, Change, Chunk
-from zbroker.client.outbox.reports import RefusalReporter, count_records
+from zbroker.client.outbox.reports import RefusalReporter
 from zbroker.client.outbox.store import OutboxStore, StoreDamaged, StoreFailed
 from zbroker.client.outbox.upload import REMIND_S, TopicUpload, UploadContext
 from zbroker.client.producer.accumulator import Accumulator
@@ -223,7 +224,7 @@ class OutboxLoop(LoopHandler):
             trouble = self.upload_trouble()
             log.warning(
                 "the outbox %s keeps %s for the next start%s",
-                self.store.path, count_records(count), f": {trouble}" if trouble else "",
+                self.store.path, format_count(count, "record"), f": {trouble}" if trouble else "",
             )  # fmt: skip
 
     # The buffer ---
@@ -313,7 +314,7 @@ class OutboxLoop(LoopHandler):
             if change.damaged:
                 log.error(
                     "the outbox %s has lost %s for %r to damage on its disk; the other records are uploaded",
-                    self.store.path, count_records(change.damaged), change.topic,
+                    self.store.path, format_count(change.damaged, "record"), change.topic,
                 )  # fmt: skip
 
     def _check_room(self, now: float) -> None:

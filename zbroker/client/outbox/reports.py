@@ -7,6 +7,7 @@ from collections.abc import Iterable
 from math import inf
 from pathlib import Path
 
+from zbroker._util.text import format_count
 from zbroker.client.logger import log
 from zbroker.client.outbox.contents import Change
 
@@ -46,7 +47,7 @@ class RefusalReporter:
         for topic, (count, reason) in self._refused.items():
             log.error(
                 "the outbox has set aside %s for %r: %s; when this program has ended, `zbroker outbox %s --refused` "
-                "prints such records", count_records(count), topic, reason, shlex.quote(str(self._path)),
+                "prints such records", format_count(count, "record"), topic, reason, shlex.quote(str(self._path)),
             )  # fmt: skip
         if self._dropped:
             log.error(
@@ -55,12 +56,3 @@ class RefusalReporter:
             )  # fmt: skip
         self._refused = {}
         self._dropped = 0
-
-
-def count_records(count: int) -> str:
-    """Returns a number of records in words.
-
-    >>> count_records(1), count_records(1200)
-    ('1 record', '1,200 records')
-    """
-    return f"{count:,} record{'' if count == 1 else 's'}"

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from functools import partial
 
+from zbroker.machines import LOCALHOST, plain_host
 from zbroker.mqtt.interfaces import Host
 
 
@@ -53,7 +54,7 @@ class NodeAddresses:
 
 
 def _is_loopback(address: str) -> bool:
-    return address == "::1" or address.startswith("127.")
+    return plain_host(address) == LOCALHOST
 
 
 def _kind_of(address: str) -> tuple[bool, bool]:
