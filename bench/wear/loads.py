@@ -22,14 +22,17 @@ Send = Callable[[str], None]
 
 
 class Load(NamedTuple):
-    """A row of the table. `rate` is in records a second over all topics, and `goal_gb` in GB a day."""
+    """A row of the table. `rate` is in records a second over all topics, and `goal_gb` in GB a day.
+
+    Without `fsync_interval`, each record is flushed.
+    """
 
     name: str
     topics: int
     rate: int
     goal_gb: float
     reader: Literal["group", "app", "queue"] | None = None
-    flushes_each_minute: bool = False
+    fsync_interval: Literal["1s", "1m"] | None = None
 
     @property
     def topic_names(self) -> list[str]:
@@ -45,7 +48,8 @@ LOADS = [
     Load("1 record/s, read by a queue", 1, 1, 1.5, "queue"),
     Load("1 record/s over 50 topics", 50, 1, 0.8),
     Load("10 records/s over 50 topics", 50, 10, 6),
-    Load("10 records/s over 50 topics, fsync each minute", 50, 10, 1.5, flushes_each_minute=True),
+    Load("10 records/s over 50 topics, fsync each minute", 50, 10, 1.5, fsync_interval="1m"),
+    Load("200 records/s over 200 topics, fsync each second", 200, 200, 25, fsync_interval="1s"),
 ]
 
 
@@ -57,8 +61,8 @@ def zbroker(folder: Path, load: Load) -> Iterator[Send]:
         stack.callback(node.kill)
         node.start(2 * PATIENCE_S)
         with Admin(node.servers, timeout=2 * PATIENCE_S, key="") as admin:
-            if load.flushes_each_minute:
-                admin.create_topics(load.topic_names, fsync="interval", fsync_interval="1m")
+            if load.fsync_interval is not None:
+                admin.create_topics(load.topic_names, fsync="interval", fsync_interval=load.fsync_interval)
             else:
                 admin.create_topics(load.topic_names)
             if load.reader == "app":

@@ -1,7 +1,7 @@
 """NATS JetStream and Redis Streams under the loads of the wear benchmark, at zbroker's durability.
 
-Both flush each record before they acknowledge it. Where zbroker flushes each minute, NATS does so too; Redis has no
-such setting, and leaves it to the kernel. A group and a queue are the same to them: a reader that acknowledges.
+Both flush as often as zbroker does, except that Redis cannot flush each minute, and leaves it to the kernel then. A
+group and a queue are the same to them: a reader that acknowledges.
 """
 
 from __future__ import annotations
@@ -16,13 +16,17 @@ from bench.peers.installer import python_of
 from bench.wear.loads import VALUE, Load, Send
 
 NAMES = ("nats", "redis")
-_FSYNC_EACH_MINUTE = {"nats": "minute", "redis": "never"}
+_FSYNC = {
+    "nats": {None: "always", "1s": "interval", "1m": "minute"},
+    "redis": {None: "always", "1s": "interval", "1m": "never"},
+}
+"""A peer's setting for each `Load.fsync_interval`."""
 
 
 @contextlib.contextmanager
 def running(name: str, folder: Path, load: Load) -> Iterator[Send]:
     """Runs a peer's server in a folder, and the load's client."""
-    fsync = _FSYNC_EACH_MINUTE[name] if load.flushes_each_minute else "always"
+    fsync = _FSYNC[name][load.fsync_interval]
     with (
         peers.known()[name].start(folder, Deployment(1, fsync)) as servers,
         contextlib.closing(AdminProcess(python_of(name), f"wear_{name}", servers=servers.servers)) as client,

@@ -55,7 +55,9 @@ class Member(World):
         self.folder = f"topics/t/{number}"
         self.disk = self.files = node.disk
         self.storage = node.storage
-        self.settings = replace(SMALL, segment_size=node.rng.choice(node.segment_sizes), defer_flush=True)
+        segment_size = node.rng.choice(node.segment_sizes)
+        fsync = node.fsyncs[number % len(node.fsyncs)]
+        self.settings = replace(SMALL, segment_size=segment_size, defer_flush=True, fsync=fsync)
         self.promised = 0
         self.limit = 1 << 62
 
@@ -94,12 +96,15 @@ class Member(World):
 class Node:
     """The logs, their journal and their disk. `requests` counts what has run, by its class."""
 
-    def __init__(self, seed=0, logs=4, settings=ALWAYS, *, shuffles=False, segment_sizes=(1 << 20,)):
+    def __init__(
+        self, seed=0, logs=4, settings=ALWAYS, *, shuffles=False, segment_sizes=(1 << 20,), fsyncs=("always",)
+    ):
         self.rng = random.Random(seed)
         self.disk = SimulatedDisk(self.rng)
         self.storage = Storage(self.disk, self.rng if shuffles else None, self._deliver)
         self.settings = settings
         self.segment_sizes = segment_sizes
+        self.fsyncs = fsyncs
         self.members = [Member(self, number) for number in range(logs)]
         self.requests = Counter()
         self.is_allowed = True
@@ -182,7 +187,8 @@ def run_history(seed, steps=600):
     """Runs a random history, checks it, and returns the node."""
     rng = random.Random(seed)
     settings = JournalSettings(rng.choice((24 << 10, 64 << 10, 256 << 10)), rng.choice((0, 1, 2)))
-    node = Node(seed, 6, settings, shuffles=True, segment_sizes=(8000, 1 << 20))
+    fsyncs = (("always",), ("always", "interval"), ("interval",))[seed % 3]
+    node = Node(seed, 6, settings, shuffles=True, segment_sizes=(8000, 1 << 20), fsyncs=fsyncs)
     node.write_to_all(2)
     for _ in range(steps):
         try:

@@ -101,6 +101,18 @@ def test_a_lost_first_segment_is_damage_after_a_minute(fsync):
     assert (node.log.end_offset, node.log.damaged) == (4, [(0, 4)])
 
 
+def test_a_lost_first_segment_is_damage_after_a_tick_and_needs_no_checkpoint():
+    node = Node()
+    node.checkpoint()
+    node.fill(4)
+    node.scheduler.on_tick(node.now)
+    node.run()
+    assert node.recovery_point == 0
+    node.remove(node.segment(0))
+    node.crash()
+    assert (node.log.end_offset, node.log.damaged) == (4, [(0, 4)])
+
+
 @pytest.mark.parametrize("is_closed", [False, True])
 def test_what_an_old_copy_of_the_folder_lacks_is_damage(is_closed):
     node = Node()
@@ -272,6 +284,8 @@ def test_the_logs_with_the_most_to_scan_get_a_checkpoint_until_the_rest_fits_the
     logs: list[Log] = [node.log for node in nodes]
     for now in (0, ROUND_MS):
         scheduler.on_tick(now)
+    assert [log.checkpointer.scan_cost > 0 for log in logs] == [True, True, True, False], "they do not come at once"
+    scheduler.on_tick(ROUND_MS + ROUND_MS // 4)
     assert [log.checkpointer.scan_cost > 0 for log in logs] == [True, False, True, False]
 
 
@@ -280,7 +294,7 @@ def test_small_logs_get_no_checkpoint_however_many_there_are(monkeypatch):
     node = Node()
     node.fill(CHECKPOINT_COST // BATCH_COST // 2)
     node.wait_a_minute()
-    assert node.recovery_point == 1
+    assert node.recovery_point == 0
     node.fill(CHECKPOINT_COST // BATCH_COST // 2)
     node.wait_a_minute()
     assert node.recovery_point == node.log.end_offset

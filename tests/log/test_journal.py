@@ -5,17 +5,19 @@ import errno
 
 import pytest
 from log.journal_world import Node, run_history
+from msgspec.structs import replace
 from support.seeds import seeds
 
 from zbroker.errors import DiskFull, LimitReached
 from zbroker.log import cut_off, execute, file_names, inventory, set_aside
+from zbroker.log.checkpointer import Checkpointer
 from zbroker.log.journal import frames, inspection, journal, retirement
 from zbroker.log.journal.journal import JournalSettings
 from zbroker.log.journal.requests import FlushSegments, WriteFrame, remove_journal
 from zbroker.log.torn_writes import SECTOR
 from zbroker.log.unused_space import PAGE
 from zbroker.log.verifier import verify_folder
-from zbroker.log.write_requests import Truncate, delete_folder
+from zbroker.log.write_requests import Truncate, Write, delete_folder
 from zbroker.node.disk.files import RealFiles
 from zbroker.testing.simulator.disk import PowerLost
 
@@ -72,7 +74,17 @@ def replay_after_a_truncation(patch):
 
 
 def journal_behind_unflushed_bytes(patch):
-    patch.setattr(journal, "_may_get_entry", lambda write: not write.flush_folder and write.epochs is None)
+    real = journal._may_get_entry
+    patch.setattr(
+        journal,
+        "_may_get_entry",
+        lambda each: real(replace(each, follows_flushed=True) if type(each) is Write else each),
+    )
+
+
+def share_only_the_end_of_a_flush(patch):
+    real = Checkpointer._size_to_share.fget
+    patch.setattr(Checkpointer, "_size_to_share", property(lambda self: min(real(self), 1)))
 
 
 def retire_without_a_flush(patch):
@@ -85,6 +97,7 @@ def retire_without_a_flush(patch):
         (skip_the_journals_flush, "lost"),
         (replay_after_a_truncation, "came back|lost|changed"),
         (journal_behind_unflushed_bytes, "lost"),
+        (share_only_the_end_of_a_flush, "lost"),
         (retire_without_a_flush, "lost"),
     ],
 )

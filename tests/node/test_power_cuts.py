@@ -2,8 +2,10 @@
 
 import contextlib
 import json
+import os
 import random
 import shutil
+import time
 from collections import defaultdict
 
 import pytest
@@ -13,10 +15,18 @@ from support.loop_disk import LoopDisk
 from zbroker import Admin, Consumer, Producer, ZBrokerError
 from zbroker.cli.commands.log import show, verify
 from zbroker.log.journal import frames
+from zbroker.node.reactor import TICK_MAX_MS
 from zbroker.testing.nodes import running_node, wait_for
 
 pytestmark = pytest.mark.slow
 PARTITIONS = 24
+INTERVAL_MS = 300
+FLUSH_MS = 200
+"""What a flush may take on a machine that runs nothing else."""
+SKIP_THE_SHARED_FLUSH = """
+from zbroker.log.journal.requests import PATH, WriteFrame
+WriteFrame.run = lambda self, files: files.write(PATH, self.position, [self.frame])
+"""
 
 
 @pytest.fixture
@@ -77,6 +87,64 @@ def test_each_acknowledged_record_is_there_after_a_power_cut(tmp_path, disk, cut
             assert losses(node) == []
             with Admin(node.servers) as admin:
                 admin.delete_topic(topic)
+
+
+def write_until_flushes_are_shared(node, producer, topic):
+    """Writes rounds of records until most logs have two flushes in the journal. Returns when each round was stored."""
+    stored_at = []
+    journal = node.data / frames.PATH
+    with Admin(node.servers) as admin:
+        admin.create_topic(topic, partitions=PARTITIONS, fsync="interval", fsync_interval=f"{INTERVAL_MS}ms")
+        folder = admin.describe_topic(topic).topic_id.encode()
+    while not journal.exists() or journal.read_bytes().count(folder) < 2 * PARTITIONS:
+        write_round(producer, topic, stored_at)
+    return stored_at
+
+
+def write_round(producer, topic, stored_at):
+    for partition in range(PARTITIONS):
+        producer.send(topic, b"%d" % len(stored_at), partition=partition)
+    producer.flush()
+    stored_at.append(time.monotonic())
+
+
+def rounds_after_a_power_cut(node, disk, topic):
+    """Returns how many rounds each partition has kept."""
+    disk.cut_power()
+    node.kill()
+    disk.switch_on()
+    values = stored(node.start(), topic)
+    for own in values.values():
+        assert own == [b"%d" % number for number in range(len(own))]
+    return [len(values[partition]) for partition in range(PARTITIONS)]
+
+
+@pytest.mark.parametrize("skips_flush", [False, pytest.param(True, marks=pytest.mark.long)])
+def test_what_a_shared_flush_has_covered_is_there_after_a_power_cut(tmp_path, disk, monkeypatch, skips_flush):
+    if skips_flush:
+        (tmp_path / "sitecustomize.py").write_text(SKIP_THE_SHARED_FLUSH)
+        monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
+    with running_node(tmp_path) as node, Producer(node.servers) as producer:
+        write_until_flushes_are_shared(node, producer, "t")
+        flushed = [partition.flushed_offset for partition in node.admin.describe_topic("t").partitions]
+        kept = rounds_after_a_power_cut(node, disk, "t")
+    assert all(map(int.__ge__, kept, flushed)) != skips_flush, (kept, flushed)
+
+
+@pytest.mark.long
+@pytest.mark.timed
+def test_a_power_cut_loses_nothing_that_is_older_than_the_interval_and_a_flush(tmp_path, disk):
+    rng = random.Random(0)
+    with running_node(tmp_path) as node:
+        for topic in (f"cut-{number}" for number in range(12)):
+            with Producer(node.servers) as producer:
+                stored_at = write_until_flushes_are_shared(node, producer, topic)
+                for _ in range(rng.randrange(100)):
+                    write_round(producer, topic, stored_at)
+            safe_until = time.monotonic() - (INTERVAL_MS + TICK_MAX_MS + FLUSH_MS) / 1000
+            due = sum(at <= safe_until for at in stored_at)
+            assert min(rounds_after_a_power_cut(node, disk, topic)) >= due > 0
+            node.admin.delete_topic(topic)
 
 
 def shown_values(path):

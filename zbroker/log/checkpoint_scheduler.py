@@ -4,14 +4,18 @@ A checkpoint writes about 100 KiB to the device, whatever it covers. A busy log 
 other logs there is a round once a minute:
 
 1. If a restart would scan more than `SCAN_BUDGET` in all, the logs with the most to scan get a checkpoint, provided
-   that it is worth what it costs.
-2. Every other log that has grown is flushed, and its end goes into the file `flushed-ends`.
+   that it is worth what it costs. These checkpoints are spread over half of the round, because on a slow card every
+   record would wait behind them if they came at once.
+2. Every log that has grown is flushed, and its end goes into the file `flushed-ends`.
+
+A log's first flushed record does not wait for a round: its end is saved soon.
 
 Logs with `fsync: never` take no part. Never reads a clock or opens a file.
 """
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable
 
 from zbroker.log.flushed_ends import FlushedEnd, SaveFlushedEnds, checkpoint_ids
@@ -38,6 +42,10 @@ class CheckpointScheduler:
         self._interval = interval
         self._checkpoint_ids = checkpoint_ids(incarnation)
         self._logs: dict[Log, Callable[[], int] | None] = {}
+        self._planned: deque[tuple[int, Log]] = deque()
+        """The round's checkpoints that are still to be requested, each with its time."""
+        self._new_folders: set[str] = set()
+        """The logs that have flushed their first records since the last tick."""
         self._flushing: dict[Log, int] = {}
         """The logs whose ends are still to be saved, each with the offset up to which it has to be flushed first."""
         self._saving: list[Log] = []
@@ -55,6 +63,7 @@ class CheckpointScheduler:
                 end is saved only together with other ends, which spares an idle node a write.
         """
         log.checkpointer.ids = self._checkpoint_ids
+        log.checkpointer.record_end_soon = self._new_folders.add
         self._logs[log] = needed_below
 
     def remove(self, log: Log) -> None:
@@ -73,8 +82,12 @@ class CheckpointScheduler:
         if now >= self._next_round:
             self._next_round = now + self._interval
             logs = [log for log in self._logs if log.state == "open" and log.settings.fsync != "never"]
-            _request_checkpoints(logs)
+            self._plan_checkpoints(_worth_a_checkpoint(logs), now)
             self._request_flushes(logs, now)
+        self._request_checkpoints(now)
+        if self._new_folders:
+            self._flushing |= {log: log.flushed_offset for log in self._logs if self._is_new(log)}
+            self._new_folders.clear()
         if self._flushing and not self._saving and now >= self._next_save:
             self._next_save = now + FLUSH_WAIT_MS
             self._save_ends()
@@ -89,6 +102,19 @@ class CheckpointScheduler:
             return
         for log in logs:
             log.request_checkpoint()
+
+    def _is_new(self, log: Log) -> bool:
+        return log.folder in self._new_folders and log not in self._flushing
+
+    def _plan_checkpoints(self, logs: list[Log], now: int) -> None:
+        span = self._interval // 2
+        self._planned = deque((now + span * number // len(logs), log) for number, log in enumerate(logs))
+
+    def _request_checkpoints(self, now: int) -> None:
+        while self._planned and self._planned[0][0] <= now:
+            _, log = self._planned.popleft()
+            if log.state == "open" and log.checkpointer.is_worthwhile:
+                log.request_checkpoint()
 
     def _request_flushes(self, logs: list[Log], now: int) -> None:
         grown = [log for log in logs if log.checkpointer.has_unrecorded(log.written_offset)]
@@ -127,12 +153,14 @@ class CheckpointScheduler:
             self._storage.submit(request)
 
 
-def _request_checkpoints(logs: list[Log]) -> None:
-    """Requests checkpoints, the most useful first, until a restart would scan no more than the budget."""
+def _worth_a_checkpoint(logs: list[Log]) -> list[Log]:
+    """Returns logs, the most useful first, after whose checkpoints a restart would scan no more than the budget."""
     excess = sum(log.checkpointer.scan_cost for log in logs) - SCAN_BUDGET
     worthwhile = [log for log in logs if log.checkpointer.is_worthwhile]
+    chosen = []
     for log in sorted(worthwhile, key=lambda log: log.checkpointer.scan_cost, reverse=True):
         if excess <= 0:
-            return
+            break
         excess -= log.checkpointer.scan_cost
-        log.request_checkpoint()
+        chosen.append(log)
+    return chosen

@@ -9,7 +9,7 @@ A checkpoint is paid for by the scan that it spares a restart. A log that takes 
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from itertools import repeat
 
 import msgspec
@@ -55,6 +55,7 @@ class Checkpointer:
         is_due: a checkpoint is due, however little was written since the last one.
         is_flush_due: a flush is due, however recent the last flush is.
         ids: gives each checkpoint its id.
+        record_end_soon: has the end of the log in a folder saved in `flushed_ends`, before the next round.
         checkpoint_id: the id of the checkpoint on disk, 0 if it has none or that is not known.
         defers_flush: nobody waits for the newest batch to be flushed.
         is_marked_in_use: the checkpoint on disk says that the log is in use, not closed.
@@ -70,6 +71,7 @@ class Checkpointer:
         self.is_due = self.defers_flush = self.is_marked_in_use = False
         self.is_flush_due = False
         self.ids: Iterator[int] = repeat(0)
+        self.record_end_soon: Callable[[str], None] = lambda _: None
         self.checkpoint_id = 0
         self.sealed_below = -1
         self.snapshots: list[int] = []
@@ -78,6 +80,9 @@ class Checkpointer:
         self._is_listed = False
         self._saved_damage: list[tuple[int, int]] = []
         self._unflushed: dict[int, int] = {}
+        """The sizes of the segments that have unflushed bytes, by base offset."""
+        self._flushed_sizes: dict[int, int] = {}
+        """Where the unflushed bytes of these segments begin."""
         self._unflushed_bytes = 0
         self._files_created = self._names_flushed = 0
         self._flushed_at = self._checkpoint_at = 0
@@ -115,8 +120,10 @@ class Checkpointer:
         snapshot = log.producers.snapshot(segment.base_offset, log.written_run_time)
         if snapshot.has_state or self.snapshots or self._unsaved_snapshots:
             self._unsaved_snapshots.append(snapshot)  # an empty one, too, if there were producers before
-        # Only a checkpoint that names the first segment shows after a crash that its file was lost.
-        self.is_due = self.is_due or flushed or bool(log.segments)
+        if log.segments or (flushed and self.needs_checkpoint):
+            self.is_due = True
+        elif flushed:  # so far, nothing would show after a crash that the first segment's file was lost
+            self.record_end_soon(log.folder)
         self._files_created += 1
 
     def on_written(self, segment: Segment, write: PendingWrite, *, flushed: bool) -> None:
@@ -124,12 +131,17 @@ class Checkpointer:
         self._bytes_since += write.size
         self._batches_since += write.batch_count
         if flushed:
-            self._unflushed.clear()
-            self._unflushed_bytes = 0
-            self._names_flushed = self._files_created
+            self._on_all_flushed()
         else:
+            self._flushed_sizes.setdefault(segment.base_offset, write.position)
             self._unflushed[segment.base_offset] = segment.size
             self._unflushed_bytes += write.size
+
+    def _on_all_flushed(self) -> None:
+        self._unflushed.clear()
+        self._flushed_sizes.clear()
+        self._unflushed_bytes = 0
+        self._names_flushed = self._files_created
 
     @property
     def has_unflushed_names(self) -> bool:
@@ -224,7 +236,10 @@ class Checkpointer:
         settings = self._log.settings
         if settings.fsync == "always":
             return self._flushed_at + (DEFERRED_FLUSH_MS if self.defers_flush else 0)
-        return self._flushed_at + settings.fsync_interval
+        due = self._flushed_at + settings.fsync_interval
+        if settings.shares_flushes:
+            due -= due % settings.fsync_interval  # the same moment for all logs
+        return due
 
     # Flushes and checkpoints ---
 
@@ -237,7 +252,16 @@ class Checkpointer:
         return Maintenance(
             owner=log.folder, lane="flush", purpose=purpose, offset=log.written_offset,
             flush=list(self._unflushed.items()), flush_folder=self.has_unflushed_names, creations=self._files_created,
+            size=self._size_to_share if purpose == "flush" else 0,
         )  # fmt: skip
+
+    @property
+    def _size_to_share(self) -> int:
+        """See `Maintenance.size`."""
+        if not self._log.settings.shares_flushes or len(self._unflushed) != 1 or self.has_unflushed_names:
+            return 0
+        ((base, size),) = self._unflushed.items()
+        return size - self._flushed_sizes[base]
 
     def record_loss(self, new: LostOffsets) -> None:
         """Notes a loss in the log, and has it saved with a checkpoint."""
@@ -300,7 +324,9 @@ class Checkpointer:
         self._names_flushed = max(self._names_flushed, request.creations)
         for base, size in request.flush:
             if self._unflushed.get(base) == size:
-                del self._unflushed[base]
+                del self._unflushed[base], self._flushed_sizes[base]
+            elif base in self._unflushed:
+                self._flushed_sizes[base] = max(self._flushed_sizes[base], size)
 
     def on_checkpoint_saved(self, request: Maintenance) -> None:
         """The request's checkpoint is on disk now."""
@@ -357,9 +383,7 @@ class Checkpointer:
         self.is_marked_in_use, self._recorded_offset = True, result.checkpoint_offset
         self.checkpoint_id = 0
         self.sealed_below = -1
-        self._unflushed.clear()
-        self._unflushed_bytes = 0
-        self._names_flushed = self._files_created
+        self._on_all_flushed()
         self.has_files = self.has_files or result.cleaner_state is not None
         self._list_before_next_write()
 

@@ -9,6 +9,8 @@ import msgspec
 from zbroker.log.storage import Lane
 
 DAY_MS = 86_400_000
+WRITE_BACK_MS = 30_000
+"""After so long, Linux by default writes a changed file to the disk by itself."""
 
 
 class LogSettings(msgspec.Struct, frozen=True):
@@ -48,3 +50,11 @@ class LogSettings(msgspec.Struct, frozen=True):
     defer_flush: bool = True
     is_replicated: bool = False
     lane: Lane = "write"
+
+    @property
+    def shares_flushes(self) -> bool:
+        """Whether the flushes by `fsync_interval` are shared with other logs, through the journal.
+
+        A long interval gains nothing: the system writes the segment anyway, and the journal would be a second copy.
+        """
+        return self.fsync == "interval" and self.fsync_interval < WRITE_BACK_MS

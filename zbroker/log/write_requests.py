@@ -95,6 +95,11 @@ class Write(StorageRequest):
     may_cut_segments: ClassVar[bool] = False
 
     @property
+    def size(self) -> int:
+        """The batches' bytes."""
+        return sum(map(len, self.buffers))
+
+    @property
     def shares_flushes(self) -> bool:
         """Whether the write saves the epoch table."""
         return self.epochs is not None
@@ -199,6 +204,8 @@ class Maintenance(StorageRequest):
         adds_entry: the log is added to the `inventory` once the checkpoint is saved.
         lost: a loss that is not on disk yet.
         removal: for a move: gives the checkpoint the time of the removed records.
+        size: for a flush that may be shared with other logs: the unflushed bytes at the end of its only segment.
+            Nothing else has to be flushed then. 0 for any other request.
     """
 
     purpose: Purpose
@@ -222,6 +229,7 @@ class Maintenance(StorageRequest):
     lost: LostOffsets | None = None
     is_loss_saved: bool = False
     removal: Removal | None = None
+    size: int = 0
 
     @property
     def may_cut_segments(self) -> bool:
@@ -603,6 +611,8 @@ class ProbeDisk(StorageRequest):
 
     size: int = 0
 
+    may_cut_segments: ClassVar[bool] = False
+
     def run(self, files: Files) -> bool:
         """Returns whether there was room."""
         path = f"{self.owner}/{file_names.PROBE}"
@@ -626,6 +636,7 @@ class ImmediateResult(StorageRequest):
 
     event: Any
 
+    may_cut_segments: ClassVar[bool] = False
     disk_evidence: ClassVar[DiskEvidence] = "nothing"
 
     def run(self, files: Files) -> None:

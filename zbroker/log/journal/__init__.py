@@ -1,8 +1,9 @@
 """The journal: one flush for the small writes of many logs.
 
 While several logs wait for a flush, their writes go into their segments without a flush, and into one frame of the
-journal. The frame's flush completes them all. After a crash, the frames are replayed into the segments. The journal
-lies between the logs and the storage, and a log does not know of it.
+journal. The frame's flush completes them all. Logs with `fsync: interval` ask for their flushes at the same moment, and
+share a frame in the same way. After a crash, the frames are replayed into the segments. The journal lies between the
+logs and the storage, and a log does not know of it.
 
 An entry is *live* from its frame's write until it is *retired*: a later frame says that replays begin behind the
 entry, or the journal is removed. The invariants are:

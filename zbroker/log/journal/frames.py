@@ -58,6 +58,11 @@ class Entry(msgspec.Struct, array_like=True, gc=False):
         return file_names.path(self.folder, self.base, file_names.LOG)
 
 
+def entry_size(folder: str, data_size: int) -> int:
+    """Returns the most bytes that an entry takes in a frame's body."""
+    return _ENTRY_OVERHEAD + len(folder) + data_size
+
+
 _decode_entries = msgspec.msgpack.Decoder(list[Entry]).decode
 
 
@@ -86,9 +91,13 @@ class Ring:
         """Whether live frames take half of the ring."""
         return self.head.distance - self.tail.distance >= self._size // 2
 
-    def has_room(self, entries: list[Entry]) -> bool:
-        """Returns whether there is room for a frame, and for the empty frame that will retire it."""
-        body = sum([_ENTRY_OVERHEAD + len(entry.folder) + len(entry.data) for entry in entries])
+    @property
+    def is_nearly_full(self) -> bool:
+        """Whether live frames take three quarters of the ring."""
+        return self.head.distance - self.tail.distance >= self._size * 3 // 4
+
+    def has_room(self, body: int) -> bool:
+        """Returns whether there is room for entries of so many bytes, and for the empty frame that will retire them."""
         length = _frame_length(body)
         return self._start_of(length) + length + PAGE - self.tail.distance <= self._size
 

@@ -1,7 +1,8 @@
 """Decides whether a write is flushed in its own segment or in the journal, and what the journal does next.
 
 A few logs flush their own segments side by side. Further writes wait until a flush ends. If several wait by then, they
-are written into their segments, and then into a frame. One frame is on its way at a time.
+are written into their segments, and then into a frame. One frame is on its way at a time. The flush of a log with
+`fsync: interval` counts as a write here, except that its bytes are in the segment already, and are read from there.
 
 ========== ============================================ ========== ============================================
 state      on                                           next       effect
@@ -19,24 +20,34 @@ any        the disk has failed                          failed     nothing is re
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from typing import Literal
+from typing import Literal, TypeGuard
 
 import msgspec
 
 from zbroker.errors import StorageFailed, ZBrokerError
-from zbroker.log.journal.frames import Entry, Ring
+from zbroker.log.journal.frames import Entry, Ring, entry_size
 from zbroker.log.journal.replay import Replay
 from zbroker.log.journal.replay_gate import ReplayGate
-from zbroker.log.journal.requests import CreateJournal, FlushSegments, JournalRequest, RemoveJournal, WriteFrame
+from zbroker.log.journal.requests import (
+    CreateJournal,
+    FlushingRequest,
+    FlushSegments,
+    JournalRequest,
+    ReadUnflushed,
+    RemoveJournal,
+    WriteFrame,
+)
 from zbroker.log.journal.retirement import Retirement
 from zbroker.log.os_errors import LIMIT_ERRORS
 from zbroker.log.storage import Completion, Storage, StorageRequest
-from zbroker.log.write_requests import Write
+from zbroker.log.write_requests import Maintenance, Write
 
 State = Literal["replaying", "absent", "creating", "ready", "draining", "failed"]
 
 WRITE_MAX = 16 << 10
 """The most bytes of a write that is worth writing twice."""
+FLUSH_MAX = 2 * WRITE_MAX
+"""The same for a flush by `fsync_interval`. It gains more: while a thread flushes, the reactor writes nothing."""
 FRAME_WRITES_MAX = 256
 """The most writes in a frame. They are all completed in one turn of the reactor."""
 RETRY_MS = 1000
@@ -89,11 +100,11 @@ class Journal:
         self._retirement = Retirement()
         self._own_flushes: set[StorageRequest] = set()
         """The small writes that are flushing their own segments."""
-        self._waiting: list[Write] = []
-        self._staging: dict[StorageRequest, Write] = {}
-        """The next frame's writes that are on their way into their segments, by their copies without a flush."""
-        self._next_frame: dict[Write, Entry] = {}
-        self._without_frame: list[Write] = []
+        self._waiting: list[FlushingRequest] = []
+        self._staging: dict[StorageRequest, FlushingRequest] = {}
+        """The next frame's writes, by the requests that bring their bytes into the segment or out of it."""
+        self._next_frame: dict[FlushingRequest, Entry] = {}
+        self._without_frame: list[FlushingRequest] = []
         self._is_writing = False
         """A frame's write, or the file's removal, is under way."""
         self._is_closing = False
@@ -125,26 +136,22 @@ class Journal:
         """See `Storage`."""
         if request.lane not in _CHANGING_LANES:
             self._storage.submit(request)
-        elif not isinstance(request, Write):
+        elif request.may_cut_segments:
             self._submit_unless_held(request)
-        elif request.flush and _may_get_entry(request):
-            is_busy = self._own_flushes or self._waiting or self._staging or self._is_writing
-            if not is_busy and self._settings.own_flushes:  # the fast path for a lone record
-                self._own_flushes.add(request)
-                self._retirement.running.add(request)
-                self._storage.submit(request)
-                return
+        elif not _may_get_entry(request):
+            self._run(request)
+        elif self._own_flushes or self._waiting or self._staging or self._is_writing or not self._settings.own_flushes:
             self._waiting.append(request)
             if self.state != "ready" or len(self._own_flushes) < max(self._settings.own_flushes, 1):
                 self._start_writes()
-        else:
-            self._retirement.running.add(request)
-            self._storage.submit(request)
+        else:  # the fast path for a lone record
+            self._own_flushes.add(request)
+            self._run(request)
 
     def _submit_unless_held(self, request: StorageRequest) -> None:
         if self._gate.hold(request):
             return
-        if request.may_cut_segments and self._retirement.hold(request):
+        if self._retirement.hold(request):
             self._retire()
         else:
             self._run(request)
@@ -174,18 +181,14 @@ class Journal:
 
     def _stage_frame(self) -> bool:
         """Submits the waiting writes without their flushes. Returns False if the journal has no room for them."""
-        entries = {
-            write: Entry(write.owner, write.base, write.position, b"".join(write.marked_buffers()))
-            for write in self._waiting[:FRAME_WRITES_MAX]
-        }
-        if not self._ring.has_room(list(entries.values())):
+        writes = self._waiting[:FRAME_WRITES_MAX]
+        if not self._ring.has_room(sum([entry_size(write.owner, write.size) for write in writes])):
             return False
         del self._waiting[:FRAME_WRITES_MAX]
-        self._next_frame = entries
-        for write in entries:
-            unflushed = msgspec.structs.replace(write, flush=[])
-            self._staging[unflushed] = write
-            self._run(unflushed)
+        for write in writes:
+            self._next_frame[write], staged = _stage(write)
+            self._staging[staged] = write
+            self._run(staged)
         return True
 
     def _write_frame(self) -> None:
@@ -213,12 +216,18 @@ class Journal:
             retirement.cancel()  # the removal retires the new entries, too
         if retirement.has_new_entries and not retirement.is_running:
             if is_draining or self._ring.is_half_full or retirement.is_due(self._now):
-                self._storage.submit(retirement.begin(self._ring.head))
+                retirement.begin(self._ring.head)
+                self._flush_segments()
         elif is_idle and is_draining and (retirement.is_flushed or not retirement.is_running):
             self._is_writing = True
             self._storage.submit(RemoveJournal(writes=self._without_frame))
         elif is_idle and retirement.is_flushed:
             self._write_frame()
+
+    def _flush_segments(self) -> None:
+        """Flushes the round's next few segments, or all that are left if it cannot take its time."""
+        is_urgent = self._is_closing or self.state == "draining" or self._ring.is_nearly_full
+        self._storage.submit(self._retirement.next_flush(is_urgent=is_urgent))
 
     def _on_retired(self) -> None:
         self._ring.tail = self._retirement.end
@@ -269,9 +278,14 @@ class Journal:
             self.error = error if isinstance(error, ZBrokerError) else StorageFailed(sentence)
 
     def _on_staged(self, completion: Completion) -> list[Completion]:
-        write = self._staging.pop(completion.request)
+        staged = completion.request
+        write = self._staging.pop(staged)
         refused = []
-        if completion.error is not None:
+        if isinstance(staged, ReadUnflushed):
+            if len(staged.entry.data) < staged.size:
+                del self._next_frame[write]
+                self._run(write)
+        elif completion.error is not None:
             del self._next_frame[write]
             refused.append(msgspec.structs.replace(completion, request=write))
         if not self._staging and self._next_frame and self.state == "ready":
@@ -296,6 +310,8 @@ class Journal:
             case CreateJournal():
                 self.state = "ready"
                 self._ring = Ring(self._settings.size)
+            case FlushSegments() if self._retirement.has_unflushed_segments:
+                self._flush_segments()
             case FlushSegments():
                 self._retirement.on_flushed()
             case WriteFrame():
@@ -325,8 +341,21 @@ class Journal:
                 self._retry_at = self._now + RETRY_MS
 
 
-def _may_get_entry(write: Write) -> bool:
-    """Returns whether a write is small, and its own bytes are all that its flush has to bring to the disk."""
-    if not write.follows_flushed or write.flush_folder or write.epochs is not None:
-        return False
-    return 0 < sum(map(len, write.buffers)) <= WRITE_MAX
+def _may_get_entry(request: StorageRequest) -> TypeGuard[FlushingRequest]:
+    """Returns whether a request flushes few bytes in one place, and has nothing else to bring to the disk."""
+    if isinstance(request, Write):
+        if not request.flush or not request.follows_flushed or request.flush_folder or request.epochs is not None:
+            return False
+        return 0 < request.size <= WRITE_MAX
+    return isinstance(request, Maintenance) and 0 < request.size <= FLUSH_MAX
+
+
+def _stage(write: FlushingRequest) -> tuple[Entry, StorageRequest]:
+    """Returns a write's entry, and the request after which both the entry and the segment have its bytes."""
+    if isinstance(write, Write):
+        data = b"".join(write.marked_buffers())
+        without_flush = msgspec.structs.replace(write, buffers=[data], flushed=-1, flush=[])
+        return Entry(write.owner, write.base, write.position, data), without_flush
+    ((base, end),) = write.flush
+    entry = Entry(write.owner, base, end - write.size, b"")
+    return entry, ReadUnflushed(owner=write.owner, lane="write", entry=entry, size=write.size)

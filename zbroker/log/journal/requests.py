@@ -4,12 +4,16 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable
+from typing import ClassVar
 
 from zbroker.errors import LimitReached
 from zbroker.log import durable_file, file_names, inventory, os_errors
-from zbroker.log.journal.frames import DAMAGE_MARKER, FOLDER, PATH, PLACEHOLDER, REPLAYED, blank
-from zbroker.log.storage import Files, Lane, StorageRequest
-from zbroker.log.write_requests import Write
+from zbroker.log.journal.frames import DAMAGE_MARKER, FOLDER, PATH, PLACEHOLDER, REPLAYED, Entry, blank
+from zbroker.log.storage import DiskEvidence, Files, Lane, StorageRequest
+from zbroker.log.write_requests import Maintenance, Write
+
+FlushingRequest = Write | Maintenance
+"""What a frame can complete: a write with its flush, or the flush of a log with `fsync: interval`."""
 
 _FILL_STEP = 64 << 10
 _TEMPORARY = PATH + file_names.TEMPORARY
@@ -51,6 +55,28 @@ class CreateJournal(JournalRequest):
                 raise
 
 
+class ReadUnflushed(StorageRequest):
+    """Fills an entry with `size` bytes of its segment. They were just written, so the system's cache has them.
+
+    If that fails, the entry stays shorter, and the segment has to be flushed instead.
+    """
+
+    entry: Entry
+    size: int
+
+    may_run_inline: ClassVar[bool] = True
+    disk_evidence: ClassVar[DiskEvidence] = "nothing"
+
+    def run_inline(self, files: Files) -> None:
+        """Reads the bytes."""
+        self.entry.data = files.read(self.entry.path, self.entry.position, self.size)
+
+    def run(self, files: Files) -> None:
+        """Reads the bytes, and leaves it to the segment's flush to report an error."""
+        with contextlib.suppress(OSError):
+            self.run_inline(files)
+
+
 class WriteFrame(JournalRequest):
     """Writes a frame, and flushes it.
 
@@ -61,7 +87,7 @@ class WriteFrame(JournalRequest):
 
     position: int
     frame: bytes
-    writes: list[Write]
+    writes: list[FlushingRequest]
     retires: bool
 
     def run(self, files: Files) -> None:
@@ -77,13 +103,14 @@ class WriteFrame(JournalRequest):
 
 
 class FlushSegments(JournalRequest):
-    """Flushes segments, so that their entries can be retired."""
+    """Flushes segments, so that their entries can be retired. See `flush_segments`."""
 
     paths: list[str]
+    together: bool
 
     def run(self, files: Files) -> None:
         """Raises the errors of `flush_segments`."""
-        flush_segments(files, self.paths)
+        flush_segments(files, self.paths, together=self.together)
 
 
 class RemoveJournal(JournalRequest):
@@ -93,7 +120,7 @@ class RemoveJournal(JournalRequest):
         writes: the writes whose frame has failed. Their segments are flushed, and they are complete then.
     """
 
-    writes: list[Write]
+    writes: list[FlushingRequest]
 
     def run(self, files: Files) -> None:
         """Raises `DiskFull` or `LimitReached` if another try may succeed."""
@@ -101,14 +128,14 @@ class RemoveJournal(JournalRequest):
             remove_journal(files)
 
 
-def flush_segments(files: Files, paths: list[str]) -> None:
-    """Flushes segments of several logs.
+def flush_segments(files: Files, paths: list[str], *, together: bool = True) -> None:
+    """Flushes segments of several logs: if possible `together`, with one flush of the file system, or else in turn.
 
     Raises:
         DiskFull, LimitReached: another try may succeed.
         StorageFailed: a flush failed.
     """
-    if not files.flush_together(paths):
+    if not (together and files.flush_together(paths)):
         for path in paths:
             durable_file.flush_or_refuse(files, file_names.parent(path), path)
 

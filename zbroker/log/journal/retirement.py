@@ -2,7 +2,9 @@
 
 All entries that are live at one moment are retired together, while new entries are added:
 
-1. Their segments are flushed.
+1. Their segments are flushed, one after the other. One flush of the whole file system would be done sooner, but a slow
+   card makes every record wait behind its hundreds of writes, and it also writes the files of topics with a long
+   `fsync_interval`. So that is left for a round that is urgent.
 2. The requests that their logs have running by then are awaited. The system reports a lost page to only one flush, so
    the failure may have gone to such a request.
 3. The journal writes a frame that retires them, or removes its file.
@@ -20,6 +22,8 @@ from zbroker.log.write_requests import DeleteFolder
 
 AGE_MAX_MS = 300_000
 """Entries of a node that has become quiet are retired, too. Damage to their frames would be a false alarm."""
+SEGMENTS_A_STEP = 8
+"""After so many segments, a round looks again whether it has become urgent."""
 
 
 def concerns(request: StorageRequest, folders: Collection[str]) -> bool:
@@ -51,6 +55,8 @@ class Retirement:
         self._new = _Generation()
         self._new_since = 0
         self._retiring = _Generation()
+        self._unflushed: list[str] = []
+        """The paths of the round's segments that no request has taken yet."""
         self._awaited: set[StorageRequest] | None = None
 
     @property
@@ -62,6 +68,11 @@ class Retirement:
     def is_running(self) -> bool:
         """Whether a round has begun, and has not ended."""
         return bool(self._retiring.bases)
+
+    @property
+    def has_unflushed_segments(self) -> bool:
+        """Whether the present round needs `next_flush`."""
+        return bool(self._unflushed)
 
     @property
     def is_flushed(self) -> bool:
@@ -94,17 +105,25 @@ class Retirement:
         """Returns whether a request waits for the new entries, or they have grown old."""
         return bool(self._new.held) or now - self._new_since >= AGE_MAX_MS
 
-    def begin(self, end: Place) -> FlushSegments:
-        """Begins a round for all live entries, and returns its request."""
+    def begin(self, end: Place) -> None:
+        """Begins a round for all live entries."""
         assert not self.is_running
         self.end = end
         self._retiring = self._new
         self._new = _Generation()
         segments = [(folder, base) for folder, bases in self._retiring.bases.items() for base in sorted(bases)]
-        return FlushSegments(paths=[file_names.path(folder, base, file_names.LOG) for folder, base in segments])
+        self._unflushed = [file_names.path(folder, base, file_names.LOG) for folder, base in segments]
+
+    def next_flush(self, *, is_urgent: bool) -> FlushSegments:
+        """Returns the round's next request. A round is urgent, too, while a held request waits for it."""
+        together = is_urgent or bool(self._retiring.held or self._new.held)
+        count = len(self._unflushed) if together else SEGMENTS_A_STEP
+        paths = self._unflushed[:count]
+        del self._unflushed[:count]
+        return FlushSegments(paths=paths, together=together)
 
     def on_flushed(self) -> None:
-        """Notes that the round's request has succeeded."""
+        """Notes that the round's last request has succeeded."""
         self._awaited = {request for request in self.running if request.owner in self._retiring.bases}
 
     def cancel(self) -> None:
@@ -117,5 +136,6 @@ class Retirement:
         """Ends the round, and returns the requests that have waited for it."""
         held = self._retiring.held
         self._retiring = _Generation()
+        self._unflushed = []
         self._awaited = None
         return held

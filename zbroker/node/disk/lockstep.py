@@ -41,10 +41,18 @@ class Runner:
         self._changed = threading.Condition()
         self._is_closed = False
         self._thread = threading.Thread(target=self._run, name="storage-groups", daemon=True)
-        self._thread.start()
+
+    def start(self) -> bool:
+        """Starts the thread, unless it runs already. Returns False if the system allows no more threads."""
+        if not self._thread.is_alive():
+            try:
+                self._thread.start()
+            except RuntimeError:
+                return False
+        return True
 
     def submit(self, request: StorageRequest) -> None:
-        """Queues a request."""
+        """Queues a request, after `start`."""
         with self._changed:
             self._waiting[_rank(request)].append(request)
             self._changed.notify()
@@ -54,7 +62,8 @@ class Runner:
         with self._changed:
             self._is_closed = True
             self._changed.notify()
-        self._thread.join()
+        if self._thread.is_alive():
+            self._thread.join()
 
     def _run(self) -> None:
         while group := self._next_group():

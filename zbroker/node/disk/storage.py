@@ -95,7 +95,7 @@ class ThreadedStorage:
         has_syncfs = self._file_system is not None and self._file_system.is_trusted
         if has_syncfs and request.shares_flushes and request.lane != "metadata":
             self._sharing.add(request)
-            if len(self._sharing) > LOCKSTEP_FROM:
+            if len(self._sharing) > LOCKSTEP_FROM and self._lockstep.start():
                 self._on_threads += 1
                 self._lockstep.submit(request)
                 return

@@ -7,6 +7,7 @@ after each request that runs on the disk. After a crash it is read from the file
 from __future__ import annotations
 
 from bisect import bisect_left
+from collections.abc import Iterator
 from typing import NamedTuple
 
 from zbroker.log import durable_file, file_names
@@ -183,18 +184,22 @@ class DiskLogs:
             self.by_folder.pop(request.owner, None)
         return copy, added, cut
 
-    def on_journaled(self, writes: list[Write]) -> None:
-        """Notes that the journal has completed writes. Every later recovery has to find them."""
+    def on_journaled(self, writes: list[Write | Maintenance]) -> None:
+        """Notes that the journal has completed writes and flushes. Every later recovery has to find them."""
         for write in writes:
             copy = self.of(write.owner)
-            copy.flushed = copy.written
-            copy.changes += 1
+            if isinstance(write, Maintenance):
+                self._upkeep(copy, write)
+            else:
+                copy.flushed = copy.written
+                copy.changes += 1
 
     def _write(self, copy: DiskLog, request: Write) -> list[StoredBatch]:
         if request.epochs is not None:
             copy.epoch = _last_epoch(request.epochs)
         copy.has_files = copy.has_files or request.epochs is not None or bool(request.buffers)
-        added = [batch_identity(read_header(buffer)) for buffer in request.buffers]
+        batches = [batch for buffer in request.buffers for batch in _split(buffer)]
+        added = [batch_identity(read_header(batch)) for batch in batches]
         if added:
             # Only a batch that is marked as compacted may leave a gap before it.
             assert added[0].base == copy.written or added[0].compacted or not copy.batches, (
@@ -203,7 +208,7 @@ class DiskLogs:
                 added[0],
             )
             copy.batches += added
-            copy.last_write = list(map(bytes, request.buffers))
+            copy.last_write = batches
             copy.written = added[-1].next
             if request.flush:
                 copy.flushed = copy.written
@@ -289,6 +294,15 @@ class DiskLogs:
                 if isinstance(item, tuple):
                     found.append(batch_identity(item[1]))
         return found
+
+
+def _split(buffer: Buffer) -> Iterator[bytes]:
+    """Yields the batches in a write's buffer. The journal joins them."""
+    rest = bytes(buffer)
+    while rest:
+        size = read_header(rest).size
+        yield rest[:size]
+        rest = rest[size:]
 
 
 def batch_identity(header: BatchHeader) -> StoredBatch:
