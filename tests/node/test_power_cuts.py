@@ -95,7 +95,7 @@ def write_until_flushes_are_shared(node, producer, topic):
     journal = node.data / frames.PATH
     with Admin(node.servers) as admin:
         admin.create_topic(topic, partitions=PARTITIONS, fsync="interval", fsync_interval=f"{INTERVAL_MS}ms")
-        folder = admin.describe_topic(topic).topic_id.encode()
+        folder = admin.describe_topic(topic).id.encode()
     while not journal.exists() or journal.read_bytes().count(folder) < 2 * PARTITIONS:
         write_round(producer, topic, stored_at)
     return stored_at
