@@ -19,6 +19,7 @@ class LossySite(Site):
         super().__init__(nodes=nodes, replicas=1)
         self.writer = self.producer()
         self.write(self.writer, 2)
+        self.cluster.run(0.5)  # the nodes record these ends, and no later ones
         self._ends = [
             (machine, partition.log.folder, partition.log.size)
             for machine in self.machines
