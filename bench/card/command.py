@@ -29,7 +29,7 @@ RATE = 200
 SECONDS = 25
 """Long enough to fill half of the journal, so that its segments are flushed during the measurement."""
 FIRST, ALARMS, MEDIAN, TAIL = "first records s", "false alarms", "p50 ms", "p99 ms"
-GOALS = {FIRST: 15, ALARMS: 0, MEDIAN: 40}
+GOALS = {FIRST: 15, ALARMS: 0, MEDIAN: 40, TAIL: 200}
 ALARM_WORDS = ("is not in sync", "there is no controller", "has not finished a write", "is fenced")
 
 

@@ -49,7 +49,7 @@ LOADS = [
     Load("1 record/s over 50 topics", 50, 1, 0.8),
     Load("10 records/s over 50 topics", 50, 10, 6),
     Load("10 records/s over 50 topics, fsync each minute", 50, 10, 1.5, fsync_interval="1m"),
-    Load("200 records/s over 200 topics, fsync each second", 200, 200, 25, fsync_interval="1s"),
+    Load("50 records/s over 200 topics, fsync each second", 200, 50, 15, fsync_interval="1s"),
 ]
 
 
