@@ -19,6 +19,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import BinaryIO, cast
 
+from zbroker._system.locks import lock_file
 from zbroker._util.flush import flush, flush_folder
 from zbroker._util.folder_check import describe_contents
 from zbroker._util.local_paths import remote_path_problem
@@ -122,7 +123,7 @@ class BackupFolder:
             raise
         busy = f"another backup or restore is running in {self.path}; try again when it is done"
         try:
-            _lock(file)
+            lock_file(file.fileno())
         except OSError as error:
             file.close()
             if error.errno not in _NO_LOCKS:
@@ -412,15 +413,3 @@ def _flush_folder(folder: Path) -> None:
     except OSError as error:
         if error.errno not in _NO_FLUSH:
             raise
-
-
-def _lock(file: BinaryIO) -> None:
-    """Locks a file until it is closed. Raises `OSError` if another process has locked it."""
-    try:
-        import fcntl
-    except ImportError:  # Windows
-        import msvcrt
-
-        msvcrt.locking(file.fileno(), msvcrt.LK_NBLCK, 1)  # type: ignore[attr-defined]
-    else:
-        fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)

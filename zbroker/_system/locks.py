@@ -1,0 +1,54 @@
+"""Locks on files, which keep other processes out. They never wait, and they end when the file is closed.
+
+Each function raises `BlockingIOError` if another holds the lock, and another `OSError` if the file system has no locks.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import sys
+
+if sys.platform == "win32":
+    import msvcrt
+
+    _LOCKED_BYTE = 1 << 30
+    """Others cannot even read locked bytes here. So a file is locked at a byte far beyond its contents."""
+
+    def lock_file(descriptor: int) -> None:
+        """Locks an open file. Others can still read it."""
+        lock_range(descriptor, _LOCKED_BYTE, 1)
+
+    def lock_range(descriptor: int, start: int, length: int) -> None:
+        """Locks some bytes of an open file, which may lie beyond its end."""
+        try:
+            _change_lock(descriptor, msvcrt.LK_NBLCK, start, length)
+        except PermissionError:
+            raise BlockingIOError(errno.EAGAIN, "the file is locked") from None
+
+    def unlock_range(descriptor: int, start: int, length: int) -> None:
+        """Ends a lock that `lock_range` took with the same numbers."""
+        _change_lock(descriptor, msvcrt.LK_UNLCK, start, length)
+
+    def _change_lock(descriptor: int, mode: int, start: int, length: int) -> None:
+        position = os.lseek(descriptor, 0, os.SEEK_CUR)
+        os.lseek(descriptor, start, os.SEEK_SET)
+        try:
+            msvcrt.locking(descriptor, mode, length)
+        finally:
+            os.lseek(descriptor, position, os.SEEK_SET)
+
+else:
+    import fcntl
+
+    def lock_file(descriptor: int) -> None:
+        """Locks an open file. Others can still read it."""
+        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+
+    def lock_range(descriptor: int, start: int, length: int) -> None:
+        """Locks some bytes of an open file, which may lie beyond its end. It need not keep out this process itself."""
+        fcntl.lockf(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB, length, start)
+
+    def unlock_range(descriptor: int, start: int, length: int) -> None:
+        """Ends a lock that `lock_range` took with the same numbers."""
+        fcntl.lockf(descriptor, fcntl.LOCK_UN, length, start)
