@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 from hypothesis import HealthCheck, settings
-from support import needs
+from support import needs, platforms
 from support.patience import PATIENCE
 from support.seeds import mark_repeated_seeds
 from support.transitions import check_transitions
@@ -51,6 +51,7 @@ SUMMARY_WIDTH = 400
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--keys", action="store_true", help="give keys to all real, fake and simulated nodes and clients")
+    platforms.add_option(parser)
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -78,7 +79,8 @@ def pytest_itemcollected(item: pytest.Item) -> None:
 
 
 @pytest.hookimpl(tryfirst=True)
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    platforms.select(config, items)
     mark_repeated_seeds(items)
 
 
