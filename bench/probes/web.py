@@ -31,7 +31,7 @@ import yaml
 
 from bench.probes.bridges import cpu_seconds
 from zbroker import Admin, AsyncProducer
-from zbroker._util.descriptor_limit import raise_descriptor_limit
+from zbroker._system.descriptors import raise_descriptor_limit
 from zbroker.testing.nodes import ClusterProcesses, free_ports, running_node, set_test_key, wait_for
 from zbroker.testing.web import WebProcess
 from zbroker.units import Address

@@ -48,11 +48,3 @@ def test_a_path_is_escaped_and_quoted(tmp_path, monkeypatch):
 
 def test_the_command_for_a_missing_right_has_no_control_character():
     assert str(forbidden("ada", "group", "a\nb")).endswith("`zbroker user allow ada --group $'a\\x0ab'`")
-
-
-@pytest.mark.parametrize("command", ["dev", "run node1.yaml", "config check node1.yaml"])
-def test_windows_is_told_where_a_node_runs(command, monkeypatch):
-    monkeypatch.setattr("zbroker.cli.errors.sys", SimpleNamespace(platform="win32"))
-    done = CliRunner().invoke(cli, command.split())
-    assert done.exit_code == 1
-    assert "a node needs Linux or macOS" in done.output

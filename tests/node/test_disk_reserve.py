@@ -108,7 +108,7 @@ def test_records_never_use_the_reserve(
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
         return write(fd, buffers, position)
 
-    monkeypatch.setattr("os.pwritev", full)
+    monkeypatch.setattr("zbroker._system.files.pwritev", full)
     if gets:
         files.write(path, 0, [b"x"])
         assert files.read(path, 0, 9) == b"x"

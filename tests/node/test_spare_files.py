@@ -12,6 +12,7 @@ import pytest
 from support.loop_disk import LoopDisk
 
 from zbroker import Admin, Consumer, Producer
+from zbroker._system import files as system
 from zbroker.log import durable_file, file_names, set_aside
 from zbroker.log.segment_copies import SegmentPart
 from zbroker.node.disk import spare_files
@@ -35,8 +36,8 @@ def files(tmp_path, monkeypatch):
 
     with contextlib.closing(DataFolder(tmp_path, "a")) as folder:
         folder.fill_spares([200] * 8)
-    monkeypatch.setattr(os, "pwritev", write_within_blocks)
-    monkeypatch.setattr(os, "pwrite", lambda fd, data, position: write_within_blocks(fd, [data], position))
+    monkeypatch.setattr(system, "pwritev", write_within_blocks)
+    monkeypatch.setattr(system, "pwrite", lambda fd, data, position: write_within_blocks(fd, [data], position))
     folder = DataFolder(tmp_path, "a")
     with contextlib.closing(folder), contextlib.closing(RealFiles(tmp_path, reserve=folder.reserve)) as files:
         files.make_folder("metadata")

@@ -13,6 +13,8 @@ import re
 from collections.abc import Collection
 from pathlib import Path
 
+from zbroker._system.users import home_of_owner
+
 _PLAIN = re.compile(r"[^\W_][\w.-]*")
 SHOWN = 3
 """How many names an error lists."""
@@ -37,11 +39,5 @@ def describe_contents(folder: Path, ours: Collection[str] = ()) -> str:
 
 def _is_home(folder: Path) -> bool:
     """Whether it is the home folder of this user or of its owner. A new home has only hidden files."""
-    homes = [os.path.expanduser("~")]
-    try:
-        import pwd
-
-        homes.append(pwd.getpwuid(folder.stat().st_uid).pw_dir)
-    except (ImportError, KeyError):  # Windows; an owner without an account
-        pass
+    homes = filter(None, (os.path.expanduser("~"), home_of_owner(folder)))
     return any(os.path.realpath(home) == os.path.realpath(folder) for home in homes)

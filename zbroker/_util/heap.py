@@ -6,13 +6,12 @@ raised thresholds for the garbage collector almost never collects old reference 
 
 from __future__ import annotations
 
-import contextlib
-import ctypes
-import functools
 import gc
 import sys
 import time
 from collections.abc import Callable
+
+from zbroker._system.memory import trim_heap
 
 INTERVAL_MIN = 5.0
 """Seconds between two runs of a chore, at least."""
@@ -22,17 +21,6 @@ TRIM_PAUSE = 100
 """The same for returning memory, which takes long only when there is much to return."""
 GARBAGE_GROWTH = 1.25
 """By how much Python's allocations have to grow before a full collection, which visits every object."""
-
-
-@functools.cache
-def _libc() -> ctypes.CDLL:
-    return ctypes.CDLL(None)
-
-
-def trim_heap() -> None:
-    """Returns freed memory to the operating system, which glibc's allocator does not always do by itself."""
-    with contextlib.suppress(AttributeError):
-        _libc().malloc_trim(0)
 
 
 class HeapKeeper:

@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
-import os
 import socket
+
+from zbroker._system.sockets import allow_quick_restart
 
 
 def listen(host: str, port: int, backlog: int, *, dual_stack: bool = True) -> socket.socket:
     """A listening socket. With `dual_stack`, one of IPv6 takes what comes over IPv4 as well. Raises `OSError`."""
     listener = socket.socket(family_of(host), socket.SOCK_STREAM)
     try:
-        if os.name == "posix":  # on Windows, it would let another program take the port
-            listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        allow_quick_restart(listener)
         if listener.family == socket.AF_INET6:
             listener.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, not dual_stack)
         listener.bind(socket_address(host, port))

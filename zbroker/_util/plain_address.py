@@ -12,6 +12,9 @@ from zbroker.units import Address
 
 PLAIN_PORT = 5595
 BACKLOG = 1024
+PLAIN_SETTING = "'plain' in the node's file"
+NO_SOCKET = -1
+"""What a node passes in place of a descriptor if its plain port has to bind the address itself."""
 
 
 def open_plain_port(listen: Address, setting: str) -> socket.socket:

@@ -9,8 +9,9 @@ from __future__ import annotations
 import os
 import socket
 import struct
-import sys
 from math import inf
+
+from zbroker._system.sockets import COUNTS_BYTES, tcp_info
 
 PROGRESS_BYTES = 1024
 """The fewest bytes that count as progress. The pings of a peer that is otherwise stuck are smaller."""
@@ -55,7 +56,7 @@ class TcpProgress:
 
 
 def _read_info(descriptor: int) -> bytes:
-    if sys.platform != "linux":
+    if not COUNTS_BYTES:
         return b""
     try:
         duplicate = os.dup(descriptor)  # libzmq's thread may close its own at any moment
@@ -68,6 +69,6 @@ def _read_info(descriptor: int) -> bytes:
         return b""
     with connection:
         try:
-            return connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
+            return tcp_info(connection, _TCP_INFO.size)
         except OSError:
             return b""

@@ -19,7 +19,7 @@ from typing import Any
 import pyarrow as pa
 from pyarrow import fs
 
-from zbroker._util.flush import flush
+from zbroker._system.flush import flush
 from zbroker._util.mounts import mount_problem
 from zbroker.errors import ZBrokerError
 

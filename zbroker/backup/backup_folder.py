@@ -19,8 +19,8 @@ from pathlib import Path
 from types import TracebackType
 from typing import BinaryIO, cast
 
+from zbroker._system.flush import flush, flush_folder
 from zbroker._system.locks import lock_file
-from zbroker._util.flush import flush, flush_folder
 from zbroker._util.folder_check import describe_contents
 from zbroker._util.local_paths import remote_path_problem
 from zbroker._util.mounts import mount_problem

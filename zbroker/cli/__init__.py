@@ -14,9 +14,9 @@ def main() -> None:
         import atexit
         import sys
 
-        if sys.argv[1:2] == ["run"] and sys.platform != "win32":
+        if sys.argv[1:2] == ["run"]:
             # Loading a node takes a second, and a reload during that time must not end it.
-            from zbroker._util.early_signals import EarlySignals
+            from zbroker._system.node_signals import EarlySignals
 
             EarlySignals().install()
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import difflib
 import re
-import sys
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 
@@ -99,15 +98,6 @@ def advising_to_wait(*, is_waiting: bool) -> Iterator[None]:
         if is_waiting:
             raise
         raise click.ClickException(f"{with_advice(error)}; to wait for the nodes, add --wait-for-cluster") from error
-
-
-def check_system() -> None:
-    """Refuses a command that needs a node's code on Windows, which lacks the system calls that it uses."""
-    if sys.platform == "win32":
-        raise click.ClickException(
-            "a node needs Linux or macOS, and so do the commands on its files; on Windows, run it in WSL or Docker. "
-            "Clients, and commands that ask a node, work here"
-        )
 
 
 def with_advice(error: ZBrokerError) -> str:

@@ -11,6 +11,7 @@ import os
 import re
 from pathlib import Path
 
+from zbroker._system.files import HAS_DRIVE_LETTERS
 from zbroker._util.local_paths import remote_path_problem
 from zbroker._util.path_probe import unanswered
 from zbroker.config.yaml import YamlValue
@@ -53,7 +54,7 @@ def data_folder(item: YamlValue) -> tuple[Path, str]:
             f"{item.location}: the folder that is literally called {str(used)!r} has data and stays in use; {advice}",
         )
     assert meant is not None
-    if re.search(r"\\|%\w+%", item.text("")):
+    if not HAS_DRIVE_LETTERS and re.search(r"\\|%\w+%", item.text("")):
         return meant, f"{item.location}: this looks like a path of Windows; here it is the folder {meant}"
     return meant, ""
 

@@ -13,7 +13,7 @@ import sys
 from collections import Counter
 from time import monotonic
 
-from zbroker._util.descriptor_limit import raise_descriptor_limit
+from zbroker._system.descriptors import raise_descriptor_limit
 from zbroker._util.heap import HeapKeeper
 from zbroker.errors import ZBrokerError
 from zbroker.kafka.apis.table import load_schemas

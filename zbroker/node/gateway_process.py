@@ -9,10 +9,8 @@ from __future__ import annotations
 
 import contextlib
 import os
-import selectors
 import socket
 import subprocess
-import sys
 import threading
 import time
 from collections.abc import Callable, Sequence
@@ -21,8 +19,10 @@ from typing import Generic, TypeVar
 
 import msgspec
 
+from zbroker._system.node_processes import CAN_PASS_SOCKETS, OWN_GROUP, start_python
+from zbroker._system.waiting import read_pipe
 from zbroker._util.counts import Counts
-from zbroker._util.plain_address import open_plain_port
+from zbroker._util.plain_address import NO_SOCKET, PLAIN_SETTING, open_plain_port
 from zbroker.broker.interfaces import ReportEvent
 from zbroker.config import Config
 from zbroker.errors import AddressInUse, ZBrokerError
@@ -129,24 +129,24 @@ class GatewayProcess(Generic[R]):
 
     def _run_once(self, descriptors: Sequence[int]) -> str:
         """Runs the gateway until it ends. Returns how it has failed; nothing if somebody has stopped it in order."""
-        command = [sys.executable, "-P", "-m", "zbroker", *self._arguments(descriptors)]
+        command = ["-P", "-m", "zbroker", *self._arguments(descriptors)]
         steady_at = time.monotonic() + PAUSE_MAX_S
         # In a process group of its own the gateway gets no Ctrl-C, and gets SIGHUP if the node dies while it is frozen.
-        self._process = process = subprocess.Popen(
+        self._process = process = start_python(
             command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, pass_fds=descriptors,
-            process_group=0, env={name: value for name, value in os.environ.items() if not name.startswith("ZBROKER_")},
+            env={name: value for name, value in os.environ.items() if not name.startswith("ZBROKER_")}, **OWN_GROUP,
         )  # fmt: skip
-        with process, selectors.DefaultSelector() as selector:
+        with process:
             assert process.stdout is not None
             if self._stopping.is_set():  # `close` came before the process was there
                 process.terminate()
-            selector.register(process.stdout, selectors.EVENT_READ)
             patience = START_MAX_S  # counts waits, so that a pause of the whole machine is one second at most
             unread = b""
             while patience:
-                if not selector.select(1.0):
+                data = read_pipe(process.stdout.fileno(), 1 << 16, 1.0)
+                if data is None:
                     patience -= 1
-                elif data := os.read(process.stdout.fileno(), 1 << 16):
+                elif data:
                     patience = SILENCE_MAX_S
                     *lines, unread = (unread + data).split(b"\n")
                     if lines:
@@ -177,10 +177,11 @@ def plain_port(listen: Address, config: Config, log_options: list[str], report: 
     key = ["--key", str(config.cluster.key)] if config.cluster.key else []
 
     def arguments(descriptors: Sequence[int]) -> list[str]:
-        return ["plain", *log_options, "--for-node", str(descriptors[0]), "--servers", servers, *key]
+        port = [f"--for-node={descriptors[0]}"] if descriptors else [f"--for-node={NO_SOCKET}", f"--listen={listen}"]
+        return ["plain", *log_options, *port, "--servers", servers, *key]
 
-    bind = partial(open_plain_port, listen, "'plain' in the node's file")
-    return GatewayProcess("plain port", [bind], arguments, report, needs_port=False, decode=decode_line)
+    listens = [partial(open_plain_port, listen, PLAIN_SETTING)] if CAN_PASS_SOCKETS else []
+    return GatewayProcess("plain port", listens, arguments, report, needs_port=False, decode=decode_line)
 
 
 def _bind_all(listens: Sequence[Callable[[], socket.socket]]) -> list[socket.socket]:

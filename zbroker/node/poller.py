@@ -8,37 +8,21 @@ before the socket was empty, or if it has sent through a socket that it also rea
 
 from __future__ import annotations
 
-import select
-import selectors
-import sys
 from collections.abc import Collection
 
 import zmq
 
+from zbroker._system.waiting import READABLE, Descriptors
 from zbroker._util.zmq_calls import POLLIN, poll
 
 Pollable = zmq.Socket[bytes] | int
-
-if sys.platform == "linux":
-    _Descriptors = select.epoll  # without the Python code of `selectors`, which each turn would pay for
-else:
-
-    class _Descriptors(selectors.DefaultSelector):
-        """The system's selector, with the method of `select.epoll`."""
-
-        def poll(self, timeout: float, _max_events: int) -> list[tuple[int, int]]:
-            return [(key.fd, events) for key, events in self.select(timeout)]
-
-
-_READABLE = 1
-"""`select.EPOLLIN`, and `selectors.EVENT_READ` too."""
 
 
 class Poller:
     """Polls all registered sockets and descriptors. A new socket is queried once, as if it were in `to_poll`."""
 
     def __init__(self) -> None:
-        self._descriptors = _Descriptors()
+        self._descriptors = Descriptors()
         self._by_descriptor: dict[int, Pollable] = {}
         self._new: list[zmq.Socket[bytes]] = []
         self.has_waited = False
@@ -47,7 +31,7 @@ class Poller:
     def register(self, pollable: Pollable) -> None:
         """Adds a socket or a descriptor. `poll` reports it when it is readable."""
         descriptor = pollable if isinstance(pollable, int) else int(pollable.get(zmq.FD))
-        self._descriptors.register(descriptor, _READABLE)
+        self._descriptors.register(descriptor, READABLE)
         self._by_descriptor[descriptor] = pollable
         if not isinstance(pollable, int):
             self._new.append(pollable)

@@ -10,17 +10,19 @@ import contextlib
 import gc
 import os
 import random
-import stat
 import sys
 import threading
 import time
 from pathlib import Path
 
+from zbroker._system.files import is_readable_by_all
+from zbroker._system.node_support import HAS_PRODUCTION_NODE
+from zbroker._system.waiting import SHORTEST_WAIT_S
 from zbroker.broker.broker import Broker
 from zbroker.broker.interfaces import BrokerSettings
 from zbroker.config import FRAME_OVERHEAD, Config
 from zbroker.errors import DataFolderError
-from zbroker.node import systemd
+from zbroker.node import development, systemd
 from zbroker.node.disk import data_folder_info
 from zbroker.node.disk.data_folder import DataFolder
 from zbroker.node.disk.disk_monitor import DiskMonitor
@@ -75,7 +77,8 @@ def run_node(
         ConfigError, DataFolderError, AddressInUse, UnsupportedVersion: the node could not start.
     """
     event_log.configure(log_format, log_level)
-    sys.setswitchinterval(SWITCH_INTERVAL_S)
+    development.check_config(config)
+    sys.setswitchinterval(max(SWITCH_INTERVAL_S, SHORTEST_WAIT_S))
     gc.freeze()
     gc.set_threshold(*GC_THRESHOLDS)
     own = config.this_node
@@ -91,7 +94,9 @@ def run_node(
         data=str(config.data),
         contents=data_folder_info.summarize(config.data, config.node),
     )
-    if key is not None and key.path.stat().st_mode & stat.S_IROTH:
+    if not HAS_PRODUCTION_NODE:
+        report("for_development")
+    if key is not None and is_readable_by_all(key.path):
         report("key_exposed", file=str(key.path))
     others = [each for each in config.cluster.nodes if each is not own]
     address_check.start_check(own, others, listen, report)
@@ -115,6 +120,7 @@ def run_node(
         file_system = FileSystemFlush(config.data)
         stack.callback(file_system.close)
         files = RealFiles(str(config.data), allowance.files, folder.reserve, file_system)
+        stack.callback(files.close)
         storage = ThreadedStorage(files, file_system=file_system)
         stack.callback(storage.close)
         broker = Broker(
@@ -170,7 +176,7 @@ def run_node(
             storage,
             # Services and the MQTT server stop first, so that they can store what they hold.
             stop_requested=lambda: signals.stop_requested() and supervisor.stop() and gateways.stop(),
-            wake_fd=signals.wake_fd,
+            waker=signals.waker,
             on_tick=on_tick,
             memory=MemoryGuard(limits.memory),
             connection_limiter=ConnectionLimiter(

@@ -10,7 +10,7 @@ SIGUSR1, SIGUSR2 scripts for other programs           a line in the log
 ================ ==================================== ================================================================
 
 Under `nohup`, a terminal that closes changes nothing. All other signals keep their default effect. Signals
-wake the reactor, which checks `stop_requested` and does the shutdown.
+wake the reactor, which checks `stop_requested` and does the shutdown. On Windows, Ctrl-Break acts like Ctrl-C.
 """
 
 from __future__ import annotations
@@ -21,7 +21,8 @@ import time
 from collections.abc import Callable
 from types import FrameType
 
-from zbroker._util.early_signals import EarlySignals, has_terminal
+from zbroker._system.node_signals import HANGUPS, OTHERS, STOPS, EarlySignals, has_terminal
+from zbroker._system.waiting import Waker
 from zbroker.broker.interfaces import ReportEvent
 
 CLOSING_S = 2.0
@@ -32,7 +33,7 @@ class Signals:
     """Handles signals within a `with` block.
 
     Attributes:
-        wake_fd: a descriptor that is readable after a signal.
+        waker: is readable after a signal.
     """
 
     def __init__(self, report: ReportEvent, reload: Callable[[], None]) -> None:
@@ -40,22 +41,19 @@ class Signals:
         self._reload = reload
         self._stopping = False
         self._has_terminal = has_terminal()
-        self._outlives_terminal = signal.getsignal(signal.SIGHUP) is signal.SIG_IGN
+        self._outlives_terminal = any(signal.getsignal(number) is signal.SIG_IGN for number in HANGUPS)
         self._closing_until: float | None = None
         """Until when the terminal is watched after a SIGHUP."""
-        self.wake_fd, self._signal_fd = os.pipe()
-        os.set_blocking(self._signal_fd, False)
+        self.waker = Waker()
 
     def __enter__(self) -> Signals:
         handlers = {
-            signal.SIGTERM: self._on_stop,
-            signal.SIGINT: self._on_stop,
-            signal.SIGHUP: self._on_hangup,
-            signal.SIGUSR1: self._on_other,
-            signal.SIGUSR2: self._on_other,
+            **dict.fromkeys(STOPS, self._on_stop),
+            **dict.fromkeys(HANGUPS, self._on_hangup),
+            **dict.fromkeys(OTHERS, self._on_other),
         }
         self._handlers_before = {number: signal.signal(number, handler) for number, handler in handlers.items()}
-        self._wakeup_before = signal.set_wakeup_fd(self._signal_fd, warn_on_full_buffer=False)
+        self._wakeup_before = signal.set_wakeup_fd(self.waker.writer, warn_on_full_buffer=False)
         for number, before in self._handlers_before.items():
             if isinstance(before, EarlySignals) and number in before.received:
                 self._has_terminal = before.had_terminal
@@ -66,8 +64,7 @@ class Signals:
         signal.set_wakeup_fd(self._wakeup_before)
         for number, handler in self._handlers_before.items():
             signal.signal(number, handler)
-        os.close(self.wake_fd)
-        os.close(self._signal_fd)
+        self.waker.close()
 
     def stop_requested(self) -> bool:
         """Whether the node should shut down. The reactor calls this in every turn."""

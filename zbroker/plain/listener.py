@@ -9,6 +9,7 @@ from functools import partial
 
 import zmq
 
+from zbroker._system import sockets
 from zbroker._util.zmq_calls import MORE, NOBLOCK, send
 from zbroker.broker.interfaces import ReportEvent
 from zbroker.errors import InvalidRequest, Overloaded
@@ -66,7 +67,7 @@ class Listener:
         self._limiter = ConnectionLimiter(
             [server_socket.getsockname()[1]],
             allowance,
-            lambda paused: acceptor.set_paused(server_socket, paused=paused),
+            lambda paused: sockets.set_paused(server_socket, paused=paused),
             report,
         )
         routing_ids.randomize()
@@ -77,7 +78,7 @@ class Listener:
             self._router.set(option, value)
         self._ids = routing_ids.RoutingIds(self._router, self.zap)
         server_socket.setblocking(False)
-        acceptor.set_paused(server_socket, paused=False)  # the previous process may have left it paused
+        sockets.set_paused(server_socket, paused=False)  # the previous process may have left it paused
         acceptor.attach(self._router, server_socket, REQUESTS, key)
         self._loop.add_reader(self._router.fileno(), self._wake)
         self._loop.add_reader(self.zap.socket.fileno(), self._admit)

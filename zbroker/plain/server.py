@@ -6,11 +6,12 @@ import asyncio
 import contextlib
 import gc
 import os
-import signal
 import socket
 from collections.abc import Sequence
 from time import monotonic
 
+from zbroker._system.waiting import never_block
+from zbroker._util.signals import STOP_SIGNALS, handling_signals, not_ignored
 from zbroker.errors import KeyRefused, ZBrokerError
 from zbroker.node.monitoring.event_log import reporter
 from zbroker.plain import reading, requests
@@ -49,8 +50,9 @@ def run_port(
 
     gc.freeze()
     gc.set_threshold(GC_THRESHOLD)
-    with contextlib.suppress(asyncio.CancelledError):
-        asyncio.run(serve())
+    # The default loop of Windows cannot wait for ZeroMQ's descriptors.
+    with contextlib.suppress(asyncio.CancelledError), asyncio.Runner(loop_factory=asyncio.SelectorEventLoop) as runner:
+        runner.run(serve())
 
 
 class _Port:
@@ -69,16 +71,15 @@ class _Port:
 
     async def run(self, *, for_node: bool) -> None:
         work = asyncio.gather(self._tick(), self._each_second(for_node), self._follow_users())
-        for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
-            if signal.getsignal(number) is not signal.SIG_IGN:
-                asyncio.get_running_loop().add_signal_handler(number, work.cancel)
-        logger.info(
-            "the plain port (process %d) listens on tcp://%s",
-            os.getpid(),
-            self._address,
-            extra={"event": "plain_ready"},
-        )
-        with contextlib.closing(self._listener):
+        loop = asyncio.get_running_loop()
+        stopping = handling_signals(not_ignored(STOP_SIGNALS), lambda _: loop.call_soon_threadsafe(work.cancel))
+        with stopping, contextlib.closing(self._listener):
+            logger.info(
+                "the plain port (process %d) listens on tcp://%s",
+                os.getpid(),
+                self._address,
+                extra={"event": "plain_ready"},
+            )
             await work
 
     def _on_request(self, key: str, frames: Frames, respond: Respond) -> None:
@@ -111,7 +112,7 @@ class _Port:
 
     async def _each_second(self, for_node: bool) -> None:
         if for_node:
-            os.set_blocking(1, False)
+            never_block(1)
         while True:
             self._reads.expire(monotonic())
             self._leaders.expire(monotonic())

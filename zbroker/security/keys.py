@@ -19,8 +19,8 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
+from zbroker._system.flush import flush
 from zbroker._util.encodings import ODD_SPACES, detect_encoding
-from zbroker._util.flush import flush
 from zbroker._util.text import command_line
 from zbroker.errors import ConfigError
 from zbroker.security.rights import ADMIN, KEY

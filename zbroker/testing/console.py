@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import os
 import shutil
 import subprocess
 import sys
@@ -11,6 +10,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from zbroker._system.users import is_root
 from zbroker.testing.nodes import free_ports, wait_for
 
 if TYPE_CHECKING:
@@ -70,7 +70,7 @@ def chromium() -> Iterator[Browser]:
         sync_playwright() as playwright,
         # Chromium's sandbox does not start as root.
         playwright.chromium.launch(
-            executable_path=find_chromium(), chromium_sandbox=os.geteuid() != 0, args=["--disable-gpu"]
+            executable_path=find_chromium(), chromium_sandbox=not is_root(), args=["--disable-gpu"]
         ) as browser,
     ):
         yield browser

@@ -24,6 +24,8 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+from zbroker._system import LINUX
+from zbroker._system.users import is_root
 from zbroker._util.readiness import wait_until_ready
 from zbroker.testing.nodes import ClusterProcesses, NodeProcess
 
@@ -34,13 +36,16 @@ NOBODY = "02:00:00:00:00:fe"
 CLONE_NEWNET = 0x40000000
 SOL_PACKET, PACKET_VNET_HDR, PACKET_IGNORE_OUTGOING, ETH_P_ALL = 263, 15, 23, 3
 FRAME_MAX = 10 + 14 + 65_536
+NEEDS_LINUX = "a LAN of network namespaces needs Linux; elsewhere, use ClusterProcesses or SimulatedCluster"
 
 _numbers = itertools.count()
 
 
 def why_not() -> str | None:
     """Why this machine cannot have such a LAN; None where it can."""
-    if not hasattr(os, "geteuid") or os.geteuid() != 0:
+    if not LINUX:
+        return NEEDS_LINUX
+    if not is_root():
         return "network namespaces need root"
     if _ip_command() is None:
         return "network namespaces need the command ip (iproute2)"
@@ -69,6 +74,8 @@ class Lan:
         self._cut: set[tuple[str, str]] = set()
 
     def __enter__(self) -> Lan:
+        if not LINUX:
+            raise NotImplementedError(NEEDS_LINUX)
         _clear_leftovers()
         try:
             self._build()

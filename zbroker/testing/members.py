@@ -11,13 +11,13 @@ import contextlib
 import os
 import signal
 import subprocess
-import sys
 import threading
 import time
 from pathlib import Path
 from typing import Any, TextIO
 
 from zbroker import Consumer, MemberFenced, ZBrokerError
+from zbroker._system import node_processes
 from zbroker.testing.journals import Journal, read_journal
 
 POLL_S = 0.5
@@ -48,11 +48,11 @@ class MemberProcess:
         self.frozen: list[tuple[float, float]] = []
         self._journal = folder / f"{name}.journal"
         self._log = folder / f"{name}.log"
-        command = [sys.executable, "-m", "zbroker.testing.members", servers, topic, group, str(self._journal)]
+        command = ["-m", "zbroker.testing.members", servers, topic, group, str(self._journal)]
         for key, value in {"client_id": name, **options}.items():
             command += ["--option", f"{key}={value}"]
         with self._log.open("ab") as log:
-            self._process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=log, stderr=log)
+            self._process = node_processes.start_python(command, stdin=subprocess.PIPE, stdout=log, stderr=log)
 
     def journal(self) -> Journal:
         """Returns the member's journal so far."""
@@ -72,18 +72,18 @@ class MemberProcess:
     def stop(self, timeout: float = 20.0) -> int:
         """Stops the member gracefully, and returns its exit status."""
         self.stopped_at = time.monotonic()
-        self._process.send_signal(signal.SIGTERM)
+        node_processes.ask_to_stop(self._process)
         return self._reap(timeout)
 
     def freeze(self) -> None:
         """Suspends the member's process."""
-        self._process.send_signal(signal.SIGSTOP)
+        node_processes.freeze(self._process)
         self.frozen.append((time.monotonic(), float("inf")))
 
     def thaw(self) -> None:
         """Resumes a frozen member."""
         self.frozen[-1] = (self.frozen[-1][0], time.monotonic())
-        self._process.send_signal(signal.SIGCONT)
+        node_processes.thaw(self._process)
 
     def _reap(self, timeout: float | None = None) -> int:
         status = self._process.wait(timeout)
@@ -117,7 +117,7 @@ def main() -> None:
     typed: dict[str, Any] = {
         key: float(text) if text.replace(".", "", 1).isdigit() else text for key, text in options.items()
     }
-    threading.Thread(target=_exit_with_parent, daemon=True).start()
+    node_processes.watch_parent(lambda: os._exit(1))
     stopping = threading.Event()
     with Path(told.journal).open("a", encoding="utf-8") as file:
         write = _JournalWriter(file)
@@ -159,13 +159,6 @@ def _runs(records: list[Any]) -> list[tuple[int, int, int]]:
         else:
             found.append((record.partition, record.offset, record.offset + 1))
     return found
-
-
-def _exit_with_parent() -> None:
-    """Whoever started this process holds the other end of standard input."""
-    while os.read(0, 4096):
-        pass
-    os._exit(1)
 
 
 if __name__ == "__main__":

@@ -11,16 +11,17 @@ import contextlib
 import json
 import os
 import random
-import signal
 import socket
 import subprocess
-import sys
 import tempfile
 import time
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
+
+from zbroker._system import node_processes
+from zbroker._system.locks import lock_range, unlock_range
 
 if TYPE_CHECKING:
     from zbroker import Admin
@@ -70,17 +71,15 @@ class _Reservations:
         if any(base < other + length and other < base + count for other, length in self._taken):
             return False
         try:
-            import fcntl
-
             if self._file is None:
-                self._file = os.open(PORTS_FILE, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o666)
+                self._file = os.open(PORTS_FILE, os.O_RDWR | os.O_CREAT, 0o666)
             while len(self._taken) >= RESERVATIONS_MAX:
                 oldest, length = self._taken.popleft()
-                fcntl.lockf(self._file, fcntl.LOCK_UN, length, oldest)
-            fcntl.lockf(self._file, fcntl.LOCK_EX | fcntl.LOCK_NB, count, base)
+                unlock_range(self._file, oldest, length)
+            lock_range(self._file, base, count)
         except BlockingIOError:
             return False
-        except (ImportError, OSError):
+        except OSError:
             pass  # no locks here, or a file of somebody else's: the probe has to do
         self._taken.append((base, count))
         return True
@@ -231,9 +230,9 @@ class NodeProcess:
             self._ended()
         self._log_begins = self.log.stat().st_size if self.log.exists() else 0
         with self.log.open("ab") as log:
-            self._process = subprocess.Popen(
+            self._process = node_processes.start_python(
                 [
-                    sys.executable, "-m", "zbroker", "run", str(self.config), "--stop-with-stdin",
+                    "-m", "zbroker", "run", str(self.config), "--stop-with-stdin",
                     "--log-format", self._log_format,
                 ],
                 stdin=subprocess.PIPE,
@@ -313,12 +312,13 @@ class NodeProcess:
 
     def freeze(self) -> None:
         """Suspends the process (SIGSTOP), like a machine that hangs. Its connections stay open but silent."""
-        self.send_signal(signal.SIGSTOP)
-        os.waitid(os.P_PID, self.pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT)
+        assert self._process is not None
+        node_processes.freeze(self._process)
 
     def thaw(self) -> None:
         """Resumes a frozen process (SIGCONT)."""
-        self.send_signal(signal.SIGCONT)
+        assert self._process is not None
+        node_processes.thaw(self._process)
 
     def kill(self) -> None:
         """Kills the process (SIGKILL) to simulate a crash, even if it is frozen."""
@@ -329,7 +329,7 @@ class NodeProcess:
     def stop(self, timeout: float = 20.0) -> int:
         """Stops the node gracefully, and returns its exit status."""
         assert self._process is not None
-        self._process.send_signal(signal.SIGTERM)
+        node_processes.ask_to_stop(self._process)
         return self._ended(timeout)
 
     def close(self) -> None:

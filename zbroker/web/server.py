@@ -8,7 +8,7 @@ import socket
 from collections.abc import Callable
 from time import monotonic
 
-from zbroker._util.descriptor_limit import raise_descriptor_limit
+from zbroker._system.descriptors import raise_descriptor_limit
 from zbroker.client.cluster_wait import ClusterWait, is_cluster_away
 from zbroker.errors import ZBrokerError
 from zbroker.serving.http_server import HttpServer, TlsFiles, open_listener

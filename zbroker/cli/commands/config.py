@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 import click
 
 from zbroker._util.text import command_line
-from zbroker.cli.errors import CommandGroup, check_system
+from zbroker.cli.errors import CommandGroup
 from zbroker.cli.formatting import format_count
 from zbroker.cli.parsing import LocalPath, epilog
 from zbroker.cli.terminal import print_error, print_info, print_line
@@ -51,13 +51,14 @@ def check(file: Path, apps: tuple[str, ...], only_services: bool) -> None:
     For app run, work and table lock, it checks that the .py file or the program exists. For other commands, it checks
     each option separately. It warns if other users can write to a YAML file, an env_file or a script.
     """
-    check_system()
     from zbroker._util.tls import server_context
     from zbroker.config import load
     from zbroker.kafka_shared.settings import check_installed, tls_context
+    from zbroker.node import development
     from zbroker.node.listeners import bind_address, ephemeral_ports
 
     found = load(file)
+    development.check_config(found)
     service_warnings = []
     if found.services or apps:
         from zbroker.cli.service_check import check_app_state, check_services

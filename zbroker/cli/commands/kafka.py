@@ -8,9 +8,9 @@ from typing import Any
 import click
 
 from zbroker.cli.commands.node import LogFormat, exit_with_node, log_options
-from zbroker.cli.errors import check_system
 from zbroker.cli.parsing import ParsedText, WholeNumber, client_options, epilog
 from zbroker.errors import ConfigError
+from zbroker.node import development
 from zbroker.units import Address, parse_address, parse_servers
 
 
@@ -63,7 +63,7 @@ def kafka(
     node's file instead. If the cluster has keys, clients log in with SASL/PLAIN: the user name and the password are
     `user` and `secret` of their key file.
     """
-    check_system()
+    development.check_feature("Kafka gateway", "use a client of zbroker")
     http = given.pop("http")
     if for_node:
         exit_with_node()

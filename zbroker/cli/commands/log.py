@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import click
 
 from zbroker._util.text import escape_text
-from zbroker.cli.errors import CommandGroup, check_system
+from zbroker.cli.errors import CommandGroup
 from zbroker.cli.formatting import format_count, format_seconds, format_size, format_timestamp
 from zbroker.cli.parsing import epilog, json_option
 from zbroker.cli.terminal import on_terminal, print_error, print_json, print_line
@@ -56,7 +56,6 @@ def show(path: Path, records: bool, as_json: bool) -> None:
     last batch may be incomplete. A transaction's batches are shown with its outcome, and their records only if it is
     committed.
     """
-    check_system()
     from zbroker.node.disk.log_folders import completed_by_journals, find_journaled_logs, find_logs
 
     journaled = find_journaled_logs(path, _warn)
@@ -224,7 +223,6 @@ def verify(paths: tuple[Path, ...], as_json: bool) -> None:
     The exit status is 1 if a log is damaged, or if replicas differ. Stop the nodes first: a batch that is being written
     looks damaged. If a node did not stop gracefully, replicas may differ in records that were not committed.
     """
-    check_system()
     from zbroker.node.disk.log_folders import completed_by_journals, find_logs
 
     with contextlib.ExitStack() as stack:

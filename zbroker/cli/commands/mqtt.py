@@ -8,7 +8,7 @@ import click
 
 from zbroker._util.text import escape_text
 from zbroker.cli.commands.node import LogFormat, exit_with_node, log_options
-from zbroker.cli.errors import CommandGroup, check_system
+from zbroker.cli.errors import CommandGroup
 from zbroker.cli.formatting import align_facts
 from zbroker.cli.parsing import client_options, epilog, json_option, open_admin, with_admin
 from zbroker.cli.terminal import print_info, print_json, print_table
@@ -111,7 +111,6 @@ def serve(
         raise click.UsageError(
             "only a node runs this; write `mqtt: HOST:PORT` in its file, or run `zbroker dev --mqtt`"
         )
-    check_system()
     exit_with_node()
     import socket
 

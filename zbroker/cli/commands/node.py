@@ -25,7 +25,6 @@ import os
 import queue
 import signal
 import subprocess
-import sys
 import threading
 from collections.abc import Callable, Mapping, Sequence
 from datetime import datetime
@@ -35,13 +34,14 @@ from typing import TYPE_CHECKING, Any, Literal, NamedTuple, TypeVar
 
 import click
 
+from zbroker._system.node_processes import OWN_SESSION, ask_to_stop, start_python, terminate_self, watch_parent
 from zbroker._util.signals import STOP_SIGNALS, handling_signals, not_ignored
 from zbroker._util.text import command_line, escape_text, quote_word
-from zbroker.cli.errors import check_system
 from zbroker.cli.http_options import WEB_PORT
 from zbroker.cli.parsing import LocalPath, WholeNumber, epilog
 from zbroker.cli.terminal import print_error, print_info
 from zbroker.errors import ConfigError
+from zbroker.node import development
 
 if TYPE_CHECKING:
     from zbroker.config import Config
@@ -57,7 +57,8 @@ PORT_STEP = 10
 
 STOP_TIMEOUT_S = 40
 """Seconds that children have to stop. This is longer than a node gives itself."""
-
+WAIT_S = 0.2
+"""The longest single wait. On Windows, Ctrl-C is handled only between two waits."""
 
 DEV_KEY = "cluster.key"
 FILE_HEADER = "# Written by `zbroker dev`, anew at each start.\n"
@@ -97,18 +98,10 @@ def run(config: Path, log_format: LogFormat, log_level: str, stop_with_stdin: bo
     gc.set_threshold(0)  # while modules are loaded there is nothing to collect; the node sets its own thresholds
     from zbroker.config import load
 
-    check_system()
     _write_stderr_by_thread()
     if stop_with_stdin:
-        threading.Thread(target=_stop_when_stdin_closes, name="stdin", daemon=True).start()
+        watch_parent(terminate_self)
     return _run_node(load(config), log_format, log_level, config)
-
-
-def _stop_when_stdin_closes() -> None:
-    with contextlib.suppress(OSError):
-        while os.read(0, 1024):  # sys.stdin would stay locked when the process ends
-            pass
-    os.kill(os.getpid(), signal.SIGTERM)
 
 
 @click.command(
@@ -181,7 +174,13 @@ def dev(
     highest = port + PORT_STEP * (nodes - 1) + 3
     if highest > 65535:
         raise click.UsageError(f"--port {port}: {nodes} nodes need ports up to {highest}")
-    check_system()
+    for option, value, feature in (
+        ("--kafka", kafka, "Kafka gateway"),
+        ("--mqtt", mqtt, "MQTT server"),
+        ("--services", services, "services"),
+    ):
+        if value is not None:
+            development.check_feature(feature, f"leave out {option}")
     _write_stderr_by_thread()
     what = f"a broker on localhost:{port}" if nodes == 1 else f"a cluster of {nodes} nodes"
     with contextlib.ExitStack() as stack:
@@ -247,13 +246,7 @@ def _plain_ports(nodes: int, port: int, kafka: int | None, chosen: int | None, m
 
 def exit_with_node() -> None:
     """Has a gateway end when its node has crashed. The next start needs the port, and there is nothing to save."""
-
-    def wait() -> None:
-        with contextlib.suppress(OSError):
-            os.read(0, 1)
-        os._exit(1)
-
-    threading.Thread(target=wait, name="stdin", daemon=True).start()
+    watch_parent(lambda: os._exit(1))
 
 
 def _note_web_port(nodes: int, port: int) -> None:
@@ -437,7 +430,12 @@ class ChildEnded(NamedTuple):
         return f"{self.node} ended with status {self.status}"
 
 
-Events = queue.SimpleQueue[ChildServing | ChildEnded | signal.Signals]
+class TimeIsUp:
+    """The children have had `STOP_TIMEOUT_S` to stop."""
+
+
+Event = ChildServing | ChildEnded | TimeIsUp | signal.Signals
+Events = queue.SimpleQueue[Event]
 
 
 class ChildLogs:
@@ -457,7 +455,7 @@ class ChildLogs:
 
     def forward(self, node: str, line: bytes) -> str | None:
         """Writes a line if its level is high enough, and returns the event that it tells of."""
-        text = line.decode("utf-8", "replace").rstrip("\n")
+        text = line.decode("utf-8", "replace").rstrip("\r\n")
         try:
             facts = json.loads(text)
             level = logging.getLevelName(facts["level"].upper())
@@ -485,12 +483,12 @@ class ChildNode:
         self.has_ended = False
         self._events, self._logs = events, logs
         # In a session of its own, the child gets no Ctrl-C: the parent gets it, and asks each child to stop once.
-        self.process = subprocess.Popen(
+        self.process = start_python(
             [
-                sys.executable, "-m", "zbroker", "run", str(file), "--stop-with-stdin",
+                "-m", "zbroker", "run", str(file), "--stop-with-stdin",
                 "--log-format", "json", "--log-level", logs.child_level,
             ],
-            stdin=subprocess.PIPE, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, start_new_session=True,
+            stdin=subprocess.PIPE, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, **OWN_SESSION,
         )  # fmt: skip
         threading.Thread(target=self._read_log, name=f"log of {node}", daemon=True).start()
 
@@ -500,11 +498,6 @@ class ChildNode:
             if self._logs.forward(self.node, line) == "serving":
                 self._events.put(ChildServing(self.node))
         self._events.put(ChildEnded(self.node, self.process.wait()))
-
-    def signal(self, number: signal.Signals) -> None:
-        """Sends the child a signal, if it still runs."""
-        with contextlib.suppress(ProcessLookupError):
-            self.process.send_signal(number)
 
 
 class DevCluster:
@@ -531,7 +524,7 @@ class DevCluster:
 
     def __exit__(self, *_: object) -> None:
         for child in self.children.values():
-            child.signal(signal.SIGKILL)
+            child.process.kill()
             child.process.wait()
         self._signals.close()
 
@@ -541,7 +534,7 @@ class DevCluster:
         Args:
             serving: what to say once all children serve.
         """
-        while (event := self._events.get()) not in STOP_SIGNALS:
+        while (event := self._next_event()) not in STOP_SIGNALS:
             if isinstance(event, ChildServing):
                 self.children[event.node].is_serving = True
                 if all(child.is_serving for child in self.children.values()):
@@ -555,22 +548,29 @@ class DevCluster:
                     return self._stop() or 1
         return self._stop()
 
+    def _next_event(self) -> Event:
+        while True:
+            with contextlib.suppress(queue.Empty):
+                return self._events.get(timeout=WAIT_S)
+
     def _stop(self) -> int:
         """Asks all children to stop, and waits for that until a signal comes or the time is up."""
         for child in self.children.values():
-            child.signal(signal.SIGTERM)
-        timer = threading.Timer(STOP_TIMEOUT_S, self._events.put, (signal.SIGALRM,))
+            ask_to_stop(child.process)
+        timer = threading.Timer(STOP_TIMEOUT_S, self._events.put, (TimeIsUp(),))
         timer.daemon = True
         timer.start()
         try:
             while not all(child.has_ended for child in self.children.values()):
-                event = self._events.get()
+                event = self._next_event()
                 if isinstance(event, ChildEnded):
                     self.children[event.node].has_ended = True
                     if event.status:
                         print_error(str(event), kind="warning")
+                elif isinstance(event, TimeIsUp):
+                    return 1
                 elif isinstance(event, signal.Signals):
-                    return 1 if event is signal.SIGALRM else 128 + event
+                    return 128 + event
             return 0
         finally:
             timer.cancel()

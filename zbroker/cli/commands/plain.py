@@ -7,9 +7,8 @@ import socket
 
 import click
 
-from zbroker._util.plain_address import PLAIN_PORT, open_plain_port
+from zbroker._util.plain_address import NO_SOCKET, PLAIN_PORT, PLAIN_SETTING, open_plain_port
 from zbroker.cli.commands.node import LogFormat, exit_with_node, log_options
-from zbroker.cli.errors import check_system
 from zbroker.cli.parsing import ParsedText, client_options, epilog
 from zbroker.units import Address, UnitError, parse_servers
 
@@ -42,7 +41,6 @@ def plain(
     This is for ZeroMQ libraries without CURVE. Every program on this machine can connect without a key, and acts as the
     user of --key. Other clients use the nodes' own plain ports.
     """
-    check_system()
     if for_node is not None:
         exit_with_node()
     from zbroker.node.monitoring import event_log, stderr_writer
@@ -50,7 +48,11 @@ def plain(
     from zbroker.security.keys import find_key
 
     key = find_key(None)
-    with open_plain_port(listen, "--listen") if for_node is None else socket.socket(fileno=for_node) as listener:
+    if for_node in (None, NO_SOCKET):
+        listener = open_plain_port(listen, "--listen" if for_node is None else PLAIN_SETTING)
+    else:
+        listener = socket.socket(fileno=for_node)
+    with listener:
         stderr_writer.replace_stderr()
         event_log.configure(log_format, log_level)
         run_port(listener, parse_servers(servers), key, timeout, for_node=for_node is not None)

@@ -13,7 +13,7 @@ from typing import Any
 
 import msgspec
 
-from zbroker._util.descriptor_limit import raise_descriptor_limit
+from zbroker._system.descriptors import raise_descriptor_limit
 from zbroker._util.heap import HeapKeeper
 from zbroker._util.tls import server_context
 from zbroker.mqtt.limits import Limits

@@ -7,7 +7,6 @@ folder of the first release.
 from __future__ import annotations
 
 import contextlib
-import fcntl
 import os
 import time
 from collections.abc import Sequence
@@ -16,7 +15,9 @@ from random import SystemRandom
 
 import msgspec
 
-from zbroker._util.flush import flush, flush_folder
+from zbroker._system import files as system
+from zbroker._system.flush import flush, flush_folder
+from zbroker._system.locks import lock_file
 from zbroker.broker.interfaces import ReportEvent
 from zbroker.errors import DataFolderError, ZBrokerError
 from zbroker.log import inventory
@@ -67,7 +68,7 @@ class DataFolder:
         try:
             path.mkdir(mode=0o700, parents=True, exist_ok=True)
             data_folder_info.read_identity(path, node)  # first, so that a foreign folder gets no lock file
-            self._lock = os.open(path / LOCK, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
+            self._lock = system.open_file(path / LOCK, os.O_RDWR | os.O_CREAT, 0o644)
         except OSError as error:
             raise DataFolderError(
                 f"the data folder {path} cannot be used: {error.strerror}; name another with `data:`"
@@ -110,9 +111,9 @@ class DataFolder:
 
     def _take_lock(self) -> None:
         try:
-            fcntl.flock(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            lock_file(self._lock)
         except BlockingIOError:
-            owner = os.pread(self._lock, 20, 0).decode(errors="replace").strip() or "unknown"
+            owner = system.pread(self._lock, 20, 0).decode(errors="replace").strip() or "unknown"
             raise DataFolderError(
                 f"the data folder {self.path} is in use by another node (process {owner}); stop that node, or name "
                 "another folder with `data:`"
@@ -123,7 +124,7 @@ class DataFolder:
             )
         os.ftruncate(self._lock, 0)
         with contextlib.suppress(OSError):  # the number only improves a message, and the disk may be full
-            os.pwrite(self._lock, f"{os.getpid()}\n".encode(), 0)
+            system.pwrite(self._lock, f"{os.getpid()}\n".encode(), 0)
 
     def _owns_lock(self) -> bool:
         """Whether the locked file is still in the folder. Its last owner may just have removed it."""
@@ -183,7 +184,7 @@ class DataFolder:
         Without this, a power failure could remove the data folder's name, although everything in it was flushed.
         """
         folder = self.path.resolve()
-        while not folder.is_mount():
+        while not os.path.ismount(folder):
             folder = folder.parent
             try:
                 flush_folder(folder)
@@ -225,7 +226,7 @@ class DataFolder:
         with contextlib.closing(RealFiles(self.path, reserve=self.reserve)) as files:
             files.write(PARTIAL, 0, [data])
             files.truncate(PARTIAL, len(data))
-            with (self.path / PARTIAL).open("rb") as file:
+            with (self.path / PARTIAL).open("r+b") as file:
                 flush(file.fileno())
             files.rename(PARTIAL, IDENTITY)
         flush_folder(self.path)

@@ -187,7 +187,8 @@ def cluster_id(folder: Path) -> str:
         OSError: the file cannot be read.
     """
     request = LoadClusterIdentity(owner=METADATA_FOLDER, lane="metadata")
-    identity = request.run(RealFiles(folder, descriptors=1))
+    with contextlib.closing(RealFiles(folder, descriptors=1)) as files:
+        identity = request.run(files)
     return "" if identity is None else identity.cluster
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-import os
+import shutil
 import threading
 
 from zbroker.errors import DataFolderError
@@ -50,8 +50,7 @@ class DiskMonitor:
 
     def _check(self) -> None:
         if self._folder.exists():
-            disk = os.statvfs(self._folder.path)
-            self.free = disk.f_bavail * disk.f_frsize
+            self.free = shutil.disk_usage(self._folder.path).free
             aside = self._folder.path / set_aside.FOLDER
             copies = [*aside.glob(f"*/*{file_names.LOG}"), *aside.glob(f"*/{frames.NAME}")]
             copies += self._folder.path.glob(frames.DAMAGE_MARKER)

@@ -15,11 +15,13 @@ from __future__ import annotations
 import contextlib
 import errno
 import os
+import shutil
 import threading
 from collections.abc import Callable
 from pathlib import Path
 from typing import TypeVar
 
+from zbroker._system import files as system
 from zbroker.node.disk.spare_files import SpareFiles
 
 T = TypeVar("T")
@@ -58,16 +60,15 @@ class DiskReserve:
     def fill(self) -> None:
         """Fills the reserve up if the disk has plenty of free space. A full disk is no error."""
         with self._lock, contextlib.suppress(OSError):
-            fd = os.open(self._path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
+            fd = system.open_file(self._path, os.O_RDWR | os.O_CREAT, 0o644)
             try:
                 held = os.fstat(fd).st_size
                 self.missing = max(0, self.size - held)
-                disk = os.fstatvfs(fd)
-                if disk.f_bavail * disk.f_frsize < PLENTY * self.missing:
+                if shutil.disk_usage(self._path.parent).free < PLENTY * self.missing:
                     return
                 while self.missing:
                     # Real zeros: a sparse file would reserve no space.
-                    held += os.pwrite(fd, bytes(min(STEP, self.missing)), held)
+                    held += system.pwrite(fd, bytes(min(STEP, self.missing)), held)
                     self.missing = self.size - held
             finally:
                 os.close(fd)

@@ -5,10 +5,11 @@ from __future__ import annotations
 import ctypes
 import os
 import re
-import sys
 import threading
 from collections.abc import Sequence
 from pathlib import Path
+
+from zbroker._system.files import HAS_SYNCFS, open_file
 
 FILES_MIN = 4
 """The fewest files that are worth it."""
@@ -32,10 +33,10 @@ class FileSystemFlush:
 
     def __init__(self, folder: Path) -> None:
         self._lock = threading.Lock()
-        self._fd = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+        self._fd = open_file(folder, os.O_RDONLY)
         self._device = os.fstat(self._fd).st_dev
         self._thread: threading.Thread | None = None
-        self.is_trusted = _is_supported(self._fd)
+        self.is_trusted = HAS_SYNCFS and _is_supported(self._fd)
 
     def close(self) -> None:
         """Closes the descriptor."""
@@ -94,7 +95,7 @@ def syncfs(fd: int) -> None:
 
 def _is_supported(fd: int) -> bool:
     version = tuple(map(int, re.findall(r"\d+", os.uname().release)[:2]))
-    if sys.platform != "linux" or version < KERNEL_MIN:
+    if version < KERNEL_MIN:
         return False
     try:
         mount = re.search(rb"mnt_id:\s+(\d+)", Path(f"/proc/self/fdinfo/{fd}").read_bytes())

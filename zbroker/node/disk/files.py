@@ -13,7 +13,8 @@ from collections import OrderedDict
 from collections.abc import Sequence
 from pathlib import Path
 
-from zbroker._util.flush import flush
+from zbroker._system import files as system
+from zbroker._system.flush import flush, flush_folder
 from zbroker.log import cut_off, file_names, set_aside
 from zbroker.log.journal import frames
 from zbroker.metadata.bootstrap import FOLDER as METADATA_FOLDER
@@ -22,14 +23,13 @@ from zbroker.node.disk.file_system_flush import FileSystemFlush
 from zbroker.node.limits import descriptors
 from zbroker.protocol.batch import Buffer
 
-IOV_MAX = min(os.sysconf("SC_IOV_MAX"), 1024) if hasattr(os, "sysconf") else 16
 _JOIN_BELOW = 4096
 _COMPACTED = file_names.LOG + file_names.TEMPORARY
 """Files that compaction writes. They may take half of the disk reserve, since compaction frees space in the end. The
 other half is left for small files."""
 _WITHOUT_SPARES = (_COMPACTED, file_names.INDEX + file_names.TEMPORARY)
 _WITHOUT_RESERVE = (f"{cut_off.FOLDER}/", frames.PATH)
-_READ, _WRITE = os.O_RDONLY | os.O_CLOEXEC, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC
+_READ, _WRITE = os.O_RDONLY, os.O_RDWR | os.O_CREAT
 
 
 class _OpenFile:
@@ -104,12 +104,12 @@ class RealFiles:
         """Reads `length` bytes, or fewer at the end of the file."""
         file = self._acquire(path, writable=False)
         try:
-            data = os.pread(file.fd, length, position)
+            data = system.pread(file.fd, length, position)
             if len(data) == length or not data:
                 return data
             parts = [data]
             got = len(data)
-            while got < length and (more := os.pread(file.fd, length - got, position + got)):
+            while got < length and (more := system.pread(file.fd, length - got, position + got)):
                 parts.append(more)
                 got += len(more)
             return b"".join(parts)
@@ -171,11 +171,7 @@ class RealFiles:
 
     def flush_folder(self, folder: str) -> None:
         """Flushes a folder's list of names to disk."""
-        fd = _open(self._path(folder), os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-        try:
-            flush(fd)
-        finally:
-            os.close(fd)
+        descriptors.with_reserve(lambda: flush_folder(self._path(folder)))
 
     def flush_together(self, paths: Sequence[str]) -> bool:
         """Tries to flush files and folders with one flush. Returns False if the caller has to flush each."""
@@ -192,17 +188,21 @@ class RealFiles:
 
     def rename(self, old: str, new: str) -> None:
         """Renames a file or folder. A file that has the new name is replaced atomically."""
+
+        def close_files() -> None:
+            self._close_below(old)
+            self._close_below(new)
+
         # Another thread may still be reading a segment or an index, so these never become spares.
         if self._reserve is not None and self._reserve.spares.are_in_use and not old.endswith(_WITHOUT_SPARES):
             self._reserve.spares.replace(Path(self._path(old)), Path(self._path(new)))
         else:
-            os.rename(self._path(old), self._path(new))
-        self._close_below(old)
-        self._close_below(new)
+            system.change_names(lambda: system.rename(self._path(old), self._path(new)), close_files)
+        close_files()
 
     def remove(self, path: str) -> None:
         """Removes a file."""
-        os.unlink(self._path(path))
+        system.change_names(lambda: os.unlink(self._path(path)), lambda: self._close_below(path))
         self._close_below(path)
 
     def make_folder(self, folder: str) -> None:
@@ -225,7 +225,7 @@ class RealFiles:
         path = self._path(folder)
         while True:
             try:
-                shutil.rmtree(path)
+                system.change_names(lambda: shutil.rmtree(path), lambda: self._close_below(folder))
             except FileNotFoundError:
                 # Another thread is removing a folder inside this one. The next try removes the rest.
                 if os.path.lexists(path):
@@ -290,7 +290,7 @@ class RealFiles:
 
 def _open(path: str, flags: int) -> int:
     """Opens a file, even if client connections have taken all descriptors but the reserve."""
-    return descriptors.with_reserve(lambda: os.open(path, flags, 0o644))
+    return descriptors.with_reserve(lambda: system.open_file(path, flags, 0o644))
 
 
 def _groups(buffers: Sequence[Buffer]) -> list[Sequence[Buffer]]:
@@ -298,7 +298,7 @@ def _groups(buffers: Sequence[Buffer]) -> list[Sequence[Buffer]]:
     count = len(buffers)
     if count > 16 and sum(map(len, buffers)) < count * _JOIN_BELOW:
         return [[b"".join(buffers)]]
-    return [buffers[at : at + IOV_MAX] for at in range(0, count, IOV_MAX)] or [[]]
+    return [buffers[at : at + system.IOV_MAX] for at in range(0, count, system.IOV_MAX)] or [[]]
 
 
 def _may_use_reserve(path: str) -> bool:
@@ -318,9 +318,9 @@ def _write_whole(fd: int, position: int, buffers: Sequence[Buffer]) -> int:
     total = sum(map(len, buffers))
     if not total:
         return 0
-    done = os.pwritev(fd, buffers, position)
+    done = system.pwritev(fd, buffers, position)
     if done < total:
         rest = memoryview(b"".join(buffers))
         while done < total:
-            done += os.pwrite(fd, rest[done:], position + done)
+            done += system.pwrite(fd, rest[done:], position + done)
     return total

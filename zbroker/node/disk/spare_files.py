@@ -10,15 +10,14 @@ A new spare is empty, and its blocks lie beyond its end, so that the metadata lo
 from __future__ import annotations
 
 import contextlib
-import ctypes
 import os
-import sys
 import threading
 from collections import Counter
 from collections.abc import Sequence
 from pathlib import Path
 
-from zbroker._util.flush import flush, flush_folder
+from zbroker._system.files import allocated_bytes, create_allocated
+from zbroker._system.flush import flush, flush_folder
 from zbroker.log import file_names
 
 NAME = "spares"
@@ -34,8 +33,6 @@ PRODUCER_BYTES = 256
 SNAPSHOT_MAX = 1 << 20
 FOLDERS = [f"folder-{number}" for number in range(5)]
 """Empty folders, for records that are set aside: a new folder needs a block too."""
-
-_KEEP_SIZE = 1
 
 
 class SpareFiles:
@@ -69,7 +66,7 @@ class SpareFiles:
             for capacity, _ in self._list():
                 missing[max((each for each in wanted if each <= capacity), default=SMALL)] -= 1
             for capacity in missing.elements():
-                _allocate(self._new_path(), capacity)
+                create_allocated(self._new_path(), capacity)
             self._filled_for = wanted
             self._lent = 0
 
@@ -123,7 +120,7 @@ class SpareFiles:
             if path.name in FOLDERS:
                 continue
             status = path.stat()
-            capacity = status.st_blocks * 512
+            capacity = allocated_bytes(status)
             # A copy of the folder lacks the blocks. After a crash in `replace`, a spare may still be in use.
             if not capacity or status.st_nlink > 1:
                 path.unlink()
@@ -154,17 +151,3 @@ def _overwrite(path: Path, content: bytearray) -> None:
         if path.stat().st_size > len(content):  # any truncation frees the blocks beyond the end
             file.truncate()
         flush(file.fileno())
-
-
-def _allocate(path: Path, capacity: int) -> None:
-    """Creates an empty file with blocks for so many bytes."""
-    if sys.platform != "linux":
-        return
-    libc = ctypes.CDLL(None, use_errno=True)
-    fallocate = getattr(libc, "fallocate64", None) or libc.fallocate
-    with path.open("xb") as file:
-        has_failed = fallocate(file.fileno(), _KEEP_SIZE, ctypes.c_int64(0), ctypes.c_int64(capacity))
-    if has_failed:
-        code = ctypes.get_errno()
-        path.unlink()
-        raise OSError(code, os.strerror(code))

@@ -20,13 +20,13 @@ If many logs save small files at the same time, as for their first records, thei
 from __future__ import annotations
 
 import contextlib
-import os
 import threading
 import time
 from collections import deque
 from collections.abc import Callable
 from queue import SimpleQueue
 
+from zbroker._system.waiting import Waker
 from zbroker.log import file_names
 from zbroker.log.storage import Completion, Files, Lane, StorageRequest, execute
 from zbroker.node.disk import lockstep
@@ -75,9 +75,7 @@ class ThreadedStorage:
         self._inline_pause, self._inline_paused_until = INLINE_PAUSE_S, 0.0
         self._completions: deque[Completion] = deque()
         self._is_signalled = False
-        self._pipe_reader, self._pipe_writer = os.pipe()
-        os.set_blocking(self._pipe_reader, False)
-        os.set_blocking(self._pipe_writer, False)
+        self._waker = Waker()
         self._lanes: dict[Lane, SimpleQueue[list[StorageRequest] | None]] = {lane: SimpleQueue() for lane in THREADS}
         self._threads: dict[Lane, list[threading.Thread]] = {lane: [] for lane in THREADS}
         self._sharing: set[StorageRequest] = set()
@@ -117,7 +115,7 @@ class ThreadedStorage:
 
     def fileno(self) -> int:
         """A descriptor that is readable while `completions` has something to return."""
-        return self._pipe_reader
+        return self._waker.reader
 
     def run_inline(self) -> deque[Completion]:
         """Runs the queued quick requests, oldest first, and returns their completions.
@@ -158,7 +156,7 @@ class ThreadedStorage:
         """The threads' oldest completions, in order. Call this when `fileno()` is readable."""
         done: deque[Completion] = deque()
         try:
-            os.read(self._pipe_reader, 64)
+            self._waker.drain()
         except BlockingIOError:
             return done
         # Reset the flag before reading the completions: a thread that adds one now then signals again.
@@ -183,8 +181,7 @@ class ThreadedStorage:
         for threads in self._threads.values():
             for thread in threads:
                 thread.join()
-        os.close(self._pipe_reader)
-        os.close(self._pipe_writer)
+        self._waker.close()
 
     def _hand_to_thread(self, requests: list[StorageRequest]) -> None:
         """Queues requests of one lane for one of its threads, and starts another thread if too many wait."""
@@ -228,4 +225,4 @@ class ThreadedStorage:
         if not self._is_signalled:
             self._is_signalled = True
             with contextlib.suppress(BlockingIOError):
-                os.write(self._pipe_writer, b"\0")
+                self._waker.wake()

@@ -22,6 +22,7 @@ from collections import Counter
 from collections.abc import Callable, Collection, Sequence
 from typing import Literal, NamedTuple
 
+from zbroker._system.sockets import tcp_info
 from zbroker.broker.interfaces import ReportEvent
 from zbroker.node.limits import descriptors
 from zbroker.node.limits.descriptors import Allowance
@@ -180,7 +181,7 @@ class ConnectionLimiter:
         found: list[Connection] = []
         try:
             names = descriptors.with_reserve(lambda: os.listdir("/dev/fd"))
-        except OSError:  # the next check tries again
+        except OSError:  # the next check tries again; Windows has no such list
             return found
         for name in names:
             connection = inspect_connection(int(name), self._ports)
@@ -222,8 +223,5 @@ def inspect_connection(fd: int, ports: Collection[int]) -> Connection | None:
 
 def _traffic(connection: socket.socket) -> tuple[int, int]:
     """Bytes sent and received; zeros if the operating system does not count them."""
-    info = getattr(socket, "TCP_INFO", None)
-    if info is None:
-        return 0, 0
-    found = connection.getsockopt(socket.IPPROTO_TCP, info, _TRAFFIC.size)
+    found = tcp_info(connection, _TRAFFIC.size)
     return _TRAFFIC.unpack(found) if len(found) == _TRAFFIC.size else (0, 0)

@@ -13,12 +13,12 @@ from __future__ import annotations
 import contextlib
 import errno
 import os
-import resource
 import threading
 import time
 from collections.abc import Callable
 from typing import NamedTuple, TypeVar
 
+from zbroker._system import descriptors as system
 from zbroker.broker.interfaces import ReportEvent
 from zbroker.node.listeners.acceptor import BACKLOG
 
@@ -84,14 +84,10 @@ def divide_limit(limit: int) -> Allowance:
 
 def set_limit(clients: int, report: ReportEvent) -> Allowance:
     """Sets the process's limit to what a node with so many clients needs, as far as the system allows."""
-    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     wanted = SOCKETS + 2 * FILES + BURST + RESERVED + PER_CLIENT * clients
-    limit = wanted if hard == resource.RLIM_INFINITY else min(hard, wanted)
+    limit = system.set_nearest_limit(wanted)
     allowance = divide_limit(limit)
-    try:
-        resource.setrlimit(resource.RLIMIT_NOFILE, (allowance.soft, hard))
-    except (ValueError, OSError):  # macOS allows fewer descriptors than it reports
-        allowance = divide_limit(soft)
+    system.set_limit(allowance.soft)
     if 2 * allowance.clients < clients:
         report("few_descriptors", limit=limit, clients=clients, possible=allowance.clients)
     return allowance
@@ -100,9 +96,9 @@ def set_limit(clients: int, report: ReportEvent) -> Allowance:
 def lowest_free() -> int:
     """The number of the next descriptor; all below it are in use. Returns the process's limit if none is left."""
     try:
-        descriptor = with_reserve(lambda: os.open(os.devnull, os.O_RDONLY | os.O_CLOEXEC))
+        descriptor = with_reserve(lambda: os.open(os.devnull, os.O_RDONLY))
     except OSError:
-        return resource.getrlimit(resource.RLIMIT_NOFILE)[0]
+        return system.get_limits()[0]
     os.close(descriptor)
     return descriptor
 
@@ -147,14 +143,14 @@ def _attempt(work: Callable[[], T]) -> T:
 def _attempt_beyond_limit(work: Callable[[], T]) -> T:
     """Runs `work` while the process's limit is raised into the reserve."""
     with _lock:
-        soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-        highest = soft + RESERVED if hard == resource.RLIM_INFINITY else min(hard, soft + RESERVED)
+        soft, hard = system.get_limits()
         try:
             # One more at a time: a waiting connection may take the new descriptor before `work` does.
-            for limit in range(soft + 1, highest + 1):
-                resource.setrlimit(resource.RLIMIT_NOFILE, (limit, hard))
+            for limit in range(soft + 1, min(hard, soft + RESERVED) + 1):
+                if not system.set_limit(limit):
+                    break
                 with contextlib.suppress(_NoneLeft):
                     return _attempt(work)
             raise _NoneLeft
         finally:
-            resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
+            system.set_limit(soft)

@@ -10,11 +10,11 @@ from __future__ import annotations
 import contextlib
 import os
 import select
-import sys
 import threading
 import time
 from collections.abc import Callable
 
+from zbroker._system.sockets import COUNTS_BYTES
 from zbroker.node.limits.connection_limiter import Connection, close_connection, inspect_connection
 
 BYTES_A_SECOND = 1 << 20
@@ -30,7 +30,7 @@ class FloodGuard:
         self._windows: dict[int, tuple[float, int]] = {}
         """By descriptor: when its present second began, and the bytes that it had sent by then."""
         self._thread: threading.Thread | None = None
-        if sys.platform == "linux":
+        if COUNTS_BYTES:
             self._epoll, self._stop = select.epoll(), os.eventfd(0)
             self._epoll.register(self._stop, select.EPOLLIN)
             self._thread = threading.Thread(target=self._run, name="flood-guard", daemon=True)

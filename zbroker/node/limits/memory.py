@@ -6,12 +6,9 @@ the frames of a message until the message is complete, and the broker cannot cou
 
 from __future__ import annotations
 
-import functools
-import os
-import sys
 from collections.abc import Callable
 
-from zbroker._util.heap import trim_heap
+from zbroker._system.memory import resident_bytes, trim_heap
 from zbroker.node.limits import descriptors
 
 SPARE_BYTES = 256 << 20
@@ -26,25 +23,6 @@ GROWTH_A_MS = 2 << 20
 
 GROWTH_BYTES = 4 << 20
 """Growth beyond the peak so far that makes the node look for strangers."""
-
-PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
-
-
-@functools.cache
-def _statm() -> int:
-    """The file with the process's memory use. It stays open, since it is read several times a second."""
-    return os.open("/proc/self/statm", os.O_RDONLY | os.O_CLOEXEC)
-
-
-def resident_bytes() -> int:
-    """The process's resident memory, in bytes. Where the system has no `/proc`, this is the peak so far."""
-    try:
-        return int(os.pread(_statm(), 100, 0).split()[1]) * PAGE_BYTES
-    except OSError:
-        import resource
-
-        peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
-        return peak if sys.platform == "darwin" else peak * 1024
 
 
 class MemoryGuard:

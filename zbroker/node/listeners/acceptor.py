@@ -1,17 +1,12 @@
 """How ZeroMQ sockets get what comes to a node's ports, which are listened on by the node itself.
 
-So a socket can be exchanged while its port stays open, and a port can be shut for a while without anybody who is
-connected noticing. libzmq has neither.
+So a socket can be exchanged while its port stays open, and a port can be shut for a while (`set_paused`) without
+anybody who is connected noticing. libzmq has neither.
 """
 
 from __future__ import annotations
 
-import contextlib
-import ctypes
-import os
 import socket
-import struct
-import sys
 
 import zmq
 
@@ -21,10 +16,6 @@ from zbroker.units import Address
 
 BACKLOG = 1024
 """Connections that may wait at a port to be accepted."""
-SO_ATTACH_FILTER, SO_DETACH_FILTER = 26, 27
-"""Linux' numbers, which Python does not name."""
-_DROP_ALL = ctypes.create_string_buffer(struct.pack("=HBBI", 6, 0, 0, 0))
-"""A packet filter (BPF) of one instruction, which lets no packet in."""
 
 
 def attach(zmq_socket: zmq.Socket[bytes], server_socket: socket.socket, domain: bytes, key: KeyFile | None) -> None:
@@ -34,25 +25,10 @@ def attach(zmq_socket: zmq.Socket[bytes], server_socket: socket.socket, domain: 
     require_zap(zmq_socket, domain)
     if key is not None:
         key.pair.serve(zmq_socket)
-    descriptor = os.dup(server_socket.fileno())
+    descriptor = socket.dup(server_socket.fileno())
     zmq_socket.set(zmq.USE_FD, descriptor)
     try:
         zmq_socket.bind(f"tcp://{Address(host, port)}")
     except BaseException:
-        os.close(descriptor)
+        socket.close(descriptor)
         raise
-
-
-def set_paused(server_socket: socket.socket, *, paused: bool) -> None:
-    """Lets no new connections come, or lets them again; whoever tries meanwhile tries again by itself.
-
-    Does nothing where the system has no such filter.
-    """
-    with contextlib.suppress(OSError):
-        if sys.platform != "linux":
-            return
-        if paused:
-            program = struct.pack("@HP", 1, ctypes.addressof(_DROP_ALL))
-            server_socket.setsockopt(socket.SOL_SOCKET, SO_ATTACH_FILTER, program)
-        else:
-            server_socket.setsockopt(socket.SOL_SOCKET, SO_DETACH_FILTER, 0)

@@ -16,13 +16,11 @@ not of this machine            all addresses: something else leads there, such a
 
 from __future__ import annotations
 
-import fcntl
 import ipaddress
 import socket
-import struct
-import sys
 from typing import Literal
 
+from zbroker._system.sockets import ipv4_addresses
 from zbroker._util import listening
 from zbroker._util.dns import is_numeric
 from zbroker.config import Config, NodeConfig
@@ -36,8 +34,6 @@ Setting = Literal["listen", "http"]
 
 ANY_IPV4, ANY = "0.0.0.0", "::"
 """All of a machine's IPv4 addresses, and all that it has."""
-_INTERFACE_ADDRESS = 0xC0206921 if sys.platform == "darwin" else 0x8915
-"""SIOCGIFADDR: an interface's IPv4 address."""
 _REMOTE_IPV6 = ("2001:db8::1", 9)
 """Nobody's (RFC 3849). Connecting a UDP socket sends nothing, and says which address would be used."""
 
@@ -97,15 +93,7 @@ def is_local(host: str) -> bool:
 
 def local_addresses() -> tuple[str, ...]:
     """This machine's addresses, for people: those of IPv4, and the one by which it reaches others over IPv6."""
-    found: list[str] = []
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as interfaces:
-        for _, name in socket.if_nameindex():
-            request = struct.pack("16s16x", name.encode()[:15])
-            try:
-                answer = fcntl.ioctl(interfaces, _INTERFACE_ADDRESS, request)
-            except OSError:
-                continue  # it is down, or has none
-            found.append(socket.inet_ntoa(answer[20:24]))
+    found = ipv4_addresses()
     try:
         with socket.socket(socket.AF_INET6, socket.SOCK_DGRAM) as interfaces:
             interfaces.connect(_REMOTE_IPV6)

@@ -22,9 +22,11 @@ def warning(ports: Iterable[int], folder: Path = LINUX) -> str:
         folder: where the system says which ports it gives, and which of them it spares.
     """
     range_text, reserved_text = RFC_RANGE, ""
+    other_remedy = ""
     with contextlib.suppress(OSError):
         range_text = (folder / RANGE).read_text(encoding="ascii")
         reserved_text = (folder / RESERVED).read_text(encoding="ascii")
+        other_remedy = f", or reserve them with `sysctl net.ipv4.{RESERVED}`"
     first, last = map(int, range_text.split())
     reserved = _parse_ports(reserved_text)
     at_risk = sorted(port for port in ports if first <= port <= last and port not in reserved)
@@ -33,7 +35,7 @@ def warning(ports: Iterable[int], folder: Path = LINUX) -> str:
     which = f"port {at_risk[0]} is" if len(at_risk) == 1 else f"ports {_join(at_risk)} are"
     return (
         f"{which} among those that this system gives to outgoing connections ({first} to {last}): another program may "
-        f"be using it when the node starts. Use ports below {first}, or reserve them with `sysctl net.ipv4.{RESERVED}`"
+        f"be using it when the node starts. Use ports below {first}{other_remedy}"
     )
 
 

@@ -21,6 +21,7 @@ from random import SystemRandom
 
 import zmq
 
+from zbroker._system.memory import c_library
 from zbroker.node.listeners.zap import ZapHandler
 
 RANDOM_ID_MIN = 16
@@ -52,7 +53,7 @@ class RoutingIds:
 
 def randomize() -> None:
     """Has the numbers of all ROUTERs that are made from now on start at random."""
-    ctypes.CDLL(None).srand(ctypes.c_uint(SystemRandom().getrandbits(32)))
+    c_library().srand(ctypes.c_uint(SystemRandom().getrandbits(32)))
 
 
 def _next_id(router: zmq.Socket[bytes]) -> bytes:

@@ -16,6 +16,8 @@ from math import inf
 
 import zmq
 
+from zbroker._system import sockets
+from zbroker._system.node_support import HAS_PRODUCTION_NODE
 from zbroker._util.zmq_calls import MORE, NOBLOCK, POLLIN, poll, send
 from zbroker.broker.interfaces import ReportEvent, RequestContext
 from zbroker.errors import InvalidRequest, Overloaded, ZBrokerError
@@ -194,7 +196,7 @@ class ZmqListener:
     def set_paused(self, paused: bool) -> None:
         """Lets no new connections come, or lets them again; those that there are notice nothing."""
         for server_socket in self._server_sockets:
-            acceptor.set_paused(server_socket, paused=paused)
+            sockets.set_paused(server_socket, paused=paused)
 
     def close(self, linger_ms: int) -> None:
         """Sends what is queued for up to `linger_ms`, then closes."""
@@ -530,7 +532,8 @@ class ZmqListener:
         # and ends takes the whole process with it (libzmq 4.3.5, an assertion). `MemoryGuard` bounds it instead.
         zmq_socket.set(zmq.RCVHWM, 0)
         zmq_socket.set(zmq.HANDSHAKE_IVL, HANDSHAKE_MS)
-        zmq_socket.set(zmq.TCP_MAXRT, 15_000)
+        if HAS_PRODUCTION_NODE:  # any other has only clients on its own machine, which cannot vanish
+            zmq_socket.set(zmq.TCP_MAXRT, 15_000)
         # TCP finds dead clients. libzmq would send its pings also to libraries of ZMTP 3.0, which take a ping for the
         # reply, and the assertion above would end a subscriber whose queue is full.
         zmq_socket.set(zmq.TCP_KEEPALIVE, 1)

@@ -26,6 +26,10 @@ EVENTS: dict[str, tuple[int, str]] = {
         logging.INFO,
         "zbroker {version}: starting node {node} of cluster {cluster}, data in {data} ({contents})",
     ),
+    "for_development": (
+        logging.INFO,
+        "on Windows, a node is only for development: it serves this machine alone, and a power cut may lose its data",
+    ),
     "migration_began": (
         logging.INFO,
         "migrating {data} from the first release's format: {logs} logs, {bytes} bytes",

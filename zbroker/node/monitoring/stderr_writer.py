@@ -43,6 +43,7 @@ class StderrWriter(io.BufferedIOBase):
         self.format_lost: FormatLost = _format_lost
         self.lost_total = 0
         self._fd = fd
+        self._raw = open(fd, "wb", buffering=0, closefd=False)  # noqa: SIM115 - a console of Windows garbles `os.write`
         self._lost = 0
         # A SimpleQueue, because a signal handler may interrupt its `put` and call `put` itself.
         self._queue: SimpleQueue[bytes | None] = SimpleQueue()
@@ -100,10 +101,11 @@ class StderrWriter(io.BufferedIOBase):
 
     def _write_whole(self, data: bytes) -> None:
         while data:
-            try:
-                data = data[os.write(self._fd, data) :]
-            except BlockingIOError:  # another process with the same descriptor made it non-blocking
+            written: int | None = self._raw.write(data)
+            if written is None:  # another process with the same descriptor made it non-blocking
                 wait_until_ready([], [self._fd])
+            else:
+                data = data[written:]
 
 
 def replace_stderr() -> None:

@@ -15,6 +15,7 @@ import socket
 from collections.abc import Callable, Sequence
 from typing import Literal, NamedTuple
 
+from zbroker._system.sockets import CONNECTING
 from zbroker._util.listening import socket_address
 from zbroker.node.limits import descriptors
 from zbroker.units import Address
@@ -199,7 +200,7 @@ class Probe:
         except (OSError, OverflowError, TypeError, ValueError):
             # A link-local address of a missing interface, or not an address at all.
             code = errno.EIO
-        if code == errno.EINPROGRESS:
+        if code == CONNECTING:
             self._connecting[connection] = address.host
             self._selector.register(connection, selectors.EVENT_WRITE, self._on_ready)
         else:

@@ -15,6 +15,7 @@ from typing import Literal, get_args
 
 import zmq
 
+from zbroker._system.node_support import HAS_PRODUCTION_NODE
 from zbroker._util.dns import is_numeric
 from zbroker._util.zmq_calls import MORE, NOBLOCK, send
 from zbroker.broker.cluster.pauses import ALLOWANCE_MAX_MS
@@ -335,7 +336,8 @@ def _open_push(context: zmq.Context[zmq.Socket[bytes]]) -> zmq.Socket[bytes]:
     push.set(zmq.RECONNECT_IVL, RECONNECT_MS)
     push.set(zmq.RECONNECT_IVL_MAX, RECONNECT_MAX_MS)
     push.set(zmq.CONNECT_TIMEOUT, CONNECT_TIMEOUT_MS)
-    push.set(zmq.TCP_MAXRT, UNACKNOWLEDGED_MS)
+    if HAS_PRODUCTION_NODE:  # any other has its peers on its own machine
+        push.set(zmq.TCP_MAXRT, UNACKNOWLEDGED_MS)
     # A handshake has no heartbeats, and the peer's machine may vanish during it.
     push.set(zmq.TCP_KEEPALIVE, 1)
     push.set(zmq.TCP_KEEPALIVE_IDLE, 2)

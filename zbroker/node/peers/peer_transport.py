@@ -17,6 +17,7 @@ from typing import Literal
 
 import zmq
 
+from zbroker._system.waiting import InnerSelector
 from zbroker._util.zmq_calls import NOBLOCK, POLLIN, poll
 from zbroker.node.limits import descriptors
 from zbroker.node.listeners import bind_address
@@ -88,7 +89,7 @@ class ZmqPeerTransport:
         self._waiting_for_sockets: dict[str, Address] = {}
         """Peers whose sockets could not be opened yet."""
         self._retry_at = 0
-        self._selector = selectors.DefaultSelector()
+        self._selector = InnerSelector()
         self._resolver = Resolver()
         self._selector.register(self._resolver, selectors.EVENT_READ, self._on_resolved)
         try:

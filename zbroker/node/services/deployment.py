@@ -7,6 +7,7 @@ import time
 from collections.abc import Iterable
 from pathlib import Path
 
+from zbroker._system.locks import lock_file
 from zbroker.config.paths import DEPLOY_STATE, HOME
 
 LOOK_INTERVAL_S = 2.0
@@ -35,11 +36,9 @@ class Deployed:
 
 
 def _read_unless_locked(marker: Path) -> list[str]:
-    import fcntl
-
     try:
         with marker.open(encoding="utf-8", errors="replace") as file:
-            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)  # a deployment that is at work holds a lock
+            lock_file(file.fileno())  # a deployment that is at work holds a lock
             return file.read().split()
     except OSError:
         return []

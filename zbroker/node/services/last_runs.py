@@ -15,7 +15,7 @@ from typing import BinaryIO
 import msgspec
 from msgspec.structs import replace
 
-from zbroker._util.flush import flush, flush_folder
+from zbroker._system.flush import flush, flush_folder
 from zbroker.broker.interfaces import ReportEvent
 from zbroker.config.schedule import check_schedule
 from zbroker.node.services.schedule import LastRun

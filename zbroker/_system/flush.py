@@ -28,9 +28,11 @@ def flush(fd: int, *, data_only: bool = False) -> None:
         os.fsync(fd)
 
 
-def flush_folder(folder: Path) -> None:
-    """Flushes a folder's list of names."""
-    descriptor = os.open(folder, os.O_RDONLY)
+def flush_folder(folder: str | Path) -> None:
+    """Flushes a folder's list of names. Windows has no documented call for that, so nothing is done there."""
+    if sys.platform == "win32":
+        return
+    descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
     try:
         flush(descriptor)
     finally:

@@ -1,15 +1,24 @@
-"""Keeps signals for a node whose modules are still being loaded. This module must stay quick to import."""
+"""The signals that a node handles, as far as the system has them. This module must stay quick to import."""
 
 from __future__ import annotations
 
 import errno
 import os
 import signal
+import sys
 from types import FrameType
+
+if sys.platform == "win32":
+    STOPS = (signal.SIGTERM, signal.SIGINT, signal.SIGBREAK)
+    HANGUPS = OTHERS = ()
+else:
+    STOPS = (signal.SIGTERM, signal.SIGINT)
+    HANGUPS = (signal.SIGHUP,)
+    OTHERS = (signal.SIGUSR1, signal.SIGUSR2)
 
 
 class EarlySignals:
-    """A handler that keeps the signals which must not end a node, until the node can handle them."""
+    """A handler that keeps the signals which must not end a node, until its modules are loaded."""
 
     def __init__(self) -> None:
         self.had_terminal = has_terminal()
@@ -17,7 +26,7 @@ class EarlySignals:
 
     def install(self) -> None:
         """Takes SIGHUP, SIGUSR1 and SIGUSR2, unless the process ignores them."""
-        for number in (signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2):
+        for number in (*HANGUPS, *OTHERS):
             if signal.getsignal(number) is signal.SIG_DFL:
                 signal.signal(number, self)
 
@@ -26,7 +35,9 @@ class EarlySignals:
 
 
 def has_terminal() -> bool:
-    """Whether this process has a terminal that is still open."""
+    """Whether this process has a terminal that is still open, and whose end would bring SIGHUP."""
+    if sys.platform == "win32":
+        return False
     try:
         os.close(os.open("/dev/tty", os.O_RDONLY | os.O_NOCTTY | os.O_NONBLOCK | os.O_CLOEXEC))
     except OSError as error:

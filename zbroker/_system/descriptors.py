@@ -1,0 +1,56 @@
+"""The limit on a process's open files and sockets."""
+
+from __future__ import annotations
+
+import sys
+
+UNLIMITED = sys.maxsize
+
+if sys.platform == "win32":  # sockets have no limit here, and files have a fixed one that is high enough
+
+    def get_limits() -> tuple[int, int]:
+        """Returns the present limit, and the highest that the system says it allows."""
+        return UNLIMITED, UNLIMITED
+
+    def set_limit(_limit: int) -> bool:
+        """Sets the limit. Returns False if the system refuses."""
+        return True
+
+else:
+    import resource
+
+    def get_limits() -> tuple[int, int]:
+        """Returns the present limit, and the highest that the system says it allows."""
+        limits = resource.getrlimit(resource.RLIMIT_NOFILE)
+        soft, hard = (UNLIMITED if limit == resource.RLIM_INFINITY else limit for limit in limits)
+        return soft, hard
+
+    def set_limit(limit: int) -> bool:
+        """Sets the limit. Returns False if the system refuses."""
+        try:
+            resource.setrlimit(resource.RLIMIT_NOFILE, (limit, resource.getrlimit(resource.RLIMIT_NOFILE)[1]))
+        except (ValueError, OSError):
+            return False
+        return True
+
+
+def set_nearest_limit(wanted: int) -> int:
+    """Sets the limit to `wanted`, or to the highest below it that the system takes. Returns the new limit."""
+    allowed, hard = get_limits()
+    refused = min(wanted, hard)
+    if set_limit(refused):
+        return refused
+    # macOS reports no hard limit, and yet refuses more than a number that differs between its versions.
+    while refused - allowed > 1:
+        middle = (allowed + refused) // 2
+        if set_limit(middle):
+            allowed = middle
+        else:
+            refused = middle
+    return allowed
+
+
+def raise_descriptor_limit(enough: int) -> int:
+    """Raises the limit as far as allowed, or up to `enough` if there is no hard limit. Returns the new limit."""
+    _, hard = get_limits()
+    return set_nearest_limit(enough if hard == UNLIMITED else hard)

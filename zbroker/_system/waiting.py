@@ -1,0 +1,160 @@
+"""What an event loop waits with. Windows can wait only for sockets: neither for a pipe, nor for another selector."""
+
+from __future__ import annotations
+
+import os
+import select
+import selectors
+import socket
+import sys
+import time
+from collections.abc import Callable
+from functools import partial
+from typing import ClassVar
+
+READABLE = 1
+"""`select.EPOLLIN`, and `selectors.EVENT_READ` too."""
+SHORTEST_WAIT_S = 0.001 if sys.platform == "win32" else 0.0
+"""A thread that is told to wait for less does not wait at all."""
+PIPE_POLL_S = 0.05
+
+
+class Waker:
+    """Lets another thread, or a signal, end a wait for descriptors.
+
+    Attributes:
+        reader: the descriptor to wait for.
+        writer: the descriptor for `signal.set_wakeup_fd`.
+        wake: makes `reader` readable. Raises `BlockingIOError` if very many calls have not been drained.
+        drain: undoes that. Raises `BlockingIOError` if `reader` is not readable.
+    """
+
+    wake: Callable[[], int]
+    drain: Callable[[], bytes]
+
+    if sys.platform == "win32":
+
+        def __init__(self) -> None:
+            self._ends = reader, writer = socket.socketpair()
+            reader.setblocking(False)
+            writer.setblocking(False)
+            writer.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)  # the pair is a TCP connection
+            self.reader, self.writer = reader.fileno(), writer.fileno()
+            self.wake = partial(writer.send, b"\0")
+            self.drain = partial(reader.recv, 64)
+
+        def close(self) -> None:
+            """Closes both descriptors."""
+            for end in self._ends:
+                end.close()
+
+    else:
+
+        def __init__(self) -> None:
+            self.reader, self.writer = os.pipe()
+            os.set_blocking(self.reader, False)
+            os.set_blocking(self.writer, False)
+            self.wake = partial(os.write, self.writer, b"\0")
+            self.drain = partial(os.read, self.reader, 64)
+
+        def close(self) -> None:
+            """Closes both descriptors."""
+            os.close(self.reader)
+            os.close(self.writer)
+
+
+class SelectInnerSelector(selectors.SelectSelector):
+    """A selector that `SelectDescriptors` can wait for. It has no descriptor, so a negative number stands for it."""
+
+    by_number: ClassVar[dict[int, SelectInnerSelector]] = {}
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.by_number[self.fileno()] = self
+
+    def fileno(self) -> int:
+        """Returns the number to register."""
+        return -id(self)
+
+    def close(self) -> None:
+        """Closes the selector."""
+        self.by_number.pop(self.fileno(), None)
+        super().close()
+
+
+class SelectDescriptors:
+    """The methods of `select.epoll`, by `select.select` alone."""
+
+    def __init__(self) -> None:
+        self._registered: list[int] = []
+
+    def register(self, descriptor: int, _events: int) -> None:
+        """Adds a descriptor, or the number of an inner selector, to be waited for until it is readable."""
+        self._registered.append(descriptor)
+
+    def poll(self, timeout: float, _max_events: int) -> list[tuple[int, int]]:
+        """Returns the readable descriptors. An inner selector is readable if one of its own is ready."""
+        readers = {descriptor: descriptor for descriptor in self._registered if descriptor >= 0}
+        writers: dict[int, int] = {}
+        for number in self._registered:
+            for key in SelectInnerSelector.by_number[number].get_map().values() if number < 0 else ():
+                if key.events & selectors.EVENT_READ:
+                    readers[key.fd] = number
+                if key.events & selectors.EVENT_WRITE:
+                    writers[key.fd] = number
+        readable, writable, failed = select.select(readers, writers, writers, timeout)  # a refused connect has "failed"
+        ready = {readers[each] for each in readable} | {writers[each] for each in writable + failed}
+        return [(descriptor, READABLE) for descriptor in ready]
+
+    def close(self) -> None:
+        """Forgets all descriptors."""
+        self._registered.clear()
+
+
+if sys.platform == "linux":
+    Descriptors = select.epoll  # without the Python code of `selectors`, which each turn of a loop would pay for
+    InnerSelector = selectors.EpollSelector
+elif sys.platform == "win32":
+    Descriptors = SelectDescriptors
+    InnerSelector = SelectInnerSelector
+else:
+    InnerSelector = selectors.DefaultSelector
+
+    class Descriptors(selectors.DefaultSelector):
+        """The system's selector, with the method of `select.epoll`."""
+
+        def poll(self, timeout: float, _max_events: int) -> list[tuple[int, int]]:
+            """Returns the readable descriptors."""
+            return [(key.fd, events) for key, events in self.select(timeout)]
+
+
+if sys.platform == "win32":
+    import _winapi
+    import msvcrt
+
+    def read_pipe(descriptor: int, size: int, timeout: float) -> bytes | None:
+        """Returns what a pipe holds; nothing at its end, and None if it stays empty for `timeout` seconds."""
+        deadline = time.monotonic() + timeout
+        try:
+            while not _winapi.PeekNamedPipe(msvcrt.get_osfhandle(descriptor))[0]:
+                if time.monotonic() >= deadline:
+                    return None
+                time.sleep(PIPE_POLL_S)
+        except BrokenPipeError:
+            return b""
+        return os.read(descriptor, size)
+
+    def never_block(_descriptor: int) -> None:
+        """Has writes to a full pipe fail at once, where the system can do that."""
+
+else:
+
+    def read_pipe(descriptor: int, size: int, timeout: float) -> bytes | None:
+        """Returns what a pipe holds; nothing at its end, and None if it stays empty for `timeout` seconds."""
+        poll = select.poll()  # it needs no descriptor of its own, and a flood of clients may have taken all
+        poll.register(descriptor, select.POLLIN)
+        return os.read(descriptor, size) if poll.poll(timeout * 1000) else None
+
+    def never_block(descriptor: int) -> None:
+        """Has writes to a full pipe fail at once, where the system can do that."""
+        os.set_blocking(descriptor, False)

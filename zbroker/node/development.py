@@ -1,0 +1,46 @@
+"""What a node cannot do on a system where it is only for development, which is Windows."""
+
+from __future__ import annotations
+
+import ipaddress
+from typing import TYPE_CHECKING
+
+from zbroker._system import node_support
+from zbroker.errors import ConfigError
+
+if TYPE_CHECKING:
+    from zbroker.config import Config
+
+ELSEWHERE = "on Linux, for example in WSL or Docker"
+
+
+def check_feature(feature: str, remedy: str) -> None:
+    """Raises `ConfigError` if this system's node is only for development, and so lacks a feature."""
+    if not node_support.HAS_PRODUCTION_NODE:
+        raise ConfigError(
+            f"a node on Windows is only for development, and has no {feature}; {remedy}, or run the node {ELSEWHERE}"
+        )
+
+
+def check_config(config: Config) -> None:
+    """Raises `ConfigError` if a node's file asks for something that a node on this system lacks."""
+    if node_support.HAS_PRODUCTION_NODE:
+        return
+    hosts = [host for node in config.cluster.nodes for host in (node.address.host, node.listen) if host]
+    hosts += [address.host for address in (config.http, config.plain) if address]
+    for host in hosts:
+        if not _is_loopback(host):
+            check_feature("address that other machines can reach", f"write 127.0.0.1 in place of {host}")
+    if config.kafka is not None:
+        check_feature("Kafka gateway", "remove `kafka:` from its file")
+    if config.mqtt is not None:
+        check_feature("MQTT server", "remove `mqtt:` from its file")
+    if config.services:
+        check_feature("services", "remove `services:` from its file and start these programs yourself")
+
+
+def _is_loopback(host: str) -> bool:
+    try:
+        return ipaddress.ip_address(host).is_loopback
+    except ValueError:
+        return host.lower().removesuffix(".") == "localhost"
