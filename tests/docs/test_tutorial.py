@@ -148,6 +148,20 @@ class Reader:
             process.wait()
 
 
+def read_tutorial(reader: Reader, kill: str = "kill -9") -> None:
+    """Types all commands, and checks their output. `kill` is the command that `zbroker dev` is to suggest."""
+    for step in steps():
+        status = 1 if "exits with 1" in step.comment else 0
+        printed = reader.type(step.command, status)
+        shown = reader.with_ports(step.output).replace("kill -9", kill)
+        assert matches(shown, printed, numbers_vary="numbers vary" in step.comment), f"$ {step.command}\n{printed}"
+    browser = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+    with browser.open(reader.with_ports("http://localhost:5580"), timeout=PATIENCE) as page:
+        assert b"<title>Ovens</title>" in page.read()
+    with browser.open(reader.with_ports("http://localhost:5580/events?topic=ovens"), timeout=PATIENCE) as events:
+        assert any(b'"oven-1"' in line for line in events)
+
+
 @pytest.mark.processes
 @pytest.mark.tools
 @pytest.mark.keyless("a reader has no key")
@@ -156,16 +170,7 @@ class Reader:
 def test_the_tutorial_runs_to_its_end(tmp_path: Path) -> None:
     need("curl")
     with contextlib.closing(Reader(tmp_path)) as reader:
-        for step in steps():
-            status = 1 if "exits with 1" in step.comment else 0
-            printed = reader.type(step.command, status)
-            shown = reader.with_ports(step.output)
-            assert matches(shown, printed, numbers_vary="numbers vary" in step.comment), f"$ {step.command}\n{printed}"
-        browser = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-        with browser.open(reader.with_ports("http://localhost:5580"), timeout=PATIENCE) as page:
-            assert b"<title>Ovens</title>" in page.read()
-        with browser.open(reader.with_ports("http://localhost:5580/events?topic=ovens"), timeout=PATIENCE) as events:
-            assert any(b'"oven-1"' in line for line in events)
+        read_tutorial(reader)
 
 
 @pytest.mark.parametrize("name", ["sensor.py", "average.py"])

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import sys
 
 UNLIMITED = sys.maxsize
@@ -9,7 +10,7 @@ UNLIMITED = sys.maxsize
 if sys.platform == "win32":  # sockets have no limit here, and files have a fixed one that is high enough
 
     def get_limits() -> tuple[int, int]:
-        """Returns the present limit, and the highest that the system says it allows."""
+        """Returns the present limit, and the highest that the system says that it allows."""
         return UNLIMITED, UNLIMITED
 
     def set_limit(_limit: int) -> bool:
@@ -20,10 +21,23 @@ else:
     import resource
 
     def get_limits() -> tuple[int, int]:
-        """Returns the present limit, and the highest that the system says it allows."""
+        """Returns the present limit, and the highest that the system says that it allows."""
         limits = resource.getrlimit(resource.RLIMIT_NOFILE)
         soft, hard = (UNLIMITED if limit == resource.RLIM_INFINITY else limit for limit in limits)
-        return soft, hard
+        return soft, min(hard, _kernel_limit())
+
+    @functools.cache
+    def _kernel_limit() -> int:
+        """Returns macOS's limit for each process. Its newer versions accept a higher one, and keep to this one."""
+        if sys.platform != "darwin":
+            return UNLIMITED
+        import ctypes
+
+        limit = ctypes.c_int()
+        size = ctypes.c_size_t(ctypes.sizeof(limit))
+        sysctl = ctypes.CDLL(None).sysctlbyname
+        has_failed = sysctl(b"kern.maxfilesperproc", ctypes.byref(limit), ctypes.byref(size), None, ctypes.c_size_t(0))
+        return UNLIMITED if has_failed else limit.value
 
     def set_limit(limit: int) -> bool:
         """Sets the limit. Returns False if the system refuses."""
@@ -40,7 +54,7 @@ def set_nearest_limit(wanted: int) -> int:
     refused = min(wanted, hard)
     if set_limit(refused):
         return refused
-    # macOS reports no hard limit, and yet refuses more than a number that differs between its versions.
+    # Older versions of macOS report no hard limit, and yet refuse more than OPEN_MAX.
     while refused - allowed > 1:
         middle = (allowed + refused) // 2
         if set_limit(middle):

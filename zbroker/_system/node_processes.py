@@ -17,6 +17,8 @@ from typing import Any
 
 CAN_PASS_SOCKETS = sys.platform != "win32"
 """Whether a child can inherit a listening socket, by `pass_fds`."""
+KILL_COMMAND = "taskkill /f /pid" if sys.platform == "win32" else "kill -9"
+"""What a user types, before a process id, to imitate a crash."""
 
 OWN_GROUP: dict[str, Any]
 """Options of `subprocess.Popen` that keep Ctrl-C from the child."""
@@ -72,9 +74,7 @@ if sys.platform == "win32":
 
     def freeze(_process: subprocess.Popen[bytes]) -> None:
         """Refuses to suspend a process."""
-        raise NotImplementedError(
-            "freezing a process needs Linux or macOS; on Windows, kill it or use WSL"
-        )
+        raise NotImplementedError("freezing a process needs Linux or macOS; on Windows, kill it or use WSL")
 
     thaw = freeze
 
@@ -94,17 +94,10 @@ else:
         process.terminate()
 
     def freeze(process: subprocess.Popen[bytes]) -> None:
-        """Suspends a child, and waits until it stands still."""
+        """Suspends a child. Waits until it stands still, except on macOS before Python 3.13, which lacks the call."""
         process.send_signal(signal.SIGSTOP)
-        if process.returncode is not None:
-            return
-        if hasattr(os, "waitid"):
+        if process.returncode is None and hasattr(os, "waitid"):
             os.waitid(os.P_PID, process.pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT)
-            return
-        # macOS has `waitid` only since Python 3.13. `waitpid` reports a stop just once, so ask `ps`.
-        command = ["ps", "-o", "state=", "-p", str(process.pid)]
-        while process.poll() is None and b"T" not in subprocess.run(command, capture_output=True, check=False).stdout:
-            pass
 
     def thaw(process: subprocess.Popen[bytes]) -> None:
         """Resumes a suspended child."""

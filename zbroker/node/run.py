@@ -76,8 +76,8 @@ def run_node(
     Raises:
         ConfigError, DataFolderError, AddressInUse, UnsupportedVersion: the node could not start.
     """
-    event_log.configure(log_format, log_level)
     development.check_config(config)
+    event_log.configure(log_format, log_level)
     sys.setswitchinterval(max(SWITCH_INTERVAL_S, SHORTEST_WAIT_S))
     gc.freeze()
     gc.set_threshold(*GC_THRESHOLDS)

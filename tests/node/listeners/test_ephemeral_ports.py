@@ -27,4 +27,4 @@ def test_ports_that_the_system_gives_away(tmp_path: Path, base: int, reserved: s
 
 def test_where_the_system_does_not_say_the_range_of_the_rfc_counts(tmp_path: Path) -> None:
     assert not ephemeral_ports.warning([49151], tmp_path / "none")
-    assert ephemeral_ports.warning([49152], tmp_path / "none")
+    assert ephemeral_ports.warning([49152], tmp_path / "none").endswith("Use ports below 49152")  # without `sysctl`

@@ -7,10 +7,10 @@ from typing import Any
 
 import click
 
+from zbroker._system import node_support
 from zbroker.cli.commands.node import LogFormat, exit_with_node, log_options
 from zbroker.cli.parsing import ParsedText, WholeNumber, client_options, epilog
 from zbroker.errors import ConfigError
-from zbroker.node import development
 from zbroker.units import Address, parse_address, parse_servers
 
 
@@ -63,7 +63,8 @@ def kafka(
     node's file instead. If the cluster has keys, clients log in with SASL/PLAIN: the user name and the password are
     `user` and `secret` of their key file.
     """
-    development.check_feature("Kafka gateway", "use a client of zbroker")
+    if not node_support.HAS_PRODUCTION_NODE:
+        raise click.ClickException("`zbroker kafka` needs Linux or macOS; on Windows, run it in WSL or Docker")
     http = given.pop("http")
     if for_node:
         exit_with_node()

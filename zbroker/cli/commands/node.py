@@ -34,7 +34,14 @@ from typing import TYPE_CHECKING, Any, Literal, NamedTuple, TypeVar
 
 import click
 
-from zbroker._system.node_processes import OWN_SESSION, ask_to_stop, start_python, terminate_self, watch_parent
+from zbroker._system.node_processes import (
+    KILL_COMMAND,
+    OWN_SESSION,
+    ask_to_stop,
+    start_python,
+    terminate_self,
+    watch_parent,
+)
 from zbroker._util.signals import STOP_SIGNALS, handling_signals, not_ignored
 from zbroker._util.text import command_line, escape_text, quote_word
 from zbroker.cli.http_options import WEB_PORT
@@ -362,7 +369,7 @@ def _run_cluster(files: Mapping[str, Path], port: int, log_format: str, log_leve
         for child in cluster.children.values():
             pids.append(child.process.pid)
             print_info(
-                f"{child.node} is process {child.process.pid}; kill it with `kill -9 {child.process.pid}`, "
+                f"{child.node} is process {child.process.pid}; kill it with `{KILL_COMMAND} {child.process.pid}`, "
                 f"start it again with `{command_line('run', files[child.node])}`"
             )
         return cluster.run(f"all {nodes} nodes serve, on {servers}")

@@ -1,0 +1,64 @@
+"""The waiting that Windows uses works with sockets on every system, so it is tested on all."""
+
+import contextlib
+import os
+import selectors
+import socket
+
+import pytest
+from support.patience import PATIENCE
+
+from zbroker._system.sockets import CONNECTING
+from zbroker._system.waiting import READABLE, SelectDescriptors, SelectInnerSelector, Waker, read_pipe
+
+
+@pytest.fixture
+def waiting():
+    """An outer and an inner selector, and the waker that the outer one has."""
+    with contextlib.closing(SelectDescriptors()) as outer, SelectInnerSelector() as inner:
+        waker = Waker()
+        outer.register(inner.fileno(), READABLE)
+        outer.register(waker.reader, READABLE)
+        yield outer, inner, waker
+        waker.close()
+
+
+def test_a_waker_is_readable_until_it_is_drained(waiting):
+    outer, _, waker = waiting
+    assert outer.poll(0, 2) == []
+    waker.wake()
+    assert outer.poll(PATIENCE, 2) == [(waker.reader, READABLE)]
+    waker.drain()
+    assert outer.poll(0, 2) == []
+    with pytest.raises(BlockingIOError):
+        waker.drain()
+
+
+def test_an_inner_selector_is_readable_when_one_of_its_sockets_is(waiting):
+    outer, inner, _ = waiting
+    reader, writer = socket.socketpair()
+    with reader, writer:
+        inner.register(reader, selectors.EVENT_READ)
+        assert outer.poll(0, 2) == []
+        writer.send(b"x")
+        assert outer.poll(PATIENCE, 2) == [(inner.fileno(), READABLE)]
+        inner.unregister(reader)
+        assert outer.poll(0, 2) == []
+
+
+def test_an_inner_selector_is_readable_when_a_connect_has_ended(waiting):
+    outer, inner, _ = waiting
+    with socket.create_server(("127.0.0.1", 0)) as listener, socket.socket() as probe:
+        probe.setblocking(False)
+        assert probe.connect_ex(listener.getsockname()) in (0, CONNECTING)
+        inner.register(probe, selectors.EVENT_WRITE)
+        assert outer.poll(PATIENCE, 2) == [(inner.fileno(), READABLE)]
+
+
+def test_an_empty_pipe_differs_from_one_that_has_ended():
+    reader, writer = os.pipe()
+    assert read_pipe(reader, 10, 0) is None
+    os.write(writer, b"x")
+    os.close(writer)
+    assert [read_pipe(reader, 10, PATIENCE) for _ in range(2)] == [b"x", b""]
+    os.close(reader)
