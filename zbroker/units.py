@@ -289,4 +289,26 @@ def _quoted(text: str | int) -> str:
 
 def to_milliseconds(moment: datetime) -> int:
     """Returns the millisecond since the epoch in which a moment lies. A naive moment is local."""
-    return round(moment.timestamp() * 1_000_000) // 1000
+    return round(to_seconds(moment) * 1_000_000) // 1000
+
+
+def to_seconds(moment: datetime) -> float:
+    """Returns a moment in seconds since the epoch, in any year. A naive moment is local."""
+    try:
+        return moment.timestamp()
+    except (OSError, OverflowError):
+        twin = in_known_year(moment)
+        return twin.timestamp() + (moment - twin).total_seconds()
+
+
+def in_known_year(moment: datetime) -> datetime:
+    """Returns the same date and time in a year that has the same calendar, and whose local times every system knows.
+
+    Windows knows none before 2 January 1970 or after the year 3000, and a 32-bit system none after 2037.
+    """
+
+    def calendar(year: int) -> list[int]:
+        return [moment.replace(year, month, 1).weekday() for month in (1, 3)]
+
+    wanted = calendar(moment.year)
+    return moment.replace(next(year for year in range(2010, 2038) if calendar(year) == wanted))

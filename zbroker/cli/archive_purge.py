@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from datetime import UTC, datetime
 from typing import TYPE_CHECKING
 
 import click
@@ -14,6 +13,7 @@ from zbroker.archive.folders import TopicArchive, check_archive, open_store
 from zbroker.cli.terminal import can_ask, confirm, print_info, print_table
 from zbroker.client.admin.partition_history import find_topic
 from zbroker.errors import UnknownTopic
+from zbroker.formats.zones import moment_at
 
 if TYPE_CHECKING:
     from zbroker import Admin
@@ -60,4 +60,4 @@ def _find_files(admin: Admin, name: str, archive: TopicArchive) -> list[DataFile
 
 def _format_time(timestamp: int) -> str:
     seconds = min(max(0, timestamp // 1000), _LAST_SECOND)
-    return f"{datetime.fromtimestamp(seconds, UTC):%Y-%m-%d %H:%M:%S}"
+    return f"{moment_at(seconds):%Y-%m-%d %H:%M:%S}"

@@ -21,6 +21,7 @@ import duckdb
 from zbroker._util.text import escape_text, format_count
 from zbroker.cli.query_output import are_numbers, replacing
 from zbroker.errors import InvalidRequest
+from zbroker.formats.zones import LocalZone
 
 ROWS_MAX = 500_000
 KEYS_MAX = 30
@@ -192,12 +193,11 @@ def _lone_points(ys: Sequence[float]) -> list[bool]:
 
 
 def _label_times(axes: Any, zone: tzinfo | None, *, has_zone: bool) -> None:
-    from dateutil.tz import tzlocal
     from matplotlib import dates
 
     shown: tzinfo = UTC
     if has_zone:
-        shown = zone or tzlocal()
+        shown = zone or LocalZone()
         axes.set_xlabel(f"{axes.get_xlabel()} ({zone or 'local time'})")
     first = min(panel.dataLim.x0 for panel in axes.figure.axes)
     last = max(panel.dataLim.x1 for panel in axes.figure.axes)

@@ -10,7 +10,7 @@ from decimal import Decimal
 
 from zbroker.formats.datetimes import parse_written
 from zbroker.formats.rows import DIGITS_AS_ZEROS, ReadOptions, shown
-from zbroker.formats.zones import both_readings, parse_zone
+from zbroker.formats.zones import both_readings, offset_at, parse_zone
 from zbroker.protocol.timestamps import LIKELY_SECONDS, TIMESTAMP_MAX
 
 UNITS = {"s": Decimal(1000), "ms": Decimal(1), "us": Decimal("0.001"), "ns": Decimal("0.000001")}
@@ -85,9 +85,9 @@ class TimeReader:
                 naive = list(map(datetime.fromisoformat, texts))
                 ends = min(naive), max(naive)
                 offsets = {
-                    end.replace(tzinfo=UTC).timestamp() - end.replace(tzinfo=self._zone, fold=fold).timestamp()
+                    end.replace(tzinfo=UTC).timestamp() - seconds
                     for end in ends
-                    for fold in (0, 1)
+                    for seconds in both_readings(end, self._zone)
                 }
                 if len(offsets) == 1 and (ends[1] - ends[0]).days < 7:
                     zone = datetime.fromtimestamp(0, timezone(timedelta(seconds=round(offsets.pop())))).isoformat()[19:]
@@ -161,7 +161,7 @@ class TimeReader:
             raise ValueError("it has no time zone; give one, such as --time-zone Europe/Berlin, UTC or local")
         first, second = both_readings(moment, self._zone)
         if first > second:
-            winter = f"{datetime.fromtimestamp(second, self._zone).astimezone(self._zone):%z}"
+            winter = f"{_EPOCH.replace(tzinfo=timezone(offset_at(int(second), self._zone))):%z}"
             raise ValueError(
                 f"the clocks of {self._options.time_zone} skipped that time; for a clock that stays on winter time, "
                 f"give its offset: --time-zone {winter[:3]}:{winter[3:5]}"

@@ -8,10 +8,12 @@ from bisect import bisect_left
 from datetime import UTC, datetime, timedelta, timezone, tzinfo
 
 from zbroker._util.posix_zone import posix_zone
+from zbroker.units import in_known_year, to_seconds
 
 _OFFSET = re.compile(r"([+-])([01]?\d|2[0-3])(?::?([0-5]\d))?")
 _POSIX_RULE = re.compile(r"(?!(?:UTC|GMT)[^,]*$)(?:[A-Z]{3,6}|<[-+\w]{3,6}>)[-+]?\d[-+:,./<>\w]*", re.ASCII)
 """`UTC+1` is left out: people mean the east by it, and POSIX the west."""
+_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _MARGIN = timedelta(days=3)
 """Closer to the first or last day of `datetime`, a conversion between zones can overflow."""
 
@@ -33,15 +35,28 @@ def parse_zone(name: str) -> tzinfo | None:
     if _POSIX_RULE.fullmatch(name):
         with contextlib.suppress(ValueError):
             return posix_zone(name)
-    for known in available_timezones():
+    all_known = available_timezones()
+    if not all_known:
+        raise ValueError(f"found {name!r}, and this machine has no named zones; install them with `pip install tzdata`")
+    for known in all_known:
         if known.lower() == name.lower():
             return ZoneInfo(known)
     raise ValueError(f"found {name!r}, expected a zone such as Europe/Berlin, UTC, +01:00 or local")
 
 
+def moment_at(seconds: float) -> datetime:
+    """Returns a time since the epoch in UTC. `datetime.fromtimestamp` would refuse years that the system lacks."""
+    return _EPOCH + timedelta(seconds=seconds)
+
+
 def offset_at(seconds: int, zone: tzinfo | None) -> timedelta:
     """Returns a zone's offset from UTC at a time since the epoch."""
-    return datetime.fromtimestamp(seconds, UTC).astimezone(zone).utcoffset() or timedelta()
+    moment = moment_at(seconds)
+    try:
+        local = moment.astimezone(zone)
+    except (OSError, OverflowError):
+        local = in_known_year(moment).astimezone(zone)
+    return local.utcoffset() or timedelta()
 
 
 def change_between(before: int, after: int, zone: tzinfo | None) -> int:
@@ -55,7 +70,7 @@ def both_readings(naive: datetime, zone: tzinfo | None) -> tuple[float, float]:
 
     The first number is smaller if the clocks showed the time twice, and larger if they skipped it.
     """
-    return naive.replace(tzinfo=zone, fold=0).timestamp(), naive.replace(tzinfo=zone, fold=1).timestamp()
+    return to_seconds(naive.replace(tzinfo=zone, fold=0)), to_seconds(naive.replace(tzinfo=zone, fold=1))
 
 
 def first_moment(naive: datetime, zone: tzinfo | None) -> datetime:
@@ -66,4 +81,25 @@ def first_moment(naive: datetime, zone: tzinfo | None) -> datetime:
         return naive.replace(tzinfo=timezone(offset_at(int(first), zone)))
     if first > second:
         first = change_between(int(second), int(first), zone)
-    return datetime.fromtimestamp(first, UTC)
+    return moment_at(first)
+
+
+class LocalZone(tzinfo):
+    """This machine's zone, for libraries that need an object."""
+
+    def utcoffset(self, moment: datetime | None) -> timedelta | None:
+        if moment is None:
+            return None
+        seconds = moment.replace(tzinfo=UTC).timestamp() - to_seconds(moment.replace(tzinfo=None))
+        return timedelta(seconds=round(seconds))
+
+    def fromutc(self, moment: datetime) -> datetime:
+        offset = offset_at(int(moment.replace(tzinfo=UTC).timestamp()), None)
+        local = moment + offset
+        return local if local.utcoffset() == offset else local.replace(fold=1)
+
+    def dst(self, _moment: datetime | None) -> None:
+        return None
+
+    def tzname(self, _moment: datetime | None) -> str:
+        return "local time"

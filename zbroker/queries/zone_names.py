@@ -33,7 +33,8 @@ def set_time_zone(connection: duckdb.DuckDBPyConnection, zone: tzinfo | None, no
     now = int(time.time())
     offsets = _offsets_of(zone, now + YEAR_S)
     [(current,)] = connection.execute("select current_setting('TimeZone')").fetchall()
-    if zone is None and _last_difference(current, offsets) < 0:
+    # Windows applies its present rule to all years. DuckDB knows the name of that zone, and so its history.
+    if zone is None and _last_difference(current, offsets) < now - AGREEMENT_S:
         return
     known = [name for (name,) in connection.execute("select name from pg_timezone_names()").fetchall()]
     name = str(zone) if str(zone) in known else _closest_name(known, offsets, now, note)
