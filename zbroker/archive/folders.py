@@ -9,6 +9,8 @@
     ROOT/__zbroker/topics/TOPIC/purged/P-G-N  generation G of partition P ended with file N, and its end was removed
     ROOT/__zbroker/topics/TOPIC/restored/ID   purged files showed that the topic with this id was restored
 
+TOPIC is the topic's name, except where `topic_folders` changes it.
+
 A file is added in three steps: its draft is written and flushed, its number is claimed by a conditional write, and the
 draft is renamed. Of all bridges that continue the same file, one wins the claim, however long another was frozen.
 Whoever finds a claim without its file does the last step. So a number is only claimed when all earlier files exist.
@@ -37,15 +39,13 @@ from zbroker.archive.files import DataFile, Footer
 from zbroker.archive.locations import is_s3
 from zbroker.archive.seal import Damaged, SealedFile, SealedReader
 from zbroker.archive.store import ArchiveError, FolderStore, Store
+from zbroker.archive.topic_folders import OWN_FOLDER, OWN_TOPICS, archived_folders, find_folder, topic_of
 
-OWN_FOLDER = "__zbroker"
-"""No user's topic has a name with two underscores in front."""
 MARKER = f"{OWN_FOLDER}/archive"
 VERIFY_BYTES = 4 << 20
 
 T = TypeVar("T")
 
-_TOPIC = re.compile(r"[\w.-]+", re.ASCII)
 _PURGE_MARK = re.compile(r"(\d+)-(\d+)-(\d+)", re.ASCII)
 _DAMAGE = re.compile(r"CRC checksum|deserialize thrift|decompression failed|Corrupt ")
 """pyarrow raises a plain `OSError` for these, as it does for a store that fails."""
@@ -105,9 +105,8 @@ def check_conditional_writes(store: Store) -> None:
 
 
 def archived_topics(store: Store) -> list[str]:
-    """Returns the folders in an archive's root that can be topics."""
-    names = [name for name in store.names("") if _TOPIC.fullmatch(name) and name != OWN_FOLDER]
-    return sorted(filter(store.is_folder, names))
+    """Returns the topics that have a folder in an archive."""
+    return sorted(set(map(topic_of, archived_folders(store))))
 
 
 class TopicFiles:
@@ -119,7 +118,12 @@ class TopicFiles:
 
     def __init__(self, store: Store, folder: str) -> None:
         self.store = store
-        self.folder = folder
+        self._folder = folder
+
+    @property
+    def folder(self) -> str:
+        """The folder's path in the store."""
+        return self._folder
 
     def path(self, name: str) -> str:
         """Returns a file's path in the store."""
@@ -225,12 +229,26 @@ class TopicArchive(TopicFiles):
 
     def __init__(self, store: Store, topic: str) -> None:
         super().__init__(store, topic)
-        self._own = f"{OWN_FOLDER}/topics/{topic}"
+        self._topic = topic
+        self._is_found = False
+
+    @property
+    def folder(self) -> str:
+        """The topic's folder. Until it exists, another topic may take its name."""
+        if not self._is_found:
+            self._folder, self._is_found = find_folder(self.store, self._topic)
+        return self._folder
+
+    @property
+    def _own(self) -> str:
+        return f"{OWN_TOPICS}/{self.folder}"
 
     def make_folders(self) -> None:
         """Creates the topic's folders."""
-        for folder in (self.folder, f"{self._own}/columns", f"{self._own}/claims", f"{self._own}/drafts"):
-            self.store.make_folder(folder)
+        self.store.make_folder(self.folder)
+        self._is_found = True
+        for name in ("columns", "claims", "drafts"):
+            self.store.make_folder(f"{self._own}/{name}")
 
     def settle(self, partition: int, listed: list[DataFile]) -> tuple[list[DataFile], int]:
         """Finishes the files that are claimed. Returns all of a partition's files, and the next file's number.
@@ -286,10 +304,10 @@ class TopicArchive(TopicFiles):
 
     def add_columns(self, types: Mapping[str, ColumnType], *, raw: bool = False) -> Layout:
         """Gives fields columns unless they have columns, and returns the layout."""
-        layout = self.newest_layout() or Layout(self.folder)
-        if layout.topic != self.folder and layout.topic.casefold() == self.folder.casefold():
+        layout = self.newest_layout() or Layout(self._topic)
+        if layout.topic != self._topic and layout.topic.casefold() == self._topic.casefold():
             raise ArchiveError(
-                f"{self.store.location} cannot tell {self.folder!r} from {layout.topic!r}; give each its own archive"
+                f"{self.store.location} cannot tell {self._topic!r} from {layout.topic!r}; give each its own archive"
             )
         while (extended := layout.extended(types, raw=raw)) is not layout:
             path = f"{self._own}/columns/{extended.version}"

@@ -19,6 +19,7 @@ from typing import Any
 import pyarrow as pa
 from pyarrow import fs
 
+from zbroker._system.file_names import exact_path
 from zbroker._util.flush import flush
 from zbroker._util.mounts import mount_problem
 from zbroker.errors import ZBrokerError
@@ -93,9 +94,13 @@ class FolderStore(Store):
 
     def __init__(self, location: str) -> None:
         self.location = location
-        self._folder = Path(location).expanduser().absolute()
+        folder = Path(location).expanduser().absolute()
+        self._folder = exact_path(folder)  # an older archive may have a folder such as aux.power
         self.filesystem = fs.LocalFileSystem()
-        self.root = self._folder.as_posix()
+        self.root = folder.as_posix()
+
+    def full_path(self, path: str) -> str:
+        return str(self._folder / path)
 
     def names(self, folder: str) -> list[str]:
         try:

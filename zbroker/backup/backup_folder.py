@@ -19,6 +19,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import BinaryIO, cast
 
+from zbroker._system.file_names import is_device_name
 from zbroker._system.locks import lock_file
 from zbroker._util.flush import flush, flush_folder
 from zbroker._util.folder_check import describe_contents
@@ -43,8 +44,6 @@ _NO_FLUSH = frozenset((errno.EINVAL, errno.ENOTSUP, errno.EBADF, errno.EACCES))
 """Errors of network shares and of Windows, which cannot flush a folder."""
 _NO_LOCKS = frozenset((errno.ENOLCK, errno.ENOTSUP, errno.ENOSYS, errno.EINVAL))
 _FULL = frozenset((errno.ENOSPC, errno.EDQUOT, errno.EFBIG))
-_DEVICE = re.compile(r"(?i)(con|prn|aux|nul|com[0-9]|lpt[0-9])\.")
-"""Windows takes a name that begins so for a device."""
 _COPY_FOLDER = re.compile(rf"{manifests.TOPICS}/(?!\.\.?/)[A-Za-z0-9._-]+/[0-9]+(\.[0-9]+)?")
 _SEGMENT = re.compile(rf"[0-9]{{{BASE_DIGITS}}}\.log")
 
@@ -55,7 +54,8 @@ def topic_folder(name: str, topic_id: str) -> str:
     >>> [topic_folder(name, "0123456789") for name in ("sales", "aux.power")]
     ['sales-01234567', '_aux.power-01234567']
     """
-    return f"{'_' if _DEVICE.match(name) else ''}{name[:NAME_CHARACTERS]}-{topic_id[:8]}"
+    folder = f"{name[:NAME_CHARACTERS]}-{topic_id[:8]}"
+    return f"_{folder}" if is_device_name(folder) else folder
 
 
 def partition_folder(name: str, topic_id: str, number: int) -> str:
@@ -159,12 +159,11 @@ class BackupFolder:
             with contextlib.suppress(OSError):
                 file.close()
         new = not (self.path / manifests.NAME).exists()
-        if new:  # while the lock is held, remove what a failed first backup left
-            for name in (manifests.UNFINISHED, manifests.LOCK):
-                with contextlib.suppress(OSError):  # Windows keeps files that are open
-                    (self.path / name).unlink()
+        # While the lock is held, remove what a failed first backup left.
+        kept = _remove_files(self.path / name for name in (manifests.UNFINISHED, manifests.LOCK) if new)
         if self._lock is not None:
             self._lock.close()
+        _remove_files(kept)  # Windows keeps a file as long as any process has it open
         if self._lock_file_made is not None:
             self._lock_file_made.unlink(missing_ok=True)
         if new:
@@ -398,6 +397,17 @@ def _read_piece(file: BinaryIO, position: int, end: int, size: int) -> tuple[mem
     if not length:
         raise CorruptBatch("a batch is cut short")
     return memoryview(data)[:length], following
+
+
+def _remove_files(paths: Iterable[Path]) -> list[Path]:
+    """Removes files, and returns those that cannot be removed."""
+    kept = []
+    for path in paths:
+        try:
+            path.unlink(missing_ok=True)
+        except OSError:
+            kept.append(path)
+    return kept
 
 
 def _remove_empty(folders: Iterable[Path]) -> None:

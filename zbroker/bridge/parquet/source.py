@@ -15,9 +15,10 @@ import pyarrow.compute as pc
 from zbroker.archive.continuation import generations_of
 from zbroker.archive.coverage import cover
 from zbroker.archive.files import DataFile
-from zbroker.archive.folders import TopicArchive, TopicFiles, archived_topics, is_archive, open_store
+from zbroker.archive.folders import TopicArchive, TopicFiles, is_archive, open_store
 from zbroker.archive.gaps import FileGaps, describe_gaps
 from zbroker.archive.locations import is_s3
+from zbroker.archive.topic_folders import archived_folders, topic_of
 from zbroker.bridge.endpoint import BridgeError, BridgeRun
 from zbroker.bridge.parquet.replay_checks import MovedKeys, spans_a_replacement, target_warnings, unarchived_warnings
 from zbroker.bridge.source import Source
@@ -44,7 +45,7 @@ class ParquetSource(Source):
         self._period = Period.between(settings.start, ("time", settings.until))
         self._folder = TopicFiles(open_store(settings.source.address), "")
         address = settings.source.address
-        self._topic = os.path.basename(address.rstrip("/") if is_s3(address) else os.path.realpath(address))
+        self._topic = topic_of(os.path.basename(address.rstrip("/") if is_s3(address) else os.path.realpath(address)))
         self._writer: TopicWriter | None = None
         self._partitions = self._folder.partitions()
         self._encodings: set[str] = set()
@@ -121,7 +122,7 @@ class ParquetSource(Source):
         if partitions:
             return heapq.merge(*partitions.values(), key=attrgetter("day"))
         if is_archive(store):
-            topics = closest_names(self._job.settings.sink.address, archived_topics(store))
+            topics = closest_names(self._job.settings.sink.address, archived_folders(store))
             raise BridgeError(f"{store.location} is a whole archive; add the folder of one of its topics: {topics}")
         parent, _, name = store.location.replace(os.sep, "/").rstrip("/").rpartition("/")
         if parent and not parent.endswith("/") and (topics := _closest_topics(parent, name)):
@@ -179,5 +180,5 @@ def _closest_topics(location: str, name: str) -> str:
     with contextlib.suppress(OSError, ZBrokerError):
         store = open_store(location)
         if is_archive(store):
-            return closest_names(name, archived_topics(store))
+            return closest_names(name, archived_folders(store))
     return ""
