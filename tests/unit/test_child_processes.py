@@ -10,7 +10,7 @@ import psutil
 import pytest
 from support.patience import PATIENCE
 
-from zbroker._util.child_processes import Keeper
+from zbroker._system.children import Keeper
 from zbroker._util.signals import handling_signals, not_handled, not_ignored
 from zbroker.testing.nodes import wait_for
 

@@ -8,11 +8,12 @@ from __future__ import annotations
 
 import importlib.util
 import re
-import shlex
 import shutil
 import sys
 from collections.abc import Sequence
 from pathlib import Path
+
+from zbroker._util.text import shell_command
 
 _SOURCE_FOLDER = Path(__file__).parents[2]
 
@@ -28,8 +29,8 @@ def install_command(extra: str) -> str:
     if not packages:  # zbroker runs from a clone that is not installed, or was installed before the extra existed
         packages = [f"{_SOURCE_FOLDER}[{extra}]"]
     if importlib.util.find_spec("pip") is None and shutil.which("uv"):  # uv's environments have no pip
-        return shlex.join(["uv", "pip", "install", "--python", sys.executable, *packages])
-    return shlex.join([sys.executable, "-m", "pip", "install", *packages])
+        return shell_command("uv", "pip", "install", "--python", sys.executable, *packages)
+    return shell_command(sys.executable, "-m", "pip", "install", *packages)
 
 
 def _installed_requirements() -> list[str]:

@@ -10,9 +10,6 @@ from collections.abc import Callable, Iterable, Iterator
 from types import FrameType
 from typing import Any
 
-STOP_SIGNALS: list[int] = [getattr(signal, name) for name in ("SIGINT", "SIGTERM", "SIGHUP") if hasattr(signal, name)]
-"""Ctrl-C, a supervisor's request to stop, and a closed terminal."""
-
 
 def not_ignored(numbers: Iterable[int]) -> list[int]:
     """Returns the signals that the process does not ignore. `nohup` makes it ignore SIGHUP."""

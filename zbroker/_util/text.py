@@ -5,8 +5,15 @@ from __future__ import annotations
 import re
 import shlex
 
+from zbroker._system import WINDOWS
+
+NULL_DEVICE = "NUL" if WINDOWS else "/dev/null"
+END_OF_INPUT = "Ctrl-Z and Enter" if WINDOWS else "Ctrl-D"
 CONTROL = re.compile(r"[\x00-\x1f\x7f-\x9f\u061c\u200e\u200f\u2028-\u202e\u2066-\u2069\ufeff\ud800-\udfff]")
 """Control characters (C0 and C1), line separators, and characters that change the direction of the text after them."""
+_PLAIN_ON_WINDOWS = re.compile(r"[\w.:/\\+-][\w.:/\\+~-]*")
+_NEEDS_POWERSHELL = re.compile(r'[`$%"\u201c-\u201e]|\\$')
+"""What cmd, PowerShell or the program itself would change between double quotes."""
 _SHORT_ESCAPES = {"\t": r"\t", "\n": r"\n", "\r": r"\r", "\0": r"\0"}
 
 
@@ -31,9 +38,38 @@ def quote_word(word: str) -> str:
     >>> print(quote_word("sales"), quote_word("night shift"), quote_word("a\nb"))
     sales 'night shift' $'a\x0ab'
     """
+    if WINDOWS:
+        return _quote_for_windows(word)
     if not CONTROL.search(word):
         return shlex.quote(word)
     return "$'" + CONTROL.sub(_escape_bytes, word.replace("\\", "\\\\").replace("'", "\\'")) + "'"
+
+
+def _quote_for_windows(word: str) -> str:
+    """Returns a word for both cmd and PowerShell, or, if they have no common spelling of it, for PowerShell."""
+    if _PLAIN_ON_WINDOWS.fullmatch(word):
+        return word
+    if _NEEDS_POWERSHELL.search(word) or CONTROL.search(word):
+        return _quote_for_powershell(word)
+    return f'"{word}"'
+
+
+def _quote_for_powershell(word: str) -> str:
+    if not CONTROL.search(word):
+        return "'" + re.sub("['\u2018-\u201b]", r"\g<0>\g<0>", word) + "'"  # it takes curly quotes for straight ones
+    escaped = re.sub('[`$"\u201c-\u201e]', r"`\g<0>", word)
+    return '"' + CONTROL.sub(lambda match: f"$([char]0x{ord(match[0]):x})", escaped) + '"'
+
+
+def set_variable(name: str, value: str) -> str:
+    """Returns the command that sets a variable for the commands that follow. On Windows it is PowerShell's."""
+    return f"$env:{name} = {_quote_for_powershell(value)}" if WINDOWS else f"export {name}={quote_word(value)}"
+
+
+def shell_command(program: str, *arguments: str) -> str:
+    """Returns a command of any program that can be pasted into a shell."""
+    line = " ".join(map(quote_word, (program, *arguments)))
+    return f"& {line}" if WINDOWS and quote_word(program) != program else line  # PowerShell would only print the text
 
 
 def _escape_bytes(match: re.Match[str]) -> str:

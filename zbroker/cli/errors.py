@@ -12,7 +12,8 @@ from collections.abc import Iterable, Iterator, Sequence
 import click
 
 from zbroker import errors
-from zbroker._util.text import quote_word
+from zbroker._system import WINDOWS
+from zbroker._util.text import quote_word, set_variable
 from zbroker.errors import ZBrokerError
 
 OVERRIDABLE = ("--servers", "--key", "--timeout")
@@ -87,7 +88,8 @@ def error_sentence(error: BaseException) -> str:
         reason = error.strerror or str(error) or type(error).__name__
         return f"{error.filename}: {reason}" if error.filename else reason
     name = type(error).__name__
-    return f"this should not happen: {name}: {error}; run it again with ZBROKER_DEBUG=1 and report what it shows"
+    how = f"after `{set_variable('ZBROKER_DEBUG', '1')}`" if WINDOWS else "with ZBROKER_DEBUG=1"
+    return f"this should not happen: {name}: {error}; run it again {how} and report what it shows"
 
 
 @contextlib.contextmanager
@@ -192,7 +194,9 @@ def usage_sentence(error: click.UsageError, path: str) -> str:
     if isinstance(error, click.NoSuchOption):
         return _suggest_option(error, path) or text
     if text.startswith("got unexpected extra argument") and path.endswith("produce"):
-        return f"{text}: records come on standard input, as in `echo hello | {path} TOPIC` or `{path} TOPIC < FILE`"
+        redirected = f"{path} TOPIC < FILE"
+        from_file = f'cmd /c "{redirected}"' if WINDOWS else redirected  # PowerShell has no <
+        return f"{text}: records come on standard input, as in `echo hello | {path} TOPIC` or `{from_file}`"
     return text
 
 

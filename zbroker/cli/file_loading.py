@@ -10,7 +10,7 @@ from functools import partial
 from itertools import chain
 from typing import TYPE_CHECKING, BinaryIO, Protocol
 
-from zbroker._util.readiness import wait_until_ready
+from zbroker._system.terminal import wait_for_input
 from zbroker.formats.csv_input import CsvReader
 from zbroker.formats.file_text import read_text
 from zbroker.formats.growing import TEXT_ENDS
@@ -119,7 +119,7 @@ def would_wait(source: BinaryIO) -> bool:
     """Returns whether the next read of the input may take long."""
     if _is_file(source):
         return False
-    return os.name != "posix" or not wait_until_ready([source], [], SHORT_PAUSE_S)[0]
+    return not wait_for_input(source.fileno(), SHORT_PAUSE_S)
 
 
 def _check(reader: CsvReader | JsonLinesReader, texts: Iterable[str], sender: Sender, loaded_lines: int) -> None:
@@ -186,6 +186,6 @@ def _start_of_pipe(source: BinaryIO) -> tuple[bytes, bool]:
     found = bytearray()
     for chunk in _chunks(source):
         found += chunk
-        if len(found) >= PIPE_CHECKED or (os.name == "posix" and not wait_until_ready([source], [], PAUSE_S)[0]):
+        if len(found) >= PIPE_CHECKED or not wait_for_input(source.fileno(), PAUSE_S):
             return bytes(found), False
     return bytes(found), True

@@ -21,9 +21,11 @@ from typing import Any, NoReturn
 
 import click
 
+from zbroker._system.terminal import SHELL_EXPANDS_PATHS
 from zbroker.cli import terminal
 from zbroker.cli.errors import CommandGroup, command_path, error_sentence, repeated_options, usage_sentence
 from zbroker.cli.parsing import epilog
+from zbroker.cli.path_arguments import expand_paths
 from zbroker.cli.terminal import print_error, print_stderr
 from zbroker.version import __version__
 
@@ -93,11 +95,14 @@ class RootGroup(CommandGroup):
                 print_stderr("")
             raise click.Abort from error
 
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        return super().parse_args(ctx, args if SHELL_EXPANDS_PATHS else expand_paths(self, args))
+
     def main(self, *args: Any, **extra: Any) -> NoReturn:
         terminal.open_missing_streams()
         with terminal.signals_as_interrupts():
             try:
-                status = super().main(*args, **{**extra, "standalone_mode": False})
+                status = super().main(*args, **{**extra, "standalone_mode": False, "windows_expand_args": False})
                 sys.stdout.flush()  # an error can still be reported now
             except SystemExit:
                 raise

@@ -11,24 +11,23 @@ signal handlers (`zbroker.node`).
 from __future__ import annotations
 
 import contextlib
-import errno
 import io
 import os
-import select
 import signal
 import stat
 import sys
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
-from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
-from zbroker._util.readiness import wait_until_ready
-from zbroker._util.signals import STOP_SIGNALS, handling_signals, not_handled
-from zbroker._util.text import escape_text
+from zbroker._system.readiness import wait_until_ready
+from zbroker._system.signals import STOP_SIGNALS, signal_main_thread
+from zbroker._system.terminal import is_broken_pipe, is_pipe_unread, is_terminal, needs_own_writer, output_encoding
+from zbroker._util.signals import handling_signals, not_handled
+from zbroker._util.text import NULL_DEVICE, escape_text
 from zbroker.cli.errors import error_sentence
 from zbroker.cli.formatting import Row, align_table, rich_table
 from zbroker.errors import ZBrokerError
@@ -95,7 +94,7 @@ def stop_client_log() -> None:
 
 def on_terminal() -> bool:
     """Whether standard output is a terminal."""
-    return sys.stdout.isatty()
+    return is_terminal(sys.stdout)
 
 
 def is_output_a_new_file() -> bool:
@@ -119,14 +118,14 @@ def print_json(value: Any) -> None:
     text = escape_json(msgspec.json.encode(value))
     if on_terminal():
         text = msgspec.json.format(text, indent=2)
-    click.echo(text.decode())
+    click.echo(text)  # as bytes, since JSON is UTF-8 in any locale
 
 
 def print_json_line(value: Any) -> None:
     """Writes a value as JSON on one line of standard output, also on a terminal."""
     import msgspec
 
-    click.echo(escape_json(msgspec.json.encode(value)).decode())
+    click.echo(escape_json(msgspec.json.encode(value)))
 
 
 def print_list(
@@ -216,6 +215,8 @@ def open_missing_streams() -> None:
             os.open(os.devnull, os.O_RDONLY if number == 0 else os.O_WRONLY)
     if sys.stderr is None:
         sys.stderr = open(os.devnull, "w", encoding="utf-8")  # noqa: SIM115
+    elif sys.stderr is sys.__stderr__ and isinstance(sys.stderr, io.TextIOWrapper):
+        sys.stderr.reconfigure(encoding=output_encoding(sys.stderr), errors=sys.stderr.errors)
     # A test, or a program that calls this one, may have replaced standard output: then it stays.
     if sys.stdout is None or sys.stdout is sys.__stdout__:
         _replace_stdout(closed=1 in closed)
@@ -230,12 +231,8 @@ def check_output() -> None:
 
 def is_reader_gone(*, wait: bool = False) -> bool:
     """Whether standard output is a pipe that nobody reads any more; `wait` for that, where it can be told."""
-    if not hasattr(select, "poll"):
-        return False
     try:
-        poll = select.poll()
-        poll.register(sys.stdout.fileno(), 0)
-        return any(event & (select.POLLERR | select.POLLHUP) for _, event in poll.poll(None if wait else 0))
+        return is_pipe_unread(sys.stdout.fileno(), wait=wait)
     except (OSError, ValueError):
         return False
 
@@ -280,14 +277,15 @@ def silence_broken_stderr() -> None:
 def _replace_stdout(*, closed: bool) -> None:
     """Makes errors of standard output name the stream."""
     given = sys.stdout
-    if given is not None and sys.platform == "win32" and given.isatty():
+    if given is not None and needs_own_writer(given):
         given.reconfigure(errors="backslashreplace")  # type: ignore[union-attr]
-        return  # Windows writes to a console by calls of its own
+        return
     kind = _ClosedOutput if closed or given is None else _Output
     sys.stdout = io.TextIOWrapper(
         io.BufferedWriter(kind(1, "w", closefd=False)),
-        encoding=getattr(given, "encoding", None) or "utf-8",
+        encoding=output_encoding(given),
         errors="backslashreplace",
+        newline="\n",  # as records end, on every system
         line_buffering=getattr(given, "line_buffering", False),
         write_through=getattr(given, "write_through", False),
     )
@@ -317,8 +315,7 @@ class _Output(io.FileIO):
                 except BlockingIOError:  # another program has made the shared terminal or pipe non-blocking
                     wait_until_ready([], [self])
         except OSError as error:
-            # Windows reports a pipe without a reader as EINVAL.
-            if isinstance(error, BrokenPipeError) or (sys.platform == "win32" and error.errno == errno.EINVAL):
+            if is_broken_pipe(error):
                 raise ReaderGone from None
             error.filename = STDOUT
             raise
@@ -334,7 +331,7 @@ class _ClosedOutput(_Output):
 
 
 def _closed_error() -> click.ClickException:
-    return click.ClickException(f"{STDOUT} is closed; redirect it to a file, or to /dev/null if you do not need it")
+    return click.ClickException(f"{STDOUT} is closed; redirect it to a file, or to {NULL_DEVICE} if you do not need it")
 
 
 # Signals ------------------------------------------------------------------------------------------
@@ -375,14 +372,12 @@ def signals_as_interrupts() -> Iterator[None]:
             return
         stopped = False
         number = getattr(what.exc_value, "number", signal.SIGINT)
-        # `os.kill` also interrupts system calls that wait. On Windows it would end the process.
-        send = signal.raise_signal if sys.platform == "win32" else partial(os.kill, os.getpid())
         over = threading.Event()  # until this function has returned, Python would swallow the signal again
 
         def repeat() -> None:
             over.wait()
             time.sleep(REPEAT_DELAY_S)
-            send(number)
+            signal_main_thread(number)
 
         threading.Thread(target=repeat, daemon=True).start()
         over.set()
@@ -434,4 +429,4 @@ def confirm(question: Callable[[], str], *, yes: bool = False) -> None:
 
 def can_ask() -> bool:
     """Whether a person can answer: standard input and standard error are terminals."""
-    return sys.stdin is not None and sys.stdin.isatty() and sys.stderr.isatty()
+    return sys.stdin is not None and is_terminal(sys.stdin) and is_terminal(sys.stderr)

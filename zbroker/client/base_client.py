@@ -38,6 +38,7 @@ from typing import NoReturn, Protocol
 # Exit hooks run last to first. This module's hook frees what is being sent, so it is registered before the clients'.
 import zmq.utils.garbage  # noqa: F401
 
+from zbroker._system.forks import after_fork_in_child
 from zbroker.client.latch import client_threads, on_client_thread
 from zbroker.client.logger import log
 from zbroker.client.network.connection import Connection, orphans
@@ -223,8 +224,7 @@ def register_exit_hook() -> None:
         Finalize(None, _at_exit, exitpriority=100)
 
 
-if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_after_fork)
+after_fork_in_child(_after_fork)
 atexit.register(_at_exit, flush_logging=True)
 
 

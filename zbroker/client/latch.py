@@ -5,14 +5,14 @@ Owns the list of the clients' threads, which must not wait for each other.
 
 from __future__ import annotations
 
-import sys
 import threading
 import types
 from time import monotonic
 
+from zbroker._system.signals import SIGNALS_END_WAITS
 from zbroker.errors import InvalidRequest, WaitTimedOut
 
-WAIT_MAX = 0.1 if sys.platform == "win32" else 1.0
+WAIT_MAX = 1.0 if SIGNALS_END_WAITS else 0.1
 """The longest single wait in seconds. On Windows, Ctrl-C cannot interrupt a wait for a lock. Elsewhere it can, unless
 the signal arrives just before the wait begins: then Python handles the signal only when the wait ends."""
 

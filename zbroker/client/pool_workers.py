@@ -11,6 +11,7 @@ import signal
 import sys
 import threading
 
+from zbroker._system.signals import CAN_HANDLE_TERMINATION
 from zbroker._util.signals import not_handled
 from zbroker.client.base_client import finish_clients
 from zbroker.client.logger import log
@@ -24,7 +25,7 @@ def finish_before_termination() -> None:
     if _prepared_pid == os.getpid() or not _is_pool_worker() or not not_handled([signal.SIGTERM]):
         return
     _prepared_pid = os.getpid()
-    if os.name == "posix" and threading.current_thread() is threading.main_thread():
+    if CAN_HANDLE_TERMINATION and threading.current_thread() is threading.main_thread():
         _take_sigterm()
     else:
         log.warning(

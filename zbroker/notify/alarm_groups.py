@@ -16,6 +16,7 @@ from math import inf
 from time import monotonic
 
 from zbroker import Consumer
+from zbroker._util.text import quote_word
 from zbroker.errors import Forbidden, GroupNotEmpty, ZBrokerError
 from zbroker.notify.alarm_starts import AlarmStarts, Offsets, committed_offsets
 from zbroker.notify.alarm_topics import AlarmTopics
@@ -69,7 +70,8 @@ class AlarmGroups:
             if len(self._senders) > 1:
                 self._context.warn(
                     "all URLs share one position, so the records of a failing URL stay with this copy while another "
-                    f"URL works: run `zbroker user allow NAME --group '{self._group}.*'`, and restart this command"
+                    f"URL works: run `zbroker user allow NAME --group {quote_word(self._group + '.*')}`, and "
+                    "restart this command"
                 )
             return False
         self._pass_on_reset(followed)

@@ -9,7 +9,9 @@ from typing import Any
 import h11
 from uvicorn.protocols.http.h11_impl import H11Protocol
 
-CONNECTIONS_MAX = 512
+from zbroker._system.readiness import LOOP_CONNECTIONS_MAX
+
+CONNECTIONS_MAX = min(512, LOOP_CONNECTIONS_MAX)
 """Another one ends the oldest that has sent no whole request, so that idle ones shut nobody out."""
 READ_BYTES = 4 << 10
 """What is parsed in one turn of the event loop. It can be a thousand headers, or chunks of a body."""

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 import gc
 import logging
-import os
 import socket
 import sys
 
@@ -37,7 +37,6 @@ class HttpServer(uvicorn.Server):
             http=connection,
             ws="none",
             lifespan="off",
-            loop="asyncio",
             log_config=None,
             log_level="error",
             access_log=False,
@@ -61,7 +60,9 @@ class HttpServer(uvicorn.Server):
     def run(self, sockets: list[socket.socket] | None = None) -> None:
         sys.setswitchinterval(SWITCH_INTERVAL_S)
         gc.freeze()  # a collection holds every thread up, and most of it would be spent on the modules
-        super().run(sockets)
+        # The default loop of Windows stops listening for good if a client resets its connection before it is accepted.
+        with asyncio.Runner(loop_factory=asyncio.SelectorEventLoop) as runner:
+            runner.run(self.serve(sockets))
 
     async def on_tick(self, counter: int) -> bool:
         self._heap.on_tick()
@@ -73,7 +74,7 @@ def open_listener(address: Address, who: str) -> socket.socket:
     try:
         listener = listening.listen(address.host, address.port, BACKLOG, dual_stack=False)
     except OSError as error:
-        why = os.strerror(error.errno) if error.errno and error.errno > 0 else "the name is not known"
+        why = "the name is not known" if isinstance(error, socket.gaierror) else error.strerror
         raise ConfigError(f"{who} cannot listen on {address}: {why}; choose another with --listen") from None
     listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)  # connections inherit it
     return listener

@@ -24,7 +24,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from zbroker._util.readiness import wait_until_ready
+from zbroker._system.readiness import wait_until_ready
 from zbroker.testing.nodes import ClusterProcesses, NodeProcess
 
 NETWORK = "10.77.0"

@@ -7,6 +7,8 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from zbroker._system.readiness import LOOP_CONNECTIONS_MAX
+
 CONNECTIONS_MAX = 4096
 STREAMS_SHARE = 0.75
 """Of the connections. The rest is left to requests that end."""
@@ -31,7 +33,7 @@ class FileBudget:
         self.count_connections: Callable[[], int] = lambda: 0
         self.count_client_files: Callable[[], int] = lambda: 0
         self._files = files - PROCESS_FILES
-        self._connections_share = min(CONNECTIONS_MAX, files // 2)
+        self._connections_share = min(CONNECTIONS_MAX, LOOP_CONNECTIONS_MAX, files // 2)
 
     def connections_max(self) -> int:
         """Returns how many connections may be open now."""

@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Callable, Collection, Iterable
 from time import monotonic
 
+from zbroker._system import WINDOWS
 from zbroker.client.logins import KeyLogins
 from zbroker.errors import ClientClosed, Overloaded
 from zbroker.security.keys import KeyFile, KeyPair
@@ -76,9 +77,10 @@ class LoginPool(KeyLogins[Login]):
         if self._full_since is None:
             self._full_since = monotonic()
         if monotonic() - self._full_since >= FULL_WAIT_S:
+            more_files = "" if WINDOWS else "raise the hard limit on open files (`ulimit -Hn`), "
             raise Overloaded(
                 f"{len(self.clients) + self._connecting} other users have requests or streams in progress; try again, "
-                "raise the hard limit on open files (`ulimit -Hn`), or run another `zbroker web`"
+                f"{more_files}or run another `zbroker web`"
             )
         await asyncio.sleep(POLL_S)
 

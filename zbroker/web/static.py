@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import mimetypes
 import os
 import re
 import stat
@@ -25,6 +26,29 @@ _PRIVATE_KEY = re.compile(
     rb"(?:[ \t]*[\r\n]|(?:\\[rn]|&#\w{2,3};|<br ?/?>|\W){0,200}(?:[A-Za-z0-9+/]{32}|Proc-Type))"
 )
 """A key's first line, also inside a string. A script that only names that line, to parse keys, does not match."""
+MEDIA_TYPES = {
+    "text/html": ".html .htm",
+    "text/css": ".css",
+    "text/javascript": ".js .mjs",
+    "text/plain": ".txt",
+    "text/csv": ".csv",
+    "application/json": ".json .map",
+    "application/manifest+json": ".webmanifest",
+    "application/pdf": ".pdf",
+    "application/wasm": ".wasm",
+    "application/xml": ".xml",
+    "image/svg+xml": ".svg",
+    "image/png": ".png",
+    "image/jpeg": ".jpg .jpeg",
+    "image/gif": ".gif",
+    "image/webp": ".webp",
+    "image/vnd.microsoft.icon": ".ico",
+    "font/woff": ".woff",
+    "font/woff2": ".woff2",
+    "video/mp4": ".mp4",
+    "video/webm": ".webm",
+}
+"""The parts of a page. On Windows any installer can change the registry's types, and break scripts and styles."""
 _BLOCK_BYTES = 1 << 20
 _OVERLAP_BYTES = 2000
 
@@ -34,6 +58,10 @@ class OwnersFiles(StaticFiles):
 
     def __init__(self, folder: Path) -> None:
         super().__init__(directory=folder, html=True)
+        self._root = os.path.realpath(folder)
+        for media_type, endings in MEDIA_TYPES.items():
+            for ending in endings.split():
+                mimetypes.add_type(media_type, ending)
 
     async def get_response(self, path: str, scope: Scope) -> Response:
         """Returns a file, or a redirect that adds a folder's slash. It is relative, since a proxy changes the URL."""
@@ -46,15 +74,21 @@ class OwnersFiles(StaticFiles):
 
     def lookup_path(self, path: str) -> tuple[str, os.stat_result | None]:
         """Finds a file, on a thread. Starlette refuses paths and links that lead out of the folder."""
-        if any(part.startswith(".") for part in Path(path).parts):
+        if _is_hidden(path):
             return "", None
         try:
             found, status = super().lookup_path(path)
+            if found and "~" in path and _is_hidden(os.path.relpath(found, self._root)):
+                return "", None  # Windows also knows .git as GIT~1
             if status is not None and stat.S_ISREG(status.st_mode) and _has_secret(Path(found), status):
                 return "", None
         except (OSError, ValueError):
             return "", None
         return found, status
+
+
+def _is_hidden(path: str) -> bool:
+    return any(part.startswith(".") for part in Path(path).parts)
 
 
 def _has_secret(file: Path, status: os.stat_result) -> bool:

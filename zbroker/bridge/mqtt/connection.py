@@ -26,7 +26,7 @@ from paho.mqtt.packettypes import PacketTypes
 from paho.mqtt.properties import Properties
 from paho.mqtt.reasoncodes import ReasonCode
 
-from zbroker._util.readiness import wait_until_ready
+from zbroker._system.readiness import wait_until_ready
 from zbroker._util.tcp_progress import TcpProgress
 from zbroker.bridge.endpoint import TICK_S, Away, BridgeError, BridgeRun
 from zbroker.bridge.settings import End, parse_mqtt

@@ -8,14 +8,13 @@ import os
 import socket as plain
 import stat
 import struct
-import sys
-from collections.abc import Iterator
 from math import inf
 from time import monotonic, sleep
 from typing import TYPE_CHECKING
 
 import zmq
 
+from zbroker._system.unix_sockets import connections_at, has_unread
 from zbroker._util.tcp_progress import TcpProgress
 from zbroker._util.zmq_calls import POLLIN, poll
 from zbroker.bridge.endpoint import TICK_S, BridgeError, BridgeRun
@@ -193,35 +192,16 @@ class BridgeSocket:
         deadline = monotonic() + linger - 0.002  # libzmq's clock counts whole milliseconds
         # Over ipc, a peer whose queue is full drops what it has not read once the connection ends.
         with contextlib.ExitStack() as stack:
-            held = [stack.enter_context(one) for one in _local_connections(self._address)] if linger else []
+            is_local = linger and self._address.startswith("ipc://")
+            connections = connections_at(self._address.removeprefix("ipc://")) if is_local else ()
+            held = [stack.enter_context(one) for one in connections]
             self.socket.monitor(None, 0)
             self._monitor.close(0)
             self.socket.close(int(linger * 1000))
             self._context.term()
-            while monotonic() < deadline and any(map(_has_unread, held)):
+            while monotonic() < deadline and any(map(has_unread, held)):
                 sleep(0.01)
         return monotonic() < deadline
-
-
-def _local_connections(address: str) -> Iterator[plain.socket]:
-    """Duplicates of this process's connections for an `ipc://` address. Only Linux tells of them."""
-    if sys.platform != "linux" or not address.startswith("ipc://"):
-        return
-    path = os.path.basename(address.removeprefix("ipc://"))  # a peer that binds may have written another folder
-    for name in os.listdir("/proc/self/fd"):
-        with contextlib.suppress(OSError):  # it was closed meanwhile, or has no peer
-            if stat.S_ISSOCK(os.fstat(int(name)).st_mode):
-                with plain.socket(fileno=os.dup(int(name))) as one:
-                    names = (one.getpeername(), one.getsockname()) if one.family == plain.AF_UNIX else ()
-                    if path in (os.path.basename(os.fsdecode(each).replace("\0", "@")) for each in names):
-                        yield plain.socket(fileno=os.dup(one.fileno()))  # `dup()` would make it block
-
-
-def _has_unread(connection: plain.socket) -> bool:
-    import fcntl
-    import termios
-
-    return any(fcntl.ioctl(connection, termios.TIOCOUTQ, bytes(4)))
 
 
 def _check_unused(path: str) -> None:

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING
 
 import click
 
+from zbroker._system.terminal import wait_for_input
 from zbroker._util.text import command_line
 from zbroker.cli.errors import CommandGroup, advising_to_wait
 from zbroker.cli.formatting import (
@@ -59,6 +60,7 @@ if TYPE_CHECKING:
 STOP_TIMEOUT_S = 9.0
 POLL_S = 0.1
 RESTART_PAUSE_S = 1.0
+PARENT_WAIT_S = 3600.0
 
 _COLUMNS = ("stage", "task", "worker", "lag", "rate", "watermark", "state", "processed", "late", "failed")
 _NUMBERS = ("task", "lag", "rate", "state", "processed", "late", "failed", "workers")
@@ -81,7 +83,7 @@ def _open_admin(servers: str, timeout: float) -> AppAdmin:
 
 
 @app.command(epilog=epilog("zbroker app run spending:app --workers 4", "zbroker app run jobs/nightly.py --until-end"))
-@click.argument("target", metavar="MODULE[:NAME]")
+@click.argument("target", metavar="MODULE[:NAME]", type=click.Path(readable=False))
 @click.option("--workers", metavar="N", type=WholeNumber(1), default=1, help="Processes to run. Each uses one core.")
 @click.option("--until-end", is_flag=True, help="Process the existing records, close all windows, and exit.")
 @click.option("--backfill", is_flag=True, help="Take the existing records in any order, without any being late.")
@@ -186,7 +188,8 @@ def _become_child(program: App, number: int) -> None:
         program.settings = replace(program.settings, http=Address(http.host, http.port + number))
 
     def stop_with_parent() -> None:
-        os.read(0, 1)
+        while not wait_for_input(0, PARENT_WAIT_S):  # on Windows, a read that blocks would hold up imports of DLLs
+            pass
         deadline = time.monotonic() + STOP_TIMEOUT_S
         while time.monotonic() < deadline:
             program.stop()  # again and again, since the worker may not have started yet

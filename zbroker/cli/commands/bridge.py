@@ -107,7 +107,12 @@ class _Command(click.Command):
 )
 @click.argument("source", type=ParsedText(_read_source), required=False)
 @click.argument("sink", type=ParsedText(_read_sink), required=False)
-@click.option("--config", metavar="FILE", type=Path, help="Run the bridges of this YAML file, in place of SOURCE SINK.")
+@click.option(
+    "--config",
+    metavar="FILE",
+    type=click.Path(readable=False, path_type=Path),
+    help="Run the bridges of this YAML file, in place of SOURCE SINK.",
+)
 @click.option("--bind", is_flag=True, help="Bind the socket instead of connecting it.")
 @click.option("--open", is_flag=True, help="Allow --bind to an address that other machines can reach.")
 @click.option(

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
 import click
 
+from zbroker._system import WINDOWS
 from zbroker._util.text import escape_text
 from zbroker.cli.errors import error_sentence
 from zbroker.cli.parsing import SECONDS, check_exclusive, epilog
@@ -62,7 +62,7 @@ def deploy(yes: bool, **options: Any) -> None:
     The machines need systemd, Python 3.11 with venv, and a login as root or with sudo.
     """
     check_exclusive(rollback=options["rollback"], package=options["package"])
-    if sys.platform == "win32":
+    if WINDOWS:
         raise click.ClickException("this command needs Linux or macOS; on Windows, run it in WSL")
     from zbroker.deploy.model import DeployError
     from zbroker.deploy.run import Deployment, Options

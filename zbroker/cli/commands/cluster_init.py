@@ -7,7 +7,8 @@ from pathlib import Path
 
 import click
 
-from zbroker._util.text import command_line, quote_word
+from zbroker._system import WINDOWS
+from zbroker._util.text import command_line, quote_word, set_variable
 from zbroker.cli.parsing import LocalPath, ParsedText, WholeNumber, epilog
 from zbroker.cli.terminal import print_line
 from zbroker.units import Address, format_size
@@ -80,6 +81,9 @@ def init(
     steps = folder / BY_HAND
     lines = [*_instructions(folder, all_nodes), *(_MQTT_STEPS if mqtt else ())]
     steps.write_text("".join(f"{line}\n" for line in lines), encoding="utf-8")
+    if WINDOWS:
+        print_line(f"# Wrote {folder}. Follow {steps}, or install the nodes with `zbroker cluster deploy` in WSL.")
+        return
     print_line(f"# Wrote {folder}. This command installs the nodes over ssh; without ssh or systemd, follow {steps}.")
     print_line(command_line("cluster deploy", folder))
 
@@ -102,7 +106,7 @@ def _instructions(folder: Path, nodes: Sequence[tuple[str, Address]]) -> Iterato
         yield from _machine_instructions(machine)
     yield ""
     yield "# Here again. Keep a copy of this key apart from the machines: a restore needs it."
-    yield f"export ZBROKER_KEY={quote_word(str((folder / nodes[0][0] / 'cluster.key').absolute()))}"
+    yield set_variable("ZBROKER_KEY", str((folder / nodes[0][0] / "cluster.key").absolute()))
     yield "zbroker cluster status --wait"
 
 

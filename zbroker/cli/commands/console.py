@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import contextlib
-import os
-import sys
 import threading
 
 import click
 
+from zbroker._system.terminal import has_desktop
 from zbroker.cli.http_options import (
     FILE,
     ServerCommand,
@@ -95,5 +94,5 @@ def _open_browser(link: str) -> None:
     """Without a desktop, Python would start a text browser in this terminal."""
     import webbrowser
 
-    if sys.platform in ("darwin", "win32") or any(map(os.environ.get, ("DISPLAY", "WAYLAND_DISPLAY", "BROWSER"))):
+    if has_desktop():
         threading.Thread(target=webbrowser.open, args=(link,), daemon=True).start()

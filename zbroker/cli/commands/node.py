@@ -35,7 +35,8 @@ from typing import TYPE_CHECKING, Any, Literal, NamedTuple, TypeVar
 
 import click
 
-from zbroker._util.signals import STOP_SIGNALS, handling_signals, not_ignored
+from zbroker._system.signals import STOP_SIGNALS
+from zbroker._util.signals import handling_signals, not_ignored
 from zbroker._util.text import command_line, escape_text, quote_word
 from zbroker.cli.errors import check_system
 from zbroker.cli.http_options import WEB_PORT

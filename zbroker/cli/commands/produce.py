@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Any, BinaryIO, Literal
 import click
 
 from zbroker import units
+from zbroker._util.text import END_OF_INPUT
 from zbroker.cli.errors import error_sentence
 from zbroker.cli.file_options import check_file_options, file_options
 from zbroker.cli.formatting import format_count, format_size
@@ -42,6 +43,7 @@ from zbroker.cli.terminal import (
     Interrupted,
     ShowProgress,
     Terminated,
+    can_ask,
     log_to_stderr,
     print_error,
     print_info,
@@ -257,8 +259,8 @@ def produce(
     limit, schema = OUTBOX_RECORD_MAX, None
     if outbox is None:
         limit, schema = _look_up_topic(servers, topic, timeout, has_times=bool(how["time_fields"]))
-    if sys.stdin.isatty() and sys.stderr.isatty():
-        print_info("type one record per line; Ctrl-D ends the input")
+    if can_ask():
+        print_info(f"type one record per line; {END_OF_INPUT} ends the input")
     is_file = as_csv or jsonl
     if not (is_file or as_json) and has_packed_numbers(schema):
         print_error(

@@ -106,7 +106,7 @@ def query(
     check_extra()
     terminal.log_to_stderr()
     if sql == "-":
-        sql = sys.stdin.read()
+        sql = _read_sql()
 
     from zbroker.cli import query_output, query_plot
     from zbroker.client.admin.batch_client import BatchClient
@@ -166,6 +166,17 @@ def _check_plot(path: Path) -> None:
         raise click.BadParameter(f"found {str(path)!r}, expected a .png, .svg or .pdf file", param_hint="'--plot'")
     if importlib.util.find_spec("matplotlib") is None:
         raise click.ClickException(missing_extra("--plot", "plot"))
+
+
+def _read_sql() -> str:
+    """Returns standard input as text, however an editor has saved it."""
+    from zbroker.formats.file_text import read_text
+    from zbroker.formats.rows import BadInput
+
+    try:
+        return "".join(read_text(filter(None, [sys.stdin.buffer.read()]), None, lambda _note: None))
+    except BadInput:
+        raise click.ClickException("the SQL on standard input is not in UTF-8; save it in that encoding") from None
 
 
 def _run_interruptibly(work: Callable[[], None], interrupt: Callable[[], None]) -> None:

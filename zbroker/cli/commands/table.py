@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import functools
 import os
-import signal
 import sys
 import threading
 from collections.abc import Callable, Iterable, Sequence
@@ -13,7 +12,8 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from zbroker._util.signals import STOP_SIGNALS, handling_signals, not_ignored
+from zbroker._system.signals import HANG_UP, STOP_SIGNALS
+from zbroker._util.signals import handling_signals, not_ignored
 from zbroker.cli import terminal
 from zbroker.cli.errors import CommandGroup
 from zbroker.cli.parsing import SECONDS, TopicName, WholeNumber, check_exclusive, client_options, epilog, json_option
@@ -210,7 +210,7 @@ def lock(
 
 def _run_while_held(command: Sequence[str], held: TableLock) -> int:
     """Runs a command until it ends or the lock is lost, and returns its exit status as a shell would."""
-    from zbroker._util.child_processes import Keeper
+    from zbroker._system.children import Keeper
 
     environment = {**os.environ, "ZBROKER_FENCING_NUMBER": str(held.fencing_number)}
     received: list[int] = []
@@ -219,7 +219,9 @@ def _run_while_held(command: Sequence[str], held: TableLock) -> int:
     with handling_signals(not_ignored(STOP_SIGNALS), received.append), Keeper() as keeper:
         try:
             # Ctrl-Z stops the renewals, but not the command, so the keeper has to know when the lock ends.
-            child = keeper.start(command, value=value, env=environment, kill_after=held.time_left)
+            child = keeper.start(
+                command, value=value, env=environment, kill_after=held.time_left, is_interruptible=True
+            )
         except OSError as error:
             raise cannot_start(command[0], error) from None
         with contextlib.closing(child):
@@ -232,6 +234,6 @@ def _run_while_held(command: Sequence[str], held: TableLock) -> int:
                     if not is_stopping:
                         is_stopping = True
                         child.send_signal(number)
-                    elif number != getattr(signal, "SIGHUP", None):  # a terminal that closes sends it twice
+                    elif number != HANG_UP:  # a terminal that closes sends it twice
                         child.kill()
     return status if status >= 0 else 128 - status

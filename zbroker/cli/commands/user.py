@@ -10,6 +10,9 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from zbroker._system import WINDOWS
+from zbroker._system.file_names import local_name
+from zbroker._system.terminal import is_terminal
 from zbroker._util.encodings import detect_encoding
 from zbroker._util.text import command_line, format_count
 from zbroker.cli.errors import CommandGroup
@@ -55,6 +58,11 @@ def _rights_options(command: Callable[..., None]) -> Callable[..., None]:
     return run
 
 
+def _key_file(name: str) -> Path:
+    """Returns where a user's new key is written without --out."""
+    return Path(local_name(f"{name}.key"))
+
+
 def _describe(user: User) -> str:
     from zbroker.security.rights import grants_of
 
@@ -88,7 +96,7 @@ def add(admin: Admin, name: str, out: Path | None, rate: str | None, rights: dic
     grants = {right: names for right, names in rights.items() if right != "admin"}
     file = out
     if file is None and needs_key(new_user(name, rights["admin"], grants), None):
-        file = Path(f"{name}.key")
+        file = _key_file(name)
     added = admin.add_user(name, file, rate=rate, **rights)
     if file is not None:
         print_info(f"wrote {file}; give it to {name} and to nobody else")
@@ -162,7 +170,7 @@ def _logins(user: User) -> str:
 @with_admin
 def rotate(admin: Admin, name: str, out: Path | None) -> None:
     """Give a user a new key. The old keys work until `retire`."""
-    has_others = len(admin.add_key(name, file := out or Path(f"{name}.key")).keys) > 1
+    has_others = len(admin.add_key(name, file := out or _key_file(name)).keys) > 1
     advice = f"put it in place of the old file, then run `{command_line('user retire', name)}`"
     print_info(f"wrote {file}; {advice if has_others else f'give it to {name} and to nobody else'}")
 
@@ -210,7 +218,7 @@ def password(admin: Admin, name: str | None, is_given: bool, file: str | None) -
 
 
 def _read_password() -> str:
-    if sys.stdin.isatty():
+    if is_terminal(sys.stdin):
         return str(click.prompt("Password", hide_input=True, confirmation_prompt=True, err=True))
     data = sys.stdin.buffer.read()
     try:
@@ -231,7 +239,8 @@ def _import_passwords(admin: Admin, name: str) -> None:
         with click.open_file(name, "rb") as file:
             found = parse_password_file(file.read())
     except OSError as error:
-        advice = "; pipe it from `sudo cat` to --import -" if isinstance(error, PermissionError) else ""
+        needs_root = isinstance(error, PermissionError) and not WINDOWS
+        advice = "; pipe it from `sudo cat` to --import -" if needs_root else ""
         raise click.ClickException(f"{name} cannot be read: {error.strerror}{advice}") from None
     for number, problem in list(found.problems.items())[:LINES_SHOWN]:
         print_error(f"{name}:{number}: {problem}", "warning")
@@ -271,7 +280,7 @@ def apply(admin: Admin, file: Path, dry_run: bool, yes: bool) -> None:
     present = {one.name: one for one in known}
     with_keys = {one.name for one in wanted if needs_key(one, present.get(one.name))}
     keyless = sorted(with_keys - {one.name for one in known if one.keys})
-    if in_the_way := [f"{name}.key" for name in keyless if Path(f"{name}.key").exists()]:
+    if in_the_way := [str(_key_file(name)) for name in keyless if _key_file(name).exists()]:
         raise click.ClickException(
             f"nothing was changed: new users need the files {', '.join(in_the_way)}; move the old ones away"
         )
@@ -279,7 +288,7 @@ def apply(admin: Admin, file: Path, dry_run: bool, yes: bool) -> None:
         confirm(lambda: "make these changes? Removed users lose their keys for good", yes=yes)
         admin.apply_users(wanted)
     for name in keyless:
-        admin.add_key(name, f"{name}.key")
-        print_info(f"wrote {name}.key; give it to {name} and to nobody else")
+        admin.add_key(name, _key_file(name))
+        print_info(f"wrote {_key_file(name)}; give it to {name} and to nobody else")
     for advice in password_advice(wanted, present):
         print_info(advice)

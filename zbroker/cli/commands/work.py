@@ -17,8 +17,9 @@ from typing import TYPE_CHECKING
 
 import click
 
+from zbroker._system.signals import HANG_UP, STOP_SIGNALS
 from zbroker._util.lease_limit import LEASES_MAX
-from zbroker._util.signals import STOP_SIGNALS, handling_signals, not_ignored
+from zbroker._util.signals import handling_signals, not_ignored
 from zbroker.cli.commands.queue import set_option
 from zbroker.cli.errors import advising_to_wait
 from zbroker.cli.parsing import (
@@ -35,7 +36,7 @@ from zbroker.cli.terminal import ReaderGone, is_reader_gone, log_to_stderr, prin
 
 if TYPE_CHECKING:
     from zbroker import Job, QueueWorker
-    from zbroker._util.child_processes import Child, Keeper
+    from zbroker._system.children import Child, Keeper
 
 REJECT_STATUS = 65
 """`EX_DATAERR` of sysexits.h: the input is wrong."""
@@ -125,7 +126,7 @@ def work(
     exits for any reason.
     """
     from zbroker import QueueWorker
-    from zbroker._util.child_processes import Keeper
+    from zbroker._system.children import Keeper
 
     if concurrency + prefetch > LEASES_MAX:
         raise click.UsageError(
@@ -242,7 +243,7 @@ class Commands:
             if self._running:
                 sentence = "waiting for the running commands; a second signal kills them, and gives their jobs back"
                 log.call_later(partial(print_info, sentence))
-        elif number != getattr(signal, "SIGHUP", None):  # when a terminal closes, the system and the shell both send it
+        elif number != HANG_UP:  # when a terminal closes, the system and the shell both send it
             self._is_aborted = True
             for job in list(self._running):
                 if job._interrupt is not None:

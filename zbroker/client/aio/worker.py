@@ -44,7 +44,7 @@ class AsyncQueueWorker(BaseWorker):
 
         A handler that is not async blocks the event loop while it runs. If a job exceeds `job_timeout`, its task is
         cancelled. Cancelling `run` cancels all tasks and releases their jobs. No signal handlers are installed. To stop
-        gracefully on SIGTERM, call `loop.add_signal_handler(signal.SIGTERM, worker.stop)`.
+        gracefully on SIGTERM, call `loop.add_signal_handler(signal.SIGTERM, worker.stop)`; Windows has neither.
         """
         self._begin_run(handler, concurrency, prefetch)
         try:

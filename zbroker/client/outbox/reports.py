@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Iterable
 from math import inf
 from pathlib import Path
 
-from zbroker._util.text import format_count
+from zbroker._util.text import format_count, quote_word
 from zbroker.client.logger import log
 from zbroker.client.outbox.contents import Change
 
@@ -47,7 +46,7 @@ class RefusalReporter:
         for topic, (count, reason) in self._refused.items():
             log.error(
                 "the outbox has set aside %s for %r: %s; when this program has ended, `zbroker outbox %s --refused` "
-                "prints such records", format_count(count, "record"), topic, reason, shlex.quote(str(self._path)),
+                "prints such records", format_count(count, "record"), topic, reason, quote_word(str(self._path)),
             )  # fmt: skip
         if self._dropped:
             log.error(

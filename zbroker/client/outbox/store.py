@@ -15,7 +15,6 @@ new records fails. New records are saved only while the reserve exists, or the d
 from __future__ import annotations
 
 import contextlib
-import errno
 import itertools
 import os
 import sqlite3
@@ -25,6 +24,8 @@ from pathlib import Path
 
 import msgspec
 
+from zbroker._system.disk_space import allocate
+from zbroker._system.forks import after_fork_in_child
 from zbroker.client.outbox.contents import Backlog, Batch, Change, Chunk, Refused, SavedRecord
 from zbroker.errors import InvalidRequest, UnsupportedVersion
 
@@ -66,8 +67,7 @@ def _keep_open_in_child() -> None:
         ctypes.pythonapi.Py_IncRef(ctypes.py_object(_open_databases.pop()))
 
 
-if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_keep_open_in_child)
+after_fork_in_child(_keep_open_in_child)
 
 
 class StoreFailed(Exception):
@@ -320,7 +320,7 @@ class OutboxStore:
         with self._reserve.open("ab") as file:
             kept = min(file.tell(), self._reserve_bytes)
             try:
-                _allocate(file.fileno(), self._reserve_bytes + STEP_BYTES)
+                allocate(file.fileno(), self._reserve_bytes + STEP_BYTES)
                 kept = self._reserve_bytes
             finally:
                 file.truncate(kept)
@@ -332,14 +332,3 @@ class OutboxStore:
             if self._free_bytes() >= (STEP_BYTES if self._is_reserved else 1) and self.used_bytes() <= STEP_BYTES:
                 self._database.execute("vacuum")
                 self._checkpoint("truncate")
-
-
-def _allocate(descriptor: int, size: int) -> None:
-    """Makes a file occupy so many bytes of its disk, without writing them."""
-    if hasattr(os, "posix_fallocate"):
-        try:
-            return os.posix_fallocate(descriptor, 0, size)
-        except OSError as error:
-            if error.errno not in (errno.EINVAL, errno.EOPNOTSUPP):
-                raise
-    return os.ftruncate(descriptor, size)  # this allocates on Windows

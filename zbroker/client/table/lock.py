@@ -24,13 +24,6 @@ RETRY_INTERVAL = 0.1
 _REPLACED = "its key was deleted or overwritten, or the topic was restored or created again"
 
 
-def stopwatch() -> float:
-    """Returns monotonic seconds that, on Linux, go on while the machine sleeps, as those of other machines do."""
-    if hasattr(time, "CLOCK_BOOTTIME"):
-        return time.clock_gettime(time.CLOCK_BOOTTIME)
-    return time.monotonic()
-
-
 def acquire(lease: Lease, run: Run, timeout: float | None) -> TableLock:
     """Tries to take a lock until the timeout. Once the cluster has answered, its outages are waited out."""
     deadline = inf if timeout is None else lease.clock() + timeout

@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterable, Iterator
 from math import inf
 from typing import Literal, Self, overload
 
+from zbroker._system.clocks import stopwatch
 from zbroker.client.admin.admin import BaseAdmin
 from zbroker.client.admin.operations import Operation, Result
 from zbroker.client.admin.suspension import retry_if_suspended
@@ -22,7 +23,7 @@ from zbroker.client.logger import log
 from zbroker.client.records import Record
 from zbroker.client.serializers import to_bytes
 from zbroker.client.table.lease import TTL_MAX, TTL_MIN, Lease
-from zbroker.client.table.lock import TableLock, acquire, stopwatch
+from zbroker.client.table.lock import TableLock, acquire
 from zbroker.client.table.reader import TableReader
 from zbroker.client.table.writer import ABSENT, TableWriter
 from zbroker.client.waiter import run, thread_waiter

@@ -6,9 +6,9 @@ to its death. But it does not know which workers, perhaps of other queues, share
 
 from __future__ import annotations
 
-import os
 import threading
 
+from zbroker._system.forks import after_fork_in_child
 from zbroker.client.worker.job import Job
 
 
@@ -33,5 +33,4 @@ class Suspects:
 
 
 of_this_process = Suspects()
-if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=of_this_process.reset)
+after_fork_in_child(of_this_process.reset)

@@ -7,6 +7,7 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
+from zbroker._system.file_names import local_name
 from zbroker.deploy.resources.user_entries import needs_key
 from zbroker.errors import ConfigError
 from zbroker.protocol.messages import User
@@ -80,7 +81,7 @@ class KeyFiles:
         key.write(replace=key.user in self.of_services)
 
     def _path(self, name: str) -> Path:
-        return self.of_services.get(name, self._folder / DEVICE_KEYS / f"{name}.key")
+        return self.of_services.get(name, self._folder / DEVICE_KEYS / local_name(f"{name}.key"))
 
     def _read(self, name: str) -> KeyFile:
         key = replace(read_key(self._path(name)), path=self._path(name))

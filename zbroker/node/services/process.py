@@ -14,7 +14,7 @@ import time
 from collections.abc import Callable, Mapping
 from contextlib import closing
 
-from zbroker._util.child_processes import Child, Keeper
+from zbroker._system.children import Child, Keeper
 from zbroker._util.path_probe import Probe
 from zbroker.config.services import ServiceConfig
 from zbroker.errors import ConfigError

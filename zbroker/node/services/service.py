@@ -14,7 +14,7 @@ from contextlib import closing
 from datetime import UTC
 from typing import NamedTuple
 
-from zbroker._util.child_processes import Keeper
+from zbroker._system.children import Keeper
 from zbroker._util.text import escape_text
 from zbroker.broker.interfaces import ReportEvent
 from zbroker.config.services import ServiceConfig

@@ -13,7 +13,7 @@ from collections.abc import Collection, Iterator, Sequence
 from pathlib import Path
 from queue import SimpleQueue
 
-from zbroker._util.child_processes import Keeper
+from zbroker._system.children import Keeper
 from zbroker.broker.interfaces import ReportEvent
 from zbroker.config import Config, load
 from zbroker.config.services import ServiceConfig

@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import contextlib
-import signal
 import threading
 from collections.abc import Callable, Iterator
-from functools import partial
 
-from zbroker._util.signals import STOP_SIGNALS, handling_signals, not_ignored
+from zbroker._system.signals import STOP_SIGNALS, signal_main_thread
+from zbroker._util.signals import handling_signals, not_ignored
 from zbroker.streams.worker.host import log
 
 INTERRUPT_AFTER = 7.0
@@ -34,15 +33,11 @@ def ended_by_signals() -> Iterator[None]:
 def stopped_by_signals(stop: Callable[[], None]) -> Iterator[None]:
     """Makes a signal stop a worker in order. A second signal ends the block at once."""
     timers: list[threading.Timer] = []
-    # Only a signal to the main thread ends a blocking call there. Windows has no such signals.
-    repeat = (
-        partial(signal.pthread_kill, threading.get_ident()) if hasattr(signal, "pthread_kill") else signal.raise_signal
-    )
 
     def on_signal(number: int) -> None:
         if timers:
             raise _Abandoned
-        timers.append(threading.Timer(INTERRUPT_AFTER, repeat, (number,)))
+        timers.append(threading.Timer(INTERRUPT_AFTER, signal_main_thread, (number,)))
         timers[0].start()
         stop()
 

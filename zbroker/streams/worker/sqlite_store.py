@@ -20,6 +20,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from zlib import crc32
 
+from zbroker._system.file_names import local_name
 from zbroker.errors import AppFailed
 from zbroker.streams.state_store import LocalStoreDamaged
 from zbroker.streams.task.progress import FORMAT, StateFormat
@@ -141,7 +142,7 @@ def open_store(folder: Path, name: str) -> SqliteStore:
     while True:
         try:
             folder.mkdir(parents=True, exist_ok=True, mode=0o700)
-            return SqliteStore(folder / f"{name}.{next(numbers)}.sqlite")
+            return SqliteStore(folder / local_name(f"{name}.{next(numbers)}.sqlite"))
         except _Locked:
             continue
         except (OSError, sqlite3.Error) as error:

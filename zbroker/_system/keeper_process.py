@@ -1,4 +1,4 @@
-"""The program behind `child_processes.Keeper`. It is run as a script, and imports only the standard library.
+"""The program behind `children.Keeper`. It is run as a script, and imports only the standard library.
 
 The keeper forks a *guard* for each command. The guard starts the command, and reports its end. On Linux both are
 subreapers, so a descendant that loses its parent becomes their child, whatever session or process group it has made.

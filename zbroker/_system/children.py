@@ -4,7 +4,7 @@
         status = child.wait()
 
 A command and its descendants are killed by `Child.kill`, when the keeper is closed, and when this process ends in any
-way, `kill -9` included. `keeper_process` describes how. On Windows, only `kill` works, and only on the command itself.
+way, `kill -9` included. `keeper_process` describes how, and `jobs` for Windows.
 """
 
 from __future__ import annotations
@@ -23,7 +23,12 @@ import time
 import weakref
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import IO, Protocol, Self
+from typing import IO, TYPE_CHECKING, Protocol, Self
+
+from zbroker._system import WINDOWS
+
+if TYPE_CHECKING:
+    from zbroker._system.jobs import Job
 
 STARTS_MAX = 8
 """Commands that are being started at a time. Each takes further descriptors until it runs."""
@@ -48,7 +53,10 @@ class Child(Protocol):
         """Kills the command and its descendants. Never waits; `wait` returns once all of them are gone."""
 
     def kill_after(self, seconds: float) -> None:
-        """Sets or moves the time at which the command is killed, even if this process is frozen then. Never waits."""
+        """Sets or moves the time at which the command is killed. Never waits.
+
+        That also happens if this process is frozen then, except on Windows, which has no Ctrl-Z.
+        """
 
     def close(self) -> None:
         """Kills the command if it still runs, and frees its descriptors."""
@@ -61,6 +69,7 @@ class Keeper:
         self._lock = threading.Lock()
         self._starts = threading.Semaphore(starts_max)
         self._helper: tuple[subprocess.Popen[bytes], socket.socket] | None = None
+        self._job: Job | None = None
         self._children: weakref.WeakSet[Child] = weakref.WeakSet()
 
     def start(
@@ -76,6 +85,7 @@ class Keeper:
         kill_after: float | None = None,
         grace: float | None = None,
         is_expendable: bool = False,
+        is_interruptible: bool = False,
     ) -> Child:
         """Starts a command, without a shell and in a session of its own.
 
@@ -90,6 +100,8 @@ class Keeper:
                 `kill_after`. If the command has ended unasked, they have at most so many seconds. `Child.wait`
                 waits for them too.
             is_expendable: when memory runs out, Linux kills the command or its descendants before other processes.
+            is_interruptible: the caller passes Ctrl-C on with `Child.send_signal`. Windows cannot send it to a single
+                command, so there the command gets it from the console. Otherwise Ctrl-C never reaches the command.
 
         Raises:
             OSError: the command cannot be started.
@@ -98,10 +110,13 @@ class Keeper:
         deadline = None if kill_after is None else time.monotonic() + kill_after
         with self._starts, _input_file(value) as stdin:
             child: Child
-            if sys.platform == "win32":
-                child = _PlainChild(
-                    subprocess.Popen(command, stdin=stdin, stdout=stdout, stderr=stderr, env=env, cwd=folder)
-                )
+            if WINDOWS:
+                from zbroker._system.jobs import JobChild
+
+                child = JobChild(
+                    self._own_job(), command, (stdin, stdout, stderr), env=env, folder=folder,
+                    may_leave_children=may_leave_children, deadline=deadline, is_interruptible=is_interruptible,
+                )  # fmt: skip
             else:
                 spec = {
                     "command": [_as_sent(argument) for argument in command],
@@ -116,6 +131,14 @@ class Keeper:
         with self._lock:
             self._children.add(child)
         return child
+
+    def _own_job(self) -> Job:
+        """Returns the Job Object that holds all commands on Windows."""
+        from zbroker._system.jobs import Job
+
+        with self._lock:
+            self._job = self._job or Job(kills_on_close=True)
+            return self._job
 
     def _new_guard(self, streams: list[int]) -> socket.socket:
         """Returns the socket to a new guard, which has the command's standard streams."""
@@ -140,6 +163,8 @@ class Keeper:
             self._helper = None
         for child in children:
             child.kill()
+        if self._job is not None:
+            self._job.end()
         if helper is not None:
             helper[1].close()
             with contextlib.suppress(subprocess.TimeoutExpired):
@@ -260,32 +285,3 @@ class _GuardedChild:
 
     def close(self) -> None:
         self._guard.close()
-
-
-class _PlainChild:
-    """A command on Windows."""
-
-    def __init__(self, process: subprocess.Popen[bytes]) -> None:
-        self._process = process
-        self.pid = process.pid
-        self.has_left_processes = False
-
-    def wait(self, timeout: float | None = None) -> int | None:
-        try:
-            return self._process.wait(timeout)
-        except subprocess.TimeoutExpired:
-            return None
-
-    def send_signal(self, number: int) -> None:
-        with contextlib.suppress(OSError):
-            self._process.send_signal(number)
-
-    def kill_after(self, seconds: float) -> None:
-        """Does nothing, since there is no process that could act for a frozen one."""
-
-    def kill(self) -> None:
-        with contextlib.suppress(OSError):
-            self._process.kill()
-
-    def close(self) -> None:
-        self.kill()

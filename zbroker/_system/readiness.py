@@ -9,6 +9,8 @@ from typing import Protocol, TypeVar
 
 FD_SETSIZE = 1024
 """`select.select` refuses descriptors from this number on, except on Windows."""
+LOOP_CONNECTIONS_MAX = 500 if sys.platform == "win32" else sys.maxsize
+"""Connections that one event loop can serve. On Windows, `select.select` takes 512 sockets, whatever their numbers."""
 
 
 class _HasDescriptor(Protocol):
