@@ -14,10 +14,10 @@ import pytest
 import zmq
 from support.patience import PATIENCE
 
-from zbroker.node.disk.log_folders import read_topic_names
 from zbroker import Admin, Consumer, Producer
 from zbroker._system import WINDOWS
 from zbroker._system.node_processes import ask_to_stop, start_python
+from zbroker.node.disk.log_folders import read_topic_names
 from zbroker.testing.lan import Lan
 from zbroker.testing.members import MemberProcess
 from zbroker.testing.nodes import ClusterProcesses, NodeProcess, free_ports, running_node, wait_for

@@ -1,7 +1,6 @@
 """The waiting that Windows uses works with sockets on every system, so it is tested on all."""
 
 import contextlib
-import os
 import selectors
 import socket
 
@@ -9,7 +8,7 @@ import pytest
 from support.patience import PATIENCE
 
 from zbroker._system.sockets import CONNECTING
-from zbroker._system.waiting import READABLE, SelectDescriptors, SelectInnerSelector, Waker, read_pipe
+from zbroker._system.waiting import READABLE, SelectDescriptors, SelectInnerSelector, Waker
 
 
 @pytest.fixture
@@ -53,12 +52,3 @@ def test_an_inner_selector_is_readable_when_a_connect_has_ended(waiting):
         assert probe.connect_ex(listener.getsockname()) in (0, CONNECTING)
         inner.register(probe, selectors.EVENT_WRITE)
         assert outer.poll(PATIENCE, 2) == [(inner.fileno(), READABLE)]
-
-
-def test_an_empty_pipe_differs_from_one_that_has_ended():
-    reader, writer = os.pipe()
-    assert read_pipe(reader, 10, 0) is None
-    os.write(writer, b"x")
-    os.close(writer)
-    assert [read_pipe(reader, 10, PATIENCE) for _ in range(2)] == [b"x", b""]
-    os.close(reader)

@@ -15,6 +15,8 @@ import threading
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
+from zbroker._system.signals import signal_main_thread
+
 CAN_PASS_SOCKETS = sys.platform != "win32"
 """Whether a child can inherit a listening socket, by `pass_fds`."""
 KILL_COMMAND = "taskkill /f /pid" if sys.platform == "win32" else "kill -9"
@@ -36,6 +38,11 @@ def start_python(
         env = {**(os.environ if env is None else env), "__PYVENV_LAUNCHER__": sys.executable}
         return subprocess.Popen([sys._base_executable, *arguments], env=env, **options)
     return subprocess.Popen([sys.executable, *arguments], env=env, **options)
+
+
+def terminate_self() -> None:
+    """Sends SIGTERM to this process."""
+    signal_main_thread(signal.SIGTERM)
 
 
 def watch_parent(on_gone: Callable[[], object]) -> None:
@@ -62,10 +69,6 @@ if sys.platform == "win32":
             os.dup2(nothing.fileno(), 0)
         return descriptor
 
-    def terminate_self() -> None:
-        """Sends SIGTERM to this process."""
-        signal.raise_signal(signal.SIGTERM)  # `os.kill` would end the process at once
-
     def ask_to_stop(process: subprocess.Popen[bytes]) -> None:
         """Sends SIGTERM to a child that has called `watch_parent`, unless the child has ended."""
         assert process.stdin is not None
@@ -84,10 +87,6 @@ else:
 
     def _take_stdin() -> int:
         return 0
-
-    def terminate_self() -> None:
-        """Sends SIGTERM to this process."""
-        os.kill(os.getpid(), signal.SIGTERM)
 
     def ask_to_stop(process: subprocess.Popen[bytes]) -> None:
         """Sends SIGTERM to a child that has called `watch_parent`, unless the child has ended."""

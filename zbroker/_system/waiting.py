@@ -7,7 +7,6 @@ import select
 import selectors
 import socket
 import sys
-import time
 from collections.abc import Callable
 from functools import partial
 from typing import ClassVar
@@ -16,7 +15,6 @@ READABLE = 1
 """`select.EPOLLIN`, and `selectors.EVENT_READ` too."""
 SHORTEST_WAIT_S = 0.001 if sys.platform == "win32" else 0.0
 """A thread that is told to wait for less does not wait at all."""
-PIPE_POLL_S = 0.05
 
 
 class Waker:
@@ -128,33 +126,7 @@ else:
             return [(key.fd, events) for key, events in self.select(timeout)]
 
 
-if sys.platform == "win32":
-    import _winapi
-    import msvcrt
-
-    def read_pipe(descriptor: int, size: int, timeout: float) -> bytes | None:
-        """Returns what a pipe holds; nothing at its end, and None if it stays empty for `timeout` seconds."""
-        deadline = time.monotonic() + timeout
-        try:
-            while not _winapi.PeekNamedPipe(msvcrt.get_osfhandle(descriptor))[0]:
-                if time.monotonic() >= deadline:
-                    return None
-                time.sleep(PIPE_POLL_S)
-        except BrokenPipeError:
-            return b""
-        return os.read(descriptor, size)
-
-    def never_block(_descriptor: int) -> None:
-        """Has writes to a full pipe fail at once, where the system can do that."""
-
-else:
-
-    def read_pipe(descriptor: int, size: int, timeout: float) -> bytes | None:
-        """Returns what a pipe holds; nothing at its end, and None if it stays empty for `timeout` seconds."""
-        poll = select.poll()  # it needs no descriptor of its own, and a flood of clients may have taken all
-        poll.register(descriptor, select.POLLIN)
-        return os.read(descriptor, size) if poll.poll(timeout * 1000) else None
-
-    def never_block(descriptor: int) -> None:
-        """Has writes to a full pipe fail at once, where the system can do that."""
+def never_block(descriptor: int) -> None:
+    """Has writes to a full pipe fail at once, where the system can do that."""
+    if sys.platform != "win32":
         os.set_blocking(descriptor, False)

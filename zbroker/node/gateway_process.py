@@ -20,7 +20,7 @@ from typing import Generic, TypeVar
 import msgspec
 
 from zbroker._system.node_processes import CAN_PASS_SOCKETS, OWN_GROUP, start_python
-from zbroker._system.waiting import read_pipe
+from zbroker._system.terminal import wait_for_input
 from zbroker._util.counts import Counts
 from zbroker._util.plain_address import NO_SOCKET, PLAIN_SETTING, open_plain_port
 from zbroker.broker.interfaces import ReportEvent
@@ -143,10 +143,9 @@ class GatewayProcess(Generic[R]):
             patience = START_MAX_S  # counts waits, so that a pause of the whole machine is one second at most
             unread = b""
             while patience:
-                data = read_pipe(process.stdout.fileno(), 1 << 16, 1.0)
-                if data is None:
+                if not wait_for_input(process.stdout.fileno(), 1.0):
                     patience -= 1
-                elif data:
+                elif data := os.read(process.stdout.fileno(), 1 << 16):
                     patience = SILENCE_MAX_S
                     *lines, unread = (unread + data).split(b"\n")
                     if lines:

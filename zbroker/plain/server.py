@@ -10,8 +10,9 @@ import socket
 from collections.abc import Sequence
 from time import monotonic
 
+from zbroker._system.signals import STOP_SIGNALS
 from zbroker._system.waiting import never_block
-from zbroker._util.signals import STOP_SIGNALS, handling_signals, not_ignored
+from zbroker._util.signals import handling_signals, not_ignored
 from zbroker.errors import KeyRefused, ZBrokerError
 from zbroker.node.monitoring.event_log import reporter
 from zbroker.plain import reading, requests

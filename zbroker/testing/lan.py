@@ -25,8 +25,8 @@ from pathlib import Path
 from typing import Any
 
 from zbroker._system import LINUX
+from zbroker._system.readiness import wait_until_ready
 from zbroker._system.users import is_root
-from zbroker._util.readiness import wait_until_ready
 from zbroker.testing.nodes import ClusterProcesses, NodeProcess
 
 NETWORK = "10.77.0"

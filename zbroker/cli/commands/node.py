@@ -3,16 +3,13 @@
 The parent of a cluster passes on what its children log, and never starts one again. It holds each child's standard
 input open: when the parent is gone, however that came, the child's input closes and the child stops.
 
-=========== ======================= ====================================================================
 state       event                   then
-=========== ======================= ====================================================================
 starting    every child serves      running
 starting    a child ends            stopping, with exit status 1
 running     a child ends            running; a warning says how to start it again
 any         one of `STOP_SIGNALS`   stopping: each child is asked to stop in order; exit status 0
 stopping    every child has ended   done
 stopping    a signal, or 40 s       the children that are left are killed; exit status 130 or 143, or 1
-=========== ======================= ====================================================================
 """
 
 from __future__ import annotations
@@ -42,8 +39,9 @@ from zbroker._system.node_processes import (
     terminate_self,
     watch_parent,
 )
-from zbroker._util.signals import STOP_SIGNALS, handling_signals, not_ignored
-from zbroker._util.text import command_line, escape_text, quote_word
+from zbroker._system.signals import STOP_SIGNALS
+from zbroker._util.signals import handling_signals, not_ignored
+from zbroker._util.text import command_line, escape_text, set_variable
 from zbroker.cli.http_options import WEB_PORT
 from zbroker.cli.parsing import LocalPath, WholeNumber, epilog
 from zbroker.cli.terminal import print_error, print_info
@@ -326,9 +324,7 @@ def _make_dev_key(file: Path, port: int) -> None:
     if not file.exists():
         file.parent.mkdir(parents=True, exist_ok=True)
         cluster_key(file, servers=f"localhost:{port}").write()
-    print_info(
-        f"keys are on; to be the administrator in another shell, run `export ZBROKER_KEY={quote_word(str(file))}`"
-    )
+    print_info(f"keys are on; to be the administrator in another shell, run `{set_variable('ZBROKER_KEY', str(file))}`")
 
 
 def _dev_gateway(port: int) -> dict[str, Any]:
