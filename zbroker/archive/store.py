@@ -10,7 +10,6 @@ import errno
 import os
 import secrets
 import shutil
-import sys
 from abc import ABC, abstractmethod
 from collections.abc import Iterator
 from pathlib import Path
@@ -20,7 +19,7 @@ import pyarrow as pa
 from pyarrow import fs
 
 from zbroker._system.file_names import exact_path
-from zbroker._system.flush import flush
+from zbroker._system.flush import flush, flush_folder
 from zbroker._util.mounts import mount_problem
 from zbroker.errors import ZBrokerError
 
@@ -166,13 +165,8 @@ def _new_file(path: Path) -> Iterator[Any]:
 
 
 def _flush_folder(path: Path) -> None:
-    if sys.platform == "win32":
-        return
-    descriptor = os.open(path, os.O_RDONLY)
     try:
-        flush(descriptor)
+        flush_folder(path)
     except OSError as error:
         if error.errno not in (errno.EINVAL, errno.ENOTSUP):  # some shares flush only files
             raise
-    finally:
-        os.close(descriptor)
