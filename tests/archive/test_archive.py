@@ -9,7 +9,7 @@ import pytest
 from zbroker.archive import files, store
 from zbroker.archive.columns import Column, Layout
 from zbroker.archive.files import DataFile, Footer
-from zbroker.archive.folders import TopicArchive, check_conditional_writes, create_archive, is_archive
+from zbroker.archive.folders import TopicArchive, TopicFiles, check_conditional_writes, create_archive, is_archive
 from zbroker.archive.store import ArchiveError, FolderStore
 from zbroker.client.positions import Position
 
@@ -52,6 +52,7 @@ def add_next(folder_store, count, field="a"):
 @pytest.fixture
 def new_root(tmp_path, monkeypatch):
     monkeypatch.setattr(store, "flush", lambda descriptor: None)
+    monkeypatch.setattr(store, "flush_folder", lambda folder: None)
     numbers = itertools.count()
 
     def new_root():
@@ -111,7 +112,7 @@ def test_a_listing_that_overlaps_with_renames_has_no_hole(new_root):
     names = [DataFile("2026-03-03", 0, number, 1, number, number + 1).name for number in range(1, 7)]
     listings = iter([[names[0], names[2]], [*names[:3], names[5]]])
     folder.names = lambda _: next(listings)
-    assert [file.number for file in TopicArchive(folder, "t").partitions()[0]] == [1, 2, 3]
+    assert [file.number for file in TopicFiles(folder, "t").partitions()[0]] == [1, 2, 3]
 
 
 def test_a_store_that_ignores_conditions_is_refused(new_root):

@@ -3,6 +3,7 @@
 import json
 import os
 import random
+import signal
 import subprocess
 import sys
 import time
@@ -11,9 +12,12 @@ import pytest
 from support.patience import PATIENCE
 
 from zbroker import Admin, Consumer
+from zbroker._system import WINDOWS
 from zbroker.testing.nodes import ClusterProcesses, running_node, wait_for
 
 pytestmark = pytest.mark.slow
+
+KILLED = 1 if WINDOWS else -signal.SIGKILL
 
 OFTEN_COMMITTING = """
 from zbroker.cli import file_loading, file_once, main, root
@@ -81,7 +85,8 @@ class Logger:
                 time.sleep(self.random.uniform(0, 0.08))
                 command.kill()
                 said = command.communicate()[1]
-                assert command.returncode <= 0 or "a newer command has taken over" in said, said
+                has_not_failed = command.returncode in (0, KILLED) and "zbroker: error" not in said
+                assert has_not_failed or "a newer command has taken over" in said, said
 
     def finish(self):
         """Loads the rest, and checks that the topic has each row once and in order."""

@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import signal
 import subprocess
-import sys
 
 import pytest
 from click.testing import CliRunner
@@ -14,6 +13,8 @@ from support.outboxes import is_saved
 from support.patience import PATIENCE
 
 from zbroker import Producer
+from zbroker._system import WINDOWS
+from zbroker._system.node_processes import start_python
 from zbroker.cli.root import cli
 from zbroker.client.outbox import outbox_loop, store
 from zbroker.testing.nodes import free_ports, wait_for
@@ -105,18 +106,19 @@ def test_a_mistake_gets_one_sentence_and_changes_no_file(tmp_path, nowhere, line
 @pytest.mark.parametrize("number", [signal.SIGTERM, pytest.param(signal.SIGINT, marks=pytest.mark.long)])
 def test_a_running_command_locks_its_outbox_and_its_input_outlasts_a_signal(nowhere, tmp_path, number):
     log = tmp_path / "log"
-    command = [sys.executable, "-m", "zbroker", "produce", "t", "--outbox", "o.db", "--servers", nowhere]
+    command = ["-m", "zbroker", "produce", "t", "--outbox", "o.db", "--servers", nowhere]
     with (
         log.open("wb") as output,
-        subprocess.Popen(command, stdin=subprocess.PIPE, stderr=output, bufsize=0) as process,
+        start_python(command, stdin=subprocess.PIPE, stderr=output, bufsize=0) as process,
     ):
         process.stdin.write(b"first line\nsecond line\n")
         wait_for(lambda: is_saved(b"second line", tmp_path / "o.db"), PATIENCE, "the input to be saved")
         assert "is in use" in run("outbox o.db", status=1).stderr
         assert "is in use" in run(f"produce t --outbox o.db --servers {nowhere}", status=1).stderr
         process.send_signal(number)
-        assert process.wait(PATIENCE) == 128 + number
-    assert "zbroker: interrupted: " in log.read_text()
+        status = process.wait(PATIENCE)
+    if not WINDOWS:  # there, SIGTERM is a kill
+        assert (status, "zbroker: interrupted: " in log.read_text()) == (128 + number, True)
     assert counts() == {"t": (2, 0)}
 
 

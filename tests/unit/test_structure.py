@@ -26,6 +26,12 @@ LARGE_CLASSES = {
     "zbroker.replication.follower.Follower": "the one state machine that makes a log agree with its leader's",
     "zbroker.replication.leader.Leader": "the one state machine that moves the high watermark",
 }
+SYSTEM_NAMES = {"sys.platform", "os.name", "platform.system"}
+SYSTEM_DEPENDENT = {"errno", "os", "select", "selectors", "signal", "socket", "subprocess", "time"}
+"""Modules whose contents differ between systems."""
+ONE_SYSTEM_ONLY = {"_winapi", "fcntl", "grp", "msvcrt", "pty", "pwd", "resource", "termios", "tty", "winreg"}
+SHIPPED_ALONE = {"zbroker.deploy.remote"}
+"""Programs that run on another machine without the package."""
 
 
 @cache
@@ -98,6 +104,54 @@ def test_every_class_that_sets_a_state_is_checked_against_its_table() -> None:
         if isinstance(node, ast.ClassDef) and any(map(sets_state, ast.walk(node)))
     }
     assert found == {machine.__name__ for machine in (*MACHINES, FollowerProgress)}
+
+
+def system_tests(tree: ast.Module) -> Iterator[str]:
+    """Yields the code that asks which system this is, or imports a module that some system lacks."""
+    for node in ast.walk(tree):
+        match node:
+            case ast.Attribute(ast.Name(owner), name):
+                is_test = f"{owner}.{name}" in SYSTEM_NAMES
+            case ast.Call(ast.Name("hasattr"), [ast.Name(owner), _]):
+                is_test = owner in SYSTEM_DEPENDENT
+            case ast.Call(ast.Name("getattr"), [ast.Name(owner), _, _]):
+                is_test = owner in SYSTEM_DEPENDENT
+            case ast.Import(names):
+                is_test = any(alias.name in ONE_SYSTEM_ONLY for alias in names)
+            case ast.ImportFrom(module, names):
+                is_test = module in ONE_SYSTEM_ONLY or any(f"{module}.{one.name}" in SYSTEM_NAMES for one in names)
+            case _:
+                is_test = False
+        if is_test:
+            yield ast.unparse(node)
+
+
+@pytest.mark.slow
+def test_only_one_package_tests_the_system() -> None:
+    found = {
+        name: tests
+        for name, tree in modules().items()
+        if not name.startswith("zbroker._system") and (tests := list(system_tests(tree)))
+    }
+    assert set(found) == SHIPPED_ALONE, found
+
+
+@pytest.mark.parametrize(
+    ("code", "is_test"),
+    [
+        ("sys.platform == 'win32'", True),
+        ("os.name != 'posix'", True),
+        ("from sys import platform", True),
+        ("hasattr(os, 'fork')", True),
+        ("getattr(signal, 'SIGHUP', None)", True),
+        ("def lock():\n    import fcntl", True),
+        ("from resource import getrlimit", True),
+        ("hasattr(record, 'key') and topic.name", False),
+        ("import os, sys", False),
+    ],
+)
+def test_a_test_of_the_system_is_recognised(code: str, is_test: bool) -> None:
+    assert any(system_tests(ast.parse(code))) == is_test
 
 
 def test_a_transition_that_the_table_lacks_is_refused() -> None:

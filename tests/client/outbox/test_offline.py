@@ -259,6 +259,7 @@ def test_an_emptied_file_shrinks(file):
 # Processes ---
 
 
+@pytest.mark.skipif(not hasattr(os, "fork"), reason="Windows has no fork")
 def test_a_forked_child_leaves_the_file_to_its_parent(nowhere, file):
     done = python(
         """
@@ -293,9 +294,8 @@ def test_a_program_that_ends_by_ctrl_c_without_closing_saves_its_buffer(nowhere,
     done = python(
         """
         import sys
-        sys.modules["fcntl"] = None  # as on Windows
         import os
-        del os.posix_fallocate
+        vars(os).pop("posix_fallocate", None)  # as on macOS and Windows
         from zbroker import Producer
 
         producer = Producer(sys.argv[1], outbox=sys.argv[2], linger_ms=60_000)
