@@ -15,7 +15,8 @@ import zmq
 from support.patience import PATIENCE
 
 from zbroker import Admin, Consumer, Producer
-from zbroker._system import WINDOWS
+from zbroker._system import WINDOWS, files
+from zbroker._system.memory import resident_bytes
 from zbroker._system.node_processes import ask_to_stop, start_python
 from zbroker.node.disk.log_folders import read_topic_names
 from zbroker.testing.lan import Lan
@@ -174,6 +175,23 @@ def test_records_outlast_a_kill_and_an_orderly_stop(node: NodeProcess) -> None:
     node.start(PATIENCE)
     assert read(node.servers, "kept") == [EVERY_BYTE, b"after the kill"]
     assert_no_complaint(node)
+
+
+@pytest.mark.platforms("windows")
+def test_a_file_that_another_program_has_open_is_replaced_once_that_closes_it(tmp_path: Path) -> None:
+    old, new = tmp_path / "checkpoint.tmp", tmp_path / "checkpoint"
+    old.write_bytes(b"newer")
+    with new.open("wb") as scanner:
+        before_each_attempt = iter([scanner.flush, scanner.close])
+        files.change_names(lambda: files.rename(str(old), str(new)), lambda: next(before_each_attempt)())
+        assert scanner.closed
+    assert new.read_bytes() == b"newer"
+
+
+@pytest.mark.platforms
+def test_the_memory_that_a_process_takes_is_measured() -> None:
+    taken = b"x" * (64 << 20)
+    assert len(taken) <= resident_bytes() < 16 << 30
 
 
 @pytest.mark.platforms("windows")

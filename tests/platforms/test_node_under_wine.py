@@ -84,8 +84,8 @@ class WindowsReader(Reader):
         return super().type(command, status).replace("data\\tutorial", "data/tutorial")
 
     def run(self, script: str, status: int = 0) -> str:
-        """Runs a command. As in PowerShell, a carriage return is no part of a word."""
-        printed = super().run(f"IFS=$' \\r\\n'; {script}", status)
+        """Runs a command, and returns its output without the lines that only Windows or Wine adds."""
+        printed = super().run(script, status)
         if script.startswith("taskkill"):
             return ""
         return re.sub(r"(?m)^.*Failed to get processor information.*\n", "", printed)  # pyarrow's complaint of Wine
