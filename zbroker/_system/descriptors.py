@@ -5,6 +5,8 @@ from __future__ import annotations
 import functools
 import sys
 
+from zbroker._system import MACOS
+
 UNLIMITED = sys.maxsize
 
 if sys.platform == "win32":  # sockets have no limit here, and files have a fixed one that is high enough
@@ -29,7 +31,7 @@ else:
     @functools.cache
     def _kernel_limit() -> int:
         """Returns macOS's limit for each process. Its newer versions accept a higher one, and keep to this one."""
-        if sys.platform != "darwin":
+        if not MACOS:
             return UNLIMITED
         import ctypes
 
