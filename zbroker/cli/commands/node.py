@@ -3,13 +3,16 @@
 The parent of a cluster passes on what its children log, and never starts one again. It holds each child's standard
 input open: when the parent is gone, however that came, the child's input closes and the child stops.
 
+=========== ======================= ====================================================================
 state       event                   then
+=========== ======================= ====================================================================
 starting    every child serves      running
 starting    a child ends            stopping, with exit status 1
 running     a child ends            running; a warning says how to start it again
 any         one of `STOP_SIGNALS`   stopping: each child is asked to stop in order; exit status 0
 stopping    every child has ended   done
 stopping    a signal, or 40 s       the children that are left are killed; exit status 130 or 143, or 1
+=========== ======================= ====================================================================
 """
 
 from __future__ import annotations
