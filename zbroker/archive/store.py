@@ -10,7 +10,6 @@ import errno
 import os
 import secrets
 import shutil
-import sys
 from abc import ABC, abstractmethod
 from collections.abc import Iterator
 from pathlib import Path
@@ -19,7 +18,8 @@ from typing import Any
 import pyarrow as pa
 from pyarrow import fs
 
-from zbroker._util.flush import flush
+from zbroker._system.file_names import exact_path
+from zbroker._system.flush import flush, flush_folder
 from zbroker._util.mounts import mount_problem
 from zbroker.errors import ZBrokerError
 
@@ -93,9 +93,13 @@ class FolderStore(Store):
 
     def __init__(self, location: str) -> None:
         self.location = location
-        self._folder = Path(location).expanduser().absolute()
+        folder = Path(location).expanduser().absolute()
+        self._folder = exact_path(folder)  # an older archive may have a folder such as aux.power
         self.filesystem = fs.LocalFileSystem()
-        self.root = self._folder.as_posix()
+        self.root = folder.as_posix()
+
+    def full_path(self, path: str) -> str:
+        return str(self._folder / path)
 
     def names(self, folder: str) -> list[str]:
         try:
@@ -161,13 +165,8 @@ def _new_file(path: Path) -> Iterator[Any]:
 
 
 def _flush_folder(path: Path) -> None:
-    if sys.platform == "win32":
-        return
-    descriptor = os.open(path, os.O_RDONLY)
     try:
-        flush(descriptor)
+        flush_folder(path)
     except OSError as error:
         if error.errno not in (errno.EINVAL, errno.ENOTSUP):  # some shares flush only files
             raise
-    finally:
-        os.close(descriptor)
