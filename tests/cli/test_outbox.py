@@ -88,7 +88,7 @@ def test_empty_input_uploads_and_refused_records_can_be_sent_again(node, nowhere
         ("produce t --outbox o.db --acks leader", 2, "--outbox and --acks leader cannot be used together"),
         ("produce t --outbox nas:o.db", 2, "looks like a URL"),
         ("produce t --outbox missing/o.db", 1, "create the folder"),
-        ("outbox o.db", 1, "o.db: No such file"),
+        ("outbox o.db", 1, "o.db: " if WINDOWS else "o.db: No such file"),
         ("outbox empty", 1, "is an empty file, not an outbox"),
         ("outbox table.csv", 1, "is damaged, or no outbox"),
     ],

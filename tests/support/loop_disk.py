@@ -1,6 +1,5 @@
 """An ext4 file system in a file, whose power a test can cut."""
 
-import fcntl
 import os
 import struct
 import subprocess
@@ -26,7 +25,7 @@ class LoopDisk:
             subprocess.run(["mkfs.ext4", "-q", "-b4096", self._image], check=True, capture_output=True)
             self._mount()
         except (OSError, subprocess.CalledProcessError):
-            pytest.skip("only root may mount")
+            pytest.skip("only root on Linux may mount a file system of its own")
         return self
 
     def __exit__(self, *_):
@@ -39,6 +38,8 @@ class LoopDisk:
 
     def cut_power(self):
         """Stops the file system at once. It drops everything that is not flushed."""
+        import fcntl  # Windows imports this module, and skips its tests
+
         assert self.folder.is_mount(), "this would stop the file system above"
         fd = os.open(self.folder, os.O_RDONLY)
         try:

@@ -44,4 +44,5 @@ def test_a_closed_peer_makes_a_socket_readable(pair):
 
 def test_no_other_module_calls_select():
     files = Path(zbroker.__file__).parent.rglob("*.py")
-    assert [file.name for file in files if b"select.select(" in file.read_bytes()] == ["readiness.py"]
+    callers = {file.name for file in files if b"select.select(" in file.read_bytes()}
+    assert callers == {"readiness.py", "waiting.py"}  # the second only on Windows, where any number works
