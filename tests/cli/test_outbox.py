@@ -105,6 +105,8 @@ def test_a_mistake_gets_one_sentence_and_changes_no_file(tmp_path, nowhere, line
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, pytest.param(signal.SIGINT, marks=pytest.mark.long)])
 def test_a_running_command_locks_its_outbox_and_its_input_outlasts_a_signal(nowhere, tmp_path, number):
+    if WINDOWS and number == signal.SIGINT:
+        pytest.skip("Windows cannot send Ctrl-C to one process")
     log = tmp_path / "log"
     command = ["-m", "zbroker", "produce", "t", "--outbox", "o.db", "--servers", nowhere]
     with (

@@ -72,7 +72,7 @@ def test_consoles_behind_two_tunnels_have_cookies_of_their_own(console: ConsoleP
 
 def test_the_link_leads_only_to_the_consoles_own_socket(monkeypatch: pytest.MonkeyPatch, servers: str) -> None:
     """Browsers try `::1` first for `localhost`, and another user of the machine may wait there for the token."""
-    monkeypatch.setattr("uvicorn.Server.run", lambda *_: None)
+    monkeypatch.setattr("zbroker.serving.http_server.HttpServer.run", lambda *_: None)
     settings, port, links = ConsoleSettings(servers, PATIENCE, find_key(None), False, False, ()), free_ports(1), []
     serve(settings, Address("localhost", port), (None, None), lambda link, _: links.append(link))
     assert links[0].startswith(f"http://127.0.0.1:{port}/#token=")
