@@ -12,6 +12,7 @@ METRICS = {
     "card": ("first records s", "p50 ms", "p99 ms"),
     "gateway": ("produce: records/s", "fetch: records/s"),
     "keys": ("records/s", "p50 ms", "p99 ms"),
+    "topics": ("records/s", "CPU µs"),
     "transactions": ("commits/s",),
     "streams": ("records/s", "p50 ms", "p99 ms"),
 }
