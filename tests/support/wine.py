@@ -23,7 +23,7 @@ def windows_python() -> str:
     return os.environ.get("WINDOWS_PYTHON") or pytest.fail("WINDOWS_PYTHON is not set; `tox -e windows` sets it")
 
 
-def windows_path(path: Path) -> str:
+def windows_path(path: Path | str) -> str:
     """Returns the name that Windows programs have for an absolute path."""
     return "Z:" + str(path).replace("/", "\\")
 

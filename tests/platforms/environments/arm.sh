@@ -1,0 +1,29 @@
+# conda-forge's CPython for aarch64 with glibc 2.28, under qemu-user as the processor of a Raspberry Pi 4.
+. "$(dirname "$0")/common.sh"
+need qemu-aarch64 "apt-get install qemu-user"
+need_micromamba
+
+build_python() {
+    conda "$kept/python" --platform linux-aarch64 python=3.12 sysroot_linux-aarch64=2.28
+}
+
+build_native() {
+    conda "$kept/native" python=3.12
+}
+
+build_once python
+build_once native
+
+packages=$kept/python/lib/python3.12/site-packages
+uv pip install --quiet --exact --reinstall-package zbroker --only-binary :all: --python-version 3.12 \
+    --python-platform aarch64-manylinux_2_28 --target "$packages" "zbroker[test,$user_extras] @ $wheel"
+# Byte code is the same for all processors, and the emulated Python would take a minute to compile it.
+"$kept/native/bin/python" -m compileall -q "$packages/zbroker"
+
+# With -0, `sys.executable` is this script, so child processes are emulated without binfmt_misc.
+python=$kept/python/bin/python-arm
+printf '#!/bin/bash\nexec qemu-aarch64 -cpu cortex-a72 -L %q -0 %q %q "$@"\n' \
+    "$kept/python/aarch64-conda-linux-gnu/sysroot" "$python" "$kept/python/bin/python3.12" >"$python"
+chmod +x "$python"
+
+run_pytest "$python" arm tests/platforms "$@"
