@@ -1,4 +1,4 @@
-"""Records as columns. `tox -e lowest` also runs the tests of Arrow with only that extra, which allows an older pyarrow."""
+"""Records as columns. `tox -e lowest` repeats these with only the extra `arrow`, which allows an older pyarrow."""
 
 from __future__ import annotations
 
@@ -20,16 +20,16 @@ def test_a_parquet_export(cli: CommandLine) -> None:
         assert file.read(["celsius", "oven"]).to_pydict() == {"celsius": [180, 183.5], "oven": ["a", None]}
 
 
-def test_a_function_gets_and_returns_a_data_frame() -> None:
-    """The frame is one of Polars if that is installed, and otherwise one of Arrow."""
+@pytest.mark.parametrize("frames", ["arrow", "polars"])
+def test_a_function_gets_and_returns_a_data_frame(frames: str) -> None:
     app = App("frames")
 
-    @app.batches(app.stream("in"), to="out")
-    def skip_first(frame):
-        return frame.slice(1)
+    @app.batches(app.stream("in"), to="out", frames=frames)
+    def one_column(frame):
+        return frame.select(["n"])
 
     simulation = app.simulate()
     for number in range(3):
-        simulation.send("in", {"n": number}, run=False)
+        simulation.send("in", {"n": number, "other": "x"}, run=False)
     simulation.run()
-    assert [record.value for record in simulation.read("out")] == [{"n": 1}, {"n": 2}]
+    assert [record.value for record in simulation.read("out")] == [{"n": 0}, {"n": 1}, {"n": 2}]

@@ -58,11 +58,11 @@ def test_records_come_back_as_they_were_sent(servers: str, compression: str) -> 
 
 
 def test_a_key_has_the_same_partition_on_every_platform(servers: str) -> None:
-    """The expected partitions are those of kafka-python's partitioner."""
+    """The partition is the key's CRC-32, modulo the number of partitions."""
     create(servers, "keyed", partitions=7)
     with Producer(servers) as producer:
         deliveries = [producer.send("keyed", b"", key=key) for key in ("a", "oven-1", "store-7", "温度", "x" * 33)]
-    assert [delivery.result(PATIENCE).partition for delivery in deliveries] == [5, 5, 3, 6, 5]
+    assert [delivery.result(PATIENCE).partition for delivery in deliveries] == [4, 2, 6, 0, 4]
 
 
 def test_a_time_after_2038(servers: str) -> None:

@@ -23,6 +23,7 @@ from support.patience import PATIENCE
 from zbroker import Producer, TransactionAborted
 from zbroker._system import WINDOWS
 from zbroker.security.keys import cluster_key
+from zbroker.streams import App
 from zbroker.testing.nodes import ClusterProcesses, NodeProcess, free_ports, wait_for
 
 pytestmark = [pytest.mark.platforms, pytest.mark.timeout(900)]
@@ -48,7 +49,7 @@ def load_readings(cli: CommandLine, topic: str) -> None:
 
 def request(port: int, method: str, path: str, body: bytes | None = None, **headers: str) -> tuple[int, bytes]:
     with contextlib.closing(http.client.HTTPConnection("127.0.0.1", port, timeout=PATIENCE)) as connection:
-        connection.request(method, path, body, {name.replace("_", "-"): value for name, value in headers.items()})
+        connection.request(method, path, body, headers)
         response = connection.getresponse()
         return response.status, response.read()
 
@@ -75,10 +76,10 @@ def test_bytes_pass_through_the_standard_streams_unchanged(cli: CommandLine) -> 
 
 
 def test_a_file_is_loaded_once_with_the_times_of_its_zone(cli: CommandLine) -> None:
-    Path("rooms.csv").write_bytes(b"room,at,celsius\r\nhall,2025-01-15 12:00,18\r\nhall,2025-07-15 12:00,24\r\n")
+    rows = b"room,at,celsius\r\nhall,2025-01-15 12:00,18\r\nhall,2025-07-15 12:00,24\r\n"
     cli("topic create rooms --set retention=forever")
     for _ in range(2):
-        cli("produce rooms --csv rooms.csv --once logger --time-field at --time-zone Europe/Berlin")
+        cli("produce rooms --csv --once logger --time-field at --time-zone Europe/Berlin", stdin=rows)
     times = cli("consume rooms --from earliest --until-end --format '%T\\n'")
     assert times.split() == ["1736938800000", "1752573600000"]
 
@@ -187,10 +188,22 @@ def test_stream_apps(cli: CommandLine, shared_node: NodeProcess, monkeypatch: py
     cli(f"app run counting_app.py --until-end --workers 2 --servers {shared_node.servers}")
     assert values(cli, "counts")[-1] == '{"n":2}'
     assert "counting" in cli("app list").split()
-    assert "no records to retry" in cli("app retry counting")
     cli("app reset counting")
     cli("app delete counting")
     assert "counting" not in cli("app list").split()
+
+
+def test_a_record_that_an_app_has_set_aside_is_retried(cli: CommandLine, shared_node: NodeProcess) -> None:
+    names = {}
+    app = App("naming", on_error="rejected")
+    app.stream("ids", str).map(lambda number: names[number]).to("names")
+    cli("topic create ids names rejected")
+    cli("produce ids", stdin=b"7\n")
+    with app.started(shared_node.servers):
+        wait_for(lambda: values(cli, "rejected"), PATIENCE, "the record to fail")
+        names["7"] = "oven"
+        assert "retried 1 record" in cli("app retry naming")
+        assert "oven" in wait_for(lambda: values(cli, "names"), PATIENCE, "the result")[0]
 
 
 def test_a_bridge_to_a_zeromq_socket(cli: CommandLine) -> None:
@@ -221,6 +234,7 @@ def test_an_archive_and_its_queries(cli: CommandLine) -> None:
     cli("query 'select _offset, celsius from history' --archive plant --plot ovens.png")
     assert Path("ovens.png").read_bytes().startswith(b"\x89PNG")
     cli("topic delete history")
+    cli("topic create history")
     cli("topic purge-deleted history --archive plant --yes")
     assert not list(Path("plant").rglob("*_p0_*.parquet"))
 
@@ -241,8 +255,8 @@ def test_console(cli: CommandLine) -> None:
     with cli.serving(f"console --no-browser --listen 127.0.0.1:{port}", ready=r"#token=(\S+)\s") as link:
         assert request(port, "GET", "/static/mesh.js")[0] == 200
         token = json.dumps({"token": link[1]}).encode()
-        origin = f"http://127.0.0.1:{port}"
-        status, answer = request(port, "POST", "/api/sign-in", token, origin=origin, content_type="application/json")
+        headers = {"origin": f"http://127.0.0.1:{port}", "content-type": "application/json", "x-zbroker-console": ""}
+        status, answer = request(port, "POST", "/api/sign-in", token, **headers)
         assert status == 200, answer
         assert json.loads(answer)["proof"]
 
@@ -333,6 +347,8 @@ def pair(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ClusterProcesses]
 
 
 def use(cluster: ClusterProcesses, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Makes a cluster the commands' default, and starts a node that an earlier test has stopped."""
+    cluster.start(PATIENCE)
     monkeypatch.setenv("ZBROKER_SERVERS", cluster.nodes["node1"].servers)
     monkeypatch.setenv("ZBROKER_KEY", cluster.nodes["node1"].key)
 

@@ -66,7 +66,7 @@ def serving(command: list[str], ready: str, log: Path) -> Iterator[re.Match[str]
 
 
 class CommandLine:
-    """Runs commands in the current folder. A line is split as sh would, and the arguments behind it stay as they are."""
+    """Runs commands in the current folder. A line is split as sh would, and further arguments stay as they are."""
 
     def __call__(self, line: str, *arguments: str, stdin: bytes = b"", status: int = 0) -> str:
         """Runs a command in this process, and returns its standard output and standard error."""

@@ -20,7 +20,9 @@ venv full "$user_extras" "zbroker[test] @ $wheel"
 # `arrow` alone allows an older pyarrow than `parquet`.
 venv arrow arrow "$wheel" hypothesis pytest pytest-timeout
 
+# An old library may use what its own, newer dependencies deprecate. Python does not show users these warnings.
+export PYTEST_ADDOPTS="-W ignore::DeprecationWarning"
 status=0
 run_pytest "$kept/full/bin/python" lowest tests/platforms $(listed lowest) "$@" || status=$?
-run_pytest "$kept/arrow/bin/python" lowest tests/platforms/test_arrow.py "$@" || status=$?
+run_pytest "$kept/arrow/bin/python" lowest tests/platforms/test_arrow.py -k "not polars" "$@" || status=$?
 exit "$status"
