@@ -8,7 +8,7 @@ build_debian() {
 }
 
 build_python() {
-    conda "$kept/python" --platform win-64 python=3.12 pip
+    conda "$kept/python" --platform win-64 python=3.12
 }
 
 build_wine() {
@@ -56,7 +56,8 @@ launcher "$kept/python-base" "$kept/python/python.exe"
 venv full "zbroker[test,$user_extras]"
 venv plain zbroker
 # Only an installer on Windows writes zbroker.exe.
-"$kept/python-base" -m pip --isolated --python "Z:$kept/plain/Scripts/python.exe" \
+pip=("$kept"/python/Lib/ensurepip/_bundled/pip-*.whl)
+"$kept/python-plain" "Z:$pip/pip" --isolated --disable-pip-version-check \
     install --quiet --no-index --no-deps --no-compile --force-reinstall "Z:$wheel" </dev/null
 
 export WINDOWS_PYTHON=$kept/python-full WINDOWS_PLAIN_PYTHON=$kept/python-plain WINDOWS_PLAIN_VENV=Z:$kept/plain
