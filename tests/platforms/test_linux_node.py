@@ -23,7 +23,7 @@ def linux_node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[NodeProcess
     folder, port = tmp_path_factory.mktemp("linux"), free_ports()
     key = folder / "cluster.key"
     cluster_key(key).write()
-    services = {"clock": {"command": ["sleep", "3600"]}}
+    services = {"clock": {"command": ["sleep", "3600"], "key": str(key)}}
     cluster = {"name": "test", "nodes": {"node1": f"127.0.0.1:{port}"}, "services": services}
     with contextlib.closing(NodeProcess(folder, port=port, cluster=cluster, key=key)) as node:
         yield node.start(PATIENCE)

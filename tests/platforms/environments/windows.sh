@@ -2,6 +2,7 @@
 . "$(dirname "$0")/common.sh"
 need_root
 need_micromamba
+need curl "apt-get install curl"
 
 build_debian() {
     debian trixie --include=wine,wine64,tzdata
@@ -20,21 +21,20 @@ in_debian() {
     chroot "$kept/debian" env -C "$PWD" "$@"
 }
 
-# launcher FILE PYTHON.EXE: writes a Linux program that runs a Python for Windows.
-launcher() {
-    # Compiled files name their source, so Linux and Windows must not share those of the tests.
-    printf '#!/bin/bash\nexec chroot %q env -C "$PWD" PYTHONPYCACHEPREFIX=%q wine %q "$@"\n' \
-        "$kept/debian" "Z:$kept/compiled" "$2" >"$1"
-    chmod +x "$1"
-}
-
-# venv NAME REQUIREMENT: a virtual environment, as users have one. Its python.exe starts the real one as a child.
+# venv NAME REQUIREMENT: a virtual environment, and the Linux program `$kept/python-NAME` that runs its Python.
 venv() {
-    "$kept/python-base" -m venv --without-pip "Z:$kept/$1" </dev/null
+    local python=$kept/python/python.exe
+    in_debian wine "$python" -m venv --without-pip "Z:$kept/$1" </dev/null
     # Unlike pip, uv evaluates environment markers for the target.
     uv pip install --quiet --exact --reinstall-package zbroker --only-binary :all: --python-version 3.12 \
         --python-platform x86_64-pc-windows-msvc --target "$kept/$1/Lib/site-packages" "$2 @ $wheel"
-    launcher "$kept/python-$1" "$kept/$1/Scripts/python.exe"
+    # The environment's python.exe starts the real one with this variable. So does the program, since a signal from
+    # Linux reaches only one process. Compiled files name their source, so Linux and Windows must not share them.
+    local launcher=Z:$kept/$1/Scripts/python.exe
+    local variables=("__PYVENV_LAUNCHER__=${launcher//\//\\}" "PYTHONPYCACHEPREFIX=Z:$kept/compiled")
+    printf '#!/bin/bash\nexec chroot %q env -C "$PWD" %q %q wine %q "$@"\n' \
+        "$kept/debian" "${variables[@]}" "$python" >"$kept/python-$1"
+    chmod +x "$kept/python-$1"
 }
 
 build_once debian
@@ -52,7 +52,6 @@ build_once wine
 in_debian wineserver --persistent </dev/null >>"$kept/wine.log" 2>&1
 in_debian wine wineboot </dev/null >>"$kept/wine.log" 2>&1
 
-launcher "$kept/python-base" "$kept/python/python.exe"
 venv full "zbroker[test,$user_extras]"
 venv plain zbroker
 # Only an installer on Windows writes zbroker.exe.
