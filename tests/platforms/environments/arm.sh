@@ -17,8 +17,10 @@ build_once native
 packages=$kept/python/lib/python3.12/site-packages
 uv pip install --quiet --exact --reinstall-package zbroker --only-binary :all: --python-version 3.12 \
     --python-platform aarch64-manylinux_2_28 --target "$packages" "zbroker[test,$user_extras] @ $wheel"
-# Byte code is the same for all processors, and the emulated Python would take a minute to compile it.
-"$kept/native/bin/python" -m compileall -q "$packages/zbroker"
+# Byte code is the same for all processors, and the emulated Python would take minutes to compile it.
+"$kept/native/bin/python" -m compileall -q -j 0 -x '/(tests?|lib2to3)/' "$kept/python/lib/python3.12"
+# Child processes import the installed zbroker too, which is compiled, and not the one in the current folder.
+export PYTHONSAFEPATH=1
 
 # With -0, `sys.executable` is this script, so child processes are emulated without binfmt_misc.
 python=$kept/python/bin/python-arm
