@@ -45,7 +45,7 @@ ON_THE_SOURCE = {
 
 NOT_OURS = {
     "CHANGELOG.md": "EventSource gitignore OOMPolicy redirect Type ZbrokerGroupBehind",
-    "README.md": "ask EventSource",
+    "README.md": "ask curl EventSource exe",
     "plain.md": "TIMESTAMP",
     "CONTRIBUTING.md": "mypy smoke timed tox",
     "alternatives.md": "sync_interval",
@@ -60,6 +60,7 @@ NOT_OURS = {
     "docker.md": "logging network_mode ports stop_grace_period volumes",
     "groups.md": "SuccessExitStatus",
     "history.md": "AWS_ENDPOINT_URL avg Big big big_2 timedelta TMPDIR where",
+    "installing.md": "tox",
     "kafka.md": """
         __consumer_offsets _UNSUPPORTED_FEATURE Balancer batch.size bootstrap.servers Conn CRC32Balancer
         deleteTopicRecords DeliveryGuarantee.AT_LEAST_ONCE DNS EXACTLY_ONCE exactly_once_v2 fromBeginning
@@ -86,7 +87,7 @@ NOT_OURS = {
     "services.md": "exec PATH python3 PYTHONUNBUFFERED TimeoutStopSec",
     "sql.md": "ada avg celsius deviceId deviceid INTEGER NUMERIC oven PGPASSWORD plant REAL SCHEMA TABLE timestamptz",
     "streams.md": "ann Annotated Field ge Infinity NaN NDArray Struct",
-    "test-suite.md": "flink quix",
+    "test-suite.md": "flink quix tox",
     "transactions.md": "tx",
     "tutorial.md": "EventSource",
     "upgrading.md": "starts",
