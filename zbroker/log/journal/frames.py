@@ -13,6 +13,7 @@ u32 CRC-32C of the 24 bytes before it and the body; then the body, which is a Me
 
 from __future__ import annotations
 
+import io
 import struct
 from typing import NamedTuple
 
@@ -134,10 +135,14 @@ def _encode(number: int, first_live: int, entries: list[Entry], file_size: int) 
     head = _HEAD.pack(_MAGIC, number, first_live, len(body))
     content = head + _CRC.pack(crc32c(body, crc32c(head))) + body
     step = _SECTOR_CONTENT - 1
-    further = [b"\0" + content[at : at + step] for at in range(_SECTOR_CONTENT, len(content), step)]
-    frame = b"".join([_sector(part, file_size) for part in (content[:_SECTOR_CONTENT], *further)])
+    # Lists of sectors would keep megabytes in Python's allocator after a large frame.
+    frame = io.BytesIO()
+    frame.write(_sector(content[:_SECTOR_CONTENT], file_size))
+    for at in range(_SECTOR_CONTENT, len(content), step):
+        frame.write(_sector(b"\0" + content[at : at + step], file_size))
     # The system would have to read a page that is written only in part.
-    return frame + blank(-len(frame) % PAGE, file_size)
+    frame.write(blank(-frame.tell() % PAGE, file_size))
+    return frame.getvalue()
 
 
 class Contents(NamedTuple):
