@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 import os
 import platform
+import shlex
 import statistics
 import subprocess
 import time
@@ -160,7 +161,7 @@ def significant(value: float, digits: int = 4) -> float:
 def head(command: Sequence[str], versions: Mapping[str, str], **more: Any) -> dict[str, Any]:
     """Machine, versions and date."""
     return {
-        "command": " ".join(command),
+        "command": f"{command[0]} {shlex.join(command[1:])}".rstrip(),
         "date": time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime()),
         "commit": commit(),
         "machine": machine(),

@@ -52,7 +52,7 @@ def test_each_fault_of_others_has_a_test() -> None:
 
 
 def test_the_rules_of_the_simulator_are_explained() -> None:
-    text = (ROOT / "docs/test-suite.md").read_text(encoding="utf-8").partition("## The rules")[2]
+    text = (ROOT / "docs/test-suite.md").read_text(encoding="utf-8").partition("## The rules")[2].partition("\n## ")[0]
     explained = set(re.findall(r"^\| `([a-z-]+)` \|", text, re.MULTILINE))
     checks = [*ROOT.glob("tests/simulation/*.py"), *ROOT.glob("zbroker/testing/simulator/*.py")]
     sources = "\n".join(path.read_text(encoding="utf-8") for path in checks)

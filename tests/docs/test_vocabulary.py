@@ -44,7 +44,7 @@ ON_THE_SOURCE = {
 }
 
 NOT_OURS = {
-    "CHANGELOG.md": "EventSource gitignore OOMPolicy redirect Type ZbrokerGroupBehind",
+    "CHANGELOG.md": "aux EventSource gitignore OOMPolicy power redirect sysctl Type ZbrokerGroupBehind",
     "README.md": "ask curl EventSource exe",
     "plain.md": "TIMESTAMP",
     "CONTRIBUTING.md": "mypy smoke timed tox",
@@ -82,7 +82,7 @@ NOT_OURS = {
     "queues.md": "concurrent.futures.Future ConnectionFailed max_retries",
     "records.md": "NA NaT Timestamp to_dict",
     "replication.md": "nil",
-    "running.md": "OOMPolicy Type copytruncate nohup setsid",
+    "running.md": "OOMPolicy Type copytruncate lazytime nohup setsid",
     "security.md": "export lab2.x Lab2.X ZMQ_CURVE_PUBLICKEY ZMQ_CURVE_SECRETKEY ZMQ_CURVE_SERVERKEY",
     "services.md": "exec PATH python3 PYTHONUNBUFFERED TimeoutStopSec",
     "sql.md": "ada avg celsius deviceId deviceid INTEGER NUMERIC oven PGPASSWORD plant REAL SCHEMA TABLE timestamptz",

@@ -146,6 +146,8 @@ def test_a_misfit_fails_alone_and_the_others_keep_their_order(acks, linger):
     scenario.acknowledged(250)
     producer.sending = False
     scenario.cluster.run_until(lambda: producer.is_idle, 20, "all are answered")
+    leading = scenario.leader.broker.partitions[scenario.topic_id][0]
+    scenario.cluster.run_until(lambda: leading.high_watermark == leading.log.end_offset, 20, "all are committed")
     sends = scenario.history.sends
     assert scenario.values() == [send.value for send in sends if MISFIT not in send.value]
     assert {(send.outcome, send.error) for send in sends if MISFIT in send.value} == {("fail", "invalid_record")}

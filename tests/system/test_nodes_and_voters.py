@@ -35,8 +35,8 @@ def restarted(scenario: Scenario, seed: int) -> Iterator[Machine]:
 def test_one_voter_becomes_three_once_all_files_say_so(seed: int) -> None:
     scenario = Scenario(seed, nodes=3, voters=1, replicas=3, min_insync=1)
     scenario.cluster.voters = ("n1", "n2", "n3")
-    *_, last = ((machine, set(scenario.invariants.metadata.voters)) for machine in restarted(scenario, seed))
-    assert last[1] == {"n1"}, "before the last one's file was known, nothing changed"
+    *before_last, _ = (set(scenario.invariants.metadata.voters) for _ in restarted(scenario, seed))
+    assert before_last == [{"n1"}, {"n1"}], "before the last one's file was known, nothing changed"
     scenario.cluster.run_until(lambda: len(scenario.invariants.metadata.voters) == 3, 20, "three vote")
     scenario.takes()
     scenario.cluster.machines["n1"].kill()

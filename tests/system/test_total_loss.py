@@ -9,7 +9,7 @@ from system.test_lying_disks import LossIsExpected, lose_power
 
 from zbroker.broker.partitions.partition import partition_folder
 from zbroker.errors import Diverged
-from zbroker.log import lost_offsets
+from zbroker.log import flushed_ends, lost_offsets
 from zbroker.protocol.messages import ChangeVoters, DeleteRecords
 from zbroker.testing.simulator.group_members import GroupDeliveries, SimulatedMember
 
@@ -41,6 +41,7 @@ def lose_folders(scenario):
     for machine in scenario.cluster.machines.values():
         if machine.disk.list(folder):
             machine.disk.lose_file(folder)
+            machine.disk.lose_file(flushed_ends.NAME)  # else it may know the end, and no offset is used again
 
 
 def lose_everywhere(scenario):

@@ -258,6 +258,7 @@ def test_an_outage_takes_one_line_of_the_log_and_one_more_at_its_end(site, caplo
     site.cluster.heal()
     device.drain()
     assert site.values() == numbers(0, 20)
+    site.cluster.run(10)  # the upload may end before the request for metadata is repeated
     assert [line[:17] for line in logged(caplog)] == ["no server answers", "a server answers "]
 
 
