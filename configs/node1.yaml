@@ -44,19 +44,19 @@ cluster:                         # the same on every machine of a cluster;
   #   tombstone_grace: 1d        # how long a compacted topic keeps tombstones
   #   min_dirty: 50              # percent of a log that is new when it is compacted
 
-plain: 127.0.0.1:5595            # for ZeroMQ clients in any language (docs/plain.md); not served unless set
+plain: 127.0.0.1:5595            # for ZeroMQ clients in any language (docs/guides/plain.md); not served unless set
 
 # http: 127.0.0.1:5554           # /metrics and /health; not served unless set
 # http_hosts: []                 # more host names for HTTP requests, such as lab1.example.org; IP addresses always work
 
 # kafka: 127.0.0.1:9092          # for Kafka's clients and tools; not served unless set, and needs the extra `kafka`
 
-# mqtt: 127.0.0.1:1883           # for MQTT devices (docs/mqtt.md); not served unless set, and needs `zbroker mqtt init`
+# mqtt: 127.0.0.1:1883           # for MQTT devices (docs/guides/mqtt.md); not served unless set, and needs `zbroker mqtt init`
 
 # limits:
 #   frame: 8MiB                  # the largest frame that the node accepts
 #   memory: 256MiB               # the most memory for requests and replies in flight
 #   clients: 10000
 
-# Programs that this node starts and watches; see docs/services.md. SIGHUP reads them again.
+# Programs that this node starts and watches; see docs/guides/services.md. SIGHUP reads them again.
 # services: {archive: {zbroker: "bridge topic:readings parquet:archive --group archive"}}

@@ -29,7 +29,7 @@ from zbroker.queue_settings import SETTINGS as QUEUE_SETTINGS
 from zbroker.queue_settings import QueueSettings
 
 DOCUMENTS = [
-    Path(__file__).with_name(f"{name}.md") for name in ("protocol", "topics", "queues", "monitoring", "errors")
+    page for page in sorted(Path(__file__).parent.glob("*/*.md")) if "<!-- generated:" in page.read_text("utf-8")
 ]
 PACKAGE = Path(__file__).parents[1] / "zbroker" / "__init__.py"
 CODE_PART = re.compile(r"( *# generated: ([\w ]+)\n).*?( *# end\n)", re.DOTALL)

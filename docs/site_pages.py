@@ -75,7 +75,7 @@ def capitalized(text: str) -> str:
 
 def pages() -> dict[str, str]:
     """Returns the Markdown of the guides and of all that they link to, by the paths in the site."""
-    waiting = [ROOT / "README.md", *sorted(ROOT.glob("docs/*.md"))]
+    waiting = [ROOT / "README.md", *sorted(ROOT.glob("docs/**/*.md"))]
     found: dict[str, str] = {}
     while waiting:
         path = waiting.pop()

@@ -33,7 +33,7 @@ API_TITLES = {
 
 def public_names() -> Iterator[tuple[str, str]]:
     """Yields the module and name of everything that api.md declares public."""
-    table = Path(__file__).with_name("api.md").read_text(encoding="utf-8")
+    table = (Path(__file__).parent / "reference/api.md").read_text(encoding="utf-8")
     for module, cell in re.findall(r"(?m)^\| `([\w.]+)` \| (.*) \|$", table):
         names = re.findall(r"`(\w+)`", cell)
         if "__all__" in names:

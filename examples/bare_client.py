@@ -1,7 +1,7 @@
 """A client that does not use the zbroker package: a REQ socket, MessagePack, and a batch built by hand.
 
 `python bare_client.py HOST:PORT TOPIC` writes one record to partition 0, and then reads only that partition.
-Needs pyzmq, msgpack and crc32c. See docs/protocol.md.
+Needs pyzmq, msgpack and crc32c. See docs/reference/protocol.md.
 """
 
 import struct

@@ -4,7 +4,7 @@
 
 The program asks the node for the group's coordinator, and joins the group there. It prints the records of its
 partitions from the committed offsets on, commits the new offsets, and leaves the group. Needs pyzmq and msgpack. See
-the section "Groups" in docs/protocol.md.
+the section "Groups" in docs/reference/protocol.md.
 """
 
 import os

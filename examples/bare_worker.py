@@ -3,7 +3,7 @@
     python bare_worker.py HOST:PORT[,HOST:PORT…] TOPIC QUEUE
 
 The program declares the queue, and prints each job's value as a number; other jobs are rejected. It ends once the queue
-is empty. Needs pyzmq and msgpack. See docs/queues.md.
+is empty. Needs pyzmq and msgpack. See docs/guides/queues.md.
 """
 
 import itertools

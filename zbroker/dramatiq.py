@@ -1,4 +1,4 @@
-"""A broker for Dramatiq, with the extra `dramatiq`. See docs/queues.md.
+"""A broker for Dramatiq, with the extra `dramatiq`. See docs/guides/queues.md.
 
     dramatiq.set_broker(ZBroker("localhost:5550"))
 

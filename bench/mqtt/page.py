@@ -1,4 +1,4 @@
-"""The part of docs/benchmarks.md that is written from `bench/results/mqtt.json`."""
+"""The part of docs/reference/benchmarks.md that is written from `bench/results/mqtt.json`."""
 
 from __future__ import annotations
 

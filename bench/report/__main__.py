@@ -3,7 +3,7 @@
     python -m bench.report            writes them
     python -m bench.report --check    says what would change, and exits with 1 when anything would
 
-It refuses results that were not measured by the method of docs/performance.md, such as those of `--quick`.
+It refuses results that were not measured by the method of docs/reference/performance.md, such as those of `--quick`.
 """
 
 from __future__ import annotations

@@ -20,7 +20,7 @@ from bench.scenarios import fleet
 
 RESULTS = ROOT / "bench" / "results"
 PUBLISHED = RESULTS / "published.json"
-PAGES = (ROOT / "README.md", ROOT / "docs" / "performance.md", ROOT / "docs" / "benchmarks.md")
+PAGES = (ROOT / "README.md", ROOT / "docs/reference/performance.md", ROOT / "docs/reference/benchmarks.md")
 PICTURES = {theme: ROOT / "docs" / f"comparison-{theme}.svg" for theme in chart.THEMES}
 PART = re.compile(r"(<!-- measured: (\w+) -->\n).*?(<!-- end -->)", re.DOTALL)
 PEERS = [name for name in TITLES if name != "zbroker"]
@@ -75,8 +75,8 @@ def headline(results: Results) -> str:
         f"**{said(send_many)}** with `send_many` ({beside(figures.THROUGHPUT)}).\n"
         f"- When a leader is killed, a producer waits **{said(gap)}** ({beside(figures.FAILOVER)}).\n"
         f"- A lone record reaches its consumer in **{said(lone)}** ({beside(figures.MEDIAN)}).\n\n"
-        "[Performance](docs/performance.md) has the method and every loss, and "
-        "[Benchmarks](docs/benchmarks.md) all figures.\n"
+        "[Performance](docs/reference/performance.md) has the method and every loss, and "
+        "[Benchmarks](docs/reference/benchmarks.md) all figures.\n"
     )
 
 

@@ -25,7 +25,7 @@ configs:
       http: 127.0.0.1:5554                 # for the health check
       cluster:
         name: lab
-        # No keys, so the ports above are published to this machine only. For other machines, see docs/docker.md.
+        # No keys, so the ports above are published to this machine only. For other machines, see docs/guides/docker.md.
         open: true
         nodes:
           # `zbroker` is the service above. `advertised` is the address for clients. If clients run on other machines,

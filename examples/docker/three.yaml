@@ -2,7 +2,7 @@
 #
 # Clients on this machine reach the nodes at localhost:5550, localhost:5560 and localhost:5570. Clients in containers of
 # the same network reach them at node1:5550, node2:5550 and node3:5550. To keep records safe when a machine is lost, see
-# docs/docker.md.
+# docs/guides/docker.md.
 
 x-node: &node
   build: {context: ../.., dockerfile: examples/docker/Dockerfile}
@@ -41,7 +41,7 @@ configs:
   cluster:
     content: |
       name: lab
-      # No keys, so the ports above are published to this machine only. For other machines, see docs/docker.md.
+      # No keys, so the ports above are published to this machine only. For other machines, see docs/guides/docker.md.
       open: true
       nodes:
         node1: {address: node1:5550, advertised: localhost:5550}

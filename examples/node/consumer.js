@@ -6,7 +6,7 @@
 // as they are committed, but a SUB socket may drop messages. So the consumer accepts a pushed batch only if
 // it continues at the consumer's position, and ignores batches that it has already read. After a gap, or a
 // beacon with a higher high watermark, it fetches again. So every record comes once and in order. See
-// "Push, and the splice" in docs/protocol.md.
+// "Push, and the splice" in docs/reference/protocol.md.
 
 import { parseArgs } from 'node:util'
 import { decode } from '@msgpack/msgpack'

@@ -6,7 +6,7 @@
 // and the sequence number of its first record. After an error, the producer sends the same batch again, byte
 // for byte. So each record is in the log once and in order, even if messages are lost. A producer may have up
 // to five unanswered batches in a partition. To keep this file short, this one waits for each answer before it
-// sends the partition's next batch. See "Producing" in docs/protocol.md.
+// sends the partition's next batch. See "Producing" in docs/reference/protocol.md.
 
 import { createInterface } from 'node:readline'
 import { parseArgs } from 'node:util'

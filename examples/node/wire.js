@@ -1,6 +1,6 @@
 // zbroker's protocol in JavaScript: the common code of producer.js and consumer.js.
 //
-// It has three parts, named after the sections of docs/protocol.md that they implement: "The record batch",
+// It has three parts, named after the sections of docs/reference/protocol.md that they implement: "The record batch",
 // "Requests and replies", and "Reliability" (finding leaders, and retries).
 
 import { readFileSync } from 'node:fs'
@@ -109,7 +109,7 @@ export class BrokerError extends Error {
   }
 }
 
-/** Socket options from the key file in ZBROKER_KEY, if that is set. See docs/security.md. */
+/** Socket options from the key file in ZBROKER_KEY, if that is set. See docs/guides/security.md. */
 export function keyOptions (file = process.env.ZBROKER_KEY) {
   if (!file) return {}
   const lines = [...readFileSync(file, 'utf8').matchAll(/^(\w+): (.*)$/gm)] // name: JSON

@@ -1,4 +1,4 @@
-# Writes lines of "KEY VALUE" exactly once, or prints records in that form. See docs/plain.md.
+# Writes lines of "KEY VALUE" exactly once, or prints records in that form. See docs/guides/plain.md.
 #
 #   apt install ruby-ffi-rzmq
 #   ruby client.rb write|read HOST:PORT[,HOST:PORT...] TOPIC [group=G name=N from=earliest]

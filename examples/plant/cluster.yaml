@@ -1,7 +1,7 @@
 # A small factory: sensors publish over MQTT, every reading reaches a database, and a hot oven opens a ticket.
 #
 # On a laptop:        zbroker dev --mqtt --services examples/plant/cluster.yaml
-# On three machines:  see docs/plant.md
+# On three machines:  see docs/guides/plant.md
 
 name: plant
 key: cluster.key
@@ -39,7 +39,7 @@ services:
     zbroker: work alarms --queue tickets --wait-for-cluster -- python3 ticket.py
     key: keys/tickets.key
 
-  # On every node, so that a copy is left to call for help. syslog:// is for the laptop; see docs/notify.md for mail
+  # On every node, so that a copy is left to call for help. syslog:// is for the laptop; see docs/guides/notify.md for mail
   # and phones, and put a URL that has a password into an env_file.
   notify:
     zbroker: notify --silent readings=10m --remind 8h
@@ -48,7 +48,7 @@ services:
     nodes: all
 
   # For scripts and pages on that machine: curl 'localhost:5580/topics/averages/records?last=3'
-  # docs/web.md says how to log in to a cluster with keys, and how to serve other machines.
+  # docs/guides/web.md says how to log in to a cluster with keys, and how to serve other machines.
   web:
     zbroker: web --listen 127.0.0.1:5580
     key: keys/web.key

@@ -1,4 +1,4 @@
-"""The first example of docs/history.md runs as it is written."""
+"""The first example of docs/guides/history.md runs as it is written."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from pathlib import Path
 from support.patience import PATIENCE
 from support.tools import missing
 
-PAGE = Path(__file__).parents[2] / "docs/history.md"
+PAGE = Path(__file__).parents[2] / "docs/guides/history.md"
 TYPED = ("$ ", "    ")
 """How a command and its further lines begin."""
 

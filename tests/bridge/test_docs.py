@@ -30,7 +30,7 @@ def session(page, word):
 
 def grafana_query():
     """The guide's query, with its macros expanded as Grafana's data source for PostgreSQL expands them."""
-    (text,) = re.findall(r"```sql\n(.*?)```", (ROOT / "docs/sql.md").read_text("utf-8"), re.S)
+    (text,) = re.findall(r"```sql\n(.*?)```", (ROOT / "docs/guides/sql.md").read_text("utf-8"), re.S)
     text = re.sub(r"\$__timeGroupAlias\((\w+), \$__interval\)", r'floor(extract(epoch from \1)/1)*1 AS "time"', text)
     return re.sub(r"\$__timeFilter\((\w+)\)", r"\1 BETWEEN '2000-01-01T00:00:00Z' AND '2200-01-01T00:00:00Z'", text)
 
@@ -80,8 +80,10 @@ class Reader:
 
 @pytest.mark.smoke
 def test_an_unchanged_publisher_is_replayed_to_an_unchanged_subscriber(servers, tmp_path):
-    commands, _ = session("docs/bridges.md", "display.py")
-    assert (ROOT / "examples/bridges/thermometer.py").read_text() in (ROOT / "docs/bridges.md").read_text("utf-8")
+    commands, _ = session("docs/guides/bridges.md", "display.py")
+    assert (ROOT / "examples/bridges/thermometer.py").read_text() in (ROOT / "docs/guides/bridges.md").read_text(
+        "utf-8"
+    )
     with contextlib.closing(Reader(tmp_path, servers, {"5556": free_ports(1), "5557": free_ports(1)})) as reader:
         for command in commands[:-1]:
             reader.type(command)
@@ -100,11 +102,11 @@ def test_a_sensors_messages_become_averages_in_postgresql(window, node, postgres
     with Mosquitto(tmp_path) as broker:
         changes = {"1883": broker.port, "5432/plant": f"{postgres.port}/postgres", '"1m"': f'"{window}"'}
         with contextlib.closing(Reader(tmp_path, node.servers, changes, PGPASSWORD="s3cret")) as reader:
-            *setup, reading = session("docs/sql.md", "mosquitto_pub")[0]
+            *setup, reading = session("docs/guides/sql.md", "mosquitto_pub")[0]
             for command in (*setup, re.sub("-m .*", "-m online", reading), reading):
                 reader.type(command)
             wait_for(lambda: row_count(postgres.url, "averages"), PATIENCE)
-            (command,), expected = session("docs/sql.md", "psql")
+            (command,), expected = session("docs/guides/sql.md", "psql")
             assert reader.type(command).read_text() == expected
     ((start,),) = query(postgres.url, "select start from averages")
     assert query(postgres.url, grafana_query()) == [(start // 1000, "plant/oven", 180.5)]

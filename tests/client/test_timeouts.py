@@ -1,4 +1,4 @@
-"""Whatever takes a timeout returns by then, whatever the cluster does: the table in docs/clients.md, in both faces."""
+"""Whatever takes a timeout returns by then, whatever the cluster does: the manual's table, in both faces."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ from zbroker.testing.nodes import free_ports
 TIMEOUT = 0.2
 FOR_EVER = 20
 """Seconds after which a call that was given so few is taken to hang."""
-DOCUMENT = Path(__file__).parents[2] / "docs" / "clients.md"
+DOCUMENT = Path(__file__).parents[2] / "docs/guides/clients.md"
 TABLE = re.findall(
     r"^\| (?:every call of )?`([\w.]+)` \|[^|]*\| (?:raises |returns an )?`?(\w+)",
     DOCUMENT.read_text(encoding="utf-8").partition("| call | waits at most |")[2].partition("\n\n")[0],

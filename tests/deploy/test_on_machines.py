@@ -14,7 +14,7 @@ from zbroker.testing.nodes import wait_for
 
 pytestmark = [pytest.mark.long, pytest.mark.keyless("`cluster init` makes the key"), pytest.mark.timeout(3600)]
 
-GUIDE = ROOT / "docs/plant.md"
+GUIDE = ROOT / "docs/guides/plant.md"
 DEPLOYING_RELEASE = "5d30de64"
 
 
@@ -112,7 +112,7 @@ def break_the_app(plant):
 
 def rotate_the_key(plant):
     before = plant.installed("cluster.key")
-    (steps,) = [block for block in plant.blocks(ROOT / "docs/security.md") if "key promote" in block]
+    (steps,) = [block for block in plant.blocks(ROOT / "docs/guides/security.md") if "key promote" in block]
     for line in steps.splitlines():
         plant.run(line)
     assert before != plant.installed("cluster.key") == {(plant.shared / "cluster.key").read_text()}
@@ -204,7 +204,9 @@ def test_deploying_again_puts_a_plant_right(tmp_path, new_wheels):
 
 
 def test_two_commands_bring_a_plant_back_while_its_devices_write(tmp_path, new_wheels):
-    (steps,) = re.findall(r"```sh\n(zbroker cluster deploy.*?)```", (ROOT / "docs/backup.md").read_text(), re.DOTALL)
+    (steps,) = re.findall(
+        r"```sh\n(zbroker cluster deploy.*?)```", (ROOT / "docs/guides/backup.md").read_text(), re.DOTALL
+    )
     with fresh_plant(tmp_path) as plant:
         install(plant, new_wheels)
         mistype_the_notification_url(plant)
@@ -234,7 +236,7 @@ def test_a_folder_of_the_last_release_is_upgraded_and_rolled_back(tmp_path, new_
     checkout = released(DEPLOYING_RELEASE, EXTRAS)
     with fresh_plant(tmp_path) as plant:
         shutil.copytree(checkout / "examples/plant", plant.home / "examples/plant", dirs_exist_ok=True)
-        describe, services, deploy, *_ = plant.blocks(checkout / "docs/plant.md")
+        describe, services, deploy, *_ = plant.blocks(checkout / "docs/guides/plant.md")
         plant.variables["PYTHONPATH"] = str(checkout)
         plant.run(describe)
         plant.append("cluster.yaml", services)

@@ -6,6 +6,7 @@ import re
 from pathlib import Path
 
 import pytest
+from support import tree
 
 ROOT = Path(__file__).parents[2]
 PAGES = sorted(
@@ -38,22 +39,29 @@ def test_anchors(page: Path) -> None:
 
 def test_the_readme_leads_to_every_page() -> None:
     linked = set(LINK.findall((ROOT / "README.md").read_text(encoding="utf-8")))
-    assert sorted({f"docs/{page.name}" for page in ROOT.glob("docs/*.md")} - linked) == []
+    assert sorted({page.relative_to(ROOT).as_posix() for page in ROOT.glob("docs/**/*.md")} - linked) == []
 
 
-def test_pages_that_the_source_names_are_there() -> None:
+NAMED_PAGE = re.compile(r"(?<![\w/])(docs/[\w/-]+\.md)(?:#([\w-]+))?")
+
+
+def test_pages_that_messages_and_comments_name_are_there() -> None:
+    """The programs of released commits stay as they were."""
     named = {
-        (str(path.relative_to(ROOT)), page)
-        for path in sources()
-        for page in re.findall(r"\bdocs/\w+\.md", path.read_text(encoding="utf-8", errors="replace"))
+        (name, page, anchor)
+        for name in tree.files()
+        if not name.startswith("tests/released/")
+        for page, anchor in NAMED_PAGE.findall((ROOT / name).read_text(encoding="utf-8", errors="replace"))
     }
-    assert sorted((source, page) for source, page in named if not (ROOT / page).exists()) == []
+    assert any(name.startswith("zbroker/") for name, _, _ in named)
+    assert sorted((name, page) for name, page, _ in named if not (ROOT / page).exists()) == []
+    assert sorted(each for each in named if each[2] and each[2] not in anchors(ROOT / each[1])) == []
 
 
 MODULE = re.compile(r"`([\w./-]+\.(?:py|yaml|js))`")
 
 
-@pytest.mark.parametrize("page", ["CONTRIBUTING.md", "docs/architecture.md", "bench/README.md"])
+@pytest.mark.parametrize("page", ["CONTRIBUTING.md", "docs/internals/architecture.md", "bench/README.md"])
 def test_modules_that_a_page_names_are_there(page: str) -> None:
     there = [f"/{path.relative_to(ROOT)}" for path in sources()]
     named = MODULE.findall((ROOT / page).read_text(encoding="utf-8"))
@@ -61,7 +69,7 @@ def test_modules_that_a_page_names_are_there(page: str) -> None:
 
 
 def test_the_tour_names_every_folder_of_the_package_and_of_the_tests() -> None:
-    page = (ROOT / "docs" / "architecture.md").read_text(encoding="utf-8")
+    page = (ROOT / "docs/internals/architecture.md").read_text(encoding="utf-8")
     folders = {path.parent for path in sources() if path.parent.parent == ROOT / "zbroker"}
     named = [folder.name for folder in sorted(folders) if f"\n  {folder.name}/ " not in page]
     tests = {path.parent for path in sources() if path.parent.parent == ROOT / "tests"}

@@ -23,7 +23,7 @@ from zbroker.mqtt_shared.routes import topic_for
 from zbroker.security.keys import cluster_key
 from zbroker.testing.nodes import free_ports, running_node, wait_for
 
-GUIDE = (Path(__file__).parents[2] / "docs/mqtt.md").read_text(encoding="utf-8")
+GUIDE = (Path(__file__).parents[2] / "docs/guides/mqtt.md").read_text(encoding="utf-8")
 BLOCKS = [(kind, textwrap.dedent(text)) for kind, text in re.findall(r"```(\w+)\n(.*?) *```", GUIDE, re.DOTALL)]
 
 pytestmark = pytest.mark.keyless("a reader makes the keys")

@@ -14,7 +14,7 @@ from zbroker.node.monitoring import event_log, metrics
 from zbroker.protocol.messages import Finding, ServiceCopy
 
 ROOT = Path(__file__).parents[2]
-PAGES = sorted(ROOT.glob("docs/*.md"))
+PAGES = sorted(ROOT.glob("docs/**/*.md"))
 NAMED = re.compile(r"`(test_\w+)`")
 PATHS = re.compile(r"`((?:tests|zbroker|bench|docs|configs|examples)/[\w./-]+)`")
 DEFINED = re.compile(r"^(?:async )?def (test_\w+)", re.MULTILINE)
@@ -40,11 +40,11 @@ def test_paths_that_are_named_are_there(page: Path) -> None:
 
 def test_promises_name_their_tests() -> None:
     for name, least in (("test-suite.md", 40), ("replication.md", 10)):
-        assert len(set(NAMED.findall((ROOT / "docs" / name).read_text()))) >= least
+        assert len(set(NAMED.findall((ROOT / "docs/internals" / name).read_text()))) >= least
 
 
 def test_each_fault_of_others_has_a_test() -> None:
-    text = (ROOT / "docs/test-suite.md").read_text(encoding="utf-8")
+    text = (ROOT / "docs/internals/test-suite.md").read_text(encoding="utf-8")
     rows = re.findall(r"^\| (.+?) \| (.+?) \|$", text.partition("## Faults of other systems")[2], re.MULTILINE)
     assert rows[0][0] == "what went wrong elsewhere"
     assert len(rows[1:]) >= 36
@@ -52,7 +52,8 @@ def test_each_fault_of_others_has_a_test() -> None:
 
 
 def test_the_rules_of_the_simulator_are_explained() -> None:
-    text = (ROOT / "docs/test-suite.md").read_text(encoding="utf-8").partition("## The rules")[2].partition("\n## ")[0]
+    page = (ROOT / "docs/internals/test-suite.md").read_text(encoding="utf-8")
+    text = page.partition("## The rules")[2].partition("\n## ")[0]
     explained = set(re.findall(r"^\| `([a-z-]+)` \|", text, re.MULTILINE))
     checks = [*ROOT.glob("tests/simulation/*.py"), *ROOT.glob("zbroker/testing/simulator/*.py")]
     sources = "\n".join(path.read_text(encoding="utf-8") for path in checks)
@@ -80,13 +81,13 @@ def exposition() -> bytes:
 def test_every_metric_is_explained() -> None:
     exposed = set(re.findall(r"^(zbroker_\w+)", exposition().decode(), re.MULTILINE))
     assert {"zbroker_up", "zbroker_peer_linked", "zbroker_dropped_total"} <= exposed
-    text = (ROOT / "docs/monitoring.md").read_text(encoding="utf-8")
+    text = (ROOT / "docs/guides/monitoring.md").read_text(encoding="utf-8")
     explained = set(re.findall(r"`(zbroker_\w+)", text))
     assert exposed == explained
 
 
 def test_every_event_of_the_log_is_explained() -> None:
-    text = (ROOT / "docs/monitoring.md").read_text(encoding="utf-8")
+    text = (ROOT / "docs/guides/monitoring.md").read_text(encoding="utf-8")
     table = text.partition("## What the log says")[2].partition("\n## ")[0]
     first = re.findall(r"^\| (`.+?) \|", table, re.MULTILINE)
     explained = {name for cell in first for name in re.findall(r"`(\w+)`", cell)}
@@ -94,7 +95,7 @@ def test_every_event_of_the_log_is_explained() -> None:
 
 
 def test_the_glossary_names_what_the_source_has() -> None:
-    text = (ROOT / "docs/glossary.md").read_text(encoding="utf-8")
+    text = (ROOT / "docs/internals/glossary.md").read_text(encoding="utf-8")
     sources = "\n".join(
         path.read_text(encoding="utf-8") for part in ("zbroker", "tests") for path in ROOT.glob(f"{part}/**/*.py")
     )

@@ -1,4 +1,4 @@
-"""The recipe for request and reply in docs/clients.md loses no reply."""
+"""The recipe for request and reply in docs/guides/clients.md loses no reply."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from support.patience import PATIENCE
 from zbroker import Admin, Consumer, Producer
 from zbroker.testing.nodes import running_node
 
-PAGE = Path(__file__).parents[2] / "docs/clients.md"
+PAGE = Path(__file__).parents[2] / "docs/guides/clients.md"
 
 
 @pytest.mark.processes

@@ -27,7 +27,7 @@ from zbroker.testing.nodes import free_ports, wait_for
 
 ROOT = Path(__file__).parents[2]
 TUTORIAL = (ROOT / "docs/tutorial.md").read_text(encoding="utf-8")
-PLANT = (ROOT / "docs/plant.md").read_text(encoding="utf-8")
+PLANT = (ROOT / "docs/guides/plant.md").read_text(encoding="utf-8")
 READY = {
     "zbroker dev --data data/tutorial --nodes": "all 3 nodes serve",
     "zbroker dev --mqtt": "MQTT server accepts clients",
@@ -35,9 +35,15 @@ READY = {
     "zbroker run": "is serving",
     "zbroker app run": "starting app",
     "zbroker web": "http://",
-    "python": "",
+    "zbroker console": "#token=",
+    "zbroker kafka": "is ready",
+    "uvicorn": "Uvicorn running",
+    "": "",
 }
 """What a reader waits for after a command that keeps running, by the command's first words."""
+OTHER_PORTS = (1883, 5540, 5595, 8000, 9092)
+"""The ports on the pages besides 5550 to 5580."""
+LISTENS = {"zbroker web": 5580, "zbroker console": 5540, "zbroker kafka": 9092}
 
 
 class Step(NamedTuple):
@@ -68,7 +74,9 @@ class Reader:
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
-        self._port = free_ports(31)
+        self._port = free_ports(31 + len(OTHER_PORTS))
+        documented = (*range(5550, 5581), *OTHER_PORTS)
+        self._ports = {str(port): str(self._port + number) for number, port in enumerate(documented)}
         self._running: list[subprocess.Popen[bytes]] = []
         self._dev: subprocess.Popen[bytes] | None = None
         self._dev_output = ""
@@ -77,11 +85,14 @@ class Reader:
         self._environment["ZBROKER_SERVERS"] = f"localhost:{self._port}"
         self._environment["ZBROKER_STATE_DIR"] = str(folder / "state")
         self._environment["no_proxy"] = "*"
-        for example in ("tutorial", "wall", "plant"):
-            shutil.copytree(ROOT / "examples" / example, folder / "examples" / example)
+        self._environment["TMPDIR"] = str(folder)  # a killed `zbroker dev` leaves its data there
+        self._environment["TZ"] = "UTC"
+        for name in ("examples", "configs"):
+            shutil.copytree(ROOT / name, folder / name, ignore=shutil.ignore_patterns("node_modules", "target"))
 
     def with_ports(self, text: str) -> str:
-        return re.sub(r"(?<=localhost:)55[5-8]0", lambda port: str(int(port[0]) - 5550 + self._port), text)
+        place = r"(localhost:|127\.0\.0\.1:|--(?:port|mqtt|kafka|plain) | -p )(\d{4})\b"
+        return re.sub(place, lambda found: found[1] + self._ports.get(found[2], found[2]), text)
 
     def type(self, command: str, status: int = 0) -> str:
         """Runs a command, and returns what it has printed when it ends or is ready."""
@@ -91,13 +102,20 @@ class Reader:
             self._environment[name] = value
             return ""
         if command.startswith("zbroker dev"):
-            return self._restart_dev(f"{command} --port {self._port}")
-        if command.startswith("zbroker web"):
-            return self._start(f"{command.removesuffix('&')} --listen 127.0.0.1:{self._port + 30}")
+            return self._restart_dev(f"{command.removesuffix('&')} --port {self._port}")
+        for words, port in LISTENS.items():
+            if command.startswith(words) and command.endswith("&") and "--listen" not in command:
+                return self._start(f"{command.removesuffix('&')} --listen 127.0.0.1:{self._ports[str(port)]}")
         if command.endswith("&"):
             return self._start(command.removesuffix("&"))
         if command.startswith("kill -9"):
             command = re.search(r"node1 is process \d+; kill it with `(.*?)`", self._dev_output)[1]
+        if job := re.fullmatch(r"kill %(\d)", command):
+            jobs = [each for each in self._running if not each.args[-1].startswith("exec zbroker dev")]
+            process = jobs[int(job[1]) - 1]
+            process.terminate()
+            process.wait(PATIENCE)
+            return ""
         return self.run(command, status)
 
     def run(self, script: str, status: int = 0) -> str:

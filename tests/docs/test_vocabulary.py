@@ -31,7 +31,7 @@ from zbroker.protocol import batch, messages
 
 ROOT = Path(__file__).parents[2]
 PAGES = [ROOT / "README.md", ROOT / "CHANGELOG.md", ROOT / "CONTRIBUTING.md", ROOT / "examples/README.md"]
-PAGES += sorted(ROOT.glob("docs/*.md"))
+PAGES += sorted(ROOT.glob("docs/**/*.md"))
 ON_THE_SOURCE = {
     "CONTRIBUTING.md",
     "architecture.md",
@@ -43,60 +43,10 @@ ON_THE_SOURCE = {
     "testing.md",
 }
 
-NOT_OURS = {
-    "CHANGELOG.md": "aux EventSource gitignore OOMPolicy power redirect sysctl Type ZbrokerGroupBehind",
-    "README.md": "ask curl EventSource exe",
-    "plain.md": "TIMESTAMP",
-    "CONTRIBUTING.md": "mypy smoke timed tox",
-    "alternatives.md": "sync_interval",
-    "benchmarks.md": "sync_interval",
-    "notify.md": "followed redirect",
-    "bridges.md": "autosave_on_changes ERROR OK persistence persistence_location plant SSL_CERT_FILE",
-    "clients.md": """
-        asyncio.timeout datetime monkey.patch_all multiprocessing os._exit Pool ProcessPoolExecutor thread timedelta
-    """,
-    "console.md": "auto celsius created_at HttpOnly oven SameSite",
-    "deploy.md": "gitignore replaced sudo",
-    "docker.md": "logging network_mode ports stop_grace_period volumes",
-    "groups.md": "SuccessExitStatus",
-    "history.md": "AWS_ENDPOINT_URL avg Big big big_2 timedelta TMPDIR where",
-    "installing.md": "tox",
-    "kafka.md": """
-        __consumer_offsets _UNSUPPORTED_FEATURE Balancer batch.size bootstrap.servers Conn CRC32Balancer
-        deleteTopicRecords DeliveryGuarantee.AT_LEAST_ONCE DNS EXACTLY_ONCE exactly_once_v2 fromBeginning
-        heartbeat.interval.ms partitioner read_committed resetOffsets SASL_PLAINTEXT security.protocol setOffsets
-        socket.timeout.ms topic.heartbeat.prefix transactional.id TransactionalIdAuthorizationException
-        UnsupportedVersionException fetch.max.bytes max.partition.fetch.bytes mm2 properties
-        send_offsets_to_transaction socket.connection.setup.timeout.ms enable.idempotence message.timeout.ms
-        ACCEPT by_duration KafkaShareConsumer read_uncommitted REJECT RELEASE RENEW EOF assign auto.offset.reset
-        kafka_consumer
-    """,
-    "monitoring.md": "LimitNOFILE local",
-    "mqtt.md": "commands DNS keepalived oven1 persistence_location readings",
-    "performance.md": "sync_interval",
-    "plant.md": "plant readings",
-    "protocol.md": """
-        array bin bool float generated int map nil str t1 t10 true
-        ZMQ_IDENTITY ZMQ_LINGER ZMQ_ROUTING_ID ZMQ_ZAP_DOMAIN ZMQ_ZAP_ENFORCE_DOMAIN
-    """,
-    "queues.md": "concurrent.futures.Future ConnectionFailed max_retries",
-    "records.md": "NA NaT Timestamp to_dict",
-    "replication.md": "nil",
-    "running.md": "OOMPolicy Type copytruncate lazytime nohup setsid",
-    "security.md": "export lab2.x Lab2.X ZMQ_CURVE_PUBLICKEY ZMQ_CURVE_SECRETKEY ZMQ_CURVE_SERVERKEY",
-    "services.md": "exec PATH python3 PYTHONUNBUFFERED TimeoutStopSec",
-    "sql.md": "ada avg celsius deviceId deviceid INTEGER NUMERIC oven PGPASSWORD plant REAL SCHEMA TABLE timestamptz",
-    "streams.md": "ann Annotated Field ge Infinity NaN NDArray Struct",
-    "test-suite.md": "flink quix tox",
-    "transactions.md": "tx",
-    "tutorial.md": "EventSource",
-    "upgrading.md": "starts",
-    "web.md": "Accept credentials ETag EventSource Expect Host innerHTML Link NaN textContent withCredentials",
-    "windows.md": "celsius datetime",
-}
-"""By page: the names of other programs, and the variables of a page's own examples."""
+NOT_OURS = re.compile(r"<!-- not ours: (.*?) -->")
+"""A page's comment with the names of other programs, and the variables of its own examples."""
 
-NOT_PROSE = re.compile(r"^ *```.*?^ *```|<!-- (?:generated|measured):.*?<!-- end -->", re.DOTALL | re.MULTILINE)
+NOT_PROSE = re.compile(r"(?ms)^ *```.*?^ *```|<!-- (?:generated|measured):.*?<!-- end -->|<!--.*?-->")
 SPAN = re.compile(r"`([^`]+)`")
 NAME = re.compile(r"[@.]?((?:\w+\.)*[A-Za-z_]\w*)(?:$|\(|\[|=|:(?: |$)|\{)")
 INNER = re.compile(r"(?<![\w.])(\w+)=|\[\"(\w+)\"\]")
@@ -163,9 +113,11 @@ def on_the_wire() -> frozenset[str]:
 
 
 def public_names() -> dict[str, list[str]]:
-    """The table of docs/api.md: the names that it offers, by module."""
+    """The table of docs/reference/api.md: the names that it offers, by module."""
     found = {}
-    for module, cell in re.findall(r"(?m)^\| `([\w.]+)` \| (.*) \|$", (ROOT / "docs/api.md").read_text("utf-8")):
+    for module, cell in re.findall(
+        r"(?m)^\| `([\w.]+)` \| (.*) \|$", (ROOT / "docs/reference/api.md").read_text("utf-8")
+    ):
         named = re.findall(r"`(\w+)`", cell)
         found[module] = importlib.import_module(module).__all__ if "__all__" in named else named
     return found
@@ -235,7 +187,7 @@ def is_command(span: str) -> bool:
 
 def unknown_in(page: str, text: str) -> list[str]:
     known = on_the_wire() if page == "protocol.md" else in_the_source() if page in ON_THE_SOURCE else for_users()
-    known |= set(NOT_OURS.get(page, "").split())
+    known |= set(" ".join(NOT_OURS.findall(text)).split())
     flags = set().union(*(flags for _, flags in commands()))
     unknown = set()
     for span in spans(text):

@@ -252,7 +252,9 @@ def test_an_example_tries_each_cluster_key_and_follows_each_kind_of_reply(langua
 @pytest.mark.keyless("the page's client has no key")
 def test_the_client_of_the_manual_and_the_readme_works_as_printed(examples, tmp_path):
     prepare("ruby", examples)
-    page, readme = ((EXAMPLES.parents[1] / name).read_text(encoding="utf-8") for name in ("docs/plain.md", "README.md"))
+    page, readme = (
+        (EXAMPLES.parents[1] / name).read_text(encoding="utf-8") for name in ("docs/guides/plain.md", "README.md")
+    )
     program, excerpt = (re.search(r"```ruby\n(.*?)```", text, re.DOTALL)[1] for text in (page, readme))
     assert program.endswith(excerpt)
     assert len(page.split()) <= 1200

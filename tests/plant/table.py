@@ -1,4 +1,4 @@
-"""Writes the outcomes that the parts expect into docs/guarantees.md.
+"""Writes the outcomes that the parts expect into docs/reference/guarantees.md.
 
 PYTHONPATH=tests python -m plant.table
 """
@@ -11,7 +11,7 @@ from pathlib import Path
 from plant.outcomes import GOES_ON, NOT_RELEASED, Event, Promise
 from plant.plant import PARTS
 
-PAGE = Path(__file__).parents[2] / "docs/guarantees.md"
+PAGE = Path(__file__).parents[2] / "docs/reference/guarantees.md"
 PLACE = re.compile(r"(<!-- written by tests/plant/table.py -->\n).*?(<!-- end -->)", re.DOTALL)
 PROMISES = {
     Promise.EXACTLY_ONCE: "exactly once",

@@ -1,4 +1,4 @@
-"""docs/protocol.md: its tables are what the code says, and every byte in it decodes and encodes again."""
+"""docs/reference/protocol.md: its tables are what the code says, and every byte in it decodes and encodes again."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from zbroker.protocol import frames
 from zbroker.protocol.batch import decode_records, encode_batch, iter_batches, read_header
 
 DOCS = Path(__file__).parents[2] / "docs"
-TEXT = (DOCS / "protocol.md").read_text(encoding="utf-8")
+TEXT = (DOCS / "reference/protocol.md").read_text(encoding="utf-8")
 ROW = re.compile(r"([0-9a-f]{4})  ((?:[0-9a-f]{2} ?)+) {2,}(.*)")
 
 
@@ -63,15 +63,16 @@ def test_the_generated_parts_are_what_the_code_says(generator: ModuleType) -> No
     assert names == {
         "layout", "vectors", "commands", "structures", "pushed", "errors", "limits", "examples", "batches",
     }  # fmt: skip
-    manual = "".join((DOCS / name).read_text(encoding="utf-8") for name in ("topics.md", "monitoring.md", "errors.md"))
+    manual = "".join(page.read_text(encoding="utf-8") for page in generator.DOCUMENTS if page.name != "protocol.md")
     assert generator.render(manual) == manual, "run python docs/generate.py"
     package = generator.PACKAGE.read_text(encoding="utf-8")
     assert generator.render(package) == package, "run python docs/generate.py"
-    assert re.findall(r"<!-- generated: (\w+) -->", manual) == [
+    assert set(re.findall(r"<!-- generated: (\w+) -->", manual)) == {
         "settings",
+        "queue_settings",
         "findings",
         "exceptions",
-    ]
+    }
 
 
 def test_the_layout_is_the_oracles() -> None:

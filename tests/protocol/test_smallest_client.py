@@ -1,4 +1,4 @@
-"""The client at the top of docs/protocol.md works as it is printed, and so do the bytes of version 1."""
+"""The client at the top of docs/reference/protocol.md works as it is printed, and so do the bytes of version 1."""
 
 import hashlib
 import os
@@ -13,7 +13,7 @@ from support.patience import PATIENCE
 from zbroker import Producer
 from zbroker.testing.nodes import ClusterProcesses
 
-PAGE = (Path(__file__).parents[2] / "docs/protocol.md").read_text(encoding="utf-8")
+PAGE = (Path(__file__).parents[2] / "docs/reference/protocol.md").read_text(encoding="utf-8")
 FROZEN = {
     "f019d6c8",
     "61e64222",

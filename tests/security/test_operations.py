@@ -151,7 +151,7 @@ def test_a_file_of_users_is_applied_after_its_difference_is_shown(lab: Lab, tmp_
 
 @pytest.mark.processes
 def test_the_session_of_the_guide_runs_on_a_dev_node(tmp_path: Path) -> None:
-    guide = (Path(__file__).parents[2] / "docs" / "security.md").read_text(encoding="utf-8")
+    guide = (Path(__file__).parents[2] / "docs/guides/security.md").read_text(encoding="utf-8")
     session = guide.partition("```console\n")[2].partition("```")[0]
     command = [sys.executable, "-m", "zbroker", "dev", "--keys", "--port", str(free_ports())]
     with subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as node:

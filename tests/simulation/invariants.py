@@ -2,7 +2,7 @@
 
 `Invariants` remembers everything that was ever committed, by the high watermarks of leaders and by what is truly on the
 disks (`disk_logs`). It compares that with whatever brokers say and do, and raises `InvariantViolated`, which names
-nodes, offsets and epochs. Its messages begin with the name of a rule of the table in `docs/test-suite.md`.
+nodes, offsets and epochs. Its messages begin with the name of a rule of the table in `docs/internals/test-suite.md`.
 """
 
 from __future__ import annotations

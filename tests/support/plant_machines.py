@@ -1,4 +1,4 @@
-"""The plant of docs/plant.md: three `SystemdMachine`s, and their owner's computer with PostgreSQL.
+"""The plant of docs/guides/plant.md: three `SystemdMachine`s, and their owner's computer with PostgreSQL.
 
 That computer also has a Mosquitto, for the plants of releases without an MQTT server.
 """

@@ -1,4 +1,4 @@
-"""The fixture for users, as docs/testing.md shows it."""
+"""The fixture for users, as docs/guides/testing.md shows it."""
 
 from __future__ import annotations
 

@@ -20,7 +20,9 @@ FROM_AN_INDEX = re.compile(
 
 
 def test_the_files_of_the_project_are_found():
-    assert {"README.md", "configs/node1.yaml", "docs/protocol.md", "tests/conftest.py", "tox.ini"} <= set(files())
+    assert {"README.md", "configs/node1.yaml", "docs/reference/protocol.md", "tests/conftest.py", "tox.ini"} <= set(
+        files()
+    )
 
 
 def test_no_build_output_is_tracked():

@@ -8,7 +8,7 @@ from zbroker.topics import KIB, MIB
 
 
 class Limits(msgspec.Struct, frozen=True, kw_only=True):
-    """See docs/mqtt-reference.md for what happens beyond each limit."""
+    """See docs/reference/mqtt.md for what happens beyond each limit."""
 
     connections: int = 10_000
     spare_connections: int = 256

@@ -129,7 +129,7 @@ def is_long_heartbeat(head: Frame) -> bool:
 def _operation_error(op: str | None) -> ZBrokerError:
     if op in _OPERATIONS:
         return MalformedMessage("`op` stands in the head more than once")
-    return UnknownOperation(f"operation {op!r} is not known here; see docs/protocol.md")
+    return UnknownOperation(f"operation {op!r} is not known here; see docs/reference/protocol.md")
 
 
 def _shorten(error: BaseException) -> str:

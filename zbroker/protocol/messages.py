@@ -3,7 +3,7 @@
 A request is a MessagePack map with an `op` and an `id`. Its reply has the same `op` and `id`, or `op: error`. Record
 batches are not part of these maps, but follow them as raw frames. Unknown fields are ignored, and a field of a wrong
 type is refused by name. Times are in milliseconds, sizes in bytes, and ids are strings of 32 hexadecimal digits. The
-tables in `docs/protocol.md` are generated from here.
+tables in `docs/reference/protocol.md` are generated from here.
 
 Fields with their default value are not sent, so a default can never change.
 """

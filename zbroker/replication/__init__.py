@@ -2,7 +2,7 @@
 
 One protocol for the metadata partition (its leader elected, a majority commits) and for all others (their leaders
 appointed, the in-sync replicas commit). Pure: messages, completions and time come in, messages go out through
-`Transport`. `docs/replication.md` has the rules with their reasons.
+`Transport`. `docs/internals/replication.md` has the rules with their reasons.
 
     commit     which offset counts: of a majority, of the in-sync replicas
     progress   what a leader knows of one follower

@@ -1,1 +1,1 @@
-"""Keys and rights, as nodes and clients both know them. `docs/security.md` is the guide."""
+"""Keys and rights, as nodes and clients both know them. `docs/guides/security.md` is the guide."""

@@ -1,4 +1,4 @@
-"""Stream processing: windows, joins and state in plain Python, exactly once. `docs/streams.md` is the guide.
+"""Stream processing: windows, joins and state in plain Python, exactly once. `docs/guides/streams.md` is the guide.
 
 from zbroker.streams import App, mean, tumbling
 

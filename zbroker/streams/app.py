@@ -52,7 +52,7 @@ class App:
             app.run()
 
     The exactly-once guarantee also applies after a crash. Side effects outside zbroker, such as emails and HTTP calls,
-    may happen more than once. `docs/streams.md` is the guide.
+    may happen more than once. `docs/guides/streams.md` is the guide.
 
     Args:
         name: up to 64 letters, digits, `_` and `-`. Processes with the same name share the work and the state.

@@ -6,7 +6,7 @@
 //     echo 21.5 | ./readings localhost:9092 readings oven-1
 //
 // In a cluster, list all gateways, separated by commas. Further arguments set librdkafka's properties, such as
-// sasl.username=robot7. See docs/kafka.md for the timeouts, and for a cluster with keys.
+// sasl.username=robot7. See docs/guides/kafka.md for the timeouts, and for a cluster with keys.
 
 #include <librdkafka/rdkafkacpp.h>
 

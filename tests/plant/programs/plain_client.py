@@ -1,4 +1,4 @@
-"""The plant's programs on the plain port, written as docs/plain.md says: `plain_client.py PROGRAM TOPIC SERVER...`."""
+"""The plant's programs on the plain port, written as the manual says: `plain_client.py PROGRAM TOPIC SERVER...`."""
 
 import itertools
 import json

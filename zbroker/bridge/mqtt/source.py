@@ -270,7 +270,8 @@ class MqttSource(Source):
             has = "has" if self._topic_has_records else "may have"
             self._job.warn(
                 f"{settings.source} has no session for this bridge, although {settings.sink} {has} records; if the "
-                "bridge has run before, the messages since then are lost. See the broker's settings in docs/bridges.md"
+                "bridge has run before, the messages since then are lost. See the broker's settings in "
+                "docs/guides/bridges.md"
             )
 
     def _on_subscribed(self, answer: ReasonCode) -> None:
@@ -329,7 +330,8 @@ class MqttSource(Source):
                 "whether the broker dropped them or another bridge stored them"
             )
         self._job.warn(
-            f"{problem}; the bridge stores them late, from its own buffer. See the broker's settings in docs/bridges.md"
+            f"{problem}; the bridge stores them late, from its own buffer. See the broker's settings in "
+            "docs/guides/bridges.md"
         )
         self._stand_in.buffer.messages.extend(messages)
         self._unkept.extend(self._writer.send_early(self._stand_in.buffer))

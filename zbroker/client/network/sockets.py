@@ -68,7 +68,9 @@ _MONITORED_EVENTS = (
     | zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL | zmq.EVENT_HANDSHAKE_FAILED_AUTH | zmq.EVENT_HANDSHAKE_SUCCEEDED
 )  # fmt: skip
 _NAMES_KEYS = (messages.HelloReply, messages.MetadataReply)
-_FIRST_RELEASE = "runs zbroker's first release, which this client cannot use; upgrade the nodes (docs/upgrading.md)"
+_FIRST_RELEASE = (
+    "runs zbroker's first release, which this client cannot use; upgrade the nodes (docs/guides/upgrading.md)"
+)
 """That release says the same protocol version. It is told by its `hello`, which has the limits under other names."""
 _EVENT_STRUCT = struct.Struct("=hi")
 

@@ -125,7 +125,7 @@ def completed_by_journals(folders: Sequence[LogFolder], warn: Callable[[str], No
         if contents.is_damaged and frames.read(files) == contents:
             damaged.append(
                 f"the journal in {root} is damaged or lost, so the logs may lack their newest records; put an intact "
-                f"{frames.PATH} back if you have it, start the node, and see docs/recovery.md"
+                f"{frames.PATH} back if you have it, start the node, and see docs/guides/recovery.md"
             )
         views[root] = inspection.as_replayed(files, inspection.missing_runs(files, contents.runs))
     try:

@@ -208,11 +208,11 @@ EVENTS: dict[str, tuple[int, str]] = {
     ),
     "wrong_socket": (
         logging.WARNING,
-        "{peer} connects to port {port} {fault}: nothing that it sends is stored (see docs/protocol.md)",
+        "{peer} connects to port {port} {fault}: nothing that it sends is stored (see docs/reference/protocol.md)",
     ),
     "subscriber_closed": (
         logging.WARNING,
-        "closed a subscriber at {peer}: {reason}; it can still fetch (see docs/limits.md)",
+        "closed a subscriber at {peer}: {reason}; it can still fetch (see docs/reference/limits.md)",
     ),
     "key_exposed": (logging.WARNING, "every user of this machine can read {file}; run `chmod 600 {file!q}`"),
     "gateway_failed": (logging.ERROR, "the {gateway} {reason}, and is started again"),
