@@ -2,7 +2,7 @@
 # docs/site_build.py adds the navigation, and the pages that are not in docs/.
 
 site_name: zbroker
-site_description: A replicated log broker and stream processor for a few machines on a LAN
+site_description: Stores a lab's or a factory's readings on a few cheap machines, and keeps them through power cuts
 use_directory_urls: false
 
 validation:

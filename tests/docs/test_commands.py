@@ -65,9 +65,8 @@ def blocks() -> list[Block]:
 
 
 def install_command() -> str:
-    """The README's first block: it installs and runs the main job."""
-    first = next(block for block in blocks() if block.kind == "console")
-    return first.text.removeprefix("$ ").strip()
+    """The README's first block as one line: it installs and runs a node."""
+    return " && ".join(command for command, _ in sessions(blocks()[0].text))
 
 
 def one_line(text: str) -> str:
@@ -200,8 +199,8 @@ def sessions(text: str) -> list[tuple[str, str]]:
 @pytest.mark.long_cases("fresh")
 def test_every_block_of_the_readme_runs_as_written(clone: Clone) -> None:
     ran = 0
-    for block in blocks():
-        if block.exempt or block.text.removeprefix("$ ").strip() == install_command():
+    for block in blocks()[1:]:
+        if block.exempt:
             continue
         place = f"{block.page.name}:{block.line}"
         text = block.text.replace(f":{DOCUMENTED}", f":{clone.port}")

@@ -54,8 +54,8 @@ def test_the_first_steps(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Non
         return text.replace(":5550", f":{port}").replace(":5595", f":{port + PORTS_A_NODE}")
 
     blocks = [(kind, text) for exempt, kind, text in BLOCK.findall(read("README.md")) if not exempt]
-    assert [kind for kind, _ in blocks] == ["console", "powershell", "console", "python"]
-    in_sh, in_powershell, session, script = (text for _, text in blocks)
+    assert [kind for kind, _ in blocks] == ["console", "console", "python", "powershell"]
+    in_sh, session, script, in_powershell = (text for _, text in blocks)
     start = re.search(r"zbroker (run \S+)$", in_powershell if WINDOWS else in_sh)[1].split()
 
     monkeypatch.chdir(tmp_path)
