@@ -277,6 +277,15 @@ def test_a_probe_goes_down_to_where_the_epochs_agree() -> None:
     assert bench.sent[-1][1].at_log_start
 
 
+def test_a_lost_acceptance_does_not_move_the_next_probe_below_what_the_follower_has() -> None:
+    bench = LeaderHarness()
+    bench.hear("b", 10, log_end=0)  # an answer that follows the acceptance
+    bench.hear("b", 0, status="not_ready")
+    bench.hear("b", 0, status="ready", session=-1)
+    message = bench.sent[-1][1]
+    assert (message.probe, message.base_offset) == (True, 10)
+
+
 @pytest.mark.parametrize("status", ["not_ready", "full", "full_resync"])
 def test_one_who_cannot_follow_is_tried_again_later(status: str) -> None:
     bench = LeaderHarness()

@@ -276,7 +276,9 @@ class Leader:
                 self._probe_common_epoch(follower, answer.log_epoch, answer.log_end)
                 return
             follower.state = "streaming"
-            follower.next_offset = answer.log_end
+            # Only the acceptance has `log_end`. If it was lost, this is a later answer, and a probe at offset 0 would
+            # have the follower discard committed records after its next restart.
+            follower.next_offset = max(answer.log_end, min(answer.written, self.log.end_offset))
             follower.disk_full = follower.needs_resync = False
         self._update_progress(follower, answer)
         if follower.next_offset < self.log.end_offset:
