@@ -32,7 +32,7 @@ from zbroker.testing.nodes import free_ports
 TIMEOUT = 0.2
 FOR_EVER = 20
 """Seconds after which a call that was given so few is taken to hang."""
-DOCUMENT = Path(__file__).parents[2] / "docs/guides/clients.md"
+DOCUMENT = Path(__file__).parents[2] / "docs/reference/clients.md"
 TABLE = re.findall(
     r"^\| (?:every call of )?`([\w.]+)` \|[^|]*\| (?:raises |returns an )?`?(\w+)",
     DOCUMENT.read_text(encoding="utf-8").partition("| call | waits at most |")[2].partition("\n\n")[0],

@@ -1,4 +1,4 @@
-"""The recipe for request and reply in docs/guides/clients.md loses no reply."""
+"""The recipe for request and reply in docs/guides/request-reply.md loses no reply."""
 
 from __future__ import annotations
 
@@ -12,14 +12,13 @@ from support.patience import PATIENCE
 from zbroker import Admin, Consumer, Producer
 from zbroker.testing.nodes import running_node
 
-PAGE = Path(__file__).parents[2] / "docs/guides/clients.md"
+PAGE = Path(__file__).parents[2] / "docs/guides/request-reply.md"
 
 
 @pytest.mark.processes
 def test_every_request_gets_its_own_reply(tmp_path):
-    section = PAGE.read_text(encoding="utf-8").partition("## Request and reply")[2]
     recipe = {}
-    exec(re.search(r"```py\n(.*?)```", section, re.DOTALL)[1], recipe)
+    exec(re.search(r"```py\n(.*?)```", PAGE.read_text(encoding="utf-8"), re.DOTALL)[1], recipe)
 
     # A consumer's first reply is at risk, so there are many consumers.
     def ask_five(asker):

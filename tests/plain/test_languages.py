@@ -250,14 +250,14 @@ def test_an_example_tries_each_cluster_key_and_follows_each_kind_of_reply(langua
 
 @pytest.mark.long
 @pytest.mark.keyless("the page's client has no key")
-def test_the_client_of_the_manual_and_the_readme_works_as_printed(examples, tmp_path):
+def test_the_client_of_the_manual_works_as_printed(examples, tmp_path):
     prepare("ruby", examples)
-    page, readme = (
-        (EXAMPLES.parents[1] / name).read_text(encoding="utf-8") for name in ("docs/guides/plain.md", "README.md")
+    guide, reference = (
+        (EXAMPLES.parents[1] / "docs" / kind / "plain.md").read_text(encoding="utf-8")
+        for kind in ("guides", "reference")
     )
-    program, excerpt = (re.search(r"```ruby\n(.*?)```", text, re.DOTALL)[1] for text in (page, readme))
-    assert program.endswith(excerpt)
-    assert len(page.split()) <= 1200
+    program = re.search(r"```ruby\n(.*?)```", guide, re.DOTALL)[1]
+    assert len(f"{program} {reference}".split()) <= 1200, "the whole protocol and a client fit on one page"
     with running_node(tmp_path, plain=True) as node, Admin(node.servers) as admin:
         admin.create_topic("sales", partitions=2)
         (tmp_path / "client.rb").write_text(re.sub(r"localhost:\d+", node.plain, program))

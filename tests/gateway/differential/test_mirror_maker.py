@@ -1,4 +1,4 @@
-"""A migration from Kafka, with the settings of docs/guides/kafka.md."""
+"""A migration from Kafka, with the settings of docs/guides/moving-from-kafka.md."""
 
 import re
 from pathlib import Path
@@ -10,7 +10,7 @@ from support.patience import PATIENCE
 from zbroker.testing.nodes import wait_for
 
 pytestmark = FOREIGN
-PAGE = Path(__file__).parents[3] / "docs/guides/kafka.md"
+PAGE = Path(__file__).parents[3] / "docs/guides/moving-from-kafka.md"
 OFTEN = ("sync.topic.configs", "sync.group.offsets", "emit.checkpoints", "refresh.groups")
 CONFIGS = {"max.message.bytes": "10485760", "retention.bytes": "1048576", "compression.type": "zstd"}
 
