@@ -14,6 +14,7 @@ from support.tools import missing
 PAGE = Path(__file__).parents[2] / "docs/guides/history.md"
 TYPED = ("$ ", "    ")
 """How a command and its further lines begin."""
+ON_STANDARD_ERROR = ("zbroker: ", "…")
 
 
 def test_from_a_sensor_to_a_mean_and_a_frame(servers, tmp_path, monkeypatch):
@@ -26,8 +27,9 @@ def test_from_a_sensor_to_a_mean_and_a_frame(servers, tmp_path, monkeypatch):
     commands = [line.removeprefix("$ ") for line in lines if line.startswith(TYPED)]
     script = "\n".join([f'zbroker() {{ "{sys.executable}" -m zbroker "$@"; }}', *commands])
     done = subprocess.run(["sh", "-ec", script], capture_output=True, text=True, timeout=4 * PATIENCE)
-    assert done.stdout.splitlines() == [line for line in lines if not line.startswith(TYPED)], done.stderr
+    printed = [line for line in lines if not line.startswith(TYPED + ON_STANDARD_ERROR)]
+    assert done.stdout.splitlines() == printed, done.stderr
 
     names = {}
-    exec(re.search(r"```py\n(.*?)```", page, re.DOTALL)[1], names)
+    exec(re.search(r"```python\n(.*?)```", page, re.DOTALL)[1], names)
     assert sorted(names["frame"]["celsius"]) == [183, 189]

@@ -25,6 +25,7 @@ def session(page, word):
     (block,) = [
         one for one in re.findall(r"```console\n(.*?)```", (ROOT / page).read_text("utf-8"), re.S) if word in one
     ]
+    block = block.replace("\\\n", "")
     return re.findall(r"(?m)^\$ (.*)$", block), block.rpartition("$ ")[2].partition("\n")[2]
 
 

@@ -23,7 +23,7 @@ from zbroker.errors import RequestTimedOut
 from zbroker.security.keys import cluster_key
 from zbroker.testing.nodes import ClusterProcesses, free_ports, running_node, wait_for
 
-GUIDE = (Path(__file__).parents[2] / "docs/guides/bridges.md").read_text()
+GUIDE = (Path(__file__).parents[2] / "docs/guides/mqtt-bridge.md").read_text()
 GUIDES_SETTINGS = re.search(r"```\n(max_queued_messages.*?)```", GUIDE, re.DOTALL)[1].splitlines()
 
 

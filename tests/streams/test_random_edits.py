@@ -12,7 +12,7 @@ from zbroker.streams.simulation import START
 from zbroker.streams.task.commit_log import read_progress
 from zbroker.streams.task.partition import partitions_of
 
-GUIDE = Path(__file__).parents[2] / "docs/guides/apps.md"
+GUIDE = Path(__file__).parents[2] / "docs/reference/apps.md"
 EDITS = {edit.name: (change.outcome, edit) for change in CHANGES for edit in change.edits}
 
 

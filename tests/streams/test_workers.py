@@ -260,7 +260,7 @@ def test_metrics_are_served_and_explained(deployment: Deployment) -> None:
         with pytest.raises(urllib.error.HTTPError, match="421") as refused:
             browser.open(urllib.request.Request(f"http://{address}/metrics", headers={"Host": "evil.example"}))
         refused.value.close()
-    guide = (EXAMPLES.parents[1] / "docs/guides/apps.md").read_text(encoding="utf-8")
+    guide = (EXAMPLES.parents[1] / "docs/reference/apps.md").read_text(encoding="utf-8")
     assert [name for name in METRICS if f"`zbroker_app_{name}`" not in guide] == []
 
 

@@ -1,4 +1,4 @@
-"""Topics as folders of Parquet files. docs/guides/history.md has the format.
+"""Topics as folders of Parquet files. docs/reference/history.md has the format.
 
 | module | has |
 |---|---|

@@ -271,7 +271,7 @@ class MqttSource(Source):
             self._job.warn(
                 f"{settings.source} has no session for this bridge, although {settings.sink} {has} records; if the "
                 "bridge has run before, the messages since then are lost. See the broker's settings in "
-                "docs/guides/bridges.md"
+                "docs/guides/mqtt-bridge.md"
             )
 
     def _on_subscribed(self, answer: ReasonCode) -> None:
@@ -331,7 +331,7 @@ class MqttSource(Source):
             )
         self._job.warn(
             f"{problem}; the bridge stores them late, from its own buffer. See the broker's settings in "
-            "docs/guides/bridges.md"
+            "docs/guides/mqtt-bridge.md"
         )
         self._stand_in.buffer.messages.extend(messages)
         self._unkept.extend(self._writer.send_early(self._stand_in.buffer))
