@@ -1,4 +1,4 @@
-"""The steps by hand of docs/guides/cluster.md, typed in a private home folder on Debian 12."""
+"""The steps by hand of docs/guides/by-hand.md, typed in a private home folder on Debian 12."""
 
 import pytest
 from support.patience import PATIENCE
@@ -19,7 +19,7 @@ def test_the_steps_start_a_node_and_its_service(tmp_path):
         plant.append("cluster.yaml", "services:\n  camera: {command: [sleep, infinity], key: cluster.key}\n")
         plant.use_wheels(packages)
         plant.run(f"scp -rp plant {hall.address}:")
-        (steps,) = [block for block in plant.blocks(ROOT / "docs/guides/cluster.md") if "useradd" in block]
+        (steps,) = [block for block in plant.blocks(ROOT / "docs/guides/by-hand.md") if "useradd" in block]
         plant.run_on("hall", steps.replace("'.[", "--quiet --no-index --find-links plant/wheels 'zbroker["))
         plant.run("zbroker cluster status --wait --key plant/shared/cluster.key")
         wait_for(lambda: hall.run("pgrep -x sleep", check=False).stdout, PATIENCE, "the service")

@@ -1,4 +1,4 @@
-"""The released commits refuse what `docs/guides/upgrading.md` says that they refuse, and leave it as it is."""
+"""The released commits refuse what the manual says that they refuse, and leave it as it is."""
 
 import json
 import shutil

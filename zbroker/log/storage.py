@@ -171,7 +171,7 @@ def read_failed(path: str, error: OSError) -> ReadFailed:
     """Returns the exception for a read error, with the advice for the operator."""
     return ReadFailed(
         f"the disk fails to read {path} ({error.strerror}); the file may be intact, so keep it, and check the disk "
-        "with `dmesg`. If the error stays, see docs/guides/recovery.md"
+        "with `dmesg`. If the error stays, see docs/guides/disks.md"
     )
 
 

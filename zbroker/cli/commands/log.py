@@ -304,7 +304,7 @@ def _raise_problems(found: list[VerifiedLog], pairs: list[ReplicaPair]) -> None:
     if damaged:
         raise DataDamaged(
             f"found problems in {len(damaged)} of {format_count(len(found), 'log')}: {_join_names(damaged)}; "
-            "start the node, which cuts off torn writes and logs what is lost, and see docs/guides/recovery.md"
+            "start the node, which cuts off torn writes and logs what is lost, and see docs/guides/damaged-records.md"
         )
     different = [pair.title for pair in pairs if pair.result.difference is not None]
     if different:

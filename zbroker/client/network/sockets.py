@@ -69,7 +69,7 @@ _MONITORED_EVENTS = (
 )  # fmt: skip
 _NAMES_KEYS = (messages.HelloReply, messages.MetadataReply)
 _FIRST_RELEASE = (
-    "runs zbroker's first release, which this client cannot use; upgrade the nodes (docs/guides/upgrading.md)"
+    "runs zbroker's first release, which this client cannot use; upgrade the nodes (docs/reference/old-versions.md)"
 )
 """That release says the same protocol version. It is told by its `hello`, which has the limits under other names."""
 _EVENT_STRUCT = struct.Struct("=hi")

@@ -190,7 +190,7 @@ def _reason(path: str, error: OSError | ReadFailed) -> ZBrokerError:
         return os_errors.limit_error(path, error)
     return LimitReached(
         f"the journal has records for {path}, which cannot be written ({os_errors.describe_failure(error)}); check "
-        "the disk with `dmesg`, and see docs/guides/recovery.md"
+        "the disk with `dmesg`, and see docs/guides/disks.md"
     )
 
 

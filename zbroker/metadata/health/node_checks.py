@@ -341,7 +341,7 @@ def records_damaged(facts: NodeFacts) -> Iterator[Problem]:
             )
         detail = (
             f"{_describe_damage(facts.node, each)} {copies}Otherwise these records are lost, unless a backup has them "
-            f"(see docs/guides/recovery.md). {reuse}The finding ends when they are deleted, by retention or "
+            f"(see docs/guides/damaged-records.md). {reuse}The finding ends when they are deleted, by retention or "
             "together with all earlier records"
         )
         subject = f"{each.topic}/{each.number}"
@@ -367,7 +367,7 @@ def records_lost(facts: NodeFacts) -> Iterator[Problem]:
         yield Problem(
             f"{topic}/{number}",
             f"partition {number} of {topic} has lost records: {detail} Check the disks, and see "
-            "docs/guides/recovery.md. The finding ends after a day",
+            "docs/guides/damaged-records.md. The finding ends after a day",
         )
 
 
