@@ -109,7 +109,7 @@ export class BrokerError extends Error {
   }
 }
 
-/** Socket options from the key file in ZBROKER_KEY, if that is set. See docs/guides/security.md. */
+/** Socket options from the key file in ZBROKER_KEY, if that is set. See docs/reference/security.md. */
 export function keyOptions (file = process.env.ZBROKER_KEY) {
   if (!file) return {}
   const lines = [...readFileSync(file, 'utf8').matchAll(/^(\w+): (.*)$/gm)] // name: JSON

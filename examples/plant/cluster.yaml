@@ -48,7 +48,7 @@ services:
     nodes: all
 
   # For scripts and pages on that machine: curl 'localhost:5580/topics/averages/records?last=3'
-  # docs/guides/web.md says how to log in to a cluster with keys, and how to serve other machines.
+  # docs/guides/web-access.md says how to log in to a cluster with keys, and how to serve other machines.
   web:
     zbroker: web --listen 127.0.0.1:5580
     key: keys/web.key

@@ -112,7 +112,7 @@ def break_the_app(plant):
 
 def rotate_the_key(plant):
     before = plant.installed("cluster.key")
-    (steps,) = [block for block in plant.blocks(ROOT / "docs/guides/security.md") if "key promote" in block]
+    (steps,) = [block for block in plant.blocks(ROOT / "docs/guides/rotate-keys.md") if "key promote" in block]
     for line in steps.splitlines():
         plant.run(line)
     assert before != plant.installed("cluster.key") == {(plant.shared / "cluster.key").read_text()}
@@ -236,7 +236,7 @@ def test_a_folder_of_the_last_release_is_upgraded_and_rolled_back(tmp_path, new_
     checkout = released(DEPLOYING_RELEASE, EXTRAS)
     with fresh_plant(tmp_path) as plant:
         shutil.copytree(checkout / "examples/plant", plant.home / "examples/plant", dirs_exist_ok=True)
-        describe, services, deploy, *_ = plant.blocks(checkout / "docs/guides/plant.md")
+        describe, services, deploy, *_ = plant.blocks(checkout / "docs/plant.md")
         plant.variables["PYTHONPATH"] = str(checkout)
         plant.run(describe)
         plant.append("cluster.yaml", services)

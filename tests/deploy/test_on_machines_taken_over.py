@@ -15,7 +15,7 @@ pytestmark = [pytest.mark.long, pytest.mark.keyless("`cluster init` makes the ke
 
 
 def install_by_hand(plant, checkout):
-    install, init, status, topics, users, files, services, copy, _ = plant.blocks(checkout / "docs/guides/plant.md")
+    install, init, status, topics, users, files, services, copy, _ = plant.blocks(checkout / "docs/plant.md")
     plant.variables["PYTHONPATH"] = str(checkout)
     for name, machine in plant.machines.items():
         shutil.copytree(checkout / "wheels", machine.root / "home/ada/wheels")

@@ -1,4 +1,4 @@
-"""The guide to MQTT runs as a reader types it, but for addresses and ports."""
+"""The guides to MQTT run as a reader types them, but for addresses and ports."""
 
 from __future__ import annotations
 
@@ -8,10 +8,10 @@ import re
 import subprocess
 import textwrap
 import threading
-from pathlib import Path
 
 import pytest
 import yaml
+from docs.pages import DOCS
 from docs.test_tutorial import Reader, matches, plant_block, steps
 from support.bridges import Mosquitto, stored
 from support.mqtt_devices import connected, publish, subscribe
@@ -23,7 +23,8 @@ from zbroker.mqtt_shared.routes import topic_for
 from zbroker.security.keys import cluster_key
 from zbroker.testing.nodes import free_ports, running_node, wait_for
 
-GUIDE = (Path(__file__).parents[2] / "docs/guides/mqtt.md").read_text(encoding="utf-8")
+PAGES = ("mqtt", "mqtt-security", "mqtt-cluster", "mosquitto")
+GUIDE = "".join((DOCS / f"guides/{name}.md").read_text(encoding="utf-8") for name in PAGES)
 BLOCKS = [(kind, textwrap.dedent(text)) for kind, text in re.findall(r"```(\w+)\n(.*?) *```", GUIDE, re.DOTALL)]
 
 pytestmark = pytest.mark.keyless("a reader makes the keys")

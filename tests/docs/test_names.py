@@ -81,13 +81,13 @@ def exposition() -> bytes:
 def test_every_metric_is_explained() -> None:
     exposed = set(re.findall(r"^(zbroker_\w+)", exposition().decode(), re.MULTILINE))
     assert {"zbroker_up", "zbroker_peer_linked", "zbroker_dropped_total"} <= exposed
-    text = (ROOT / "docs/guides/monitoring.md").read_text(encoding="utf-8")
+    text = (ROOT / "docs/reference/monitoring.md").read_text(encoding="utf-8")
     explained = set(re.findall(r"`(zbroker_\w+)", text))
     assert exposed == explained
 
 
 def test_every_event_of_the_log_is_explained() -> None:
-    text = (ROOT / "docs/guides/monitoring.md").read_text(encoding="utf-8")
+    text = (ROOT / "docs/reference/monitoring.md").read_text(encoding="utf-8")
     table = text.partition("## What the log says")[2].partition("\n## ")[0]
     first = re.findall(r"^\| (`.+?) \|", table, re.MULTILINE)
     explained = {name for cell in first for name in re.findall(r"`(\w+)`", cell)}

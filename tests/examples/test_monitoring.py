@@ -279,5 +279,5 @@ def test_a_finding_is_a_warning_only_if_it_leaves_the_cluster_healthy():
 
 
 def test_the_page_lists_every_alert():
-    page = (FOLDER.parents[1] / "docs/guides/monitoring.md").read_text(encoding="utf-8")
+    page = (FOLDER.parents[1] / "docs/reference/monitoring.md").read_text(encoding="utf-8")
     assert set(re.findall(r"Zbroker[A-Z]\w+", page)) == {rule["alert"] for rule in RULES if "alert" in rule}

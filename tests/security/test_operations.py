@@ -152,7 +152,8 @@ def test_a_file_of_users_is_applied_after_its_difference_is_shown(lab: Lab, tmp_
 @pytest.mark.processes
 def test_the_session_of_the_guide_runs_on_a_dev_node(tmp_path: Path) -> None:
     guide = (Path(__file__).parents[2] / "docs/guides/security.md").read_text(encoding="utf-8")
-    session = guide.partition("```console\n")[2].partition("```")[0]
+    session = "".join(block.partition("```")[0] for block in guide.split("```console\n")[2:4])
+    advice = "an administrator can run `zbroker user allow robot7 --read sensors.hall1`"
     command = [sys.executable, "-m", "zbroker", "dev", "--keys", "--port", str(free_ports())]
     with subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as node:
         try:
@@ -162,12 +163,10 @@ def test_the_session_of_the_guide_runs_on_a_dev_node(tmp_path: Path) -> None:
             for step in session.split("$ ")[1:]:
                 typed, _, expected = step.partition("\n")
                 script = ["bash", "-c", f"{export}; ({typed}) 2>&1"]
-                assert (
-                    subprocess.run(
-                        script, cwd=tmp_path, env=environment, capture_output=True, text=True, check=False
-                    ).stdout
-                    == expected
+                done = subprocess.run(
+                    script, cwd=tmp_path, env=environment, capture_output=True, text=True, check=False
                 )
+                assert done.stdout == expected.replace("…", advice)
         finally:
             node.terminate()
 

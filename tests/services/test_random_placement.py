@@ -7,7 +7,7 @@ from services.simulated_plant import NODES, Plant, one_of
 
 NAMES = ["a", "b", "c"]
 OVERLAP_S = 10.5
-"""What docs/guides/services.md allows: 10 s plus `stop_timeout`, and more while machines are busy."""
+"""What docs/reference/services.md allows: 10 s plus `stop_timeout`, and more while machines are busy."""
 
 
 class Watch:

@@ -1,4 +1,4 @@
-"""Runs a real nginx on loopback, with the `location` block of docs/guides/web.md."""
+"""Runs a real nginx on loopback, with the `location` block of docs/guides/web-access.md."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from support.tools import need
 from zbroker.testing.nodes import free_ports, wait_for
 
 PREFIX = "/zbroker"
-_PAGE = Path(__file__).parents[2] / "docs/guides/web.md"
+_PAGE = Path(__file__).parents[2] / "docs/guides/web-access.md"
 
 
 @contextlib.contextmanager

@@ -125,7 +125,7 @@ class Plant:
 
     def blocks(self, page):
         """Returns a page's blocks of shell commands and of YAML, with this plant's addresses and passwords."""
-        text = page.read_text(encoding="utf-8")
+        text = re.sub(r" \\\n +", " ", page.read_text(encoding="utf-8"))  # one line for each command
         text = text.replace("ada@192.168.1.20/plant", f"ada@192.168.1.20:{self.postgres.port}/postgres")
         text = text.replace("PGPASSWORD=secret", "PGPASSWORD=s3cret")
         text = re.sub(r"mailtos://[^']+", "syslog://", text)

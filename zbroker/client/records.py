@@ -118,7 +118,7 @@ class Finding(msgspec.Struct, frozen=True):
     """A problem of the cluster that an operator should solve."""
 
     code: str
-    """The kind of problem, such as `"node_down"`; `docs/guides/monitoring.md` lists all codes."""
+    """The kind of problem, such as `"node_down"`; `docs/reference/monitoring.md` lists all codes."""
     subject: str
     """The node or topic with the problem; empty if it concerns the whole cluster."""
     sentence: str

@@ -37,7 +37,7 @@ def test_the_tests_name_all_rules_of_a_server_and_no_others(version):
 
 
 def test_the_manual_lists_the_rules_that_are_left_out():
-    manual = (FOLDER.parents[2] / "docs/reference/mqtt.md").read_text()
+    manual = (FOLDER.parents[2] / "docs/internals/mqtt.md").read_text()
     for reason, by_version in LEFT_OUT.items():
         (row,) = [line for line in manual.splitlines() if line.startswith(f"| {reason} |")]
         cells = [re.sub(r" to [\d.]+-", "..", cell).replace(",", "") for cell in row.split("|")[2:4]]
