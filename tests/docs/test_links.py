@@ -42,11 +42,11 @@ def test_the_readme_leads_to_every_page() -> None:
     assert sorted({page.relative_to(ROOT).as_posix() for page in ROOT.glob("docs/**/*.md")} - linked) == []
 
 
-NAMED_PAGE = re.compile(r"(?<![\w/])(docs/[\w/-]+\.md)(?:#([\w-]+))?")
+NAMED_PAGE = re.compile(r'(?<![\w/])(?<!checkout / ")(docs/[\w/-]+\.md)(?:#([\w-]+))?')
 
 
 def test_pages_that_messages_and_comments_name_are_there() -> None:
-    """The programs of released commits stay as they were."""
+    """Programs and checkouts of released commits have the paths of their time."""
     named = {
         (name, page, anchor)
         for name in tree.files()
