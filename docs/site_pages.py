@@ -40,7 +40,8 @@ def markdown_of(path: Path) -> str:
 
 def is_example(path: Path) -> bool:
     """Returns whether a folder's page lists a file. Keys, passwords and data from running an example stay out."""
-    return path.suffix in (".py", ".js", ".html", ".yaml", ".yml", ".json") and path.name != "package-lock.json"
+    suffixes = (".md", ".py", ".ipynb", ".sh", ".js", ".html", ".yaml", ".yml", ".json")
+    return path.suffix in suffixes and path.name != "package-lock.json"
 
 
 def with_site_links(path: Path, linked: list[Path]) -> str:
