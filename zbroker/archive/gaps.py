@@ -1,4 +1,9 @@
-"""Finds the periods that a partition's gaps concern, and describes the gaps. `coverage` finds the gaps."""
+"""Finds the periods that a partition's gaps concern, and describes the gaps. `coverage` finds the gaps.
+
+A gap begins at the time of the record before it. The log and the files know the newest time of the records that are
+missing before them. After a deletion by an earlier version, the arrival of the next record counts instead. In a
+compacted topic's files from earlier versions, every unused offset counts as compacted.
+"""
 
 from __future__ import annotations
 

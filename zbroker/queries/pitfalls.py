@@ -17,6 +17,7 @@ from zbroker.queries.joins import names_of_others
 from zbroker.queries.statement import Node, nodes_in
 
 SAMPLE_VALUES = 200
+"""Text counts as numbers if half of its first values, up to so many, are numbers."""
 
 _ORDERS_ARGUMENTS = re.compile(r"min|max|median|quantile(_disc)?|least|greatest")
 _ORDERS_SECOND_ARGUMENT = re.compile(r"arg_?(min|max)\w*|(min|max)_by")
