@@ -107,10 +107,7 @@ class Write(StorageRequest):
     @property
     def may_run_inline(self) -> bool:
         """Whether this is a small write to an existing file, without a flush."""
-        return (
-            not self.flush and self.epochs is None and not self.create
-            and sum(map(len, self.buffers)) <= INLINE_MAX
-        )  # fmt: skip
+        return not self.flush and self.epochs is None and not self.create and self.size <= INLINE_MAX
 
     @property
     def disk_evidence(self) -> DiskEvidence:
@@ -144,7 +141,7 @@ class Write(StorageRequest):
     def _write(self, files: Files, path: str) -> None:
         files.write(path, self.position, self.marked_buffers())
         if self.fill_to:
-            unused_space.fill(files, path, self.position + sum(map(len, self.buffers)), self.fill_to)
+            unused_space.fill(files, path, self.position + self.size, self.fill_to)
 
     def marked_buffers(self) -> list[Buffer]:
         """Returns the bytes that are written: the batches with their flush mark."""

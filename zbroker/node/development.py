@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import ipaddress
 from typing import TYPE_CHECKING
 
 from zbroker._system import node_support
 from zbroker.errors import ConfigError
+from zbroker.machines import LOCALHOST, plain_host
 
 if TYPE_CHECKING:
     from zbroker.config import Config
@@ -29,7 +29,7 @@ def check_config(config: Config) -> None:
     hosts = [host for node in config.cluster.nodes for host in (node.address.host, node.listen) if host]
     hosts += [address.host for address in (config.http, config.plain) if address]
     for host in hosts:
-        if not _is_loopback(host):
+        if plain_host(host) != LOCALHOST:
             check_feature("address that other machines can reach", f"write 127.0.0.1 in place of {host}")
     if config.kafka is not None:
         check_feature("Kafka gateway", "remove `kafka:` from its file")
@@ -37,10 +37,3 @@ def check_config(config: Config) -> None:
         check_feature("MQTT server", "remove `mqtt:` from its file")
     if config.services:
         check_feature("services", "remove `services:` from its file and start these programs yourself")
-
-
-def _is_loopback(host: str) -> bool:
-    try:
-        return ipaddress.ip_address(host).is_loopback
-    except ValueError:
-        return host.lower().removesuffix(".") == "localhost"
