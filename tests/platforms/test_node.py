@@ -135,8 +135,9 @@ def test_retention_removes_segments_that_were_read(node: NodeProcess) -> None:
     assert len(read(node.servers, "brief")) == 4
     first = min(folder_of(node, "brief").glob("0/*.log"))
     node.admin.alter_topic("brief", retention="1s")
-    wait_for(lambda: not os.path.exists(first), PATIENCE, "the first segment's removal")
-    assert node.admin.offsets("brief", "earliest")[0] > 0
+    # A storage thread removes the file first. The log's start moves when that request has completed.
+    wait_for(lambda: node.admin.offsets("brief", "earliest")[0] > 0, PATIENCE, "the log's new start")
+    assert not os.path.exists(first)
     assert_no_complaint(node)
 
 
