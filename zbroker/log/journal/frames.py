@@ -13,7 +13,6 @@ u32 CRC-32C of the 24 bytes before it and the body; then the body, which is a Me
 
 from __future__ import annotations
 
-import io
 import struct
 from typing import NamedTuple
 
@@ -136,13 +135,12 @@ def _encode(number: int, first_live: int, entries: list[Entry], file_size: int) 
     content = head + _CRC.pack(crc32c(body, crc32c(head))) + body
     step = _SECTOR_CONTENT - 1
     # Lists of sectors would keep megabytes in Python's allocator after a large frame.
-    frame = io.BytesIO()
-    frame.write(_sector(content[:_SECTOR_CONTENT], file_size))
+    frame = bytearray(_sector(content[:_SECTOR_CONTENT], file_size))
     for at in range(_SECTOR_CONTENT, len(content), step):
-        frame.write(_sector(b"\0" + content[at : at + step], file_size))
+        frame += _sector(b"\0" + content[at : at + step], file_size)
     # The system would have to read a page that is written only in part.
-    frame.write(blank(-frame.tell() % PAGE, file_size))
-    return frame.getvalue()
+    frame += blank(-len(frame) % PAGE, file_size)
+    return bytes(frame)
 
 
 class Contents(NamedTuple):
