@@ -1,4 +1,7 @@
-"""The console's connections. Each open page and each action has a client of its own, so a closed page costs nothing."""
+"""The console's connections. Each open page and each action has a client of its own, so a closed page costs nothing.
+
+The console is connected to the nodes only while one of its pages is visible.
+"""
 
 from __future__ import annotations
 
