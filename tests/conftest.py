@@ -19,6 +19,7 @@ from support.seeds import mark_repeated_seeds
 from support.transitions import check_transitions
 from support.watchdog import Watchdog
 
+from zbroker._system.signals import HANG_UP
 from zbroker.client.logger import log
 from zbroker.testing.nodes import NodeProcess, running_node, set_test_key
 
@@ -38,6 +39,9 @@ pytest.register_assert_rewrite("zbroker.testing.pytest_plugin")
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     # A shell has its background jobs ignore Ctrl-C, and so would every process that a test starts.
     signal.signal(signal.SIGINT, signal.default_int_handler)
+if HANG_UP is not None and signal.getsignal(HANG_UP) is signal.SIG_IGN:
+    # The same holds for `nohup`. A handler protects this process as well, and children do not inherit it.
+    signal.signal(HANG_UP, lambda *_: None)
 
 
 # A client may log after its test, when pytest does not capture any more. Such lines would end up in the test report.
