@@ -51,7 +51,7 @@ def test_a_recreated_table_is_noted_by_queries_and_replays(partition, archive, n
     assert "supplies 1 value" in notes(archive, until="2090-01-01")[0]
     replay = (f"parquet:{archive.folder}", f"topic:{name}_copy")
     assert "not archived yet" in run(*replay)[1]
-    assert "1 messages" in run(*archive.arguments, "--until-end", "--from", "latest")[1]
+    assert "ended: 1 message," in run(*archive.arguments, "--until-end", "--from", "latest")[1]
     assert "were lost then" in run(*replay)[1]
 
 

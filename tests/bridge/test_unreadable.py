@@ -101,7 +101,7 @@ def test_a_bridge_stops_until_it_may_skip(run, servers, kind, topic, sink, sqlit
     assert re.search(f"offsets 1 to 2 of {kind}/0 .* add --skip-unreadable", said)
     status, said = run(*line, "--skip-unreadable")
     assert status == 1
-    assert re.search("ended: 1 messages?, 2 dropped", said)
+    assert "ended: 1 message, 2 dropped" in said
     assert run(*line)[0] == 0
     if sink == "topic":
         assert values(servers, topic) == GOOD

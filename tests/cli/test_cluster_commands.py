@@ -139,6 +139,15 @@ def test_a_cluster_without_controller(cluster: ScriptedCluster) -> None:
     assert "controller        none\n" in run(cluster, "cluster", "status").stdout
 
 
+def test_without_a_controller_only_the_nodes_that_answer_are_up(cluster: ScriptedCluster) -> None:
+    cluster.controller = None
+    cluster.findings = [Finding("no_controller", "", "there is no controller", "", True)]
+    cluster.hidden = {"node2", "node3"}
+    text = run(cluster, "cluster", "status").stdout
+    assert "nodes             1 of 3 up; down: node2, node3\n" in text
+    assert [row[2] for row in table(text, "node").values()] == ["up", "down", "down"]
+
+
 def test_what_is_wrong_comes_first_with_what_mends_it(cluster: ScriptedCluster) -> None:
     advice = Finding("few_replicas", "sales", "sales has one replica", "zbroker topic alter sales")
     cluster.findings = [advice]

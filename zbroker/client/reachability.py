@@ -8,12 +8,22 @@ if TYPE_CHECKING:
     from zbroker.client.records import ClusterDescription
 
 
+def down_nodes(found: ClusterDescription) -> list[str]:
+    """Returns the names of the nodes that are down. Without a controller, a node that did not answer counts as down."""
+    is_unwatched = _lacks_controller(found)
+    return [node.name for node in found.nodes if not node.alive or (is_unwatched and node.software is None)]
+
+
+def _lacks_controller(found: ClusterDescription) -> bool:
+    return any(finding.code == "no_controller" for finding in found.findings)
+
+
 def unreachable_nodes(found: ClusterDescription, asker: str = "this command") -> dict[str, str]:
     """Returns a sentence, by name, for each node that did not answer, although the other nodes say that it is up.
 
     Without a controller, nobody notices which nodes are down.
     """
-    if any(finding.code == "no_controller" for finding in found.findings):
+    if _lacks_controller(found):
         return {}
     busy = {finding.subject for finding in found.findings if finding.code == "node_busy"}
     advice = (

@@ -357,7 +357,7 @@ def _report(jobs: Mapping[str, BridgeRun], failures: Mapping[str, Exception]) ->
             job.warn(job.unfinished)
     messages, dropped = sum(job.messages for job in jobs.values()), sum(job.dropped for job in jobs.values())
     if not failures or any(job.is_ready for job in jobs.values()):
-        print_info(f"bridge ended: {messages} messages, {dropped} dropped")
+        print_info(f"bridge ended: {messages} {'message' if messages == 1 else 'messages'}, {dropped} dropped")
     return int(bool(failures or dropped or any(job.unfinished for job in jobs.values())))
 
 

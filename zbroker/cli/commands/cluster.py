@@ -30,7 +30,7 @@ from zbroker.cli.formatting import (
 from zbroker.cli.parsing import SECONDS, NodeName, check_exclusive, epilog, json_option, watch_option, with_admin
 from zbroker.cli.terminal import on_terminal, print_info, print_json, print_json_line, print_table, watch
 from zbroker.client.causes import group_by_cause, needs_services
-from zbroker.client.reachability import unreachable_nodes
+from zbroker.client.reachability import down_nodes, unreachable_nodes
 from zbroker.errors import InvalidRequest, ZBrokerError
 from zbroker.formats.times import now_ms
 from zbroker.machines import count_machines, group_by_host
@@ -226,7 +226,7 @@ def unhealthy_reasons(found: ClusterDescription) -> list[str]:
 def _cluster_facts(found: ClusterDescription) -> list[tuple[str, str]]:
     """What holds of the cluster as a whole. Problems that it does not have are left out."""
     nodes = found.nodes
-    down = [node.name for node in nodes if not node.alive]
+    down = down_nodes(found)
     up = f"{len(nodes) - len(down)} of {len(nodes)} up"
     machines = _count_machines(nodes)
     if machines < len(nodes):
@@ -296,7 +296,8 @@ def _tables(found: ClusterDescription) -> Iterator[tuple[Sequence[str], list[lis
         "software",
         "level",
     )
-    yield columns, [_node_row(node, node.name == found.controller) for node in found.nodes]
+    down = down_nodes(found)
+    yield columns, [_node_row(node, node.name == found.controller, is_down=node.name in down) for node in found.nodes]
     if found.unhealthy:
         rows = [_partition_row(part) for part in found.unhealthy[:PARTITIONS_MAX]]
         more = len(found.unhealthy) - PARTITIONS_MAX
@@ -305,10 +306,10 @@ def _tables(found: ClusterDescription) -> Iterator[tuple[Sequence[str], list[lis
         yield ("partition", "leader", "replicas", "not in sync", "state"), rows
 
 
-def _node_row(node: NodeDescription, controls: bool) -> list[str]:
+def _node_row(node: NodeDescription, controls: bool, *, is_down: bool) -> list[str]:
     from zbroker.units import Address
 
-    state = ["up" if node.alive else "down"]
+    state = ["down" if is_down else "up"]
     state += ["drained"] if node.drained else []
     state += ["disk full"] if node.disk_full else []
     return [
