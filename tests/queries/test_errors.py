@@ -74,6 +74,14 @@ def test_following_the_last_line_of_an_error_works(sql, wrong, advice, ask):
     ask(sql.format(advice))
 
 
+@pytest.mark.parametrize("sql", ["select max({0}) - min({0})", "select {0} - lag({0}) over (order by v)"])
+def test_a_cast_is_advised_inside_a_function_that_picks_a_value(sql, ask):
+    with pytest.raises(InvalidRequest) as error:
+        ask(f"{sql.format('takings')} from hours")
+    hints = [line for line in str(error.value).splitlines() if "write " in line]
+    assert hints == ["takings is text; write takings::decimal(18, 3) for its exact numbers"]
+
+
 def test_decimals_are_summed_exactly(ask):
     assert ask("select sum(takings::decimal(18, 3)) from hours") == [(Decimal("2.675"),)]
 

@@ -26,6 +26,11 @@ _ODD_TABLE = re.compile(
     r"(?:\b(?:from|join|describe|summarize|pivot)\s|,)\s*((?:[\w.]*-|(?:[\w.]*\.)?\d)[\w.-]*)", re.I
 )
 """A name that may be a table's, and has a hyphen or a part that begins with a digit."""
+_PICKS_A_VALUE = frozenset({
+    "any_value", "arg_max", "arg_min", "first", "first_value", "lag", "last", "last_value", "lead", "max", "max_by",
+    "median", "min", "min_by", "mode",
+})  # fmt: skip
+"""Functions that return one of the values of their first argument."""
 _LIKE_A_TIME = r"\d[-./]\d\d?[-./]\d|\d:\d\d"
 
 
@@ -122,10 +127,9 @@ class TypeMismatch:
         return any(error is not None and first_line(error) == self._cause for error in errors)
 
     def _text_hints(self, node: Node) -> Iterator[str]:
-        sides = [node[name] for name in ("left", "right", "input", "lower", "upper") if node.get(name)]
-        for operand in [*arguments_of(node), *node.get("children", ()), *sides]:
+        for operand in _operands(node):
             if any(map(column_of, nodes_in(operand))):
-                hints = (self._text_hint(operand, view) for view in self._views)
+                hints = (self._text_hint(_picked_from(operand), view) for view in self._views)
                 yield from filter(None, hints)
 
     def _text_hint(self, operand: Node, view: str) -> str | None:
@@ -154,6 +158,18 @@ class TypeMismatch:
             cast = f", or {text}::timestamptz" if iso_times == values else ""
             return f"{text} is text; write _timestamp for the record's time{cast}"
         return f"{text} is text"
+
+
+def _picked_from(expression: Node) -> Node:
+    """Returns `x` for `max(x)` and the like. A cast belongs inside, or `max` would still compare text."""
+    while function_of(expression) in _PICKS_A_VALUE and (arguments := _operands(expression)):
+        expression = arguments[0]
+    return expression
+
+
+def _operands(node: Node) -> list[Node]:
+    sides = [node[name] for name in ("left", "right", "input", "lower", "upper") if node.get(name)]
+    return [*arguments_of(node), *node.get("children", ()), *sides]
 
 
 def _unqualified(expression: Node) -> Node:
