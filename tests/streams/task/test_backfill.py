@@ -227,3 +227,4 @@ def test_the_warning_names_the_worst_lateness_and_the_option():
     assert "key 'k', whose time 2" in warning
     assert "01:00:00 UTC is 10d behind event time" in warning
     assert "run `zbroker app reset app`, and start it with --backfill" in warning
+    assert "first replace the output topics with empty topics" in warning

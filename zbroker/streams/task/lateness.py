@@ -41,7 +41,8 @@ class LateRecords:
         if self._worst:
             sentences.append(
                 f"the worst one is {self._worst}. To process old data in any order, stop the app, run "
-                f"`{command_line('app reset', self._app)}`, and start it with --backfill"
+                f"`{command_line('app reset', self._app)}`, and start it with --backfill. This writes all results "
+                "again, so first replace the output topics with empty topics (see docs/guides/backfill.md)"
             )
         if self._future:
             sentences.append(f"one is {self._future} is too far in the future; check the clock of its producer")
