@@ -18,7 +18,8 @@ def read_sensors():
 
 def main(vehicle, outbox):
     logging.basicConfig(format="%(levelname)s: %(message)s")
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))  # leaving the block saves the last readings
+    for number in signal.SIGTERM, signal.SIGINT:
+        signal.signal(number, lambda *_: sys.exit(0))  # leaving the block saves the last readings
     # One write a second spares an SD card. A power cut then loses the last second's readings.
     with Producer(outbox=outbox, linger_ms=1000, serializer="json", compression="zstd") as producer:
         for reading in read_sensors():

@@ -58,6 +58,13 @@ def test_input_is_saved_offline_and_a_misspelt_topic_can_be_dropped(nowhere):
     assert counts() == {"rooms": (2, 0)}
 
 
+def test_an_upload_from_a_misspelt_outbox_is_not_silent(nowhere):
+    upload = f"produce rooms --outbox o.db --servers {nowhere}"
+    assert "nothing was uploaded: the input is empty, and the outbox o.db did not exist" in run(upload).stderr
+    assert run(upload).stderr == ""
+    assert "did not exist" not in run(f"produce rooms --outbox new.db --servers {nowhere}", "21.5\n").stderr
+
+
 def test_empty_input_uploads_and_refused_records_can_be_sent_again(node, nowhere):
     node.admin.create_topics(["a", "b"], 2)
     for topic in "ab":

@@ -293,6 +293,7 @@ def produce(
             else:
                 _send_lines(sender, separator, _count_progress(show), once, null=null, text=text)
 
+    is_outbox_new = outbox is not None and not outbox.exists()
     with ExitStack() as clients:
         if input_name is None:
             producer = connect(outbox=outbox)
@@ -314,6 +315,8 @@ def produce(
             )
         upload = None if outbox is None else partial(_upload, producer, sender, timeout)
         _run(producer, sender, send_all, timeout, upload)
+    if is_outbox_new and not sender.acknowledged:
+        print_error(f"nothing was uploaded: the input is empty, and the outbox {outbox} did not exist", kind="warning")
 
 
 def _look_up_topic(servers: str, topic: str, timeout: float, *, has_times: bool) -> tuple[int, TopicSchema | None]:
