@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import socket
 
 import confluent_kafka
 import pytest
@@ -12,6 +13,7 @@ from gateway.kafka_clients import KEYS, RawClient, batch, credentials, frame, me
 from support.patience import PATIENCE
 
 from zbroker import Admin
+from zbroker.kafka.apis.acls import DESCRIBE
 from zbroker.kafka.client.cluster_client import ClusterClient
 from zbroker.kafka.client.logins import Logins
 from zbroker.kafka.errors import Code
@@ -54,9 +56,11 @@ def test_librdkafka_logs_in_over_tls_and_needs_only_the_usual_rights(tmp_path):
             with member(node.kafka, key, protocol, "sensors", group_protocol=protocol, **tls) as consumer:
                 assert take(consumer, 1)[0].value() == bytes(900_000)
                 consumer.commit(asynchronous=False)
+        socket.create_connection(parse_address(node.kafka)).close()
         with RawClient(node.kafka) as plain:
             plain.send("ApiVersions")
             wait_for(lambda: "TLS has failed" in node.said())
+        assert "ConnectionResetError" not in node.said()
         assert credentials(key)[1] not in node.said()
 
 
@@ -68,6 +72,12 @@ def test_a_wrong_login_is_refused_and_closed(node, raw, wrong):
         reply = client.log_in("mallory" if wrong == "user" else user, secret)
         assert (reply.error_code, client.read_frame()) == (Code.SASL_AUTHENTICATION_FAILED, b"")
     assert secret not in reply.error_message + node.said()
+
+
+def test_a_client_that_asks_for_its_operations_gets_a_list(raw):
+    """kafka-python 2 always asks, and cannot read the answer "not told"."""
+    reply = raw.ask("DescribeCluster", include_cluster_authorized_operations=True)
+    assert reply.cluster_authorized_operations == 1 << DESCRIBE
 
 
 def test_nothing_is_served_before_the_login(node):

@@ -196,6 +196,9 @@ class Connection(asyncio.Protocol):
     async def _run(self, sock: socket.socket, tls: Any) -> None:
         try:
             await asyncio.get_running_loop().connect_accepted_socket(lambda: self, sock, ssl=tls)
+        except ConnectionResetError:  # a client that connects to several brokers drops those that it does not need
+            self.close()
+            return
         except OSError as error:
             self.close(
                 f"TLS has failed; check its security.protocol and the certificate that it trusts ({error!r})", "tls"

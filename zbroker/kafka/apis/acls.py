@@ -38,8 +38,14 @@ Resource = tuple[int, str, int]
 
 
 def authorized_operations(session: Session, kind: int, is_wanted: bool) -> int:
-    """A bit for each operation that the client may do. With keys, only the nodes know."""
-    return sum(1 << each for each in OPERATIONS[kind]) if is_wanted and not session.gateway.settings.key else NOT_TOLD
+    """Returns a bit for each operation that the client is known to be allowed.
+
+    With keys, only the nodes know the user's rights. `NOT_TOLD` would crash kafka-python, which always asks.
+    """
+    if not is_wanted:
+        return NOT_TOLD
+    operations = (DESCRIBE,) if session.gateway.settings.key else OPERATIONS[kind]
+    return sum(1 << each for each in operations)
 
 
 async def describe_acls(session: Session, request: Message) -> Fields:
