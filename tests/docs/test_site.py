@@ -20,7 +20,9 @@ from support.tools import missing
 import zbroker
 
 ROOT = Path(__file__).parents[2]
-NOT_LISTED = {"--help", "--for-node", "--only-services", "--stop-with-stdin", "--worker-number"}
+NOT_LISTED = {
+    "--help", "--for-node", "--only-services", "--socket", "--stop-with-stdin", "--tls-socket", "--worker-number",
+}  # fmt: skip
 """Every command has the first flag. The others are hidden: zbroker passes them to its own child processes."""
 
 pytestmark = [pytest.mark.slow, pytest.mark.tools, pytest.mark.timeout(600)]
