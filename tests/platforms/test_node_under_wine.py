@@ -79,6 +79,7 @@ class WindowsReader(Reader):
             (folder / "bin" / name).chmod(0o755)
         self._environment["PATH"] = os.pathsep.join((str(folder / "bin"), os.environ["PATH"]))
         self._environment["ZBROKER_STATE_DIR"] = "state"
+        del self._environment["TMPDIR"]  # with this variable, Debian's Wine 10 aborts at its start
 
     def type(self, command: str, status: int = 0) -> str:
         return super().type(command, status).replace("data\\tutorial", "data/tutorial")
