@@ -10,7 +10,8 @@ import pytest
 
 from zbroker.client.records import ClusterDescription, Finding, NodeDescription, Record, ServiceDescription
 from zbroker.errors import ClientClosed
-from zbroker.metadata.health.checks import CLUSTER_CHECKS, NODE_CHECKS
+from zbroker.metadata.health.checks import CLUSTER_CHECKS, NODE_CHECKS, run_checks
+from zbroker.metadata.health.queue_report import QueueReport
 from zbroker.notify import messages, silence, tracker
 from zbroker.notify.context import NotifySettings
 from zbroker.notify.messages import RecordDigest, list_records
@@ -380,6 +381,36 @@ def test_one_copy_reminds_in_each_interval_also_across_restarts(site, runs):
         site.run(150 * MINUTE // runs, cluster(down("node2")))
     assert [time // HOUR for time in site.times] == [0, 1, 2]
     assert site.body(2) == site.body(0).replace("Problem", "Still a problem")
+
+
+def failed_jobs(code, count):
+    queue = QueueReport(queue_id="id", name="mail", jobs={"dead": count}, lost=count, lost_ago=0)
+    checks = [check for check in NODE_CHECKS if check.code == code]
+    (found,) = run_checks(checks, Mock(queues=[queue]))
+    return cluster(Finding(found.code, found.subject, found.sentence, found.command, found.unhealthy))
+
+
+@pytest.mark.parametrize("code", ["queue_dead_jobs", "queue_lost_jobs"])
+def test_further_failed_jobs_are_told_at_most_twice_an_hour(site, code):
+    site.run(HOUR, failed_jobs(code, 1))
+    site.run(MINUTE, failed_jobs(code, 21))
+    assert len(site.inbox) == 2
+    assert site.body(1).startswith("Got worse: queue 'mail' has ")
+    site.run(25 * MINUTE, failed_jobs(code, 1021))
+    assert len(site.inbox) == 2
+    site.run(HOUR, failed_jobs(code, 1021))
+    assert len(site.inbox) == 3
+    assert " 1,021 " in site.body(2)
+
+
+def test_a_job_that_dies_after_others_were_discarded_is_told_and_a_restart_repeats_nothing(site):
+    site.run(HOUR, failed_jobs("queue_dead_jobs", 20))
+    site.copies = [Copy() for _ in site.copies]
+    site.run(5 * MINUTE, failed_jobs("queue_dead_jobs", 20))
+    site.run(5 * MINUTE, failed_jobs("queue_dead_jobs", 1))
+    assert len(site.inbox) == 1
+    site.run(5 * MINUTE, failed_jobs("queue_dead_jobs", 2))
+    assert len(site.inbox) == 2
 
 
 # Silence ---

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -43,6 +44,16 @@ LOCAL_CODES = (UNREACHABLE, UNDELIVERED, UNREADABLE)
 UNAVAILABLE = ProblemId("unavailable")
 """No node answers, or there is no majority. An outage that is each in turn is one problem."""
 NOT_ADMIN = ProblemId("not_admin")
+_FAILED_JOBS = re.compile(r"queue '[^']*' has (?:lost )?([\d,]+) (?:dead )?job")
+
+
+def count_failed_jobs(sentence: str) -> int:
+    """Returns the number of dead or lost jobs in a problem's sentence, or 0 for another kind of problem.
+
+    The sentence is the source, because released nodes and their ledgers have the number nowhere else.
+    """
+    found = _FAILED_JOBS.match(sentence)
+    return int(found[1].replace(",", "")) if found else 0
 
 
 def watch_id(code: str, subject: str) -> ProblemId:

@@ -12,6 +12,7 @@ from zbroker.notify.tracker import News
 LABELS = {
     "began": "Problem",
     "flaps": "Problem again (its end is reported once it stays away)",
+    "grew": "Got worse",
     "lasts": "Still a problem",
     "unknown": "Still open, and cannot be checked now",
     "missed": "Happened, and has ended",

@@ -31,11 +31,14 @@ from zbroker.notify.problems import (
     Observation,
     Problem,
     ProblemId,
+    count_failed_jobs,
     watch_id,
 )
 
 FLAP_FACTOR = 30
 """A problem flaps if it returns within so many times `after_s` of its end. It then has to be gone for as long."""
+GROWTH_FACTOR = 15
+"""Further dead or lost jobs of a queue are told at most once in so many times `after_s`."""
 CONSEQUENCE_FACTOR = 2
 """A consequence waits for so many times `after_s` for its cause to become news, since the cause may show later."""
 LATE_FACTOR = 5
@@ -69,7 +72,7 @@ Ledger = dict[ProblemId, Entry]
 class News(NamedTuple):
     """Something to tell. A problem is `missed` if it has ended before its beginning could be delivered."""
 
-    kind: Literal["began", "flaps", "lasts", "unknown", "ended", "missed", "unwatched"]
+    kind: Literal["began", "flaps", "grew", "lasts", "unknown", "ended", "missed", "unwatched"]
     name: ProblemId
     problem: Problem
     since: str = ""
@@ -78,7 +81,7 @@ class News(NamedTuple):
     @property
     def is_open(self) -> bool:
         """Whether the problem has not ended. `lasts` and `unknown` are reminders."""
-        return self.kind in ("began", "flaps", "lasts", "unknown")
+        return self.kind in ("began", "flaps", "grew", "lasts", "unknown")
 
 
 @dataclass
@@ -94,6 +97,7 @@ class _Episode:
         consequences: the problems that it explained when it was last present.
         is_late: whether it began long after its cause; None until it has had a cause.
         told_before_start: the Unix time of the last message, if that was before this copy's start.
+        told_jobs: the dead or lost jobs that the last message counted, or fewer if some have been removed since.
     """
 
     problem: Problem
@@ -108,6 +112,7 @@ class _Episode:
     since: str = ""
     told_at: float = 0.0
     told_before_start: int | None = None
+    told_jobs: int = 0
     consequences: tuple[Problem, ...] = ()
     is_late: bool | None = None
 
@@ -115,6 +120,7 @@ class _Episode:
         if self.is_present:
             self.present_s += elapsed_s
         self.problem = problem
+        self.told_jobs = min(self.told_jobs, count_failed_jobs(problem.sentence))
         self.is_present = True
         self.absent_s = 0.0
         self.is_over = False
@@ -241,17 +247,27 @@ class ProblemTracker:
             return News("flaps" if episode.flaps else "began", *facts)
         if self._watch_ages_s.get(watch_id(name.code, name.subject), 0.0) >= UNWATCHED_S:
             return News("unwatched", *facts)
+        if self._has_grown(episode):
+            return News("grew", *facts)
         if self._needs_reminder(episode):
             return News("lasts" if episode.is_present else "unknown", *facts)
         return None
 
+    def _has_grown(self, episode: _Episode) -> bool:
+        if not episode.is_present or count_failed_jobs(episode.problem.sentence) <= episode.told_jobs:
+            return False
+        return self._time_since_told(episode) >= GROWTH_FACTOR * self._after_s
+
     def _needs_reminder(self, episode: _Episode) -> bool:
         if self._remind_s is None or (self.has_outage and not episode.is_present):
             return False  # a copy that is cut off does not know what the others have resolved
+        return self._time_since_told(episode) >= self._remind_s
+
+    def _time_since_told(self, episode: _Episode) -> float:
         waited_s = self._now - episode.told_at
         if episode.is_present and episode.told_before_start is not None:
             waited_s = max(waited_s, self._unix_time - episode.told_before_start)
-        return waited_s >= self._remind_s
+        return waited_s
 
     def on_delivered(self, news: Iterable[News]) -> None:
         """Enters the news that a message has named in the ledger."""
@@ -333,6 +349,7 @@ class ProblemTracker:
             episode = self._episode(name, Problem(times[1] if times else entry.sentence))
             episode.has_lasted = True
             episode.told_at = self._now
+            episode.told_jobs = count_failed_jobs(entry.sentence)
             episode.told_before_start = int(times[3]) if times and is_old else None
             if times:
                 episode.since = times[2]
