@@ -8,6 +8,7 @@ import pytest
 from simulation.scenario import Scenario
 
 from zbroker.groups.records import partition_of
+from zbroker.metadata.health import queue_checks
 from zbroker.metadata.health.queue_report import QueueReport
 from zbroker.node.monitoring import metrics
 from zbroker.protocol import messages as m
@@ -111,6 +112,21 @@ def test_size_deletes_in_spite_of_a_hold_and_the_loss_is_a_finding():
     site.work(max_jobs=1, max_wait=1000)
     site.cluster.run(2)
     assert "has lost 3 jobs" in site.findings()["queue_lost_jobs"].sentence
+
+
+def test_jobs_that_wait_for_long_without_a_worker_are_a_finding(monkeypatch):
+    monkeypatch.setattr(queue_checks, "UNATTENDED_MS", 10_000)
+    site = Site()
+    site.cluster.run(12)
+    assert "queue_without_workers" not in site.findings()
+    site.batch(2)
+    site.cluster.run(8)
+    assert "queue_without_workers" not in site.findings()
+    site.cluster.run(10)
+    assert "has 2 waiting jobs, and has had no worker" in site.findings()["queue_without_workers"].sentence
+    site.take(1)
+    site.cluster.run(2)
+    assert "queue_without_workers" not in site.findings()
 
 
 def test_a_malformed_header_is_named_by_a_finding():

@@ -64,6 +64,7 @@ class Ledger:
         errors: the number of stored error messages.
         discards: the number of discard marks.
         requests: how many requests of workers have come. It tells whether a read was sent after a request.
+        unattended_since: the monotonic time since which jobs have waited without any worker.
         changed: the partitions that have something to write.
         answers: the replies to send once the records written so far are committed.
         events: names and facts for the node's log.
@@ -86,6 +87,7 @@ class Ledger:
         self.requests = 0
         self.outcomes: Counter[str] = Counter()
         self.lost_at: int | None = None
+        self.unattended_since: int | None = None
         self.dead_error = ""
         self.changed: dict[Any, None] = {}
         self.answers: list[tuple[Requester, Reply | ZBrokerError]] = []

@@ -53,6 +53,17 @@ def count_jobs(queue: QueueCoordinator) -> dict[str, int]:
     return counts
 
 
+def track_unattended(queue: QueueCoordinator, now: int) -> int:
+    """Notes whether jobs wait without any worker, and returns for how many ms that has been so."""
+    ledger = queue.ledger
+    if queue.workers.by_id or not count_jobs(queue)["waiting"]:
+        ledger.unattended_since = None
+        return 0
+    if ledger.unattended_since is None:
+        ledger.unattended_since = now
+    return now - ledger.unattended_since
+
+
 def count_lost(queue: QueueCoordinator) -> int:
     """Returns the number of jobs that were lost with their records."""
     return sum(source.cursor.lost for source in queue.sources.values() if source.cursor)

@@ -118,6 +118,7 @@ class Workers:
             if len(self.by_id) >= WORKERS_MAX:
                 raise LimitReached(f"queue {self._ledger.name!r} has {WORKERS_MAX} workers, and takes no more")
             worker = self.by_id[request.worker_id] = Worker(request.worker_id)
+        self._ledger.unattended_since = None
         worker.number = request.number
         worker.client_id = request.client_id or worker.client_id
         self.renew(worker)

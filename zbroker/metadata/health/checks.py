@@ -53,7 +53,13 @@ from zbroker.metadata.health.node_checks import (
     wrong_address,
 )
 from zbroker.metadata.health.problem import Problem
-from zbroker.metadata.health.queue_checks import queue_dead_jobs, queue_full, queue_holds_retention, queue_lost_jobs
+from zbroker.metadata.health.queue_checks import (
+    queue_dead_jobs,
+    queue_full,
+    queue_holds_retention,
+    queue_lost_jobs,
+    queue_without_workers,
+)
 from zbroker.metadata.health.schema_checks import schema_violations
 from zbroker.metadata.health.service_checks import (
     service_failing,
@@ -128,6 +134,7 @@ NODE_CHECKS = (
     Check("mqtt_not_serving", True, "a node has accepted no MQTT clients for 30 s", mqtt_not_serving),
     Check("queue_full", True, "a queue has set so many jobs aside that newer records wait", queue_full),
     Check("queue_holds_retention", False, "a queue keeps a topic beyond its retention", queue_holds_retention),
+    Check("queue_without_workers", False, "jobs have waited for 26 hours without a worker", queue_without_workers),
     Check(
         "queue_dead_jobs",
         False,

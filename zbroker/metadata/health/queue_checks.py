@@ -14,6 +14,8 @@ from zbroker.metadata.health.problem import Problem
 NAMED_MAX = 20
 LOST_MS = 86_400_000
 """For how long a loss is a finding. The queue's count of lost jobs stays."""
+UNATTENDED_MS = 26 * 3_600_000
+"""For how long jobs may wait without a worker. A worker that a schedule starts once a day is no problem."""
 
 
 def queue_holds_retention(facts: NodeFacts) -> Iterator[Problem]:
@@ -42,6 +44,20 @@ def queue_full(facts: NodeFacts) -> Iterator[Problem]:
         )
         for queue in facts.queues
         if queue.is_full
+    )
+
+
+def queue_without_workers(facts: NodeFacts) -> Iterator[Problem]:
+    """Queues whose jobs have waited for over a day without any worker."""
+    return _first_few(
+        Problem(
+            queue.name,
+            f"queue {queue.name!r} has {_jobs(queue.jobs['waiting'], 'waiting job')}, and has had no worker for over "
+            "a day: start a worker, or delete the queue",
+            command_line("queue describe", queue.name),
+        )
+        for queue in facts.queues
+        if queue.unattended >= UNATTENDED_MS
     )
 
 

@@ -19,6 +19,7 @@ class QueueReport(msgspec.Struct, kw_only=True):
         lost: jobs whose records were deleted or unreadable, since the queue was declared.
         lost_ago: ms since this node last counted one; None if it has not.
         oldest_lease: ms for which the oldest lease has lasted; 0 without any.
+        unattended: ms for which this node has seen jobs wait without any worker.
         is_full: so many jobs are set aside that the cursors have stopped.
         dead_error: why one of the dead jobs has died, the latest if that is known.
     """
@@ -32,6 +33,7 @@ class QueueReport(msgspec.Struct, kw_only=True):
     lost: int = 0
     lost_ago: int | None = None
     oldest_lease: int = 0
+    unattended: int = 0
     is_full: bool = False
     dead_error: str = ""
 
