@@ -69,8 +69,8 @@ class LateRecordSearch:
     def _end_with_warning(self, finding: str) -> None:
         self.offset = self._end
         log.warning(
-            "reading %s/%d stops at offset %d, the first record that is not before `until`, but %s; `zbroker query`, "
-            "and `zbroker consume` without --group, read the whole period",
+            "reading %s/%d stops at offset %d, the first record that is not before `until`, but %s; to read the whole "
+            "period, use `zbroker.query(sql, start=..., until=...)`, or `zbroker consume` without --group",
             *self._tp,
             self.stop,
             finding,
