@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+from unittest.mock import Mock
+
+import pytest
 from broker.simulated_node import SimulatedNode
 from support.segments import fill_up
 
-from zbroker.protocol.messages import Metadata
+from zbroker.protocol.messages import Finding, Metadata
+from zbroker.protocol.peer_messages import ServiceReport
 
 
 def told(simulated: SimulatedNode) -> list[str]:
@@ -53,3 +57,35 @@ def test_of_a_disk_that_fills_it_is_said_how_much_of_it_is_records() -> None:
     (finding,) = simulated.ask(Metadata(include_findings=True)).findings
     assert finding.code == "disk_filling"
     assert "Records take 3 MiB of it" in finding.sentence
+
+
+@pytest.mark.parametrize("phase", ["services", "broker"])
+def test_a_node_that_stops_calls_nothing_solved(phase, monkeypatch) -> None:
+    simulated = SimulatedNode()
+    broker = simulated.start()
+    findings = [Finding("disk_full", "node1", "the disk is full")]
+    monkeypatch.setattr(broker.health, "findings", lambda: findings)
+    pass_time(simulated, 10)
+    findings.clear()
+    if phase == "broker":
+        broker.stop()
+    else:
+        host = {"report": ServiceReport(is_leaving=True), "copies": [], "failing": [], "waiting": {}, "wrong_file": ""}
+        broker.services.host = Mock(**{f"{name}.return_value": value for name, value in host.items()})
+    simulated.tick(1000)
+    assert told(simulated) == ["finding"]
+
+
+@pytest.mark.parametrize(
+    ("code", "reason", "is_told_soon"),
+    [("node_down", "gone", True), ("node_down", "stopped", False), ("not_in_sync", "", False)],
+)
+def test_what_every_restart_brings_is_told_only_if_it_lasts(code, reason, is_told_soon, monkeypatch) -> None:
+    simulated = SimulatedNode()
+    broker = simulated.start()
+    monkeypatch.setattr(broker.health, "findings", lambda: [Finding(code, "node2", "")])
+    broker.quorum.cluster_state.fenced["node2"] = reason
+    pass_time(simulated, 30)
+    assert ("finding" in dict(simulated.reports)) == is_told_soon
+    pass_time(simulated, 40)
+    assert "finding" in dict(simulated.reports)

@@ -317,6 +317,19 @@ def test_sessions_begin_anew_at_another_coordinator() -> None:
     assert "m1" not in harness.coordinator.state.groups["g"].members
 
 
+def test_only_a_member_that_ended_with_the_last_coordinator_is_expected_to_be_silent(monkeypatch) -> None:
+    harness = CoordinatorHarness(a=2)
+    harness.beat("gone", 0, "a", session_timeout=5000)
+    epoch = harness.beat("heard", 0, "a", session_timeout=6000).member_epoch
+    harness.take_over()
+    harness.send("heard", epoch)
+    reports = []
+    monkeypatch.setattr(type(harness.coordinator.result), "report", lambda _, _event, **facts: reports.append(facts))
+    harness.tick(7000)
+    removed = [(facts["member"], facts["members"], facts["is_expected"]) for facts in reports if "reason" in facts]
+    assert removed == [("gone", 1, True), ("heard", 0, False)]
+
+
 def test_taking_over_a_group_that_is_well_changes_nothing() -> None:
     harness = CoordinatorHarness(a=5)
     harness.beat("m1", 0, "a")

@@ -65,9 +65,18 @@ def test_a_client_s_text_stays_on_its_line(
         monkeypatch.setattr(LOGGER, name, [] if name == "handlers" else getattr(LOGGER, name))
     configure(log_format, "info")
     client = "x\nforged\r\x1b[8m\x9b\u2028\u202e"
-    reporter()("group_member_out", group="g", client=client, reason="silent")
+    reporter()("group_member_out", group="g", client=client, reason="silent", members=0)
     reporter()("key_exposed", file="my keys/a;b.key")
     line, advice = capsys.readouterr().err.splitlines()
     assert line.isprintable()
     assert json.loads(line)["client"] == client if log_format == "json" else r"x\nforged\r\x1b[8m" in line
     assert "`chmod 600 'my keys/a;b.key'`" in advice
+
+
+def test_an_expected_event_is_no_warning(caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(LOGGER, "propagate", True)
+    with caplog.at_level(logging.INFO, LOGGER.name):
+        for is_expected in (False, True):
+            reporter()("group_member_out", group="g", client="c", reason="silent", members=0, is_expected=is_expected)
+    assert [record.levelname for record in caplog.records] == ["WARNING", "INFO"]
+    assert caplog.messages[0] == "group g: c was removed (silent), which leaves 0 members"

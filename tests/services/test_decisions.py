@@ -84,12 +84,13 @@ def test_a_service_that_runs_for_five_minutes_between_its_ends_does_not_fail():
 
 
 @pytest.mark.parametrize(
-    ("runs_s", "recovery_s"), [((1, 1, 9), 30), ((1, 10, 1), 300), ((200, 200, 200), 300), ((299, 1, 1), 300)]
+    ("runs_s", "recovery_s"),
+    [((1, 1, 9), 30), ((1, 10, 1), 300), ((200, 200, 200), 300), ((299, 1, 1), 300), ((28, 3, 3, 3), 30)],
 )
 def test_three_ends_fail_until_the_service_has_run_for_much_longer(runs_s, recovery_s):
     history = History()
     for number, ran_s in enumerate(runs_s):
-        assert not history.is_failing
+        assert history.is_failing == (number >= 3)
         history.on_running(ran_s)
         history.on_exit(Exit(0, number * ran_s), is_scheduled=False)
     history.on_running(recovery_s - 1)

@@ -23,12 +23,13 @@ class Machine:
         )
         self.orders = Orders(config, is_stopped=False)
         self.notes = []
+        self.reports = []
         self.life = None
         self.boot(0)
 
     def boot(self, now):
         stored = self.life and self.life.schedule.last
-        self.life = Lifecycle("job", now, stored, lambda *_, **__: None, self.notes.append)
+        self.life = Lifecycle("job", now, stored, lambda _, **facts: self.reports.append(facts), self.notes.append)
         return self.tick(now, is_closing=False)
 
     def tick(self, now, **orders):
@@ -167,3 +168,11 @@ def test_a_stop_during_a_restart_leaves_no_run_to_catch_up_on():
     machine.end(-15)
     machine.tick(2 * HOUR)
     assert machine.tick(9 * HOUR, is_stopped=False) == "pending"
+
+
+def test_a_failing_service_warns_only_of_an_end_of_a_new_kind():
+    machine = Machine(schedule="")
+    for number, status in enumerate((1, 1, 1, 1, 1, 2), 1):
+        machine.end(status)
+        machine.tick(60 * number)
+    assert [facts["is_expected"] for facts in machine.reports if "how" in facts] == [*3 * [False], True, True, False]

@@ -206,3 +206,25 @@ def test_an_outcome_that_could_not_be_written_is_written_later(supervise, tmp_pa
     (tmp_path / "services.partial").rmdir()
     wait_for(supervisor.stop, PATIENCE)
     assert LastRuns(tmp_path, None).get("backup").status == 0
+
+
+@pytest.mark.parametrize(
+    ("own", "shared", "named"),
+    [
+        ({}, {}, []),
+        ({}, {"session_timeout": "7s", "mqtt_routes": {"garage/#": "readings"}}, ["session_timeout", "mqtt_routes"]),
+        ({}, {"nodes": {"hall": "127.0.0.2:5550"}}, ["nodes.hall"]),
+        ({"mqtt": "127.0.0.1:1884", "limits": {"clients": 5}}, {}, ["limits", "mqtt"]),
+    ],
+)
+def test_a_reload_names_the_changes_that_wait_for_a_restart(tmp_path, own, shared, named):
+    cluster = {"name": "plant", "nodes": {"hall": "127.0.0.1:5550"}, "open": True}
+    node = {"node": "hall", "data": ".", "cluster": cluster, "mqtt": "127.0.0.1:1883", "kafka": "0.0.0.0:9092"}
+    file, reports = tmp_path / "node.yaml", {}
+    file.write_text(json.dumps(node))
+    with closing(Supervisor(config.load(file), file, lambda event, **facts: reports.update({event: facts}))) as host:
+        file.write_text(json.dumps(node | own | {"cluster": cluster | shared}))
+        host.request_reload()
+        wait_for(lambda: host.on_tick() or reports, PATIENCE)
+    assert reports.pop("services_reloaded")
+    assert reports == ({"restart_needed": {"settings": named}} if named else {})

@@ -10,7 +10,7 @@ FAILING_WINDOW_S = 300.0
 """A run of this length ends a service's failure."""
 BRIEF_RUN_S = 10.0
 RECOVERED_S = 30.0
-"""If each failed run was shorter than `BRIEF_RUN_S`, as with a wrong password, this length is enough."""
+"""If the last `FAILING_ENDS` runs were shorter than `BRIEF_RUN_S`, as with a wrong password, this length is enough."""
 FAILING_ENDS = 3
 """So many ends are a failure, unless the service has recovered in between."""
 REPORTS_VARIABLE = "ZBROKER_SERVICE_REPORTS"

@@ -182,6 +182,27 @@ class Config(msgspec.Struct, frozen=True):
         return {*range(base, base + PORTS_PER_NODE), *([self.http.port] if self.http else ())}
 
 
+def needing_restart(running: Config, read: Config) -> list[str]:
+    """Returns the keys of the settings that differ, and that a node takes only at its start."""
+    before, after = _start_settings(running), _start_settings(read)
+    return [key for key in before | after if before.get(key) != after.get(key)]
+
+
+def _start_settings(config: Config) -> dict[str, object]:
+    """Returns all settings but `services`, by key. What a gateway takes from other settings is left out."""
+    replace, cluster, own = msgspec.structs.replace, config.cluster, config.this_node
+    found: dict[str, object] = {key: getattr(config, key) for key in ("data", "http", "http_hosts", "limits", "plain")}
+    found |= {"name": cluster.name, "key": cluster.key, "open": cluster.open, **cluster.to_strings()}
+    found[f"nodes.{own.name}"] = own
+    if (kafka := config.kafka) is not None:
+        is_derived = kafka.advertised == default_advertised(kafka.listen, (own.advertised or own.address).host)
+        advertised = kafka.listen if is_derived else kafka.advertised
+        found["kafka"] = replace(kafka, advertised=advertised, servers=(), key="", open=False)
+    if config.mqtt is not None:
+        found["mqtt"] = replace(config.mqtt, servers=(), key="", routes=())
+    return found
+
+
 def load(file: str | os.PathLike[str]) -> Config:
     """Reads a node's configuration from its file, and from the cluster's file if that one names it.
 

@@ -102,6 +102,7 @@ class GroupCoordinator:
         for group in state.groups.values():
             for name, member in group.members.items():
                 session = self.sessions.add(group.name, name, member.value.session_timeout)
+                session.is_inherited = True
                 self.targets.update_release_deadline(session, member)
             if group.members:
                 self.targets.request(group.name)
@@ -507,8 +508,10 @@ class GroupCoordinator:
         group = self.state.groups[session.group]
         member = group.members[session.member]
         self.result.report(
-            "group_member_out", group=group.name, member=member.id, reason=reason,
+            "group_member_out", group=group.name, member=member.id, reason=reason, members=len(group.members) - 1,
             client=member.value.instance_id or member.value.client_id or member.id,
+            # A node's crash or power cut also ends the members on its machine.
+            is_expected=session.is_inherited and reason == "silent",
         )  # fmt: skip
         self._remove(group, member, run_time)
 

@@ -45,6 +45,8 @@ if TYPE_CHECKING:
 
 REPORT_AFTER_MS = 5000
 """How long a finding lasts before the log tells of it: a node that is started again is none."""
+RESTART_MS = 60_000
+"""The same for the findings that every ordinary restart has: the node is stopped, and then catches up."""
 REPORT_AGAIN_MS = 600_000
 ENOUGH_FREE = 32 << 20
 """Bytes with which no write fails for want of room."""
@@ -236,11 +238,12 @@ class HealthMonitor:
                 names = sorted(topics[topic_id].name for topic_id in found.partitions if topic_id in topics)
                 yield UnfinishedTransaction(age, name, found.state, found.timeout, names)
 
-    def on_second(self, now: int, waiting_for: str) -> None:
+    def on_second(self, now: int, waiting_for: str, *, is_stopping: bool) -> None:
         """Once a second: tells the log what is new, what lasts, and what is over.
 
         Args:
             waiting_for: what this node waits for, empty where it serves.
+            is_stopping: whether this node stops. It loses sight of problems then, which does not solve them.
         """
         self.facts.waiting_for = waiting_for
         self._update_disk_facts()
@@ -253,7 +256,7 @@ class HealthMonitor:
         self.facts.schema_violations = self.schema_violations.reports(self._quorum.cluster_state, now)
         present = {(finding.code, finding.subject): finding for finding in self.findings()}
         present.pop(("waiting", self.facts.node), None)  # that is told already, more often
-        for key in [key for key in self._active if key not in present]:
+        for key in [key for key in self._active if key not in present and not is_stopping]:
             over = self._active.pop(key)
             if over.reported_at is not None:
                 self._report_finding("finding_over", over.finding)
@@ -261,12 +264,16 @@ class HealthMonitor:
             known = self._active.setdefault(key, _ActiveFinding(finding, now))
             known.finding = finding
             last = known.reported_at
-            due = known.since + REPORT_AFTER_MS if last is None else last + REPORT_AGAIN_MS
+            due = known.since + self._report_after_ms(finding) if last is None else last + REPORT_AGAIN_MS
             if now >= due:
                 known.reported_at = now
                 self._report_finding("finding", finding)
         self._report_tolerance(now)
         self._report_strangers(now)
+
+    def _report_after_ms(self, finding: Finding) -> int:
+        is_stopped = finding.code == "node_down" and self._quorum.cluster_state.fenced.get(finding.subject) == "stopped"
+        return RESTART_MS if is_stopped or finding.code == "not_in_sync" else REPORT_AFTER_MS
 
     def _report_strangers(self, now: int) -> None:
         """The ports for nodes are PULL sockets, so a plain PUSH can connect and sees no error."""

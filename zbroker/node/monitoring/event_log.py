@@ -155,7 +155,7 @@ EVENTS: dict[str, tuple[int, str]] = {
     ),
     "group_member_out": (
         logging.WARNING,
-        "group {group}: {client} was removed ({reason}); other members get its partitions",
+        "group {group}: {client} was removed ({reason}), which leaves {members:#member}",
     ),
     "group_forgotten": (
         logging.INFO,
@@ -231,10 +231,8 @@ EVENTS: dict[str, tuple[int, str]] = {
         logging.WARNING,
         "other users may write {file}, and so run commands as this node's user; run `chmod go-w {file!q}`",
     ),
-    "services_reloaded": (
-        logging.INFO,
-        "reloaded `services:`, with {services:#service}; other settings change only with a restart",
-    ),
+    "services_reloaded": (logging.INFO, "reloaded `services:`, with {services:#service}"),
+    "restart_needed": (logging.WARNING, "restart the node to apply the changes of {settings:list}"),
     "services_not_reloaded": (logging.ERROR, "nothing was reloaded: {error}"),
     "http": (logging.INFO, "metrics and health on http://{address}"),
     "http_host_refused": (
@@ -308,10 +306,15 @@ def _record(event: str, facts: dict[str, Any]) -> logging.LogRecord:
 
 
 def reporter(**common: Any) -> Callable[..., None]:
-    """A `ReportEvent` for the broker that writes to the log. Every event gets the `common` facts too."""
+    """A `ReportEvent` for the broker that writes to the log. Every event gets the `common` facts too.
+
+    An event with `is_expected` follows from something that the log has told already, so it is only information.
+    """
 
     def report(event: str, /, **facts: Any) -> None:
         level, sentence = EVENTS.get(event, (logging.INFO, event))
+        if facts.pop("is_expected", False):
+            level = logging.INFO
         every = {**common, **facts}
         LOGGER.log(level, "%s", _fill(sentence, every), extra={"event": event, "facts": facts})
 

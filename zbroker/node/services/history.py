@@ -49,10 +49,15 @@ class History:
     def __init__(self) -> None:
         self.last_exit: Exit | None = None
         self.is_failing = False
-        self.ends_at_start = True
-        """Whether each end since the last recovery has come after a brief run."""
         self._ends = 0
+        self._brief_ends = 0
+        """How many of the last ends in a row have come after a brief run."""
         self._ran_s = 0.0
+
+    @property
+    def ends_at_start(self) -> bool:
+        """Whether the last ends have come after brief runs. An earlier, longer run only shows when the fault began."""
+        return self._brief_ends >= min(self._ends, FAILING_ENDS)
 
     def on_exit(self, end: Exit, *, is_scheduled: bool) -> None:
         """Notes an end. For a service that should always run, status 0 is an end like any other."""
@@ -60,7 +65,7 @@ class History:
         if is_scheduled:
             self.is_failing = not end.is_success
             return
-        self.ends_at_start = self.ends_at_start and self._ran_s < BRIEF_RUN_S
+        self._brief_ends = self._brief_ends + 1 if self._ran_s < BRIEF_RUN_S else 0
         self._ran_s = 0.0
         self._ends += 1
         if self._ends >= FAILING_ENDS:
@@ -79,5 +84,4 @@ class History:
     def forgive(self) -> None:
         """Ends a failure."""
         self.is_failing = False
-        self.ends_at_start = True
-        self._ends = 0
+        self._ends = self._brief_ends = 0

@@ -322,6 +322,8 @@ class Lifecycle:
         return f"was ended after its timeout of {format_duration(self.config.timeout)}"
 
     def _on_exit(self, end: Exit, ran_s: float, wall: float) -> Exit | None:
+        # The finding "keeps ending" stands for further ends of the same kind.
+        is_repeated = self.schedule is None and self.history.is_failing and str(end) == str(self.history.last_exit)
         self.history.on_exit(end, is_scheduled=self.schedule is not None)
         if self.schedule is None:
             self._pause = next_pause(self._pause, ran_s, PAUSE_MAX_S)
@@ -332,7 +334,7 @@ class Lifecycle:
                 self._report("service_finished", service=self._name)
                 return None
         if end.status is not None or end.problem:
-            self._report("service_ended", service=self._name, how=str(end), status=end.status)
+            self._report("service_ended", service=self._name, how=str(end), status=end.status, is_expected=is_repeated)
         return end
 
     def _interrupt(self, schedule: Schedule, now: float, wall: float) -> None:

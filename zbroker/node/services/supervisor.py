@@ -15,7 +15,7 @@ from queue import SimpleQueue
 
 from zbroker._system.children import Keeper
 from zbroker.broker.interfaces import ReportEvent
-from zbroker.config import Config, load
+from zbroker.config import Config, load, needing_restart
 from zbroker.config.services import ServiceConfig
 from zbroker.errors import ConfigError
 from zbroker.metadata.health.service_checks import FailingService
@@ -62,7 +62,7 @@ class Supervisor:
         self._declared: list[DeclaredService] = []
         self._is_reload_wanted = False
         self._is_reading = False
-        self._read: SimpleQueue[Sequence[ServiceConfig] | str] = SimpleQueue()
+        self._read: SimpleQueue[Config | str] = SimpleQueue()
         self._has_wrong_file = False
         self._stop_deadline: float | None = None
         self._align_last_runs(config.services)
@@ -156,17 +156,19 @@ class Supervisor:
                 raise ConfigError(f"{file} is the file of {config.node} now")
             if config.services:
                 _check_commands(file)
-            self._read.put(config.services)
+            self._read.put(config)
         except Exception as error:  # whatever it is, the finding has to appear, and the next reload has to work
             self._read.put(str(error))
 
-    def _finish_reload(self, result: Sequence[ServiceConfig] | str) -> None:
+    def _finish_reload(self, result: Config | str) -> None:
         self._has_wrong_file = isinstance(result, str)
         if isinstance(result, str):
             self._report("services_not_reloaded", error=result)
         else:
-            self._apply(result)
-            self._report("services_reloaded", services=len(result))
+            self._apply(result.services)
+            self._report("services_reloaded", services=len(result.services))
+            if settings := needing_restart(self._config, result):
+                self._report("restart_needed", settings=settings)
 
     def _apply(self, configs: Sequence[ServiceConfig]) -> None:
         node = self._config.node
