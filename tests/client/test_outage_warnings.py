@@ -6,6 +6,7 @@ from functools import partial
 from unittest.mock import Mock
 
 import pytest
+import zmq
 from client.sim_clients import SimConsumer, SimProducer
 from client.sim_cluster import SimCluster
 from support.patience import PATIENCE
@@ -109,3 +110,13 @@ def test_a_missing_network_is_not_called_a_refused_connection(monkeypatch):
     assert sockets._why_not_connected(server, 0) == "the machine cannot be reached, or refuses the connection"
     monkeypatch.setattr(socket.socket, "connect", Mock(side_effect=OSError(errno.ENETUNREACH, "unreachable")))
     assert sockets._why_not_connected(server, 0) == "this machine has no network that leads there"
+
+
+def test_a_broken_pipe_in_the_handshake_is_not_blamed_on_the_server(monkeypatch):
+    client = sockets.ClientSockets(Mock(), "test", Mock())
+    monkeypatch.setattr(client, "_drop_connection", dropped := Mock())
+    event = sockets._EVENT_STRUCT.pack(zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL, errno.EPIPE)
+    monitor = Mock(**{"recv_multipart.side_effect": [[event], zmq.Again]})
+    client._read_monitor(monitor, sockets.ServerSockets(Address("127.0.0.1", 1)), 0.0)
+    client.close(0)
+    assert dropped.call_args.args[1] == "the handshake was not finished"

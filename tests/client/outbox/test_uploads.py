@@ -253,12 +253,24 @@ def test_an_outage_takes_one_line_of_the_log_and_one_more_at_its_end(site, caplo
     site.cluster.isolate(device.name)
     for value in numbers(1, 20):
         device.put(value)
-        site.cluster.run(10)
+        site.cluster.run(20)
     assert device.loop.is_offline
     site.cluster.heal()
     device.drain()
     assert site.values() == numbers(0, 20)
     site.cluster.run(10)  # the upload may end before the request for metadata is repeated
+    assert [line[:17] for line in logged(caplog)] == ["no server answers", "a server answers "]
+
+
+def test_a_short_gap_is_logged_only_if_no_server_has_ever_answered(site, caplog):
+    device = site.start_device(offline=True)
+    for value in numbers(0, 3):
+        site.cluster.isolate(device.name)
+        device.put(value)
+        site.cluster.run(60)
+        site.cluster.heal()
+        device.drain()
+        site.cluster.run(10)
     assert [line[:17] for line in logged(caplog)] == ["no server answers", "a server answers "]
 
 

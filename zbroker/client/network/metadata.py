@@ -153,6 +153,9 @@ class MetadataCache:
         self.recovered_at = -1e9
         """When a node last did so after a time in which none did."""
         self.outage_warning = LastingWarning()
+        self.usual_gap_s = 0.0
+        """How long an outage may last without a warning, once a node has answered."""
+        self._gap_began_at: float | None = None
         network.disconnect_listener = self._on_disconnect
         network.connect_listener = self._on_connect
 
@@ -443,12 +446,17 @@ class MetadataCache:
             if self._is_needed():
                 gets_beacons = self._follow_changes and bool(self.nodes)
                 since = self._heard_at if gets_beacons else self._asked_at
-                self.outage_warning.note(f"{self.unreachable_reason}; trying on", now, since)
+                if self._gap_began_at is None:
+                    self._gap_began_at = since
+                # Before the first answer, the address or the key may be wrong.
+                if not self.nodes or now >= self._gap_began_at + self.usual_gap_s:
+                    self.outage_warning.note(f"{self.unreachable_reason}; trying on", now, self._gap_began_at)
                 self.request_refresh(now, self._backoff.next())
             return
         if self.unreachable_reason:  # all nodes may have been down, and none could say so
             self.node_addresses.on_metadata(None, now)
             self.recovered_at = now
+            self._gap_began_at = None
             self.outage_warning.end("a server answers again", now)
         self.answered_at = self._heard_at = now
         self.unreachable_reason = ""

@@ -278,8 +278,9 @@ class ClientSockets:
             elif event == zmq.EVENT_CONNECT_RETRIED:
                 lost = lost or _why_not_connected(server, now)
             elif event & _MONITORED_EVENTS:
-                lost = f"the server does not speak ZeroMQ as expected (event {value})"
-                is_closed = event == zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL and now - server.opened_at < HELD_MIN
+                is_cut = event == zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL  # any gap in the network can cause that
+                lost = "the handshake was not finished" if is_cut else "the server does not speak ZeroMQ as expected"
+                is_closed = is_cut and now - server.opened_at < HELD_MIN
                 if (event, value) == (zmq.EVENT_HANDSHAKE_FAILED_AUTH, 400):
                     refusal = "unknown_key"
                 elif value == zmq.PROTOCOL_ERROR_ZMTP_MECHANISM_MISMATCH:

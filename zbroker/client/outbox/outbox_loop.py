@@ -42,6 +42,8 @@ DISK_PAUSE = 1.0
 """Seconds between attempts to write to a disk that is full or fails."""
 CLOSE_UPLOAD = 5.0
 """Seconds for which a producer still uploads when it ends."""
+USUAL_GAP_S = 300.0
+"""A shorter gap in the network gets no warning: the records are safe, and a full outbox has its own warning."""
 OFFLINE_AFTER = 1.0
 """Seconds without an answer from any node, after which a producer that ends does not wait for its upload."""
 
@@ -71,6 +73,7 @@ class OutboxLoop(LoopHandler):
     ) -> None:
         super().__init__(network, metadata)
         metadata.outage_warning = LastingWarning(REMIND_S)
+        metadata.usual_gap_s = USUAL_GAP_S
         self.store = store
         self.encoder = BatchEncoder(settings.codec, int(random() * (1 << 16)))
         self.waits: dict[Callable[[], None], Callable[[], bool]] = {}
