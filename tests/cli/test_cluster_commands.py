@@ -19,7 +19,7 @@ from click.testing import CliRunner, Result
 from support.scripted import ScriptedCluster, partition
 from support.shell_completion import complete
 
-from zbroker.cli.commands.cluster import status_lines
+from zbroker.cli.commands.cluster import status_lines, unhealthy_reasons
 from zbroker.cli.commands.topic import pending_partitions
 from zbroker.cli.root import cli
 from zbroker.client.admin.operations import describe
@@ -140,8 +140,8 @@ def test_a_cluster_without_controller(cluster: ScriptedCluster) -> None:
 
 
 def test_without_a_controller_only_the_nodes_that_answer_are_up(cluster: ScriptedCluster) -> None:
+    """Only administrators get findings, so there are none here."""
     cluster.controller = None
-    cluster.findings = [Finding("no_controller", "", "there is no controller", "", True)]
     cluster.hidden = {"node2", "node3"}
     text = run(cluster, "cluster", "status").stdout
     assert "nodes             1 of 3 up; down: node2, node3\n" in text
@@ -189,7 +189,7 @@ def test_a_node_that_clients_do_not_reach_is_a_fault(cluster: ScriptedCluster) -
     result = run(cluster, "cluster", "status", "--wait", "100ms")
     assert result.exit_code == 1
     assert "waiting: node2 is up, but did not answer" in result.stderr
-    cluster.findings = [Finding("no_controller", "", "there is no controller", "", True)]
+    cluster.controller = None
     assert "node2 is up" not in run(cluster, "cluster", "status").stdout, "nobody notices that it is down"
 
 
@@ -567,3 +567,28 @@ def test_consequences_are_shown_under_their_cause():
         "    zbroker topic describe orders",
         "",
     ]
+
+
+def test_waiting_names_the_same_nodes_as_down_as_the_table():
+    found = ClusterDescription("id", "lab", None, 1, (NodeDescription("node2", "b", 5550),))
+    assert unhealthy_reasons(found) == ["node2 is down", "there is no controller"]
+
+
+@pytest.mark.parametrize(
+    ("replicas", "rest"),
+    [
+        (1, ""),
+        (3, "zbroker: nodes that are down get their replicas later: node3\nzbroker: copying to node2; follow the"),
+    ],
+)
+def test_alter_says_that_it_copies_only_to_nodes_that_are_up_and_stay(cluster, monkeypatch, replicas, rest):
+    cluster.down.add("node3")
+    settings = {"partitions": 1, "replicas": replicas, "min_insync": 1}
+    topic = messages.Topic(
+        name="sales", topic_id="id", settings=settings, partitions=[partition(0, "node1", "123", "1")]
+    )
+    monkeypatch.setattr("zbroker.Admin.alter_topic", lambda *_, **__: describe(topic, {}))
+    printed = run(cluster, "topic", "alter", "sales", "--replicas", str(replicas)).stderr
+    assert (
+        printed.partition(" progress")[0] == f"zbroker: changed topic sales: replicas={replicas}, min_insync=1\n{rest}"
+    )

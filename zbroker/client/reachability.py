@@ -10,12 +10,8 @@ if TYPE_CHECKING:
 
 def down_nodes(found: ClusterDescription) -> list[str]:
     """Returns the names of the nodes that are down. Without a controller, a node that did not answer counts as down."""
-    is_unwatched = _lacks_controller(found)
+    is_unwatched = found.controller is None
     return [node.name for node in found.nodes if not node.alive or (is_unwatched and node.software is None)]
-
-
-def _lacks_controller(found: ClusterDescription) -> bool:
-    return any(finding.code == "no_controller" for finding in found.findings)
 
 
 def unreachable_nodes(found: ClusterDescription, asker: str = "this command") -> dict[str, str]:
@@ -23,7 +19,7 @@ def unreachable_nodes(found: ClusterDescription, asker: str = "this command") ->
 
     Without a controller, nobody notices which nodes are down.
     """
-    if _lacks_controller(found):
+    if found.controller is None:
         return {}
     busy = {finding.subject for finding in found.findings if finding.code == "node_busy"}
     advice = (

@@ -214,7 +214,7 @@ def unhealthy_reasons(found: ClusterDescription) -> list[str]:
     reasons += unreachable_nodes(found).values()
     if reasons:
         return reasons
-    reasons = [f"{node.name} is down" for node in found.nodes if not node.alive]
+    reasons = [f"{name} is down" for name in down_nodes(found)]
     if found.controller is None:
         reasons.append("there is no controller")
     short = _count_partitions(found, lambda part: part.under_replicated or part.leader is None)

@@ -48,6 +48,7 @@ from zbroker.cli.terminal import (
     print_table,
     progress_bar,
 )
+from zbroker.client.reachability import down_nodes
 from zbroker.errors import InvalidRequest, InvalidSetting, UnknownTopic
 from zbroker.formats.times import Start
 
@@ -140,8 +141,9 @@ def _creation_sentence(made: TopicDescription) -> str:
 
 
 def _missing_nodes(found: TopicDescription) -> list[str]:
-    """The nodes whose replicas are not in sync."""
-    return sorted({node for part in found.partitions for node in part.missing})
+    """The nodes that still need a copy. If a partition has enough replicas in sync, its others are being removed."""
+    wanted = int(found.settings["replicas"])
+    return sorted({node for part in found.partitions if len(part.isr) < wanted for node in part.missing})
 
 
 @topic.command("list", epilog=epilog("zbroker topic list", "zbroker topic list --sizes"))
@@ -333,7 +335,7 @@ def alter(
         now = {**settings, **_implied_changes(changed, settings)}
         print_info(f"changed topic {name}: {', '.join(f'{key}={now[key]}' for key in now)}")
         if {"partitions", "replicas"} & settings.keys():
-            _print_pending_replicas(changed)
+            _print_pending_replicas(admin, changed)
         _print_setting_hints(changed, settings)
 
 
@@ -344,10 +346,13 @@ def _implied_changes(changed: TopicDescription, given: Settings) -> Settings:
     return {"min_insync": changed.settings["min_insync"]}
 
 
-def _print_pending_replicas(changed: TopicDescription) -> None:
+def _print_pending_replicas(admin: Admin, changed: TopicDescription) -> None:
     """Says which copies are still to be made, and what changes once they are there."""
-    copying = _missing_nodes(changed)
-    if copying:
+    missing = _missing_nodes(changed)
+    down = down_nodes(admin.cluster()) if missing else []
+    if late := [node for node in missing if node in down]:
+        print_info(f"nodes that are down get their replicas later: {', '.join(late)}")
+    if copying := [node for node in missing if node not in down]:
         describe = command_line("topic describe", changed.name)
         print_info(f"copying to {', '.join(copying)}; follow the progress with `{describe}`")
     if changed.insync_later:
