@@ -528,7 +528,9 @@ def test_a_dry_run_checks_all_of_it_against_the_cluster_that_was_backed_up(sourc
     whole = run(source, "restore", str(saved), "--dry-run")
     assert whole.returncode == 0, whole.stderr
     assert f"every file of {saved} was read and is intact" in whole.stderr
-    assert "a restore would be refused now: the cluster has topics of the same" in whole.stderr
+    assert "refused" not in whole.stderr
+    named = run(source, "restore", str(saved), "--dry-run", "--topic", "a")
+    assert "a restore would be refused now: the cluster has topics of the same" in named.stderr
 
     backup(source.servers, saved)
     flipped, short = (next(saved.glob(f"topics/{name}-*/0/*.log")) for name in ("b", "deleted"))

@@ -103,6 +103,7 @@ class RestoreReport(msgspec.Struct):
         damaged: with `dry_run`, a message for each file that is damaged or missing.
         refused: with `dry_run`, the reason why the restore would be refused. Empty if it would succeed.
         is_other_cluster: whether the cluster differs from the cluster that was backed up.
+        has_originals: whether it is `refused` because the cluster that was backed up still has the topics.
     """
 
     cluster: str
@@ -118,6 +119,7 @@ class RestoreReport(msgspec.Struct):
     apps: list[str] = []
     queues: int = 0
     is_other_cluster: bool = False
+    has_originals: bool = False
 
 
 class _Plan(msgspec.Struct):
@@ -290,6 +292,8 @@ class _RestoreJob:
             if saved.name.lower() in present and present[saved.name.lower()].restored_from != saved.topic_id
         ]
         if others:
+            saved_ids = {saved.topic_id for saved in chosen}
+            report.has_originals = any(topic.topic_id in saved_ids for topic in cluster.topics)
             raise TopicExists(
                 "the cluster has topics of the same names, and nothing is restored: "
                 f"{_join_names(others)}; {self._suggest_others(offered, present)}"

@@ -186,6 +186,8 @@ def _print_restore(folder: Path, names: tuple[str, ...], report: RestoreReport, 
         last = f"the last complete backup ended at {format_timestamp(report.saved)}"
         when = "no backup was completed yet" if report.saved < 0 else last
         print_info(f"every file of {checked} was read and is intact; {when}")
+    if report.has_originals and not names:
+        return  # this is the regular check of a backup, and nobody means to restore it here
     if report.refused:
         print_info(f"a restore would be refused now: {report.refused}")
     else:
