@@ -615,3 +615,10 @@ def test_the_advice_for_a_skipped_hour_has_the_zones_winter_offset(zone, time, o
         read(text, time_fields=("time",), time_zone=zone)
     assert f"--time-zone {offset}" in str(caught.value)
     assert len(read(text, time_fields=("time",), time_zone=offset).values) == 1
+
+
+def test_one_failed_reading_casts_no_doubt_on_the_header():
+    notes = []
+    texts = ["sensor,temp\na,1.5\nb,2.5\nc,ERR\nd,3.5\n"]
+    list(CsvReader(ReadOptions(), LIMIT, notes.append).read(texts, is_checked=False))
+    assert notes == []

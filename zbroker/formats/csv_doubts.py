@@ -82,6 +82,12 @@ def is_above_values(header: Row, body: list[Row]) -> bool:
     return False
 
 
+def is_above_numbers(header: Row, body: list[Row]) -> bool:
+    """Returns whether a column has mostly numbers from its start. A word among them, like `ERR`, gets its own error."""
+    columns = (_words_and_values(body, at) for at in filled(header))
+    return any(not words and 2 * sum(kind_of(cell) in NUMBERS for cell in rest) > len(rest) for words, rest in columns)
+
+
 def _words_and_values(body: list[Row], at: int) -> tuple[list[Row], list[str]]:
     """Returns the rows that have words in column `at` above its first value, and its cells from that value on."""
     rows = [row for row in body if at < len(row.cells) and row.cells[at].lower() not in MISSING]

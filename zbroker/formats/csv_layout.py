@@ -11,7 +11,7 @@ from itertools import pairwise, takewhile
 from typing import NamedTuple
 
 from zbroker.formats.cells import NUMBERS, Kind, kind_of
-from zbroker.formats.csv_doubts import is_above_values, refuse_spaces, rows_in_doubt
+from zbroker.formats.csv_doubts import is_above_numbers, is_above_values, refuse_spaces, rows_in_doubt
 from zbroker.formats.csv_sample import Row, filled, is_data, is_time, is_value, read_rows, recurs
 from zbroker.formats.rows import BadInput, ReadOptions, folded, shown
 
@@ -140,7 +140,9 @@ def _notes_on_guesses(header: Row, body: list[Row], options: ReadOptions) -> lis
     """Returns a note if nothing in the rows confirms the delimiter or the header."""
     if not options.delimiter and len(header.cells) == 1 and all(" " in row.cells[0] for row in (header, *body)):
         return [f"the table has only the column {shown(header.cells[0])}; --delimiter space splits it"]
-    if options.header_line or options.columns or _has_named_fields(header, options) or is_above_values(header, body):
+    if options.header_line or options.columns or _has_named_fields(header, options):
+        return []
+    if is_above_values(header, body) or is_above_numbers(header, body):
         return []
     note = (
         f"line {header.line} is used as the header, although no column below it has only numbers or times; give "
