@@ -218,6 +218,32 @@ def test_a_topic_that_was_made_again_is_another_one(source: NodeProcess, target:
     assert content(target.servers) == content(source.servers)
 
 
+def test_an_earlier_topic_of_the_same_name_is_offered_and_comes_back(source: NodeProcess, saved: Path) -> None:
+    create(source, "sales")
+    send(source, "sales", 100)
+    earlier = records(source.servers, "sales")
+    backup(source.servers, saved)
+    with Admin(source.servers) as admin:
+        admin.delete_topic("sales")
+        admin.create_topic("sales")
+        send(source, "sales", 3)
+        backup(source.servers, saved)
+        with pytest.raises(TopicExists, match="also has an earlier topic sales, which was deleted, with up to 100"):
+            restore(source.servers, saved, ["sales"])
+        (note,) = restore(source.servers, saved, ["sales"], dry_run=True).notes
+        new = run(source, "consume", "sales", "--from", "earliest", "--until-end", "--json").stdout
+        admin.delete_topic("sales")
+    with pytest.raises(UnknownTopic, match="name one that it has: sales@"):
+        restore(source.servers, saved, ["sales@0"])
+    assert run(source, *note.split("`")[1].split()[1:]).returncode == 0
+    assert run(source, "produce", "sales", "--json", input=new).returncode == 0
+    restored = records(source.servers, "sales")
+    assert (restored[:100], len(restored)) == (earlier, 103)
+    backup(source.servers, saved)
+    (note,) = restore(source.servers, saved, ["sales"], dry_run=True).notes
+    assert "with up to 3 records" in note, "the restored topic continues the first one, which is not offered again"
+
+
 def test_only_the_topics_that_are_named(source: NodeProcess, target: NodeProcess, saved: Path) -> None:
     for name in ("sensors.hall", "sensors.yard", "sales"):
         create(source, name)

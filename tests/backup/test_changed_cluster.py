@@ -13,10 +13,11 @@ from typing import Any, cast
 
 import pytest
 
-from zbroker.backup import backup_folder, backup_job, partition_copier, restore_job
+from zbroker.backup import backup_folder, backup_job, partition_copier
 from zbroker.backup.backup_job import BackupJob
 from zbroker.backup.manifest import Manifest, SavedTopic
 from zbroker.backup.partition_copier import BackupReport
+from zbroker.backup.topic_choice import choose_topics
 from zbroker.client.admin.batch_client import BatchClient, FetchedBatches
 from zbroker.errors import (
     BackupError,
@@ -384,7 +385,7 @@ def test_what_is_being_restored_is_not_pruned(cluster: Cluster, saved: Path) -> 
 
 def test_of_deleted_topics_of_one_name_the_newest_is_restored() -> None:
     topics = [SavedTopic("t", name * 32, {}, deleted=True) for name in "abc"]
-    chosen = restore_job._choose_topics(Manifest("c", "lab", topics=topics), ["t"], removed=False)
+    chosen = choose_topics(Manifest("c", "lab", topics=topics), ["t"], removed=False)
     assert chosen == [topics[-1]]
 
 
@@ -392,8 +393,8 @@ def test_a_topic_that_was_made_again_in_small_letters_takes_the_old_ones_place()
     """A cluster has only one of them at a time."""
     topics = [SavedTopic("Sales", "a" * 32, {}, deleted=True), SavedTopic("sales", "b" * 32, {})]
     made = Manifest("c", "lab", topics=topics)
-    assert restore_job._choose_topics(made, [], removed=True) == [topics[1]]
-    assert restore_job._choose_topics(made, ["Sales"], removed=True) == [topics[0]]
+    assert choose_topics(made, [], removed=True) == [topics[1]]
+    assert choose_topics(made, ["Sales"], removed=True) == [topics[0]]
 
 
 def test_a_second_ctrl_c_does_not_count_half_a_piece(

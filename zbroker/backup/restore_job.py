@@ -18,7 +18,6 @@ A dry run checks the whole folder, also topics that exist. So backups can be che
 
 from __future__ import annotations
 
-import difflib
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
@@ -34,16 +33,15 @@ from zbroker.backup.manifest import Manifest, SavedFile, SavedOffset, SavedParti
 from zbroker.backup.parallel import run_parallel
 from zbroker.backup.queues import QueueRestore
 from zbroker.backup.service_stops import restore_stops
+from zbroker.backup.topic_choice import NAMED_MAX, choose_topics, join_names, note_earlier_topics
 from zbroker.backup.users import users_to_restore
 from zbroker.client.admin.batch_client import BatchClient
-from zbroker.client.topic_patterns import matches
 from zbroker.errors import (
     BackupError,
     InvalidRequest,
     InvalidSchema,
     InvalidSetting,
     TopicExists,
-    UnknownTopic,
     UnsupportedVersion,
     ZBrokerError,
 )
@@ -60,8 +58,6 @@ OFFSETS_REQUEST_SIZE = 32 << 10
 """Approximate size of a request that commits offsets, in bytes."""
 OFFSET_SIZE = 150
 """Largest size of an offset in such a request, without its metadata and its topic's name."""
-NAMED_MAX = 5
-"""Topics or files that an error names. The others are only counted."""
 REPLICAS = 3
 """The recommended number of replicas, if the cluster has as many nodes."""
 
@@ -167,7 +163,8 @@ def restore(
 
     Args:
         topics: names, or patterns such as `sensors.*`. Defaults to all topics that the cluster had at the last backup.
-            To restore a topic that was deleted before the last backup, pass its name.
+            To restore a topic that was deleted before the last backup, pass its name. If several saved topics have that
+            name, it means the newest topic, and the report's notes give the `NAME@ID` of the earlier topics.
         removed: also restore deleted topics, and records that the cluster had removed before the last backup.
         users: restore all saved users that the cluster lacks, even users that were removed on purpose. In the cluster
             that was backed up, no topics are restored unless you pass `topics`.
@@ -212,18 +209,20 @@ class _RestoreJob:
         manifest = self._folder.load()
         assert manifest is not None
         report = RestoreReport(manifest.cluster_name, manifest.finished)
-        chosen = _choose_topics(manifest, patterns, removed=removed)
+        chosen = choose_topics(manifest, patterns, removed=removed)
         if all_users and not patterns and self._client.metadata().cluster_id == manifest.cluster_id:
             chosen = []  # the cluster still has its topics, or has deleted them on purpose
         if not removed:
             for copy in (copy for topic in chosen for copy in topic.partitions):
                 copy.start_offset = max(copy.start_offset, copy.log_start)
         report.notes = list(_note_incomplete_backup(manifest, chosen))
+        earlier = list(note_earlier_topics(manifest, patterns, self._folder.path))
+        report.notes += earlier
         if dry_run:
             everything = chosen if patterns else manifest.topics
             self._check(everything, removed=True)
             report.damaged = sorted(each for topic in everything for each in self._checks[topic.topic_id].damaged)
-        offered = chosen if patterns else _choose_topics(manifest, [], removed=True)
+        offered = chosen if patterns else choose_topics(manifest, [], removed=True)
         try:
             plans = self._prepare(report, chosen, offered, replicas, checked=dry_run)
             groups = _offsets_in(manifest, {plan.saved.topic_id for plan in plans})
@@ -239,10 +238,12 @@ class _RestoreJob:
                     self._client, manifest, report.notes, is_requested=all_users, is_repeated=is_repeated
                 )
         except ZBrokerError as error:
-            if not dry_run:
-                raise
-            report.refused = str(error)
-            return report
+            if dry_run:
+                report.refused = str(error)
+                return report
+            if earlier and isinstance(error, TopicExists):
+                raise TopicExists(". Note that ".join([str(error), *earlier])) from None
+            raise
         report.groups, report.queues, report.users = len(groups), len(queues.queues), len(users)
         report.notes += queues.notes
         cluster = self._client.metadata()
@@ -296,7 +297,7 @@ class _RestoreJob:
             report.has_originals = any(topic.topic_id in saved_ids for topic in cluster.topics)
             raise TopicExists(
                 "the cluster has topics of the same names, and nothing is restored: "
-                f"{_join_names(others)}; {self._suggest_others(offered, present)}"
+                f"{join_names(others)}; {self._suggest_others(offered, present)}"
             )
         found = [_plan_topic(saved, present.get(saved.name.lower()), nodes, replicas) for saved in chosen]
         report.topics = [plan.topic for plan in found]
@@ -348,7 +349,7 @@ class _RestoreJob:
         if not missing:
             return "name another cluster with --servers: this cluster already has all topics of the backup"
         command = command_line("restore", self._folder.path, topic=missing)
-        return f"restore only what is missing in the cluster ({_join_names(missing)}) with `{command}`"
+        return f"restore only what is missing in the cluster ({join_names(missing)}) with `{command}`"
 
     def _check(self, topics: list[SavedTopic], *, removed: bool) -> None:
         """Reads the files of topics that have something to restore, or with `removed` all their files."""
@@ -481,32 +482,6 @@ class _RestoreJob:
             self._client.restore_start(topic.name, number, copy.start_offset, removed_until)
 
 
-def _choose_topics(manifest: Manifest, patterns: list[str], *, removed: bool) -> list[SavedTopic]:
-    """The topics that match a pattern, or all, in the order of their names.
-
-    Deleted topics count only if they are named, or with `removed`. Of several topics of one name, the newest counts.
-
-    Raises:
-        UnknownTopic: a pattern matches no topic.
-    """
-    found: dict[str, SavedTopic] = {}
-    for topic in manifest.topics:  # the newest come last
-        wanted = topic.name in patterns or (
-            (removed or not topic.deleted) and (not patterns or matches(patterns, topic.name))
-        )
-        if wanted:
-            found[topic.name.lower()] = topic  # no cluster has two topics whose names differ only in case
-    for pattern in patterns:
-        if not any(matches([pattern], topic.name) for topic in found.values()):
-            names = {topic.name for topic in manifest.topics}
-            near = difflib.get_close_matches(pattern, names, n=1)
-            meant = f" (did you mean {near[0]!r}?)" if near else ""
-            raise UnknownTopic(
-                f"no topic in the backup matches {pattern!r}{meant}; name one that it has: {_join_names([*names])}"
-            )
-    return [found[name] for name in sorted(found)]
-
-
 def _opening_order(plan: _Plan) -> tuple[bool, bool]:
     """An app's topics come after those that it uses, and the one that it reads first comes last."""
     is_internal = bool(app_of(plan.saved.name))
@@ -542,16 +517,10 @@ def _plan_topic(saved: SavedTopic, present: messages.Topic | None, nodes: int, r
     return _Plan(saved, RestoredTopic(saved.name, state, len(saved.partitions), 0, size, settings, changed))
 
 
-def _join_names(names: list[str]) -> str:
-    unique = sorted(set(names))
-    more = f" and {len(unique) - NAMED_MAX} more" if len(unique) > NAMED_MAX else ""
-    return (", ".join(unique[:NAMED_MAX]) or "none") + more
-
-
 def _note_incomplete_backup(manifest: Manifest, topics: list[SavedTopic]) -> Iterator[str]:
     if manifest.finished < manifest.started:
         behind = [f"{topic.name}/{copy.partition}" for topic in topics for copy in topic.partitions if copy.behind]
-        missing = f"; newer records are missing in {_join_names(behind)}" if behind else ""
+        missing = f"; newer records are missing in {join_names(behind)}" if behind else ""
         yield f"the last backup did not save everything{missing}"
 
 
@@ -571,7 +540,7 @@ def _note_own_topics(cluster: messages.MetadataReply, manifest: Manifest) -> Ite
     if names := [topic.name for topic in cluster.topics if not (is_bookkeeping(topic.name) or topic.restored_from)]:
         yield (
             f"this cluster does not count as the continuation of the saved cluster, since it has topics of its own: "
-            f"{_join_names(names)}. If it should, restore into an empty cluster, with the programs and services "
+            f"{join_names(names)}. If it should, restore into an empty cluster, with the programs and services "
             "that create topics stopped"
         )
 
@@ -579,7 +548,7 @@ def _note_own_topics(cluster: messages.MetadataReply, manifest: Manifest) -> Ite
 def _note_missing_ancestors(made: dict[str, messages.Topic]) -> Iterator[str]:
     if names := [topic.name for topic in made.values() if not topic.ancestors]:
         yield (
-            f"the cluster cannot record which topics {_join_names(names)} was restored from, because a node is down "
+            f"the cluster cannot record which topics {join_names(names)} was restored from, because a node is down "
             "or older than 0.5.0; a bridge that was ahead of the backup may stop and ask where to continue, and a "
             "bridge from MQTT may begin a new session"
         )
@@ -591,7 +560,7 @@ def _note_single_replicas(topics: list[RestoredTopic], nodes: int) -> Iterator[s
     if names and nodes > 1:
         wanted = min(REPLICAS, nodes)
         yield (
-            f"only one of the {nodes} nodes keeps each partition of {_join_names(names)} (replicas=1), and if its disk "
+            f"only one of the {nodes} nodes keeps each partition of {join_names(names)} (replicas=1), and if its disk "
             f"is lost, so are the records; to have {wanted} copies, restore with --replicas {wanted}, or use "
             f"`zbroker topic alter NAME --replicas {wanted}` afterwards"
         )
