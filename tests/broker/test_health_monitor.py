@@ -45,6 +45,16 @@ def test_a_finding_is_told_once_it_lasts_and_again_and_when_it_is_over() -> None
     assert told(simulated) == ["finding", "finding", "finding_over"]
 
 
+def test_a_disk_that_another_program_has_filled_at_once_is_a_finding_before_a_write_fails() -> None:
+    simulated = SimulatedNode()
+    simulated.start()
+    simulated.broker.disk_space.record(0, 0)
+    pass_time(simulated, 2)
+    (finding,) = simulated.ask(Metadata(include_findings=True)).findings
+    assert finding.code == "disk_filling"
+    assert "has 0 MiB left, and may refuse records at any moment" in finding.sentence
+
+
 def test_of_a_disk_that_fills_it_is_said_how_much_of_it_is_records() -> None:
     """Where it is little, another program fills the disk, and topics that keep less are no help."""
     simulated = SimulatedNode()

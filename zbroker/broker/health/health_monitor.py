@@ -29,6 +29,7 @@ from zbroker.metadata.health.checks import CLUSTER_CHECKS, NODE_CHECKS, run_chec
 from zbroker.metadata.health.cluster_checks import ClusterFacts
 from zbroker.metadata.health.fault_tolerance import FaultTolerance, fault_tolerance
 from zbroker.metadata.health.node_checks import (
+    ENOUGH_FREE,
     DamagedPartition,
     DuplicateName,
     NodeFacts,
@@ -48,8 +49,6 @@ REPORT_AFTER_MS = 5000
 RESTART_MS = 60_000
 """The same for the findings that every ordinary restart has: the node is stopped, and then catches up."""
 REPORT_AGAIN_MS = 600_000
-ENOUGH_FREE = 32 << 20
-"""Bytes with which no write fails for want of room."""
 
 
 class _ActiveFinding(msgspec.Struct):
@@ -202,7 +201,8 @@ class HealthMonitor:
         facts.disk_stalled = self._disk_stalls.seconds > 0
         facts.disk_free, facts.disk_full_in = disk_space.free, disk_space.full_in
         # That takes a look at every log, and matters only while the disk fills.
-        facts.disk_used = 0 if disk_space.full_in is None else self._replica_manager.total_size()
+        is_filling = disk_space.full_in is not None or (disk_space.free is not None and not has_free_space)
+        facts.disk_used = self._replica_manager.total_size() if is_filling else 0
 
     def _damaged_partitions(self) -> Iterator[DamagedPartition]:
         for partition in self._replica_manager:

@@ -127,7 +127,7 @@ NODE_CHECKS = (
     Check("records_damaged", True, "a leader cannot read records, and no other replica is in sync", records_damaged),
     Check("state_damaged", False, "the same for an internal topic", state_damaged),
     Check("records_lost", False, "in the last day, a log was found to lack committed records", records_lost),
-    Check("disk_filling", False, "a node's disk will be full at the present rate", disk_filling),
+    Check("disk_filling", False, "a node's disk is nearly full, or will be at the present rate", disk_filling),
     Check("not_upgraded", True, "a node still runs the first release", not_upgraded),
     Check("no_keys", False, "a node of the first release still lets everybody in", no_keys),
     Check("gateway_failing", False, "a node's plain port, Kafka gateway or MQTT server cannot run", gateway_failing),

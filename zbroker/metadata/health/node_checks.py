@@ -18,6 +18,9 @@ from zbroker.metadata.health.queue_report import HeldPartition, QueueReport
 from zbroker.metadata.health.service_checks import ServiceFacts
 from zbroker.topics import is_internal
 
+ENOUGH_FREE = 32 << 20
+"""Bytes with which no write fails for want of room."""
+
 WRONG_ADDRESS = "wrong_address"
 NAMES_SHOWN = 5
 
@@ -397,17 +400,23 @@ def _describe_damage(node: str, damaged: DamagedPartition) -> str:
 
 
 def disk_filling(facts: NodeFacts) -> Iterator[Problem]:
-    """The disk will soon be full."""
-    if facts.disk_full_in is not None and facts.disk_free is not None and not facts.disk_full:
+    """Finds a disk that will soon be full, or that has so little room that the next new file may fail."""
+    if facts.disk_free is None or facts.disk_full:
+        return
+    if facts.disk_full_in is not None:
         hours = facts.disk_full_in / 3_600_000
         when = f"{hours:.0f} hours" if hours >= 2 else f"{max(2, round(60 * hours))} minutes"
-        yield Problem(
-            facts.node,
-            f"the disk of {facts.node} has {facts.disk_free >> 20:,} MiB left, and is full in about {when} at the "
-            f"present rate. Records take {facts.disk_used >> 20:,} MiB of it: have topics keep less, or find out what "
-            "else is written there",
-            "zbroker topic alter TOPIC --set retention_size=SIZE",
-        )
+        outlook = f"is full in about {when} at the present rate"
+    elif facts.disk_free < ENOUGH_FREE:
+        outlook = "may refuse records at any moment"
+    else:
+        return
+    yield Problem(
+        facts.node,
+        f"the disk of {facts.node} has {facts.disk_free >> 20:,} MiB left, and {outlook}. Records take "
+        f"{facts.disk_used >> 20:,} MiB of it: have topics keep less, or find out what else is written there",
+        "zbroker topic alter TOPIC --set retention_size=SIZE",
+    )
 
 
 def wrong_address(facts: NodeFacts) -> Iterator[Problem]:
