@@ -317,7 +317,7 @@ class QuerySession:
             command = command_line("topic purge-deleted", topic, archive=self._store.location)
             self._note(
                 f"the query includes {format_count(count, 'record')} of a deleted topic that was also called {topic}; "
-                f"to take that topic's records out of the archive, run `{command}`"
+                f"only if those records are wrong, as after a mistaken import, delete them for good with `{command}`"
             )
 
 

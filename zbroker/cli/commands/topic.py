@@ -454,7 +454,7 @@ def _warn_of_unarchived(admin: Admin, name: str) -> None:
             condition = "" if group.members else "if it belongs to an archive, "
             print_error(
                 f"the group {group.name!r} has yet to read up to {format_count(lag, 'record')} of {name}; {condition}"
-                "they are not archived unless the bridge runs with --until-end before the deletion",
+                "they are not archived, unless you have just run the bridge with --until-end",
                 "warning",
             )
     if is_unknown:
