@@ -157,6 +157,7 @@ class Session:
         has_joined: it has sent JoinGroup.
         lost_group: the classic group that no longer knows its member from an earlier connection; empty after a join.
         rejoining_group: the group in which its member had to drop its positions; empty once it has fetched offsets.
+        incomplete_member: the member of the consumer protocol whose next heartbeat has to have all fields.
         has_mechanism: SaslHandshake has succeeded.
         closing: why the connection is closed after this response; empty if it is not.
         repeats: one for each of its batches with acks=0 that a node has refused; done once that is settled.
@@ -177,6 +178,7 @@ class Session:
         self.has_joined = False
         self.lost_group = ""
         self.rejoining_group = ""
+        self.incomplete_member: tuple[str, str, str] | None = None
         self.closing = ""
         self.repeats: set[asyncio.Future[None]] = set()
         self.share: ShareSession | None = None

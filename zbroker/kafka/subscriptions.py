@@ -17,7 +17,7 @@ from zbroker.kafka.errors import Code, KafkaError
 from zbroker.kafka.pacing import paced
 from zbroker.kafka.wire import Message
 from zbroker.protocol.frames import HEARTBEAT_MAX
-from zbroker.protocol.messages import NO_TOPICS, TopicPartitions
+from zbroker.protocol.messages import NO_TOPICS, GroupHeartbeatReply, TopicPartitions
 
 SESSION_TIMEOUT = 45.0
 """Seconds, as in Kafka: members cannot choose it, and need the time to find another gateway."""
@@ -43,6 +43,8 @@ class Subscription(msgspec.Struct):
     assignor: Literal["sticky", "range"] = "sticky"
     rebalance_timeout: int = 300_000
     heard_at: float = 0.0
+    epoch: int = 0
+    """The member's latest epoch that this gateway has seen."""
     owned: list[TopicPartitions] | None = None
     """What it has last reported; None if it was told another assignment since."""
     matches: dict[str, bool] = {}
@@ -65,13 +67,19 @@ class Subscriptions:
         self._members: dict[tuple[str, str, str], Subscription] = {}
         self._size = 0
 
+    def can_complete(self, key: tuple[str, str, str], beat: Message) -> bool:
+        """Whether a heartbeat has all fields, or this gateway knows the others."""
+        if beat.member_epoch == 0 or beat.rebalance_timeout_ms >= 0:  # only a heartbeat with all fields has the timeout
+            return True
+        found = self._members.get(key)
+        # A later epoch is from another gateway, where the member may have changed its subscription.
+        return found is not None and beat.member_epoch <= found.epoch
+
     def update(self, key: tuple[str, str, str], beat: Message, now: float) -> Subscription:
-        """A member's subscription after a heartbeat. Raises `KafkaError`."""
+        """A member's subscription after a heartbeat that it `can_complete`. Raises `KafkaError`."""
         found = self._members.get(key)
         self.forget(key)
-        if found is None or beat.member_epoch == 0:
-            if beat.member_epoch and beat.rebalance_timeout_ms < 0:  # only a heartbeat with all fields has the timeout
-                raise KafkaError(Code.FENCED_MEMBER_EPOCH, "the member is new to this gateway, and has to join again")
+        if found is None or beat.member_epoch == 0 or beat.member_epoch > found.epoch:
             found = Subscription()
         if beat.server_assignor not in (None, *ASSIGNORS):
             raise KafkaError(Code.UNSUPPORTED_ASSIGNOR, f"group.remote.assignor is {' or '.join(ASSIGNORS)}")
@@ -81,6 +89,7 @@ class Subscriptions:
             raise KafkaError(Code.INVALID_REQUEST, "the subscription is too large")
         _check_regex(beat.subscribed_topic_regex or "")
         changes = {
+            "epoch": max(found.epoch, beat.member_epoch),
             "matches": None if beat.subscribed_topic_regex in (None, found.regex) else {},
             "names": names and [name for name in names if name and "*" not in name],  # no pattern to Kafka's clients
             "regex": beat.subscribed_topic_regex,
@@ -101,15 +110,16 @@ class Subscriptions:
         return found
 
     def on_reply(
-        self, key: tuple[str, str, str], owned: list[TopicPartitions] | None, assignment: list[TopicPartitions] | None
+        self, key: tuple[str, str, str], owned: list[TopicPartitions] | None, reply: GroupHeartbeatReply
     ) -> None:
-        """Keeps what a member owns, to be repeated in its next heartbeats.
+        """Keeps a member's epoch, and what it owns, to be repeated in its next heartbeats.
 
         zbroker may give and revoke a partition between two heartbeats, and then waits for its release. The member sees
         no change, and would never report one.
         """
         if (found := self._members.get(key)) is not None:
-            found.owned = owned if assignment is None or _flat(assignment) == _flat(owned or []) else None
+            found.epoch = reply.member_epoch
+            found.owned = owned if reply.assignment is None or _flat(reply.assignment) == _flat(owned or []) else None
 
     def forget(self, key: tuple[str, str, str]) -> None:
         """A member has left, or was refused."""

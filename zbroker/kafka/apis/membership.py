@@ -261,7 +261,7 @@ async def consumer_group_heartbeat(session: Session, request: Message) -> Fields
         if response["error_code"] in (Code.UNKNOWN_MEMBER_ID, Code.FENCED_MEMBER_EPOCH):
             session.rejoining_group = request.group_id
         return response | {"error_code": HEARTBEAT_CODES.get(response["error_code"], response["error_code"])}
-    session.gateway.subscriptions.on_reply(key, beat.owned, reply.assignment)
+    session.gateway.subscriptions.on_reply(key, beat.owned, reply)
     topics = [{"topic_id": topic.topic_id, "partitions": topic.partitions} for topic in reply.assignment or ()]
     return {
         "member_id": member_id,
@@ -281,6 +281,7 @@ async def _native_heartbeat(session: Session, key: tuple[str, str, str], request
         raise KafkaError(Code.INVALID_REQUEST, "a member joins with topics or a regular expression")
     if request.member_epoch == 0 and request.instance_id is not None:
         await _check_instance(session, beat, request.instance_id)
+    _check_complete(session, key, request)
     found = session.gateway.subscriptions.update(key, request, monotonic())
     beat.subscribed_topics = await found.topics(session.client.topics)
     beat.instance_id, beat.rack, beat.assignor = found.instance_id, found.rack, found.assignor
@@ -292,6 +293,22 @@ async def _native_heartbeat(session: Session, key: tuple[str, str, str], request
     if request.topic_partitions is not None:
         beat.owned = [messages.TopicPartitions(**vars(topic)) async for topic in paced(request.topic_partitions)]
     return beat
+
+
+def _check_complete(session: Session, key: tuple[str, str, str], request: Message) -> None:
+    """Has a member that comes from another gateway repeat its subscription. Raises `KafkaError`.
+
+    After an error, a member's next heartbeat has all fields (KIP-848). This error leaves it its partitions. A fenced
+    member would drop them without a commit, so only one that does not follow the rule is fenced.
+    """
+    was_asked = session.incomplete_member == key
+    session.incomplete_member = None
+    if session.gateway.subscriptions.can_complete(key, request):
+        return
+    if was_asked:
+        raise KafkaError(Code.FENCED_MEMBER_EPOCH, "the member is new to this gateway, and has to join again")
+    session.incomplete_member = key
+    raise KafkaError(Code.COORDINATOR_NOT_AVAILABLE, "the member is new to this gateway, and has to send all fields")
 
 
 async def _check_instance(session: Session, beat: messages.GroupHeartbeat, instance_id: str) -> None:
