@@ -74,6 +74,25 @@ def test_a_wrong_login_is_refused_and_closed(node, raw, wrong):
     assert secret not in reply.error_message + node.said()
 
 
+def test_a_client_logs_in_with_a_bare_token_after_version_0_of_the_handshake(node):
+    """kafka-python 2.0.2, which Debian 12 has, knows no other way."""
+
+    @contextlib.contextmanager
+    def after(token, size=None):
+        with RawClient(node.kafka) as client:
+            assert client.ask("SaslHandshake", 0, mechanism="PLAIN").error_code == 0
+            client.socket.sendall((size or len(token)).to_bytes(4, signed=True) + token)
+            yield client
+
+    user, secret = credentials(node.key)
+    with after(f"{user}\0{user}\0{secret}".encode()) as client:
+        assert client.socket.recv(4) == bytes(4)
+        assert client.ask("Metadata", topics=[]).brokers
+    for wrong in ((f"\0{user}\0{'a' * 40}".encode(),), (b"",), (b"", 5000), (b"", -1)):
+        with after(*wrong) as client:
+            assert client.socket.recv(4) == b""
+
+
 def test_a_client_that_asks_for_its_operations_gets_a_list(raw):
     """kafka-python 2 always asks, and cannot read the answer "not told"."""
     reply = raw.ask("DescribeCluster", include_cluster_authorized_operations=True)

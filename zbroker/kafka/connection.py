@@ -17,6 +17,7 @@ from time import monotonic
 from typing import Any, NamedTuple
 
 from zbroker.kafka import wire
+from zbroker.kafka.apis.cluster import sasl_authenticate
 from zbroker.kafka.apis.table import API_VERSIONS, APIS, PRODUCE, offered
 from zbroker.kafka.errors import VERSION_ADVICE, CloseConnection, Code
 from zbroker.kafka.gateway import MEMORY_MAX, Gateway, Session
@@ -228,6 +229,9 @@ class Connection(asyncio.Protocol):
         size = wire.INT32.unpack(start)[0]
         if start[:2] == _TLS_HELLO:
             raise CloseConnection("it speaks TLS, and this gateway has no certificate")
+        if self.session.sends_bare_token:
+            await self._take_token(size)
+            return
         _check_size(size, PRODUCE_MAX)
         key, version, correlation_id, id_size = _HEADER.unpack(await self._read(_HEADER.size))
         if key not in APIS:
@@ -247,6 +251,17 @@ class Connection(asyncio.Protocol):
         self._handling = 0
         if self.session.closing:
             raise CloseConnection(self.session.closing)
+
+    async def _take_token(self, size: int) -> None:
+        """Logs in as kafka-python 2.0 does. An empty frame means success, and a refusal can only be a hang-up."""
+        if not 0 <= size <= LOGIN_MAX:
+            raise CloseConnection(f"found a login of {size} bytes, expected at most {LOGIN_MAX}")
+        self.session.sends_bare_token = False
+        await sasl_authenticate(self.session, wire.Message(auth_bytes=bytes(await self._read(size))))
+        if self.session.closing:
+            raise CloseConnection(self.session.closing)
+        if self._transport is not None:
+            self._transport.write(wire.INT32.pack(0))
 
     def _has_room(self) -> bool:
         is_full = len(self._pipeline) >= PIPELINE_MAX or self._pipeline_bytes >= PIPELINE_BYTES

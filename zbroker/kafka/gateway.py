@@ -159,6 +159,7 @@ class Session:
         rejoining_group: the group in which its member had to drop its positions; empty once it has fetched offsets.
         incomplete_member: the member of the consumer protocol whose next heartbeat has to have all fields.
         has_mechanism: SaslHandshake has succeeded.
+        sends_bare_token: its next frame is the token of its login, without a header, as after SaslHandshake version 0.
         closing: why the connection is closed after this response; empty if it is not.
         repeats: one for each of its batches with acks=0 that a node has refused; done once that is settled.
         share, share_member: its share session, and the member whose heartbeats it carries.
@@ -174,7 +175,7 @@ class Session:
         self.version = 0
         self.software = ""
         self.is_librdkafka = False
-        self.has_mechanism = self.is_expected = False
+        self.has_mechanism = self.sends_bare_token = self.is_expected = False
         self.has_joined = False
         self.lost_group = ""
         self.rejoining_group = ""

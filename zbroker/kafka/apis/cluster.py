@@ -8,7 +8,7 @@ import secrets
 from zbroker.errors import Forbidden, TopicExists, UnknownTopic, ZBrokerError
 from zbroker.kafka.apis.acls import CLUSTER, TOPIC, authorized_operations
 from zbroker.kafka.brokers import Brokers
-from zbroker.kafka.errors import VERSION_ADVICE, Code, KafkaError, failure
+from zbroker.kafka.errors import Code, KafkaError, failure
 from zbroker.kafka.gateway import Session
 from zbroker.kafka.pacing import paced
 from zbroker.kafka.wire import Fields, Message
@@ -121,13 +121,8 @@ async def sasl_handshake(session: Session, request: Message) -> Fields:
         code, session.closing = Code.ILLEGAL_SASL_STATE, "it has begun a second login"
     elif request.mechanism != "PLAIN":
         code, session.closing = Code.UNSUPPORTED_SASL_MECHANISM, "it has to use sasl.mechanism=PLAIN"
-    elif session.version == 0:
-        code = Code.UNSUPPORTED_VERSION
-        session.closing = (
-            "it has to use version 1 of SaslHandshake (`sasl_version = 1` in Telegraf, `Net.SASL.Version` in Sarama); "
-            f"also {VERSION_ADVICE}"
-        )
     session.has_mechanism = True
+    session.sends_bare_token = session.version == 0
     return {"error_code": code, "mechanisms": ["PLAIN"] if session.gateway.settings.key else []}
 
 

@@ -81,7 +81,6 @@ APIS = {
     14: Api("SyncGroup", 0, 5, membership.sync_group),
     15: Api("DescribeGroups", 0, 5, groups.describe_groups),
     16: Api("ListGroups", 0, 5, groups.list_groups),
-    # Version 0 is refused. Unless it is offered, librdkafka finds no SASL.
     17: Api("SaslHandshake", 0, 1, cluster.sasl_handshake, needs_login=False),
     API_VERSIONS: Api("ApiVersions", 0, 4, _api_versions, needs_login=False),
     19: Api("CreateTopics", 2, 7, topics.create_topics),
