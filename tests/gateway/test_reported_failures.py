@@ -209,9 +209,8 @@ def test_librdkafkas_position_passes_removed_records_at_the_end(node, raw, admin
 
 
 def test_the_log_names_the_setting_for_a_client_with_an_old_protocol(node, raw, topic):
-    before = len(node.said())
     assert raw.produce(topic, batch(b"a"), version=2).error_code == Code.UNSUPPORTED_VERSION
-    wait_for(lambda: "kafka_version" in node.said()[before:], PATIENCE, "the advice")
+    wait_for(lambda: "before Kafka 0.11; set the Kafka version" in node.said(), PATIENCE, "the advice")
 
 
 @pytest.mark.soak
@@ -319,7 +318,7 @@ def test_a_topic_that_is_created_again_is_served(raw, topic):
     assert values_in(raw.fetch(topic, max_wait_ms=30_000)) == [b"new"]
 
 
-def test_configs_are_described_as_they_were_set_and_can_be_set_back(raw, admin, name):
+def test_configs_are_described_as_they_were_set_and_can_be_set_back(node, raw, admin, name):
     """redpanda#591, redpanda#135, redpanda#4310, event-hubs#61"""
     resource = {"resource_type": 2, "resource_name": name}
 
@@ -339,6 +338,7 @@ def test_configs_are_described_as_they_were_set_and_can_be_set_back(raw, admin, 
     assert raw.ask("CreateTopics", topics=[wanted]).topics[0].error_code == 0
     assert (before := described()).items() >= given.items()
     assert admin.describe_topic(name).settings["retention"] == "forever"
+    assert f"topic {name!r}" not in node.said()  # the finding `kafka_configs_differ` has the differences that matter
     for api in ("AlterConfigs", "IncrementalAlterConfigs"):
         assert raw.ask(api, resources=[{**resource, "configs": listed(before)}]).responses[0].error_code == 0
     changes = [

@@ -117,7 +117,8 @@ class HeldGroup:
                     self.epoch, self._renewed_at = reply.member_epoch, sent_at
             except ZBrokerError as error:
                 if group.members:
-                    warn("group_lost", f"the members of group {self._name!r} have to join again: {error}")
+                    sentence = f"the members of group {self._name!r} have to join again: {error}"
+                    warn("group_lost", sentence, is_temporary=True)  # a join that is refused is a warning
                 self._lose()
 
     def _warn_of_new_topics(self) -> None:

@@ -205,6 +205,7 @@ class Session:
             work.leave = True
             self.client.send(work)
 
-    def warn(self, event: str, sentence: str) -> None:
+    def warn(self, event: str, sentence: str, *, is_temporary: bool = False) -> None:
         """Logs a warning about this client. Many of Kafka's responses have no room for a sentence."""
-        warn(event, f"{self.host}{f' ({self.client_id})' if self.client_id else ''}: {sentence}")
+        client = f"{self.host} ({self.client_id})" if self.client_id else self.host
+        warn(event, f"{client}: {sentence}", is_temporary=is_temporary)

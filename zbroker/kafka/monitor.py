@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 import ssl
 import struct
+from math import inf
+from time import monotonic
 
 from zbroker.kafka.brokers import Broker, Brokers
 from zbroker.kafka.client.cluster_client import ClusterClient
@@ -16,6 +18,8 @@ INTERVAL = 0.5
 PROBE_TIMEOUT = 3.0
 CUT_OFF_AFTER = 6
 """Checks in a row without a controller after which the gateway leaves its clients to the others."""
+WARN_AFTER = 30.0
+"""Seconds for which a live node's gateway may be silent. A start, or the restart of one that hangs, takes less."""
 
 _API_VERSIONS = struct.pack(">ihhih", 10, 18, 0, 0, -1)
 
@@ -31,6 +35,7 @@ class Monitor:
         self.is_cut_off = False
         self._settings, self._client = settings, client
         self._silent: set[str] = set()
+        self._warn_at: dict[str, float] = {}
         self._cached: tuple[object, Brokers] | None = None
         self._tls: ssl.SSLContext | None = None
         if settings.tls_cert:  # a probe sends nothing secret, and learns only that somebody answers
@@ -61,7 +66,22 @@ class Monitor:
                 self.is_cut_off = misses >= CUT_OFF_AFTER
                 if misses == CUT_OFF_AFTER:
                     warn("cut_off", "no controller can be reached, so clients are turned away to the other gateways")
+                self._warn_of_silent(peers, monotonic())
                 await asyncio.sleep(INTERVAL)
+
+    def _warn_of_silent(self, peers: dict[str, Broker], now: float) -> None:
+        """Warns once of a gateway that stays silent although its node is up. The nodes report a node that is down."""
+        alive = {node.name for node in self._client.metadata.nodes if node.alive and not self.is_cut_off}
+        silent = sorted(self._silent & alive & peers.keys())
+        self._warn_at = {node: self._warn_at.get(node, now + WARN_AFTER) for node in silent}
+        for node in silent:
+            if now >= self._warn_at[node]:
+                self._warn_at[node] = inf
+                warn(
+                    "peer_silent",
+                    f"{node} is up, but its gateway at {peers[node].host}:{peers[node].port} does not answer; others "
+                    f"stand in. Check that address, the firewall and the log of {node}",
+                )
 
     async def _sees_controller(self) -> bool:
         asked = self._client.send(messages.Metadata(topics=[]))
@@ -85,10 +105,6 @@ class Monitor:
         except (OSError, EOFError) as error:
             if has_answered and not isinstance(error, TimeoutError):
                 return  # it closes connections that do not log in; the next probe tells
-            if node not in self._silent:
-                warn(
-                    "peer_silent", f"the gateway of {node} at {peer.host}:{peer.port} does not answer; others stand in"
-                )
             self._mark(node, is_silent=True)
         finally:
             if writer is not None:

@@ -8,7 +8,7 @@ from functools import partial
 from zbroker.kafka.apis import changes, share_groups
 from zbroker.kafka.errors import Code, KafkaError
 from zbroker.kafka.gateway import Session
-from zbroker.kafka.topic_configs import Change, TopicConfigs, resolve
+from zbroker.kafka.topic_configs import TopicConfigs, resolve
 from zbroker.kafka.wire import Fields, Message
 from zbroker.kafka_shared.configs import BOOLEAN, CONFIGS, INT, LIST, to_configs
 from zbroker.protocol import messages
@@ -125,23 +125,9 @@ async def _alter(session: Session, read: Read, validate_only: bool, resource: Me
         return
     topic = await session.client.topic(resource.resource_name)
     configs = TopicConfigs(topic, session.client.topic_defaults)
-    change = plan(session, topic.name, configs, read(resource.configs, configs.values))
+    change = configs.change(read(resource.configs, configs.values), session.client.batch_max)
     message = messages.AlterTopic(name=topic.name, topic_id=topic.topic_id, **change._asdict())
     await changes.alter(session, message, validate_only)
-
-
-def plan(session: Session, topic: str, configs: TopicConfigs, given: Given) -> Change:
-    """What configs ask of a topic. Raises `InvalidSetting`."""
-    change = configs.change(given, session.client.batch_max)
-    if ignored := [
-        name
-        for name, text in change.kafka_configs.items()
-        if not CONFIGS[name].setting
-        and text not in (None, CONFIGS[name].default, configs.values[name])
-        and not name.endswith(".max.ms")
-    ]:
-        session.warn("ignored_config", f"topic {topic!r}: zbroker ignores {', '.join(ignored)}")
-    return change
 
 
 def _values(given: list[Message]) -> Given:

@@ -140,8 +140,12 @@ async def join_group(session: Session, request: Message) -> Fields:
         return await _answer(lambda respond: held.group.join(join, new_id, respond, monotonic()))
     except REFUSALS as error:
         response = {"member_id": request.member_id, **group_failure(error)}
-        if response["error_code"] not in (Code.MEMBER_ID_REQUIRED, Code.UNKNOWN_MEMBER_ID):
-            session.warn("join_refused", f"cannot join group {request.group_id!r}: {error}")
+        code = response["error_code"]
+        if code not in (Code.MEMBER_ID_REQUIRED, Code.UNKNOWN_MEMBER_ID):
+            # A standalone gateway cannot send the member on to the gateway that holds its group.
+            is_sent_on = code == Code.NOT_COORDINATOR and bool(session.gateway.settings.node)
+            is_temporary = is_sent_on or code in (Code.COORDINATOR_NOT_AVAILABLE, Code.COORDINATOR_LOAD_IN_PROGRESS)
+            session.warn("join_refused", f"cannot join group {request.group_id!r}: {error}", is_temporary=is_temporary)
         return response
 
 

@@ -60,7 +60,7 @@ async def _pause(deadline: float) -> None:
 
 def _failure(session: Session, request: Message, error: Refusal) -> Fields:
     if isinstance(error, ZBrokerError):  # clients keep quiet about it, and try again
-        session.warn("share_fetch", f"share group {request.group_id!r}: {error}")
+        session.warn("share_fetch", f"share group {request.group_id!r}: {error}", is_temporary=error.retriable)
     return share_failure(error, Code.REQUEST_TIMED_OUT)
 
 

@@ -68,7 +68,7 @@ def _plan(session: Session, wanted: Message) -> tuple[messages.CreateTopic, mess
         return messages.Topic(name=name, settings=resolved.to_strings(), kafka_configs=kept)
 
     plain = TopicConfigs(topic_with(counts, {}), client.topic_defaults)
-    change = configs.plan(session, name, plain, {config.name: config.value for config in wanted.configs})
+    change = plain.change({config.name: config.value for config in wanted.configs}, client.batch_max)
     settings = change.settings | counts
     kept = {config: text for config, text in change.kafka_configs.items() if text is not None}
     return messages.CreateTopic(name=name, settings=settings, kafka_configs=kept), topic_with(settings, kept)
