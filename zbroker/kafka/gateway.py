@@ -157,7 +157,9 @@ class Session:
         has_joined: it has sent JoinGroup.
         lost_group: the classic group that no longer knows its member from an earlier connection; empty after a join.
         rejoining_group: the group in which its member had to drop its positions; empty once it has fetched offsets.
+        incomplete_member: the member of the consumer protocol whose next heartbeat has to have all fields.
         has_mechanism: SaslHandshake has succeeded.
+        sends_bare_token: its next frame is the token of its login, without a header, as after SaslHandshake version 0.
         closing: why the connection is closed after this response; empty if it is not.
         repeats: one for each of its batches with acks=0 that a node has refused; done once that is settled.
         share, share_member: its share session, and the member whose heartbeats it carries.
@@ -173,10 +175,11 @@ class Session:
         self.version = 0
         self.software = ""
         self.is_librdkafka = False
-        self.has_mechanism = self.is_expected = False
+        self.has_mechanism = self.sends_bare_token = self.is_expected = False
         self.has_joined = False
         self.lost_group = ""
         self.rejoining_group = ""
+        self.incomplete_member: tuple[str, str, str] | None = None
         self.closing = ""
         self.repeats: set[asyncio.Future[None]] = set()
         self.share: ShareSession | None = None
@@ -202,6 +205,7 @@ class Session:
             work.leave = True
             self.client.send(work)
 
-    def warn(self, event: str, sentence: str) -> None:
+    def warn(self, event: str, sentence: str, *, is_temporary: bool = False) -> None:
         """Logs a warning about this client. Many of Kafka's responses have no room for a sentence."""
-        warn(event, f"{self.host}{f' ({self.client_id})' if self.client_id else ''}: {sentence}")
+        client = f"{self.host} ({self.client_id})" if self.client_id else self.host
+        warn(event, f"{client}: {sentence}", is_temporary=is_temporary)
