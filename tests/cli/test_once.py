@@ -61,6 +61,12 @@ def topic(admin):
     return Topic(admin)
 
 
+def test_the_note_on_the_encoding_is_not_repeated(topic):
+    data = "T [°C]\n1,5\n".encode("cp1252")
+    assert "Windows-1252" in topic.load(data, "--csv")
+    assert "Windows-1252" not in topic.load(data + b"2,5\n", "--csv")
+
+
 TABLE = 'n;note\n1,5;ö\n2,5;"two\nlines"\n3,5;€\n'
 OBJECTS = [{"n": 1.5, "note": "ö"}, {"n": 2.5, "note": "two\nlines"}, {"n": 3.5, "note": "€"}]
 LINES = "".join(json.dumps(each, ensure_ascii=False) + "\n" for each in OBJECTS)

@@ -617,6 +617,18 @@ def test_the_advice_for_a_skipped_hour_has_the_zones_winter_offset(zone, time, o
     assert len(read(text, time_fields=("time",), time_zone=offset).values) == 1
 
 
+@pytest.mark.parametrize(("loaded_lines", "count"), [(0, 2), (3, 1), (4, 0)])
+def test_a_later_load_repeats_no_note_on_the_loaded_lines(loaded_lines, count):
+    data = "Logger 7\nplace;celsius\nhall;1,5\nküche;2,5\nyard;3,5\n".encode("cp1252")
+    assert len(set(read(data, loaded_lines=loaded_lines).notes)) == count
+
+
+@pytest.mark.parametrize(("fields", "is_noted"), [(("datum",), True), (("Datum", "Uhrzeit"), False)])
+def test_a_date_without_the_time_of_day_beside_it_gets_a_note(fields, is_noted):
+    sink = read("Datum;Uhrzeit;T\n21.12.2026;10:00:00;1,5\n", time_fields=fields, time_zone="UTC")
+    assert any("midnight; to add the times of day in 'Uhrzeit'" in note for note in sink.notes) == is_noted
+
+
 def test_one_failed_reading_casts_no_doubt_on_the_header():
     notes = []
     texts = ["sensor,temp\na,1.5\nb,2.5\nc,ERR\nd,3.5\n"]

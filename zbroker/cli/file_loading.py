@@ -78,11 +78,14 @@ def load(
         BadInput: the input cannot be read on, or has a bad row that is not to be skipped.
     """
     if once:
-        options = replace(options, may_grow=not once.is_finished, column_types=once.loaded.column_types)
+        loaded = once.loaded
+        options = replace(
+            options, may_grow=not once.is_finished, column_types=loaded.column_types, loaded_lines=loaded.last_line
+        )
     reader = CsvReader(options, sender.limit, sender.note) if is_csv else JsonLinesReader(options, sender.limit)
     if once and isinstance(reader, CsvReader):
         once.column_types = reader.column_types
-    decode = partial(read_text, encoding=options.encoding, note=sender.note)
+    decode = partial(read_text, encoding=options.encoding, note=sender.note, loaded_lines=options.loaded_lines)
 
     def texts(chunks: Iterable[bytes], *, commits: bool) -> Iterable[str]:
         if once is None:
@@ -90,7 +93,7 @@ def load(
         return once.follow(chunks, decode, "\n", ends=TEXT_ENDS, encoding=options.encoding, commits=commits)
 
     def check(chunks: Iterable[bytes]) -> None:
-        _check(reader, texts(chunks, commits=False), sender, once.loaded.last_line if once else 0)
+        _check(reader, texts(chunks, commits=False), sender, options.loaded_lines)
 
     if _is_file(source):
         start = source.tell()

@@ -8,13 +8,15 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
-from itertools import takewhile
+from itertools import pairwise, takewhile
 
 from zbroker.formats.cells import MISSING, NUMBERS, Kind, kind_of
 from zbroker.formats.csv_sample import Row, filled, is_data, is_time, is_value, recurs
 from zbroker.formats.rows import BadInput, ReadOptions, folded, shown
 
 _WORD = re.compile(r'"[^"]*"|[^ \n]+')
+_DAY = re.compile(r"\d{1,4}[-/.]\d\d?[-/.]\d{1,4}")
+_TIME_OF_DAY = re.compile(r"\d\d?:\d\d[\d:.,]*( ?[AP]M)?", re.IGNORECASE)
 _TIME_NAME = re.compile("(?<![a-z])(time|date|zeit|uhrzeit|datum|hh|yy)", re.IGNORECASE)
 
 
@@ -86,6 +88,23 @@ def is_above_numbers(header: Row, body: list[Row]) -> bool:
     """Returns whether a column has mostly numbers from its start. A word among them, like `ERR`, gets its own error."""
     columns = (_words_and_values(body, at) for at in filled(header))
     return any(not words and 2 * sum(kind_of(cell) in NUMBERS for cell in rest) > len(rest) for words, rest in columns)
+
+
+def note_time_of_day(header: Row, body: list[Row], options: ReadOptions) -> list[str]:
+    """Returns a note if the only time field has dates without times, and the next column has times of day."""
+    if len(options.time_fields) != 1:
+        return []
+    for at, (name, following) in enumerate(pairwise(header.cells)):
+        if folded(name) != folded(options.time_fields[0]):
+            continue
+        pairs = [row.cells[at : at + 2] for row in body if {at, at + 1} <= filled(row)]
+        if pairs and all(_DAY.fullmatch(day) and _TIME_OF_DAY.fullmatch(time) for day, time in pairs):
+            note = (
+                f"{shown(name)} has only dates, so every timestamp is at midnight; to add the times of day in "
+                f"{shown(following)}, give --time-field a second time, with that name"
+            )
+            return [note]
+    return []
 
 
 def _words_and_values(body: list[Row], at: int) -> tuple[list[Row], list[str]]:

@@ -210,8 +210,9 @@ class CsvReader:
                 column.keep_type(code)
         self._key = places[options.key_field] if options.key_field else None
         self._time = [places[name] for name in options.time_fields]
-        for note in layout.notes:
-            self._note(note)
+        if not options.loaded_lines:
+            for note in layout.notes:
+                self._note(note)
 
     def _parse(self, lines: list[str], start: int, first: int, *, is_end: bool) -> tuple[Block, int]:
         """A block from `lines[start]` on, and how many lines it took. `first` is the number of `lines[0]`."""

@@ -11,7 +11,7 @@ from itertools import pairwise, takewhile
 from typing import NamedTuple
 
 from zbroker.formats.cells import NUMBERS, Kind, kind_of
-from zbroker.formats.csv_doubts import is_above_numbers, is_above_values, refuse_spaces, rows_in_doubt
+from zbroker.formats.csv_doubts import is_above_numbers, is_above_values, note_time_of_day, refuse_spaces, rows_in_doubt
 from zbroker.formats.csv_sample import Row, filled, is_data, is_time, is_value, read_rows, recurs
 from zbroker.formats.rows import BadInput, ReadOptions, folded, shown
 
@@ -92,6 +92,7 @@ def find_layout(lines: Sequence[str], options: ReadOptions) -> Layout | None:
     notes = _notes(header, rows, start)
     if body and not notes and not doubts:
         notes = _notes_on_guesses(header, body, options)
+    notes += note_time_of_day(header, body, options)
     return Layout(delimiter, header, notes, skip_rows, doubts, _may_precede_table(header, body, options))
 
 

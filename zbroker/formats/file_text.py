@@ -16,6 +16,7 @@ _OTHER_FILES = {
     b"\x1f\x8b": "compressed; pipe it through zcat",
     b"PAR1\x15": "a Parquet file; convert it to CSV or JSON Lines",
 }
+_ASCII = bytes(range(128))
 _NOT_ASCII = bytes(range(128, 256))
 _RUN = re.compile(rb"[\x80-\xff]{2,}|[\x81\x8d\x8f\x90\x9d]")
 """Bytes that may not be Western text: several in a row beyond ASCII, or one that Windows-1252 does not have."""
@@ -30,8 +31,11 @@ _INVISIBLE = "\ufeff\x1a"
 """Byte order marks, which joined files have in the middle, and the end-of-file mark of DOS."""
 
 
-def read_text(chunks: Iterable[bytes], encoding: str | None, note: Note) -> Iterator[str]:
-    """The text of each chunk. Without an `encoding`, it is UTF-16 or UTF-32, UTF-8, or else Windows-1252.
+def read_text(chunks: Iterable[bytes], encoding: str | None, note: Note, loaded_lines: int = 0) -> Iterator[str]:
+    """Yields the text of each chunk. Without an `encoding`, it is UTF-16 or UTF-32, UTF-8, or else Windows-1252.
+
+    Args:
+        loaded_lines: the lines that earlier readings have loaded, and whose encoding needs no second note.
 
     Raises:
         BadInput: it is no text, or not in one of these encodings.
@@ -55,7 +59,8 @@ def read_text(chunks: Iterable[bytes], encoding: str | None, note: Note) -> Iter
         if not found and not data.isascii():
             is_utf8 = _first_not_utf8(data) is None and not _SHARP_S_AND_SIGN.sub(b"", data).isascii()
             found = "utf-8" if is_utf8 else "cp1252"
-            if not is_utf8 and _first_not_western(data) is None:
+            found_in_line = line + data.count(b"\n", 0, len(data) - len(data.lstrip(_ASCII)))
+            if not is_utf8 and _first_not_western(data) is None and found_in_line > loaded_lines:
                 note("the input is not UTF-8, and is read as Windows-1252; --encoding names another")
         text = _decode(data, found, line)
         for mark in _INVISIBLE:

@@ -44,6 +44,8 @@ class ReadOptions:
     """Whether a last row that has no end, such as one with an open quote, is left for a later reading."""
     column_types: str = ""
     """From an earlier reading, as `CsvReader.column_types` gives them. Options and the schema come first."""
+    loaded_lines: int = 0
+    """The lines that earlier readings have loaded. Their notes on the encoding and the layout are not repeated."""
 
 
 @dataclass
