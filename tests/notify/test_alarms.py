@@ -45,7 +45,7 @@ def test_only_a_late_record_is_sent_with_its_time():
     digest.add([Record("alarms", 0, 0, now_ms - 3_600_000, None, b"old", ())])
     digest.add([Record("alarms", 0, 1, now_ms, None, b"new", ())])
     message = list_records("hall", digest.next_lines(), now)
-    assert message.body == "alarms: old\n  written: 2026-03-02 13:00:00 UTC\nalarms: new"
+    assert message.body == "alarms: old\n  timestamp: 2026-03-02 13:00:00 UTC\nalarms: new"
 
 
 def test_a_title_does_not_call_an_unwatched_problem_resolved():

@@ -10,8 +10,8 @@ from support.tools import missing
 pytestmark = [pytest.mark.soak, pytest.mark.keyless("test_rights.py has the logins"), pytest.mark.timeout(1200)]
 
 CONFIG = """
-# Too many records are too large.
-checks.negative_data_rejection.expected-statuses = ["400", "404", "405", "413"]
+# Too many records are too large. An Idempotency-Key that comes again with another body is refused first.
+checks.negative_data_rejection.expected-statuses = ["400", "404", "405", "413", "422"]
 # No request creates a topic or a partition, as this check assumes of a POST.
 checks.ensure_resource_availability.enabled = false
 

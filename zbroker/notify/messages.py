@@ -199,7 +199,7 @@ def _time_if_late(line: Line, now: datetime | None) -> str:
     seconds = line.timestamp / 1000
     if now is None or not 0 < seconds <= now.timestamp() - LATE_S:
         return ""
-    return f"\n  written: {datetime.fromtimestamp(seconds, now.tzinfo):%Y-%m-%d %H:%M:%S %Z}"
+    return f"\n  timestamp: {datetime.fromtimestamp(seconds, now.tzinfo):%Y-%m-%d %H:%M:%S %Z}"
 
 
 def make_title(cluster: str, summary: str) -> str:

@@ -266,7 +266,7 @@ components:
       name: Idempotency-Key
       in: header
       description: Makes the write safe to repeat at this server for 15 minutes. The same key with another body gets 422
-      schema: {type: string, pattern: '[^"\s]'}
+      schema: {type: string, pattern: '[^" \t]|"[ \t]+"'}
     topic:
       name: topic
       in: path
@@ -362,6 +362,7 @@ components:
           additionalProperties: false
           properties:
             base64: {type: string, pattern: "^([A-Za-z0-9+/]{4})*([A-Za-z0-9+/]{2}==|[A-Za-z0-9+/]{3}=)?$"}
+    Base64: {type: [string, "null"], pattern: "^([A-Za-z0-9+/]{4})*([A-Za-z0-9+/]{2}==|[A-Za-z0-9+/]{3}=)?$"}
     Headers:
       type: array
       items:
@@ -381,9 +382,9 @@ components:
             - {type: object, propertyNames: {not: {pattern: "^[Bb][Aa][Ss][Ee]6"}}}
             - {type: [number, boolean, array]}
         value_text: {type: [string, "null"], description: "Stored in place of `value`, unless `value` was changed"}
-        value_base64: {type: [string, "null"], description: "Like `value_text`, for other bytes"}
-        object_base64: {type: [string, "null"], description: "Like `value_text`, for the bytes of an object"}
-        key_base64: {type: [string, "null"], description: In place of `key`}
+        value_base64: {$ref: "#/components/schemas/Base64", description: "Like `value_text`, for other bytes"}
+        object_base64: {$ref: "#/components/schemas/Base64", description: "Like `value_text`, for the bytes of an object"}
+        key_base64: {$ref: "#/components/schemas/Base64", description: In place of `key`}
         key: {$ref: "#/components/schemas/Text"}
         headers:
           anyOf:

@@ -218,6 +218,16 @@ def test_a_record_from_the_future_closes_no_window_in_a_backfill():
         assert "--backfill" not in test.warnings[0]
 
 
+def test_a_record_from_1970_is_blamed_on_its_clock_and_no_reset_is_advised():
+    with window_counter(tumbling("1d")).simulate() as test:
+        send_at(test, 10 * DAY)
+        test.send("in", {}, key="no-clock", timestamp=20_000)
+        test.run()
+        (warning,) = test.warnings
+    assert "1970-01-01 00:00:20 UTC is from a clock that was never set; check the clock" in warning
+    assert "reset" not in warning
+
+
 def test_the_warning_names_the_worst_lateness_and_the_option():
     with window_counter(tumbling("1d")).simulate() as test:
         send_at(test, 10 * DAY, 8 * DAY, HOUR, 7 * DAY, run=False)

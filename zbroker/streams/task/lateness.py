@@ -10,6 +10,9 @@ from zbroker.streams.events import END_OF_TIME, NO_TIME, Events
 from zbroker.topics import DAY, HOUR
 from zbroker.units import format_duration
 
+UNSET_CLOCK_MAX = 365 * DAY
+"""A clock that was never set counts from 1970."""
+
 
 class LateRecords:
     """The late records of one task since its last warning."""
@@ -18,22 +21,28 @@ class LateRecords:
         self._app = app
         self._lateness = -1
         self._worst = ""
-        self._future = ""
+        self._wrong_clock = ""
 
     def add(self, events: Events, watermark: int, why: str | None) -> None:
         """Notes late events. `why` is the cause, if the operator knows it."""
         marks = events.watermarks or [NO_TIME] * len(events)
-        worst = None
+        worst = wrong_clock = None
         for index, (time, mark) in enumerate(zip(events.times, marks, strict=True)):
-            if mark != END_OF_TIME and (lateness := max(time, mark, watermark) - time) > self._lateness:
+            lateness = max(time, mark, watermark) - time
+            if mark == END_OF_TIME:
+                wrong_clock = index, "is too far in the future"
+            elif time < UNSET_CLOCK_MAX < lateness:
+                wrong_clock = index, "is from a clock that was never set"
+            elif lateness > self._lateness:
                 self._lateness = lateness
                 worst = index
         if worst is not None:
             time = events.times[worst]
             cause = _why_late(time, max(time, marks[worst]), watermark, why)
             self._worst = f"{_name(events, worst)} {cause}"
-        if END_OF_TIME in marks:
-            self._future = _name(events, marks.index(END_OF_TIME))
+        if wrong_clock is not None:
+            index, fault = wrong_clock
+            self._wrong_clock = f"{_name(events, index)} {fault}"
 
     def take_description(self) -> str:
         """Returns the text for a warning, and forgets the records."""
@@ -44,10 +53,10 @@ class LateRecords:
                 f"`{command_line('app reset', self._app)}`, and start it with --backfill. This writes all results "
                 "again, so first replace the output topics with empty topics (see docs/guides/backfill.md)"
             )
-        if self._future:
-            sentences.append(f"one is {self._future} is too far in the future; check the clock of its producer")
+        if self._wrong_clock:
+            sentences.append(f"one is {self._wrong_clock}; check the clock of its producer")
         self._lateness = -1
-        self._worst = self._future = ""
+        self._worst = self._wrong_clock = ""
         return "; ".join(sentences)
 
 
