@@ -71,6 +71,7 @@ def test_all_settings_are_taken():
         (DEVICE_ROUTES, "readings", "tele/a/SENSOR shellies/a/relay/0/power a/status/switch:0 zigbee2mqtt/a"),
         (DEVICE_ROUTES, "presence", "tele/a/LWT shellies/a/online a/online zigbee2mqtt/a/availability"),
         (DEVICE_ROUTES, "readings", "shellies/a/relay/0/energy zigbee2mqtt/kitchen/freezer"),
+        (DEVICE_ROUTES, "readings", "shellies/a/emeter/0/total a/status/emdata:0"),
         (DEVICE_ROUTES, "presence", "zigbee2mqtt/bridge/state"),
         (DEVICE_ROUTES, "commands", "cmnd/a/POWER shellies/a/relay/0/command a/rpc zigbee2mqtt/a/set"),
         (DEVICE_ROUTES, "mqtt", "tele/a/INFO1 stat/a/RESULT shellies/announce a/events/rpc zigbee2mqtt/doorbell"),
