@@ -11,9 +11,12 @@ from pydantic import BaseModel
 
 import zbroker
 
+# The record key is the order's id. Of an order that was posted twice, only the last record counts.
 REVENUE_BY_DAY = """
-    select _timestamp::date as day, sum(orders)::integer, sum(revenue::decimal(18, 2))
-    from "revenue-daily" group by day order by day
+    with latest as (select * from orders qualify row_number() over (partition by _key order by _offset desc) = 1),
+    lines as (select _key, _timestamp::date as day, unnest(items::json[]) as item from latest)
+    select day, count(distinct _key), sum((item ->> 'quantity')::integer * (item ->> 'price')::decimal(18, 2))
+    from lines group by day order by day
 """
 
 
@@ -48,6 +51,6 @@ async def place_order(order: Order) -> dict[str, str]:
 
 @app.get("/revenue")
 def revenue_by_day() -> list[Day]:
-    """Lists the days that have ended. A query blocks, so this is no `async def`, and FastAPI gives it a thread."""
+    """Adds up each day's orders. A query blocks, so this is no `async def`, and FastAPI gives it a thread."""
     rows = zbroker.query(REVENUE_BY_DAY, time_zone=TIME_ZONE).fetchall()
     return [Day(day=day, orders=orders, revenue=revenue) for day, orders, revenue in rows]

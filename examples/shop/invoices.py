@@ -18,7 +18,7 @@ def write_invoice(order: Order, folder: Path) -> None:
 
 def work(folder: Path, *, until_empty: bool) -> None:
     folder.mkdir(exist_ok=True)
-    with zbroker.QueueWorker(queue="invoices", deserializer=Order) as worker:
+    with zbroker.QueueWorker(queue="invoices", deserializer=Order, job_timeout=60) as worker:
         worker.run(lambda job: write_invoice(job.value, folder), concurrency=4, until_empty=until_empty)
 
 

@@ -1,4 +1,4 @@
-"""What the API, the worker and the stream app agree on."""
+"""What the API and the worker agree on."""
 
 from datetime import UTC, datetime
 from decimal import Decimal

@@ -6,7 +6,6 @@ from pathlib import Path
 import api
 import invoices
 import pytest
-import revenue
 from fastapi.testclient import TestClient
 from set_up import set_up
 
@@ -26,7 +25,7 @@ def shop(zbroker_node, monkeypatch):
 def test_orders_become_invoices_and_daily_revenue(shop, tmp_path):
     assert shop.get("/revenue").json() == []
     assert shop.post("/orders", json=ORDERS[0] | {"items": []}).status_code == 422
-    for order in ORDERS:
+    for order in [*reversed(ORDERS), ORDERS[0]]:  # late orders, and a client that retries
         assert shop.post("/orders", json=order).status_code == 201
 
     folder = tmp_path / "invoices"
@@ -34,7 +33,6 @@ def test_orders_become_invoices_and_daily_revenue(shop, tmp_path):
     assert sorted(path.stem for path in folder.iterdir()) == [order["id"] for order in ORDERS]
     assert (folder / "A-1001.txt").read_text(encoding="utf-8").endswith("Total: 20.15 EUR\n")
 
-    revenue.app.run(until_end=True)
     assert shop.get("/revenue").json() == [
         {"day": "2026-03-02", "orders": 3, "revenue": "63.44"},
         {"day": "2026-03-03", "orders": 2, "revenue": "39.30"},
