@@ -62,6 +62,15 @@ def test_members_that_are_between_two_gateways_cannot_undo_a_reset():
     assert (group.classic_generation, group.empty_since is None) == (None, False)
 
 
+def test_the_end_of_a_gateways_session_is_no_warning(monkeypatch):
+    harness = CoordinatorHarness(t=2)
+    hold(harness, "old", "node1")
+    reports = []
+    monkeypatch.setattr(type(harness.coordinator.result), "report", lambda _, _event, **facts: reports.append(facts))
+    harness.tick(11_000)
+    assert [(facts["client"], facts["is_expected"]) for facts in reports if "reason" in facts] == [("node1", True)]
+
+
 def test_a_group_with_members_gets_no_gateway():
     harness = CoordinatorHarness(t=2)
     epoch = harness.beat("native", 0, "t").member_epoch

@@ -510,8 +510,9 @@ class GroupCoordinator:
         self.result.report(
             "group_member_out", group=group.name, member=member.id, reason=reason, members=len(group.members) - 1,
             client=member.value.instance_id or member.value.client_id or member.id,
-            # A node's crash or power cut also ends the members on its machine.
-            is_expected=session.is_inherited and reason == "silent",
+            # A node's crash or power cut also ends the members on its machine. A gateway only stands for members,
+            # which go on at another one.
+            is_expected=reason == "silent" and (session.is_inherited or member.value.assignor == classic.CLASSIC),
         )  # fmt: skip
         self._remove(group, member, run_time)
 
