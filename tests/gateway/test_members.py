@@ -3,15 +3,17 @@
 import pytest
 from support.patience import PATIENCE
 
+from zbroker.groups.classic import generation_of
 from zbroker.kafka.classic_group import ClassicGroup, Join
-from zbroker.kafka.errors import Code
+from zbroker.kafka.errors import Code, KafkaError
+from zbroker.protocol.messages import GroupMember
 from zbroker.testing.nodes import wait_for
 
 
-def join(group, new_id, now, instance=None):
+def join(group, new_id, now, instance=None, member_id=""):
     answers = []
     fields = {"protocol_type": "c", "protocols": {"x": b""}, "session_timeout": 60, "rebalance_timeout": 3}
-    group.join(Join(instance_id=instance, version=3, **fields), new_id, answers.append, now)
+    group.join(Join(member_id=member_id, instance_id=instance, version=3, **fields), new_id, answers.append, now)
     return answers
 
 
@@ -37,7 +39,7 @@ def test_a_static_member_outlasts_a_rebalance_until_its_session_ends(instance, m
 @pytest.mark.parametrize(("is_heard", "ends"), [(False, 10.0), (True, 300.0)])
 def test_a_rebalance_waits_for_the_members_of_the_former_gateway(instance, is_heard, ends):
     group = ClassicGroup()
-    group.take_over(7, {"former": instance}, 0.0)
+    group.take_over(7, {"former": instance, "": ""}, 0.0)
     answers = join(group, "new", 1.0)
     if is_heard:
         group.heartbeat("former", instance or None, 7, ends - 1)
@@ -45,6 +47,56 @@ def test_a_rebalance_waits_for_the_members_of_the_former_gateway(instance, is_he
     assert answers == []
     group.on_tick(ends)
     assert (answers[0]["generation_id"], [each["member_id"] for each in answers[0]["members"]]) == (8, ["new"])
+
+
+def taken_over():
+    group = ClassicGroup()
+    group.take_over(7, {"a": "", "b": "pod"}, 0.0)
+    return group
+
+
+def test_a_stable_group_goes_on_at_the_next_gateway_until_a_member_is_silent():
+    group = taken_over()
+    group.heartbeat("a", None, 7, 1.0)
+    group.heartbeat("b", "pod", 7, 1.0)
+    group.heartbeat("a", None, 7, 45.0)
+    group.on_tick(45.9)
+    assert (group.state, group.generation, list(group.members)) == ("Stable", 7, ["a", "b"])
+    group.on_tick(46.0)
+    assert (group.state, list(group.members)) == ("PreparingRebalance", ["a"])
+
+
+def test_a_member_that_never_reaches_the_next_gateway_causes_a_rebalance():
+    group = taken_over()
+    group.heartbeat("a", None, 7, 1.0)
+    group.on_tick(10.0)
+    assert (group.state, list(group.members)) == ("PreparingRebalance", ["a"])
+
+
+def test_a_rebalance_goes_on_at_the_next_gateway():
+    group = ClassicGroup()
+    kept = generation_of([GroupMember(member_id="a", member_epoch=7, state="waiting")])
+    group.take_over(kept.generation, kept.members, 0.0)
+    assert (group.state, list(group.members)) == ("PreparingRebalance", ["a"])
+
+
+@pytest.mark.parametrize("event", ["join", "join again", "return", "leave", "sync"])
+def test_nobody_is_given_an_assignment_of_the_former_gateway(event):
+    group = taken_over()
+    if event == "leave":
+        group.leave("b", None, 1.0)
+    elif event == "sync":
+        with pytest.raises(KafkaError) as refusal:
+            group.sync(group.members["b"], {}, pytest.fail, 1.0)
+        assert refusal.value.code == Code.REBALANCE_IN_PROGRESS
+    else:
+        assert join(group, "new", 1.0, None if event == "join" else "pod", "b" if event == "join again" else "") == []
+    assert group.state == "PreparingRebalance"
+    for member in [member for member in group.members.values() if not member.waiting]:
+        join(group, "", 2.0, member.join.instance_id, member.id)
+    answers = []
+    group.sync(group.members[group.leader], {group.leader: b"all"}, answers.append, 2.0)
+    assert (group.state, group.generation, answers[0]["assignment"]) == ("Stable", 8, b"all")
 
 
 def beat(raw, group, member, epoch=0, **fields):

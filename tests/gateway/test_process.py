@@ -78,9 +78,7 @@ def test_a_node_restarts_its_gateway_and_takes_it_along(tmp_path):
             os.kill(gateway_pid(node), signal.SIGKILL)
         wait_for(lambda: "ended with status -9, and is started again" in node.said())
         with RawClient(node.kafka, node.key) as raw:
-            # The member outlasts its gateway, and only has to join again.
-            assert raw.ask("Heartbeat", **former).error_code == Code.REBALANCE_IN_PROGRESS
-            raw.join_alone("g")
+            assert raw.ask("Heartbeat", **former).error_code == 0
         node.kill()
         wait_for(lambda: not listens(node.kafka))
 
@@ -128,7 +126,13 @@ def test_a_classic_member_outlasts_its_gateway(node, raw, topic):
     member = {"member_id": me["member_id"], "generation_id": me["generation_id"]}
     assert transaction.commit_offset(topic, 3, **member) == transaction.end(commit=True) == 0
     assert transaction.commit_offset(topic, 4, **member | {"member_id": "stranger"}) == Code.UNKNOWN_MEMBER_ID
-    assert raw.ask("Heartbeat", **me).error_code == Code.REBALANCE_IN_PROGRESS
+    assert raw.ask("Heartbeat", **me).error_code == 0
+    found = raw.group(topic)
+    assert (found.group_state, found.protocol_type, found.members[0].client_host) == (
+        "Stable", "consumer", "/127.0.0.1",
+    )  # fmt: skip
+    sync = raw.ask("SyncGroup", 5, protocol_type="consumer", protocol_name="range", **me)
+    assert sync.error_code == Code.REBALANCE_IN_PROGRESS
     assert raw.commit(topic, 5, **me) == 0
     raw.send_join(topic, me["member_id"])
     assert raw.joined(topic) == me | {"generation_id": me["generation_id"] + 1}

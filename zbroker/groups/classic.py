@@ -2,7 +2,7 @@
 
 A Kafka gateway holds such a group: it is the only member, a static one with the assignor `classic`. It is given no
 partitions and may commit any. Nobody else can join meanwhile, and a gateway whose session has ended commits nothing.
-The group keeps the ids of the members that the gateway stands for, so that the next gateway takes their commits.
+The group keeps the ids of the members that the gateway stands for, so that they go on at the next gateway.
 """
 
 from __future__ import annotations
@@ -57,10 +57,15 @@ def members_of(group: Group, sessions: Sessions) -> list[GroupMember]:
 
 
 def generation_of(members: list[GroupMember]) -> ClassicGeneration | None:
-    """What is kept of the members that a gateway names. It names no generation where it has shortened their ids."""
+    """What is kept of the members that a gateway names. It names no generation where it has shortened their ids.
+
+    During a rebalance, an empty id is kept too: the members may not have heard yet that one of them is gone, and nobody
+    would read its partitions if they went on. A gateway that does not know this sign takes it for a silent member.
+    """
     if not members or members[0].member_epoch <= 0:
         return None
-    return ClassicGeneration(members[0].member_epoch, {each.member_id: each.instance_id or "" for each in members})
+    kept = {each.member_id: each.instance_id or "" for each in members}
+    return ClassicGeneration(members[0].member_epoch, kept if state_of(members) == "stable" else kept | {"": ""})
 
 
 def state_of(members: list[GroupMember]) -> Literal["stable", "assigning"]:

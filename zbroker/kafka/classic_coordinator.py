@@ -1,8 +1,8 @@
 """The classic groups of this gateway, and its membership in zbroker's groups of the same names.
 
 While a classic group has members, the gateway holds zbroker's group (`zbroker.groups.classic`) and commits for them.
-When the gateway dies or loses the group, they join again, here or elsewhere. Until then, they can commit with the ids
-and the generation that zbroker's group has kept.
+When the gateway dies or loses the group, they go on, here or elsewhere, with the ids and the generation that zbroker's
+group has kept.
 """
 
 from __future__ import annotations
@@ -117,7 +117,7 @@ class HeldGroup:
                     self.epoch, self._renewed_at = reply.member_epoch, sent_at
             except ZBrokerError as error:
                 if group.members:
-                    sentence = f"the members of group {self._name!r} have to join again: {error}"
+                    sentence = f"group {self._name!r} is given up until its members reach a gateway: {error}"
                     warn("group_lost", sentence, is_temporary=True)  # a join that is refused is a warning
                 self._lose()
 
@@ -138,7 +138,7 @@ class HeldGroup:
             self._topic_ids[name] = topic_id
 
     def _lose(self) -> None:
-        self.member_id = ""
+        self.member_id, self._shown = "", None
         self.group.abandon(monotonic())
 
     def _members_to_show(self) -> list[GroupMember]:

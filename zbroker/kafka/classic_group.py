@@ -6,7 +6,8 @@ Pure: it is told the time, in seconds. A request that has to wait brings a funct
 state               on                                            next                effect
 =================== ============================================= =================== ================================
 Empty               a member joins                                PreparingRebalance  others get `INITIAL_DELAY`
-Empty               it is taken over from another gateway         PreparingRebalance  its members commit, and join again
+Empty               it is taken over from another gateway         Stable              its members go on
+Empty               the same, during a rebalance                  PreparingRebalance  its members commit, and join again
 PreparingRebalance  all have joined, or the rebalance times out   CompletingRebalance a new generation without the late
 PreparingRebalance  static members are late                       CompletingRebalance they stay, and get their share
 PreparingRebalance  the last member is gone                       Empty
@@ -16,6 +17,7 @@ CompletingRebalance the leader is late                            PreparingRebal
 Stable              a member joins, changes or is gone            PreparingRebalance  heartbeats tell the others
 Stable              the leader joins again                        PreparingRebalance  it may have seen new partitions
 Stable              a static member is back with the same topics  Stable              it gets its former assignment
+Stable              after a takeover, a member joins or syncs     PreparingRebalance  its assignment is not known here
 =================== ============================================= =================== ================================
 """
 
@@ -36,6 +38,8 @@ INITIAL_DELAY = 0.1
 MEMBERS_MAX = 1000
 TAKEOVER_TIMEOUTS = 10.0, 300.0
 """The session and the rebalance timeout of members whose own went with their gateway; the second is Kafka's default."""
+RESUMED_SESSION_TIMEOUT = 45.0
+"""Their session timeout once they have gone on here, which may be for good. It is Kafka's default."""
 
 
 class Join(msgspec.Struct, frozen=True, kw_only=True):
@@ -96,23 +100,38 @@ class ClassicGroup:
         self._invited: dict[str, float] = {}
         """Until when the ids that were given out can join (KIP-394). No rebalance waits for them."""
         self._not_before = self._deadline = 0.0
+        self._taken_generation: int | None = None
 
     @property
     def is_unused(self) -> bool:
         """Whether nobody is a member, or about to become one."""
         return not self.members and not self._invited
 
+    @property
+    def is_taken_over(self) -> bool:
+        """Whether the generation is another gateway's, so that its protocol and its assignments are unknown."""
+        return self.generation == self._taken_generation
+
     def take_over(self, generation: int, members: dict[str, str], now: float) -> None:
-        """Goes on with the members of another gateway: by id, the name of a static one or else nothing."""
+        """Goes on with the members of another gateway: by id, the name of a static one or else nothing.
+
+        An empty id among them says that the group was in a rebalance. Otherwise they keep their partitions, since a
+        member that joins again drops its positions. No later generation can own these partitions: a gateway has each
+        generation kept before it gives out its assignments.
+        """
         session, rebalance = TAKEOVER_TIMEOUTS
-        self.generation = generation
+        self.generation = self._taken_generation = generation
+        self.protocol = self.leader = ""
         for member_id, instance_id in members.items():
             join = Join(
                 member_id=member_id, instance_id=instance_id or None, protocol_type="", protocols={},
                 session_timeout=session, rebalance_timeout=rebalance,
             )  # fmt: skip
             self.members[member_id] = Member(member_id, join, now)
-        self._prepare(now)
+        if self.members.pop("", None) is None:
+            self.state = "Stable"
+        else:
+            self._prepare(now)
 
     def join(self, join: Join, new_id: str, respond: Respond, now: float) -> None:
         """JoinGroup. `new_id` is for a member that has none."""
@@ -128,7 +147,7 @@ class ClassicGroup:
             is_same = member.join.protocols == join.protocols and (self.state, self.leader) != ("Stable", member.id)
         member.answer({"error_code": Code.REBALANCE_IN_PROGRESS}, now)
         member.join, member.heard_at = join, now
-        if is_same and self.state != "PreparingRebalance":
+        if is_same and self.state != "PreparingRebalance" and not self.is_taken_over:
             respond(self._join_response(member))
             return
         self._prepare(now)
@@ -141,6 +160,8 @@ class ClassicGroup:
         if generation != self.generation:
             raise KafkaError(Code.ILLEGAL_GENERATION)
         member.heard_at = now
+        if self.is_taken_over and self.state == "Stable":
+            member.join = msgspec.structs.replace(member.join, session_timeout=RESUMED_SESSION_TIMEOUT)
         return member
 
     def refuse_in(self, state: State) -> None:
@@ -150,6 +171,8 @@ class ClassicGroup:
 
     def sync(self, member: Member, assignments: dict[str, bytes], respond: Respond, now: float) -> None:
         """SyncGroup of a member that has passed `heartbeat`."""
+        if self.is_taken_over:
+            self._prepare(now)
         self.refuse_in("PreparingRebalance")
         member.answer({"error_code": Code.REBALANCE_IN_PROGRESS}, now)
         member.waiting = respond

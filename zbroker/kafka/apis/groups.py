@@ -88,7 +88,7 @@ def _listing(session: Session, found: messages.GroupListing) -> Fields:
         "group_id": found.group,
         "group_type": "classic" if is_classic else "consumer",
         "group_state": held.group.state if held and held.is_held else state,
-        "protocol_type": held.group.protocol_type if held and held.is_held else CONSUMER if found.assignor else "",
+        "protocol_type": _protocol_type(held.group) if held and held.is_held else CONSUMER if found.assignor else "",
     }
 
 
@@ -124,6 +124,11 @@ async def _describe_as_classic(session: Session, name: str) -> Fields:
     }
 
 
+def _protocol_type(group: ClassicGroup) -> str:
+    """The type to show. It is unknown after a takeover, and tools leave out groups that are not of consumers."""
+    return group.protocol_type or (CONSUMER if group.is_taken_over else "")
+
+
 def _describe_held(group: ClassicGroup) -> Fields:
     protocol = group.protocol if group.state == "Stable" else ""
     members = [
@@ -139,7 +144,7 @@ def _describe_held(group: ClassicGroup) -> Fields:
     ]
     return {
         "group_state": group.state,
-        "protocol_type": group.protocol_type,
+        "protocol_type": _protocol_type(group),
         "protocol_data": protocol,
         "members": members,
     }

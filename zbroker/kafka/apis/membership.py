@@ -8,6 +8,8 @@ from collections.abc import Callable
 from functools import partial
 from time import monotonic
 
+from msgspec.structs import replace
+
 from zbroker.errors import UnknownGroup, UnknownTopic
 from zbroker.kafka.brokers import Broker
 from zbroker.kafka.classic_coordinator import HeldGroup
@@ -175,16 +177,16 @@ async def _read_join(session: Session, request: Message) -> Join:
 async def sync_group(session: Session, request: Message) -> Fields:
     try:
         held = await held_group(session, request.group_id)
-        await held.renew()  # the next gateway must not take the commits of the generation before
+        await held.renew()  # the next gateway must not go on with the generation before
         group, assignments = held.group, {given.member_id: given.assignment for given in request.assignments}
         member = group.heartbeat(request.member_id, request.group_instance_id, request.generation_id, monotonic())
-        if request.protocol_type not in (None, group.protocol_type) or request.protocol_name not in (
-            None,
-            group.protocol,
-        ):
+        fits = request.protocol_type in (None, group.protocol_type) and request.protocol_name in (None, group.protocol)
+        if not fits and not group.is_taken_over:
             raise KafkaError(Code.INCONSISTENT_GROUP_PROTOCOL)
         session.gateway.classic.reserve(held, sum(map(len, assignments.values())))
-        return await _answer(lambda respond: group.sync(member, assignments, respond, monotonic()))
+        response = await _answer(lambda respond: group.sync(member, assignments, respond, monotonic()))
+        await held.renew()  # once a member reads, the next gateway must know that the rebalance is over
+        return response
     except REFUSALS as error:
         return group_failure(error)
 
@@ -192,7 +194,9 @@ async def sync_group(session: Session, request: Message) -> Fields:
 async def heartbeat(session: Session, request: Message) -> Fields:
     try:
         held = await held_group(session, request.group_id)
-        held.group.heartbeat(request.member_id, request.group_instance_id, request.generation_id, monotonic())
+        member = held.group.heartbeat(request.member_id, request.group_instance_id, request.generation_id, monotonic())
+        if held.group.is_taken_over:  # the member has never said who it is here
+            member.join = replace(member.join, client_id=session.client_id, host=session.host)
         held.client = session.client
         held.group.refuse_in("PreparingRebalance")
     except REFUSALS as error:
