@@ -1,6 +1,7 @@
 """Accumulators for sums, deviations and quantiles whose result does not depend on the order of the numbers.
 
 Partial aggregates and panes group the numbers by chance, and a replay has to give the same digits as the live run.
+A sum has about 32 digits, so its last digit can depend on the order if the numbers differ by a factor of 10 ** 15.
 `add_…` may change its accumulator. `merge_…` changes neither, and returns a new one.
 """
 
@@ -31,15 +32,22 @@ def _describe_shape(shape: tuple[int, ...]) -> str:
 
 # Sums: a number, or for floats [the rounded sum, all that rounding has taken from it] ---
 
+EXACT_MAX = 2**53
+"""A float holds every integer up to this size."""
+
 
 def add_to_sum(kept: Any, item: Any) -> Any:
     """The sum with one more number. The error of each addition is found by Knuth's TwoSum."""
     if type(kept) is list:
-        if type(item) is not float and not isinstance(item, int):
-            return _add_other(sum_of(kept), item)
         high, low = kept
+        if type(item) is not float:
+            if not isinstance(item, int):
+                return _add_other(sum_of(kept), item)
+            if abs(item) > EXACT_MAX:
+                item, rest = _as_floats(item)
+                low += rest
     elif type(item) is float and isinstance(kept, int | float):
-        high, low = kept, 0.0
+        high, low = _as_floats(kept) if isinstance(kept, int) else (kept, 0.0)
     elif type(item) is int is type(kept):
         return kept + item
     else:
@@ -47,6 +55,12 @@ def add_to_sum(kept: Any, item: Any) -> Any:
     rounded = high + item
     taken = rounded - high
     return [rounded, low + ((high - (rounded - taken)) + (item - taken))]
+
+
+def _as_floats(whole: int) -> tuple[float, float]:
+    """Returns the float that is nearest to an integer, and the difference."""
+    rounded = float(whole)
+    return rounded, float(whole - int(rounded))
 
 
 def _add_other(kept: Any, item: Any) -> Any:
@@ -68,6 +82,8 @@ def sum_all(items: list[Any]) -> Any:
     """The sum of finite integers and floats."""
     if type(whole := sum(items)) is int:
         return whole
+    if max(items) > EXACT_MAX or min(items) < -EXACT_MAX:
+        items = [part for item in items for part in (_as_floats(item) if type(item) is int else (item,))]
     rounded = math.fsum(items)
     return [rounded, math.fsum([*items, -rounded])]
 
