@@ -187,7 +187,7 @@ def test_what_a_column_holds(text, expected):
         ('a,b\nx,1\ny,"1,234"\n', {}, "line 3: 'b' has '1,234', which may be a fraction or thousands; give --decimal"),
         ("a;b\nx;1.234\n", {}, "line 2: .* --decimal"),
         ("a;b\nx;1,5\nx;2,5\nx;1.5\n", {}, "line 4: 'b' has '1.5', but its decimal mark is ','"),
-        ("a,b\nx,1\nx,2\nx,ERR\n", {}, "line 4: 'b' has 'ERR' among numbers; --text-field 'b'"),
+        ("a,b\nx,1\nx,2\nx,ERR\n", {}, "line 4: 'b' has 'ERR' among numbers; --on-error skip leaves out"),
         ("a,b\nx,1\nx,2\nx,1,5\n", {}, "line 4: found '5' in column 3"),
         ("a,b,c\nx,1,2\nx,1", {}, "line 3: found 'x,1', expected 3 cells"),
         ('a,b\nx,1\n"x,2\nx,3\n', {}, "line 3: a cell begins with a quote"),

@@ -15,7 +15,7 @@ from support.rawclient import batch
 from zbroker import Admin, Consumer, Forbidden, InvalidRequest, KeyRefused, Producer, User
 from zbroker.cli.root import cli
 from zbroker.protocol import messages as m
-from zbroker.security.rights import RIGHTS, may, readable_part
+from zbroker.security.rights import RIGHTS, forbidden, may, readable_part
 from zbroker.streams import App, count
 from zbroker.testing.nodes import wait_for
 
@@ -276,3 +276,7 @@ def test_only_an_apps_user_reports_for_it_and_every_user_learns_that_the_cluster
     assert (done.exit_code, "the cluster has a problem" in done.output, errors in done.output) == (1, True, False)
     lab.raw(app).ask(m.ReportOutcomes(topic=errors, app=errors, program="corrected", is_first=True))
     wait_for(lambda: not lab.admin.cluster().has_unhealthy_finding, PATIENCE)
+
+
+def test_the_advice_for_a_load_covers_all_files_of_its_topic():
+    assert "--group 'once:rooms:*'" in str(forbidden("pc1", "group", "once:rooms:logs/a:b.csv"))

@@ -262,7 +262,7 @@ class Column:
         as_text = f"--text-field {self.name!r} keeps the column as text"
         if self.holds is bool or kind not in NUMBERS:
             among = "true and false" if self.holds is bool else "numbers"
-            raise ValueError(f" among {among}; {as_text}, and --on-error skip leaves out such rows")
+            raise ValueError(f" among {among}; --on-error skip leaves out such rows, and {as_text}")
         if self.mark is None and kind is not Kind.INTEGER:
             raise ValueError(", which may be a fraction or thousands; give --decimal point or --decimal comma")
         if kind in MARKS.values() and kind is not MARKS[self.mark or "."]:

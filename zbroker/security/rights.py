@@ -166,6 +166,8 @@ def forbidden(user: str, right: Right | MqttRight | Literal["admin"], name: str)
         what, option = f"{_VERBS[right]} {name!r}", name
     else:
         what, option = _VERBS[right].replace(" ", " that "), "NAME"
+    if right == "group" and name.startswith("once:") and name.count(":") > 1:
+        option = f"once:{name.split(':')[1]}:*"  # `produce --once` has a group for each file
     command = command_line("user allow", user, **{right: option})
     # A user without the right does not learn whether the name exists, so a typo gives this error too.
     doubt = "if that name is spelt right, " if name and right != "admin" else ""
