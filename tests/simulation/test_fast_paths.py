@@ -2,6 +2,7 @@
 
 Each seed runs twice. In the second run the fast paths are shut, and the usual ones are given no more time than those
 took: a write completes right after the call that submitted it, and a producer's thread has a turn right after `send`.
+A flush or checkpoint that is due after such a write is submitted last, as `Partition.on_written_now` does on purpose.
 """
 
 from __future__ import annotations
@@ -20,6 +21,7 @@ from zbroker.client.consumer.partition_fetcher import PartitionFetcher
 from zbroker.client.producer.direct_sender import DirectSender
 from zbroker.client.producer.producer_loop import ProducerLoop
 from zbroker.log.storage import Completion
+from zbroker.log.write_requests import Maintenance
 from zbroker.replication.leader import Leader
 from zbroker.testing.simulator.clients import SimulatedProducer
 from zbroker.testing.simulator.cluster import DelayedStorage, Process
@@ -70,6 +72,7 @@ class Recording:
         self._patch, self._fast = patch, fast
         self._written: tuple[Any, ...] | None = None
         self._request: Any = None
+        self._upkeep: list[Maintenance] | None = None
         self._wrap(Network, "send", self._send)
         self._wrap(DelayedStorage, "write_now", self._write_now)
         self._wrap(DelayedStorage, "submit", self._submit)
@@ -104,6 +107,9 @@ class Recording:
         return self._fast
 
     def _submit(self, real: Any, storage: DelayedStorage, request: Any) -> None:
+        if self._upkeep is not None and isinstance(request, Maintenance):
+            self._upkeep.append(request)
+            return
         if self._fast or self._written is None or self._request is not None:
             real(storage, request)
             return
@@ -114,10 +120,19 @@ class Recording:
     def _after_call(self, real: Any, process: Process) -> None:
         written, request, self._written, self._request = self._written, self._request, None, None
         if request is not None:
-            process.completed(Completion(request))
+            self._complete(process, request)
         if written is not None:
             self.steps += [state_of(each) for each in process.broker.replica_manager if each.log.folder == written[0]]
         real(process)
+
+    def _complete(self, process: Process, write: Any) -> None:
+        # A log's upkeep and the reads of waiting fetches may run in any order. But the simulated disk draws its delays
+        # in the order of submission, so the two runs would get different disks.
+        self._upkeep = []
+        process.completed(Completion(write))
+        upkeep, self._upkeep = self._upkeep, None
+        for request in upkeep:
+            process.storage.submit(request)
 
     def _put(self, real: Any, producer: SimulatedProducer, *where: Any) -> Any:
         if producer.accumulator.linger:
