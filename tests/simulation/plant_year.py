@@ -24,10 +24,11 @@ from zbroker.client.consumer.fetch_collector import FetchCollector
 from zbroker.client.consumer.fetcher import Fetcher
 from zbroker.client.consumer.subscription import SubscriptionState
 from zbroker.errors import ZBrokerError
+from zbroker.log import file_names
+from zbroker.log.journal import frames
 from zbroker.protocol import messages
 from zbroker.testing.simulator.clients import REQUEST_TIMEOUT, SimulatedAdmin, SimulatedClient, SimulatedProducer
 from zbroker.testing.simulator.cluster import CLUSTER_KEY, Machine, SimulatedCluster
-from zbroker.testing.simulator.disk import SimulatedDisk
 from zbroker.testing.simulator.group_members import GroupDeliveries, SimulatedMember
 from zbroker.testing.simulator.history import History
 from zbroker.testing.simulator.queue_workers import SimulatedWorker
@@ -42,6 +43,7 @@ PATIENCE = 30.0
 LOT_DAYS = 3
 DEVICE_DAYS = 5
 PACE = (200 * MS, 300 * MS)
+NEW_JOURNAL = frames.PATH + file_names.TEMPORARY
 
 
 @dataclass
@@ -50,7 +52,8 @@ class Month:
 
     Attributes:
         weeks: for each week, what there was at its end: objects, entries, files and stored bytes, by name.
-        records, written: records that were acknowledged, and bytes that all nodes wrote to their disks.
+        records, written: records that were acknowledged, and bytes that all nodes wrote to their disks, but for those
+            of `Plant.journal_fills`.
     """
 
     weeks: list[Counter[str]]
@@ -102,11 +105,17 @@ class Plant:
     def __init__(self, seed: int) -> None:
         self.cluster = cluster = SimulatedCluster(seed, 3, keys=True)
         self.day = 0
+        self.journal_fills: Counter[tuple[str, int]] = Counter()
+        """The bytes that have filled new journals, by node and start.
+
+        They are the cost of a start, not of records. A node fills its journal when it first needs one, which may be
+        weeks after its start, and one journal is more than all else that the plant writes in a month.
+        """
         self._records = 0
         self._lot_records = 0
         self._written = 0
         for machine in cluster.machines.values():
-            self._count_writes(machine.disk)
+            self._count_writes(machine)
         cluster.form()
         self._admin = SimulatedAdmin("admin", cluster)
         self._admin.create_topic("readings", partitions=2)
@@ -271,14 +280,18 @@ class Plant:
 
     # Measuring ---
 
-    def _count_writes(self, disk: SimulatedDisk) -> None:
-        write = disk.write
+    def _count_writes(self, machine: Machine) -> None:
+        write = machine.disk.write
 
         def count_and_write(path: str, position: int, buffers: Any) -> None:
-            self._written += sum(map(len, buffers))
+            size = sum(map(len, buffers))
+            if path == NEW_JOURNAL:
+                self.journal_fills[machine.name, machine.starts] += size
+            else:
+                self._written += size
             write(path, position, buffers)
 
-        disk.write = count_and_write
+        machine.disk.write = count_and_write
 
     def _measure(self) -> Counter[str]:
         self.cluster.run(3)  # so that nothing is under way

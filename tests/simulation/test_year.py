@@ -9,6 +9,7 @@ from __future__ import annotations
 import pytest
 from simulation.plant_year import MONTH, WEEK, Month, Plant
 
+from zbroker.log.journal.journal import JournalSettings
 from zbroker.metadata.quorum import MetadataQuorum
 from zbroker.metadata.raft.snapshot_manager import SnapshotSettings
 
@@ -71,6 +72,7 @@ def test_a_plant_does_not_grow(months: int, monkeypatch: pytest.MonkeyPatch) -> 
         month = plant.live_month()
         assert not growth(second, month), f"by day {plant.day}"
         assert month.written / month.records <= WRITTEN_SLACK * second.written / second.records
+        assert max(plant.journal_fills.values()) <= JournalSettings().size, "one journal for each start of a node"
         last = month.weeks[-1]
         assert last[EPOCHS] <= 3 * (plant.day // WEEK) * last["node: Log"], "a few epochs for each restart"
         assert all(last[name] <= MARKS_A_LOG * last["node: Log"] for name in MARKS)
