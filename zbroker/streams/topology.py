@@ -226,6 +226,12 @@ class Stage(msgspec.Struct, eq=False):
         return list(dict.fromkeys(filter(None, (self.output, self.pipeline.on_error, *late))))
 
     @property
+    def earlier_inputs(self) -> list[StageInput]:
+        """The streams of all stages whose records reach this stage."""
+        senders = [planned.sender for planned in self.inputs if planned.sender]
+        return [one for sender in senders for one in (*sender.inputs, *sender.earlier_inputs) if not one.is_table]
+
+    @property
     def has_state(self) -> bool:
         """Whether the stage stores more than its progress."""
         return any(planned.step.state for planned in self.steps)

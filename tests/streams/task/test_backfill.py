@@ -120,6 +120,7 @@ PROGRAMS = {
     "joined": (joined, expected_daily),
     "timer": (timed, expected_sums),
     "ttl": (expiring, expected_sums),
+    "rekeyed ttl": (lambda stream: expiring(stream.key("logger")), expected_sums),
 }
 
 

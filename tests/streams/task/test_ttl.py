@@ -123,3 +123,31 @@ def test_a_record_that_fails_after_it_has_waited_is_set_aside_once(kind):
     test.finish()
     assert values(test)[-1] == {"n": 11}
     assert [record.value for record in test.read("bad")] == [{"k": 1, "x": "1"}]
+
+
+@pytest.mark.parametrize("kind", KINDS[:2])
+@pytest.mark.parametrize("inputs", ["merged", "added partitions", "two keys"])
+def test_one_sender_that_mixes_partitions_makes_no_pause(kind, inputs):
+    def number(_value, seen: State[int]):
+        seen.value = (seen.value or 0) + 1
+        return {"n": seen.value}
+
+    app = App("app", tasks=1)
+    stream = app.stream("in", str)
+    if inputs == "merged":
+        stream = stream.key(str).merge(app.stream("other", str).key(str))
+    elif inputs == "two keys":
+        stream = stream.key(str)
+    if inputs != "added partitions":  # the join makes a stage with one task
+        stream = stream.join(app.table("table"), how="left")
+    stream = stream.key(lambda _: "all")
+    (stream.aggregate(n=count(), ttl="30s") if kind == "aggregate" else stream.process(number, ttl="30s")).to("out")
+    test = app.simulate(partitions={"in": 2 if inputs == "two keys" else 1})
+    test.run()
+    if inputs == "added partitions":
+        test.broker.alter_topic("in", partitions=2)
+        test.advance("2s")  # the tasks are opened again
+    send_at(test, 0, 40_000, 80_000, partition=0)
+    send_at(test, 20_000, 60_000, **({"topic": "other"} if inputs == "merged" else {"partition": 1}))
+    test.advance("1m")
+    assert values(test)[-1] == {"n": 5}

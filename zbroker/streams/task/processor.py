@@ -91,6 +91,7 @@ class Processor:
     def __init__(
         self, stage: Stage, task: int, host: Host, settings: TaskSettings, *, progress: Progress, inputs: list[Input],
         store: StateStore, sink: Sink, commit_bytes: int, placement: Placement, halt: Halt, outcomes: Outcomes,
+        senders_mix: bool,
     ) -> None:  # fmt: skip
         self.store, self.first_format = store, progress.first_format
         self._warned: set[str] = set()
@@ -118,6 +119,7 @@ class Processor:
         self._streams = [source for source in inputs if not source.planned.is_table]
         streams = [planned for planned in stage.inputs if not planned.is_table]
         self.mixes_partitions = len(progress.clocks) > 1 and (len(streams) > 1 or streams[0].sender is not None)
+        self.mixes_partitions |= senders_mix
         self._note_backfill()
         self.mixes_partitions |= bool(self.watermarks.backfilling)  # files in any order are like partitions
         self.tree = OperatorTree(stage, task, self, sink.write, progress, placement)

@@ -227,6 +227,7 @@ class Task:
         topics = await self._find_topics(
             [stage.commit_log, *senders, *(planned.topic for planned in stage.inputs), *stage.outputs]
         )
+        earlier = await self._describe_earlier_inputs()
         for warning in self._processed.take_losses(topics):
             self._host.warn(warning)
         self._local = self._host.open_store(f"{stage.name}-{self.number}")
@@ -238,9 +239,9 @@ class Task:
         await self._log.take_over()
         self._load_progress()
         try:
-            await self._open(topics)
+            await self._open(topics, earlier)
             self._on("restored")
-            self.scheduler.spawn(self._watch_topics(topics, version))
+            self.scheduler.spawn(self._watch_topics(earlier | topics, version))
             await self._work(topics)
         except TOPIC_GONE:
             raise
@@ -275,6 +276,11 @@ class Task:
             self.progress.waiting = waiting
             await self.scheduler.sleep(1.0)
 
+    async def _describe_earlier_inputs(self) -> dict[str, messages.Topic]:
+        """Returns the topics in front of a `.key()`, if the order of their records matters. Some may be deleted."""
+        names = sorted({planned.topic for planned in self.stage.earlier_inputs})
+        return await describe(self.scheduler, names) if names and self.stage.timed else {}
+
     def _stored_progress(self) -> Progress:
         progress = self._log.get(PROGRESS, Progress) or Progress(self.stage.fingerprint, first_format=FORMAT)
         progress.format = FORMAT  # earlier versions would misread what this one stores
@@ -287,7 +293,7 @@ class Task:
             raise failure(describe_change(self.stage, self.progress.fingerprint, self.progress.owner))
         self.progress.owner = self._host.name
 
-    async def _open(self, topics: dict[str, messages.Topic]) -> None:
+    async def _open(self, topics: dict[str, messages.Topic], earlier: Mapping[str, messages.Topic]) -> None:
         progress, skip = self.progress, self._log.get(SKIP, Skip)
         await self._open_inputs(topics, skip)
         if not progress.life:
@@ -321,7 +327,7 @@ class Task:
             self.stage, self.number, self._host, self._settings, progress=progress, inputs=self.inputs,
             store=StateStore(state, self.memory // 2), commit_bytes=commit_bytes,
             sink=Sink(self.stage, self.number, outputs, progress), placement=self._placement, halt=self._halt,
-            outcomes=self._outcomes,
+            outcomes=self._outcomes, senders_mix=_senders_mix(self.stage, earlier, self._backfill),
         )  # fmt: skip
         if progress.stopped or not progress.counts.failed:
             progress.error = ""  # it comes again unless it is corrected
@@ -703,6 +709,12 @@ class _Stopped(Exception):
 def _summary(progress: Progress) -> bytes:
     """The progress without the clocks, which move all the time in silence."""
     return msgspec.msgpack.encode(msgspec.structs.replace(progress, clocks={}, watermark=0, operator_watermarks={}))
+
+
+def _senders_mix(stage: Stage, earlier: Mapping[str, messages.Topic], backfill: Offsets) -> bool:
+    """Whether the stages in front of a `.key()` read several partitions, or a backfill. One task may read them all."""
+    sources = [planned for planned in stage.earlier_inputs if planned.source]
+    return len(sources) > 1 or any(len(one.partitions) > 1 or one.topic_id in backfill for one in earlier.values())
 
 
 def _fits(rest: Rest | None, topics: Mapping[str, messages.Topic]) -> bool:
