@@ -227,7 +227,7 @@ class Task:
         topics = await self._find_topics(
             [stage.commit_log, *senders, *(planned.topic for planned in stage.inputs), *stage.outputs]
         )
-        earlier = await self._describe_earlier_inputs()
+        earlier = await _describe_earlier_inputs(self.scheduler, stage)
         for warning in self._processed.take_losses(topics):
             self._host.warn(warning)
         self._local = self._host.open_store(f"{stage.name}-{self.number}")
@@ -275,11 +275,6 @@ class Task:
                 self._host.warn(f"task {self.name} waits for {waiting}")
             self.progress.waiting = waiting
             await self.scheduler.sleep(1.0)
-
-    async def _describe_earlier_inputs(self) -> dict[str, messages.Topic]:
-        """Returns the topics in front of a `.key()`, if the order of their records matters. Some may be deleted."""
-        names = sorted({planned.topic for planned in self.stage.earlier_inputs})
-        return await describe(self.scheduler, names) if names and self.stage.timed else {}
 
     def _stored_progress(self) -> Progress:
         progress = self._log.get(PROGRESS, Progress) or Progress(self.stage.fingerprint, first_format=FORMAT)
@@ -709,6 +704,12 @@ class _Stopped(Exception):
 def _summary(progress: Progress) -> bytes:
     """The progress without the clocks, which move all the time in silence."""
     return msgspec.msgpack.encode(msgspec.structs.replace(progress, clocks={}, watermark=0, operator_watermarks={}))
+
+
+async def _describe_earlier_inputs(scheduler: Scheduler, stage: Stage) -> dict[str, messages.Topic]:
+    """Returns the topics in front of a `.key()`, if the order of their records matters. Some may be deleted."""
+    names = sorted({planned.topic for planned in stage.earlier_inputs})
+    return await describe(scheduler, names) if names and stage.timed else {}
 
 
 def _senders_mix(stage: Stage, earlier: Mapping[str, messages.Topic], backfill: Offsets) -> bool:
