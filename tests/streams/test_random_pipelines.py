@@ -15,6 +15,8 @@ IN_TIME = (0, 0, 30, DISORDER)
 LATE = (*IN_TIME, 1500, 6000, 20_000)
 DELAYS = {"any": IN_TIME, "ttl": (0,), "lateness": LATE, "chain": IN_TIME, "uploads": LATE}
 """For each shape of pipeline, the ms by which a record may be older than the clock when it is sent."""
+SOAK = [pytest.mark.soak, pytest.mark.timeout(2 * 3600)]
+"""A live chain takes seconds of a core for each seed, so a series cannot end within the usual timeout."""
 
 
 def make_input(rng, shape):
@@ -81,9 +83,7 @@ def finished(kind, seed, shape, live, monkeypatch):
 @pytest.mark.slow
 @pytest.mark.parametrize("shape", ["any", "ttl", "lateness"])
 @pytest.mark.parametrize("live", [True, False], ids=["live", "backlog"])
-@pytest.mark.parametrize(
-    "seeds", [range(16), pytest.param(range(16, 1000), marks=pytest.mark.soak)], ids=["few", "many"]
-)
+@pytest.mark.parametrize("seeds", [range(16), pytest.param(range(16, 1000), marks=SOAK)], ids=["few", "many"])
 @pytest.mark.long_cases("few-live-ttl", "few-live-lateness", "few-live-any")
 def test_a_random_pipeline_gives_the_rows_of_plain_python(seeds, shape, live, monkeypatch):
     for seed in seeds:
@@ -96,7 +96,7 @@ def test_a_random_pipeline_gives_the_rows_of_plain_python(seeds, shape, live, mo
 @pytest.mark.slow
 @pytest.mark.parametrize("shape", ["chain", "uploads"])
 @pytest.mark.parametrize("live", [True, False], ids=["live", "backlog"])
-@pytest.mark.parametrize("seeds", [range(3), pytest.param(range(3, 250), marks=pytest.mark.soak)], ids=["few", "many"])
+@pytest.mark.parametrize("seeds", [range(3), pytest.param(range(3, 250), marks=SOAK)], ids=["few", "many"])
 @pytest.mark.long_cases("few-live-*")
 def test_each_step_of_a_random_chain_gives_the_rows_of_plain_python(seeds, shape, live, monkeypatch):
     for seed in seeds:
