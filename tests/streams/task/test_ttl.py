@@ -6,6 +6,7 @@ import pytest
 from streams.apps import committed, send_at, values
 
 from zbroker.streams import App, InvalidApp, State, Timer, count, distinct, greatest, total
+from zbroker.topics import DAY
 
 KINDS = ["aggregate", "function", "timer"]
 
@@ -151,3 +152,23 @@ def test_one_sender_that_mixes_partitions_makes_no_pause(kind, inputs):
     send_at(test, 20_000, 60_000, **({"topic": "other"} if inputs == "merged" else {"partition": 1}))
     test.advance("1m")
     assert values(test)[-1] == {"n": 5}
+
+
+@pytest.mark.parametrize("kind", KINDS[:2])
+@pytest.mark.parametrize("had_ttl", [False, True])
+def test_records_between_the_stages_do_not_wait_for_further_input_when_ttl_is_added(kind, had_ttl):
+    test = counting(kind, "1d" if had_ttl else None).simulate(partitions=2)
+    send_at(test, 0)
+    test.advance("10s")
+    test.pipelines = counting(kind, None).pipelines()
+    test.crash()
+    test.run()
+    assert values(test) == [{"n": 1}]
+    test.manager.assign({("_streams.app.out.key1.commits", task) for task in range(2)})
+    test.advance("5s")
+    send_at(test, 3 * DAY, key="new")
+    assert values(test) == []
+    test.pipelines = counting(kind, "1d").pipelines()
+    test.crash()
+    test.advance("20s")
+    assert values(test) == [{"n": 1}]

@@ -84,13 +84,14 @@ class Operator:
         watermark: the event time up to which the operator's input is complete.
         grace: ms for which the operator waits for records that are out of order.
         index: the operator's work that waits for the watermark, if it has such work.
+        is_input_idle: whether no event comes here until the task gets further input, which is idle.
         may_cut: whether the records that come here have changed no state yet, so that they can be put back.
     """
 
     context: Context
     prefix: bytes
     emit: Callable[[Events], None]
-    feeds_window = follows_window = is_shown = may_cut = False
+    feeds_window = follows_window = is_shown = is_input_idle = may_cut = False
     place = b""
     lateness = 0
     watermark = NO_TIME

@@ -2,6 +2,8 @@
 
 A record that is ahead of the others would find a pause before it that never was. So it waits for the watermark if a
 record that is still to come could change where its key starts anew. Further records of its key queue behind it.
+It also leaves once all inputs are idle, since the watermark may never reach it: a program without `ttl=` keeps no time
+for the records that it sends.
 
 ================== ======================================
 key in the store   value
@@ -37,7 +39,10 @@ class WaitingRoom:
 
     def is_behind(self, until: int) -> bool:
         """Whether `release` has work."""
-        return self._index.earliest <= (until if self._is_needed else FLUSH)
+        return self._index.earliest <= self._due_by(until)
+
+    def _due_by(self, until: int) -> int:
+        return until if self._is_needed and not self._operator.is_input_idle else FLUSH
 
     def enter(self, events: Events) -> tuple[Events, list[int]]:
         """Stores the events that have to wait. Returns the others, and with a `ttl` their moments."""
@@ -73,7 +78,7 @@ class WaitingRoom:
 
     def release(self, until: int, limit: int) -> tuple[Events, list[int], int]:
         """The events whose time has come, their moments, and the number of records that have left."""
-        values, due = self._store.values, self._index.take_due(until if self._is_needed else FLUSH, limit)
+        values, due = self._store.values, self._index.take_due(self._due_by(until), limit)
         self._store.load([self._counts + values[stored][0] for stored in due])
         events, moments, marks = Events(isolated=True), [], []
         for stored in due:

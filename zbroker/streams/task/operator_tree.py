@@ -109,14 +109,20 @@ class OperatorTree:
             return _inside_windows(events)
         return events
 
-    def advance(self, watermark: int, limit: int, *, flush: bool) -> int:
-        """Closes up to `limit` windows and timers that are due, or with `flush` any. Returns their number."""
+    def advance(self, watermark: int, limit: int, *, flush: bool, is_idle: bool) -> int:
+        """Closes up to `limit` windows and timers that are due, or with `flush` any. Returns their number.
+
+        Args:
+            is_idle: whether all inputs have been idle since the task's last record.
+        """
         reached = {planned.target: watermark for planned in self._stage.inputs if not planned.is_table}
         done, self.is_behind = 0, False
         for index, operator in reversed(list(enumerate(self._operators))):
             operator.watermark = max(operator.watermark, reached[index] - self._held_back[index])
             until = FLUSH if flush and not self.is_behind else operator.watermark
+            operator.is_input_idle = is_idle
             done += operator.advance(until, limit - done)
+            is_idle &= operator.index is None or operator.index.earliest >= END_OF_TIME  # else it has results to come
             passed_on = max(NO_TIME, operator.watermark - operator.delay)
             if operator.is_behind(until):
                 self.is_behind, passed_on = True, NO_TIME

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Callable, Sequence
-from math import inf
+from math import inf, nextafter
 from typing import Any, NamedTuple
 
 from zbroker.errors import AppFailed, MessageTooLarge, SerializationError
@@ -104,7 +104,7 @@ class Processor:
         self.heard_at = dict.fromkeys(progress.clocks, host.clock())
         self.rests: dict[str, Rest] = {}
         self.retry: Input | None = None
-        self._moved_at = host.clock()
+        self._moved_at = self._taken_at = host.clock()
         self._placement = placement
         self._in_slice = Events()
         """The records that are passing through the operators. A cut leaves those before it."""
@@ -298,6 +298,8 @@ class Processor:
                 self._from_tables += count
             before, now = now, clock()
             self._slice.measured(count, now - before)
+            if count and not source.planned.is_table:
+                self._taken_at = now
             is_full = taken >= self._limit or self._sink.size > self._commit_bytes // 2
             if is_full or self._ends_here or self.halt.is_set or now - began > TRANSACTION_SECONDS:
                 break
@@ -396,7 +398,8 @@ class Processor:
         ended = self._ended()
         flush = self._settings.until_end and len(ended) == len(progress.clocks)
         progress.watermark = max(progress.watermark, self.watermarks.least(ended))
-        closed = self.tree.advance(progress.watermark, limit, flush=flush)
+        is_idle = self._has_been_idle(nextafter(self._taken_at, inf))
+        closed = self.tree.advance(progress.watermark, limit, flush=flush, is_idle=is_idle)
         self._due.measured(closed, self._host.clock() - now)
         finished = flush and not self.tree.is_behind
         if self._stage.repartitions:
@@ -472,11 +475,12 @@ class Processor:
 
     def _is_idle(self) -> bool:
         """Whether the task has had nothing to send at some time after its last idle marker was delivered."""
-        return (
-            all(self.idle_at.get(name, -inf) >= self.announced_at for name in self._progress.clocks)
-            and all(stream.offset >= stream.end for stream in self._streams)
-            and not self.tree.holds_results
-        )
+        return self._has_been_idle(self.announced_at) and not self.tree.holds_results
+
+    def _has_been_idle(self, earliest: float) -> bool:
+        """Whether each input was found idle at a moment or later, and has no record left."""
+        were_idle = all(self.idle_at.get(name, -inf) >= earliest for name in self._progress.clocks)
+        return were_idle and all(stream.offset >= stream.end for stream in self._streams)
 
     # The operators' context ---
 
