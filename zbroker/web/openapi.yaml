@@ -372,7 +372,19 @@ components:
         prefixItems: [{type: string}, {$ref: "#/components/schemas/Text"}]
     NewRecord:
       type: object
-      anyOf: [{required: [value]}, {required: [value_text]}, {required: [value_base64]}]
+      anyOf:
+        - {required: [value]}
+        - {required: [value_text], properties: {value_text: {type: string}}}
+        - {required: [value_base64], properties: {value_base64: {type: string}}}
+      not:
+        description: Fields that contradict each other
+        anyOf:
+          - {required: [key, key_base64], properties: {key: {type: [string, object]}, key_base64: {type: string}}}
+          - {required: [value_text, value_base64], properties: {value_text: {type: string}, value_base64: {type: string}}}
+          - {required: [value_text, object_base64], properties: {value_text: {type: string}, object_base64: {type: string, minLength: 1}}}
+          - {required: [value, value_text], properties: {value: {type: "null"}, value_text: {type: string}}}
+          - {required: [value, value_base64], properties: {value: {type: "null"}, value_base64: {type: string}}}
+          - {required: [value, object_base64], properties: {value: {type: "null"}, object_base64: {type: string, minLength: 1}}}
       additionalProperties: false
       properties:
         value:
