@@ -194,6 +194,8 @@ def test_a_rolling_restart_sends_nothing_and_a_lost_machine_sends_one_message(tm
     expect(site.inboxes, "one_copy", "resolved: one_copy")
 
     told = ["one_copy", "resolved: one_copy", "node_down node1"]
+    # A copy that dies before it has written the ledger has its message repeated.
+    wait_for(lambda: not locks_held(site, key), PATIENCE, "the ledgers to be written")
     site.cut_power("node1")
     expect(site.inboxes, *told)
     settle(site, key, "node3")

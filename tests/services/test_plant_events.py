@@ -11,6 +11,7 @@ import psutil
 import pytest
 from plant import bridges, clients, test_events
 from plant.outcomes import Event
+from plant.part import REPORTS_LOST_WRITES
 from plant.plant import Plant
 from plant.test_events import *  # noqa: F403  (the tests and their fixtures)
 from services.plant_files import reload
@@ -36,9 +37,12 @@ class AsService:
 
     @classmethod
     def outcome(cls, event):
-        """In the empty cluster before a restore, a service keeps ending until its user is back."""
+        """In the empty cluster before a restore, a service keeps ending until its user is back.
+
+        It has ended with its node, so it cannot know which records were acknowledged before.
+        """
         outcome = super().outcome(event)
-        if event is Event.RESTORE and not outcome.says:
+        if event is Event.RESTORE and (not outcome.says or outcome.says == REPORTS_LOST_WRITES.says):
             return dataclasses.replace(outcome, says=MAY_REPORT_ERRORS)
         return outcome
 

@@ -108,6 +108,7 @@ class Pipeline:
     def __init__(self, rng: random.Random, inputs: dict[str, list[Row]], shape: str = "any"):
         self.rng, self.inputs, self.steps, self.is_final = rng, inputs, [], False
         self.is_last, self.ttl = False, None
+        self._has_copy = False
         late = rng.choice(("late", None, None))  # with such a topic, no partial aggregates go through the shuffle
         self.app = App("app", late=late, idle="2s", tasks=rng.choice((None, 1, 3)))
         self.stream, self.rows = self.app.stream("a"), inputs["a"]
@@ -182,7 +183,8 @@ class Pipeline:
         how, broadcast = self.rng.choice(("inner", "left")), self.rng.random() < 0.5
         topic = self.rng.choice(("table", "copy"))
         self.steps.append(f"({how}, {broadcast=}, {topic})")
-        if topic == "copy":
+        if topic == "copy" and not self._has_copy:
+            self._has_copy = True
             self.app.stream("table").to("copy")
         table = {row.key: row.value for row in self.inputs["table"]}
         pairs = self.stream.join(self.app.table(topic, broadcast=broadcast), how=how)
