@@ -57,6 +57,6 @@ def test_unreadable_records_are_not_reported_as_damaged():
     broker = scenario.leader.broker
     (partition,) = (each for each in broker.replica_manager if each.topic == "t")
     partition.log.read_retries.on_unreadable([(0, 1)], "as told")
-    broker.health.on_second(partition.now, "")
+    broker.health.on_second(partition.now, "", is_stopping=False)
     assert partition.log.damaged
     assert not broker.health.facts.damaged
