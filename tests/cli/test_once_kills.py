@@ -176,7 +176,7 @@ def test_the_errors_name_the_rights_that_a_load_needs(tmp_path):
                 check=False,
             )
 
-        assert "zbroker user allow logger --group once:lines:log" in load().stderr
+        assert "zbroker user allow logger --group 'once:lines:*'" in load().stderr
         admin.allow("logger", group=["once:lines:*"])
         assert "zbroker user allow logger --read lines" in load().stderr
         admin.allow("logger", read=["lines"])
