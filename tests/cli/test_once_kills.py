@@ -13,6 +13,7 @@ from support.patience import PATIENCE
 
 from zbroker import Admin, Consumer
 from zbroker._system import WINDOWS
+from zbroker._util.text import quote_word
 from zbroker.testing.nodes import ClusterProcesses, running_node, wait_for
 
 pytestmark = pytest.mark.slow
@@ -176,7 +177,7 @@ def test_the_errors_name_the_rights_that_a_load_needs(tmp_path):
                 check=False,
             )
 
-        assert "zbroker user allow logger --group 'once:lines:*'" in load().stderr
+        assert f"zbroker user allow logger --group {quote_word('once:lines:*')}" in load().stderr
         admin.allow("logger", group=["once:lines:*"])
         assert "zbroker user allow logger --read lines" in load().stderr
         admin.allow("logger", read=["lines"])
