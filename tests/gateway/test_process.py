@@ -111,18 +111,39 @@ def test_a_gateway_by_itself_that_was_frozen_commits_nothing_for_its_former_memb
         assert process.wait(PATIENCE) == 0
 
 
-@pytest.mark.slow
-@pytest.mark.slow
-def test_a_classic_member_outlasts_its_gateway(node, raw, topic):
-    transaction, address = RawTransaction(raw, topic, topic), f"127.0.0.1:{free_ports(1)}"
+@contextlib.contextmanager
+def client_of_a_brief_gateway(node):
+    """Yields a client of a second gateway, which stops at the end of the block."""
+    address = f"127.0.0.1:{free_ports(1)}"
     command = [sys.executable, "-m", "zbroker", "kafka", "--listen", address, "--servers", node.servers]
     with subprocess.Popen(command) as process, contextlib.ExitStack() as stack:
         stack.callback(process.kill)
         wait_for(lambda: listens(address), PATIENCE)
-        with RawClient(address, node.key) as other:
-            me = other.join_alone(topic)
+        with RawClient(address, node.key) as client:
+            yield client
         process.send_signal(signal.SIGINT)
         assert process.wait(PATIENCE) == 0
+
+
+@pytest.mark.slow
+def test_the_next_gateway_warns_a_classic_group_of_a_topic_that_is_created_again(node, admin, raw, topic):
+    with client_of_a_brief_gateway(node) as other:
+        me = other.join_alone(topic)
+        assert other.commit(topic, 5, **me) == 0
+    assert raw.ask("Heartbeat", **me).error_code == 0
+    wait_for(lambda: me["member_id"] in {one.id for one in admin.describe_group(topic).members}, PATIENCE)
+    warning = f"topic {topic} was created again while group {topic} was reading it"
+    assert warning not in node.said()
+    admin.delete_topic(topic)
+    admin.create_topic(topic)
+    wait_for(lambda: warning in node.said(), PATIENCE, "the warning")
+
+
+@pytest.mark.slow
+def test_a_classic_member_outlasts_its_gateway(node, raw, topic):
+    transaction = RawTransaction(raw, topic, topic)
+    with client_of_a_brief_gateway(node) as other:
+        me = other.join_alone(topic)
     member = {"member_id": me["member_id"], "generation_id": me["generation_id"]}
     assert transaction.commit_offset(topic, 3, **member) == transaction.end(commit=True) == 0
     assert transaction.commit_offset(topic, 4, **member | {"member_id": "stranger"}) == Code.UNKNOWN_MEMBER_ID

@@ -28,6 +28,7 @@ from zbroker.protocol.frames import encode
 from zbroker.protocol.messages import (
     NO_TOPICS,
     DescribeGroup,
+    FetchOffsets,
     GroupHeartbeat,
     GroupMember,
     KafkaMember,
@@ -69,6 +70,8 @@ class HeldGroup:
         self._shown: object = None
         self._topic_ids: dict[str, str] = {}
         """The last known id of each topic that the members have subscribed to."""
+        self._committed_topics: set[str] = set()
+        """The topics with committed offsets at a takeover. They stand in for the unknown subscriptions."""
 
     @property
     def is_held(self) -> bool:
@@ -91,6 +94,8 @@ class HeldGroup:
                 code = Code.NOT_COORDINATOR if "gateway" in error.details else Code.INCONSISTENT_GROUP_PROTOCOL
                 raise KafkaError(code, str(error)) from None
             if kept := (await self.client.ask(DescribeGroup(group=self._name))).classic_generation:
+                committed = await self.client.ask(FetchOffsets(group=self._name))
+                self._committed_topics = {offset.topic for offset in committed.offsets}
                 self.group.take_over(kept.generation, kept.members, monotonic())
             self.member_id, self.epoch, self._renewed_at = join.member_id, reply.member_epoch, sent_at
 
@@ -124,6 +129,8 @@ class HeldGroup:
     def _warn_of_new_topics(self) -> None:
         """Logs topics that were created again. Kafka's protocol cannot tell a consumer that its position is void."""
         subscribed = {name for member in self.group.members.values() for name in member.join.topics or ()}
+        if self.group.is_taken_over and self.group.members:
+            subscribed |= self._committed_topics
         self._topic_ids = {name: known for name, known in self._topic_ids.items() if name in subscribed}
         for name in sorted(subscribed & self.client.topics.keys()):
             topic_id = self.client.topics[name].topic_id
