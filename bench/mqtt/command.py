@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import argparse
 import resource
-import shlex
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -39,7 +38,7 @@ def main(argv: Sequence[str]) -> int:
     resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))  # servers and the generator inherit it
     systems = installed(args.systems, found)
     versions = {system.name: system.version() for system in systems}
-    command = ["python -m bench mqtt", *map(shlex.quote, argv)]
+    command = ["python -m bench mqtt", *argv]
     found.head = head(command, versions, runs=args.runs, seconds=args.seconds)
     try:
         for case in args.cases:

@@ -9,7 +9,6 @@ from __future__ import annotations
 import argparse
 import contextlib
 import importlib.util
-import shlex
 import sys
 import tempfile
 import time
@@ -89,7 +88,7 @@ def main(argv: Sequence[str]) -> int:
     versions = {"zbroker": peers.known()["zbroker"].version()}
     if args.peers != "none":
         versions |= peer_versions(found)
-    command = ["python -m bench queues", *map(shlex.quote, argv)]
+    command = ["python -m bench queues", *argv]
     found.head = results.head(command, versions, runs=args.runs, scale=args.scale)
     try:
         with Bench(found, args.scale) as bench:

@@ -9,7 +9,6 @@ from __future__ import annotations
 import argparse
 import contextlib
 import os
-import shlex
 import subprocess
 import tempfile
 import time
@@ -47,9 +46,7 @@ def main(argv: Sequence[str]) -> int:
         else:
             engines[name] = ENGINES[name]
     versions = {name: engine.version() for name, engine in engines.items()}
-    found.head = results.head(
-        ["python -m bench streams", *map(shlex.quote, argv)], versions, runs=args.runs, profiles={}
-    )
+    found.head = results.head(["python -m bench streams", *argv], versions, runs=args.runs, profiles={})
     try:
         with Bench(found, engines) as bench:
             for run in range(args.runs):
