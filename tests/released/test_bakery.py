@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import shutil
 
 import msgpack
@@ -149,9 +150,9 @@ def test_notify_resolves_a_reported_problem_and_continues_a_silence(servers, kep
             wait_for(lambda: bakery.row(table, bakery.SILENCES_KEY) != saved, PATIENCE, "the new silences")
             # A restart leaves the key 15 minutes of its day.
             assert bakery.row(table, bakery.SILENCES_KEY) == [["gate", [85_500, bakery.BEGIN]]]
-    assert webhook.messages == [
-        ("zbroker test: resolved: silent mixers", "Resolved: mixer-1 has not written to mixers for 2s")
-    ]
+    ((title, body),) = webhook.messages
+    assert title == "zbroker test: resolved: silent mixers"
+    assert re.fullmatch(r"Resolved: mixer-1 has not written to mixers for 2s\n  began: .+ or earlier", body)
 
 
 def test_services_keep_their_outcomes_and_make_up_a_missed_run(kept, tmp_path, monkeypatch):
