@@ -63,7 +63,8 @@ def test_an_app_goes_on_with_the_same_results(install, commit, version, node, tm
     assert results(same) == so_far
     old.python(open_windows.__file__, node.servers, tmp_path / "state", whole, "1s", "--until-end")
     expected = results(whole)
-    assert all(0 < len(so_far[output]) < len(expected[output]) for output in expected)
+    for output in outputs:
+        assert 0 < len(so_far[output]) < len(expected[output]), output
     for name, state in continued.items():
         open_windows.main(node.servers, tmp_path / state, name, grace[name], "--until-end")
         assert results(name) == expected, name
