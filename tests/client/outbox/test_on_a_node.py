@@ -7,7 +7,6 @@ import contextlib
 import os
 import random
 import shutil
-import signal
 import subprocess
 import sys
 import time
@@ -212,12 +211,13 @@ def test_power_cuts_on_a_real_file_system_lose_and_double_nothing(tmp_path, cuts
     """The logger also throws replies away. Nodes are killed, and partitions are added."""
     rng = random.Random(cuts)
     report = tmp_path / "saved"
+    line_bytes = 14
     with LoopDisk(tmp_path, 128 << 20, "commit=300") as disk, ClusterProcesses(tmp_path, nodes) as cluster:
         file = disk.folder / "outbox.db"
         cluster.admin.create_topic("t", 2, timestamp="append")
         for run in range(cuts):
             with report.open("ab") as output:
-                enough = output.tell() + 14 * rng.randrange(100, 500)
+                enough = output.tell() + line_bytes * rng.randrange(100, 500)
                 logger = subprocess.Popen(
                     [sys.executable, "-c", LOGGER, cluster.servers, file, str(run)], stdout=output
                 )
@@ -228,13 +228,13 @@ def test_power_cuts_on_a_real_file_system_lose_and_double_nothing(tmp_path, cuts
                 if run % 8 == 4:
                     cluster.kill(cluster.leader_of("t"))
                 time.sleep(rng.uniform(0, 0.05))
-                if nodes == 1:  # the short series leaves out cuts within a flush, whose outcome is up to the kernel
-                    logger.send_signal(signal.SIGSTOP)
-                    os.waitid(os.P_PID, logger.pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT)
+                reported = report.stat().st_size
                 disk.cut_power()
             finally:
                 logger.kill()
                 logger.wait()
+            # A real cut also stops the logger. Here it runs on, and ext4 may confirm the flush that it has dropped.
+            os.truncate(report, reported - reported % line_bytes)
             disk.switch_on()
             if run % 8 == 7:
                 cluster.start(PATIENCE).wait_until_healed(PATIENCE)
