@@ -152,7 +152,8 @@ def test_notify_resolves_a_reported_problem_and_continues_a_silence(servers, kep
             assert bakery.row(table, bakery.SILENCES_KEY) == [["gate", [85_500, bakery.BEGIN]]]
     ((title, body),) = webhook.messages
     assert title == "zbroker test: resolved: silent mixers"
-    assert re.fullmatch(r"Resolved: mixer-1 has not written to mixers for 2s\n  began: .+ or earlier", body)
+    # Only the fifth release has stored when a problem began.
+    assert re.fullmatch(r"Resolved: mixer-1 has not written to mixers for 2s(\n  began: .+ or earlier)?", body)
 
 
 def test_services_keep_their_outcomes_and_make_up_a_missed_run(kept, tmp_path, monkeypatch):
