@@ -28,7 +28,9 @@ def main(topic, settings):
         settings | {"enable.idempotence": True, "on_delivery": exit_on_failure, "error_cb": exit_if_fatal}
     )
     member = {"group.id": topic, "auto.offset.reset": "earliest", "enable.auto.offset.store": False}
-    quick = {"session.timeout.ms": 10_000, "heartbeat.interval.ms": 1000, "auto.commit.interval.ms": 1000}
+    # When a node returns, the whole plant competes for the cores, and a heartbeat can take over 10 s. A consumer whose
+    # session ends repeats messages, and the test would blame the event for that.
+    quick = {"session.timeout.ms": 30_000, "heartbeat.interval.ms": 1000, "auto.commit.interval.ms": 1000}
     consumer = Consumer(settings | member | quick | {"topic.metadata.refresh.interval.ms": 2000})
     consumer.subscribe([topic])
     while not stopping.is_set():
