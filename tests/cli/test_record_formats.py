@@ -164,7 +164,7 @@ def test_json_by_hand(line: str, found: InputRecord) -> None:
         ('{"value": {"base65": ""}}', "value: unknown field 'base65'"),
         ('{"value": "v", "colour": 1}', "unknown field 'colour'"),
         ('{"value": "\\ud800"}', "is not JSON"),
-        ('{"value": ' + "[" * 100_000, "nested too deeply"),
+        pytest.param('{"value": ' + "[" * 1_000_000, "nested too deeply", id="deeper than Python 3.14's stack"),
         ('{"x": ' + "[" * 100_000, "unknown field 'x'"),
         ("[" * 100_000, "expected an object, found a list"),
     ],
