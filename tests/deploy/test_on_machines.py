@@ -255,9 +255,10 @@ def test_a_folder_of_the_last_release_is_upgraded_and_rolled_back(tmp_path, new_
 
 
 def test_every_reading_reaches_the_database_through_the_life_of_a_plant(tmp_path, new_wheels):
-    old_wheels = released(OLD_RELEASE, EXTRAS) / "wheels"
+    checkout = released(OLD_RELEASE, EXTRAS)
     with fresh_plant(tmp_path) as plant:
-        install(plant, old_wheels, is_old=True)
+        plant.use_programs_of(checkout)
+        install(plant, checkout / "wheels", is_old=True)
         with plant.sensors_writing():
             edit_the_app(plant)
             break_an_entry(plant)
