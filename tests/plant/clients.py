@@ -290,4 +290,5 @@ class KafkaClient(Relay):
         return super().said + "\n".join(line for line in lines if "warning" in line and self.name in line)
 
     def command(self):
-        return [PROGRAMS / "kafka_client.py", self.name, json.dumps(rdkafka(self.plant.gateways, self.key))]
+        settings = json.dumps(rdkafka(self.plant.gateways, self.key))
+        return [PROGRAMS / "kafka_client.py", self.name, settings, self.plant.kafka_session_s]

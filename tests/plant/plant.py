@@ -40,6 +40,8 @@ class Plant(contextlib.ExitStack):
     Attributes:
         variables: the environment of the nodes and parts that start from now on.
         partitions: how many a reader's topic has.
+        kafka_session_s: the session timeout of Kafka's consumer, which repeats messages if its session ends. When a
+            node returns, the whole plant competes for the cores, and a heartbeat can take over 10 s.
     """
 
     def __init__(self, folder, database, nodes=3, kinds=PARTS):
@@ -64,6 +66,7 @@ class Plant(contextlib.ExitStack):
         self.writers = [part for part in self.parts if isinstance(part, Writer)]
         self.readers = [part for part in self.parts if isinstance(part, Reader)]
         self.partitions = 2
+        self.kafka_session_s = 30
         self.variables = {}
         self.run_code_in(None)
         self._admin = None

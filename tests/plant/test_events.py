@@ -174,6 +174,7 @@ def test_all_disks_fail_to_read_at_a_start(plant):
 
 @pytest.mark.long
 def test_the_nodes_are_destroyed_and_restored(plant):
+    plant.kafka_session_s = 10  # it has to end in the outage, or the consumer keeps a position that the backup lacks
     plant.open()
     plant.zbroker("backup", plant.folder / "saved")
     plant.run(Round.UNSAVED)

@@ -1,4 +1,4 @@
-"""The plant's program on librdkafka: `kafka_client.py TOPIC SETTINGS`. It passes each number on, at least once."""
+"""The plant's program on librdkafka: `kafka_client.py TOPIC SETTINGS SESSION_S`. It relays numbers at least once."""
 
 import json
 import os
@@ -21,16 +21,14 @@ def exit_if_fatal(error):
         exit_on_failure(error, None)
 
 
-def main(topic, settings):
+def main(topic, settings, session_s):
     stopping = threading.Event()
     signal.signal(signal.SIGTERM, lambda *_: stopping.set())
     producer = Producer(
         settings | {"enable.idempotence": True, "on_delivery": exit_on_failure, "error_cb": exit_if_fatal}
     )
     member = {"group.id": topic, "auto.offset.reset": "earliest", "enable.auto.offset.store": False}
-    # When a node returns, the whole plant competes for the cores, and a heartbeat can take over 10 s. A consumer whose
-    # session ends repeats messages, and the test would blame the event for that.
-    quick = {"session.timeout.ms": 30_000, "heartbeat.interval.ms": 1000, "auto.commit.interval.ms": 1000}
+    quick = {"session.timeout.ms": session_s * 1000, "heartbeat.interval.ms": 1000, "auto.commit.interval.ms": 1000}
     consumer = Consumer(settings | member | quick | {"topic.metadata.refresh.interval.ms": 2000})
     consumer.subscribe([topic])
     while not stopping.is_set():
@@ -52,6 +50,6 @@ def main(topic, settings):
 
 if __name__ == "__main__":
     try:
-        main(sys.argv[1], json.loads(sys.argv[2]))
+        main(sys.argv[1], json.loads(sys.argv[2]), int(sys.argv[3]))
     except KafkaError as fatal:  # the library raises a fatal error, and does not pass it to `error_cb`
         sys.exit(str(fatal))
