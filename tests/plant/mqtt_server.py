@@ -20,7 +20,13 @@ class MqttDevice(Part):
 
     role: ClassVar[str]
     may_repeat = True
-    outcomes: ClassVar = {Event.UPGRADE: NOT_RELEASED}
+    outcomes: ClassVar = {
+        Event.MORE_PARTITIONS: Outcome(
+            "The MQTT server logs that it starts again for the new partitions. All devices connect again.",
+            says="the MQTT server starts again: the topic device-.* has other partitions",
+        ),
+        Event.UPGRADE: NOT_RELEASED,
+    }
 
     def rights(self):
         return {self.role: f"{self.name}/#"}
