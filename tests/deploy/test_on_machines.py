@@ -235,7 +235,7 @@ def test_two_commands_bring_a_plant_back_while_its_devices_write(tmp_path, new_w
 def test_a_folder_of_the_last_release_is_upgraded_and_rolled_back(tmp_path, new_wheels):
     checkout = released(DEPLOYING_RELEASE, EXTRAS)
     with fresh_plant(tmp_path) as plant:
-        shutil.copytree(checkout / "examples/plant", plant.home / "examples/plant", dirs_exist_ok=True)
+        plant.use_example_of(checkout)
         describe, services, deploy, *_ = plant.blocks(checkout / "docs/plant.md")
         plant.variables["PYTHONPATH"] = str(checkout)
         plant.run(describe)
@@ -257,7 +257,7 @@ def test_a_folder_of_the_last_release_is_upgraded_and_rolled_back(tmp_path, new_
 def test_every_reading_reaches_the_database_through_the_life_of_a_plant(tmp_path, new_wheels):
     checkout = released(OLD_RELEASE, EXTRAS)
     with fresh_plant(tmp_path) as plant:
-        plant.use_programs_of(checkout)
+        plant.use_example_of(checkout)
         install(plant, checkout / "wheels", is_old=True)
         with plant.sensors_writing():
             edit_the_app(plant)

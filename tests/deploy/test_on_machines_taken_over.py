@@ -17,7 +17,7 @@ pytestmark = [pytest.mark.long, pytest.mark.keyless("`cluster init` makes the ke
 def install_by_hand(plant, checkout):
     install, init, status, topics, users, files, services, copy, _ = plant.blocks(checkout / "docs/plant.md")
     plant.variables["PYTHONPATH"] = str(checkout)
-    plant.use_programs_of(checkout)
+    plant.use_example_of(checkout)
     for name, machine in plant.machines.items():
         shutil.copytree(checkout / "wheels", machine.root / "home/ada/wheels")
         plant.run_on(name, install.replace("'.[", "--quiet --no-index --find-links wheels 'zbroker["))

@@ -163,10 +163,9 @@ class Plant:
     def deploy(self, options="", *, fails=False):
         return self.run(f"zbroker cluster deploy plant {options}", fails=fails)
 
-    def use_programs_of(self, checkout):
-        """Replaces the example's programs by those of a release, on which today's programs need not run."""
-        for program in (checkout / "examples/plant").glob("*.py"):
-            shutil.copy(program, self.home / "examples/plant")
+    def use_example_of(self, checkout):
+        """Replaces the example's files by those of a release, on which today's files need not run."""
+        shutil.copytree(checkout / "examples/plant", self.home / "examples/plant", dirs_exist_ok=True)
 
     def use_wheels(self, wheels):
         """Gives the plant the packages for a LAN without internet."""
