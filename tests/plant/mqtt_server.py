@@ -12,7 +12,7 @@ from plant.part import LOSES_UNSAVED, PROGRAMS, Part, Reader
 from zbroker.mqtt_shared.routes import OWN_TOPICS
 
 NEW_TOPIC = "the MQTT server starts again: .*topic"
-STARTS_AGAIN = "The MQTT server logs a warning and starts again with the new topic. All devices connect again."
+STARTS_AGAIN = "The MQTT server logs that it starts again with the new topic. All devices connect again."
 
 
 class MqttDevice(Part):
@@ -24,6 +24,7 @@ class MqttDevice(Part):
         Event.MORE_PARTITIONS: Outcome(
             "The MQTT server logs that it starts again for the new partitions. All devices connect again.",
             says="the MQTT server starts again: the topic device-.* has other partitions",
+            is_warning=False,
         ),
         Event.UPGRADE: NOT_RELEASED,
     }
@@ -58,7 +59,7 @@ class MqttPublisher(MqttDevice, Producer):
     outcomes: ClassVar = {
         Event.RESTORE: LOSES_UNSAVED,
         Event.ALL_IMAGES: LOSES_UNSAVED,
-        Event.NEW_TOPIC: Outcome(STARTS_AGAIN, lost=(Round.BEFORE,), says=NEW_TOPIC),
+        Event.NEW_TOPIC: Outcome(STARTS_AGAIN, lost=(Round.BEFORE,), says=NEW_TOPIC, is_warning=False),
     }
 
 
@@ -69,7 +70,7 @@ class MqttSubscriber(MqttDevice, Reader):
     promise = Promise.AT_LEAST_ONCE
     group_expires = False
     outcomes: ClassVar = {
-        Event.NEW_TOPIC: Outcome(STARTS_AGAIN, says=NEW_TOPIC),
+        Event.NEW_TOPIC: Outcome(STARTS_AGAIN, says=NEW_TOPIC, is_warning=False),
         Event.AWAY_60_DAYS: Outcome(
             "Retention has deleted the oldest waiting messages. The node's log names the device.",
             lost=(Round.EARLY,),

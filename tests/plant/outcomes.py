@@ -61,6 +61,7 @@ class Outcome:
         partly_lost: rounds of which each message is there once or not at all.
         repeated: rounds of which each message is there twice.
         says: a regular expression that the part's log matches.
+        is_warning: False if the line that `says` matches is only information.
         remedy: if the part stops, what the operator does with it before starting it again.
     """
 
@@ -69,6 +70,7 @@ class Outcome:
     partly_lost: tuple[Round, ...] = ()
     repeated: tuple[Round, ...] = ()
     says: str = ""
+    is_warning: bool = True
     remedy: Callable[..., None] | None = None
 
     def bounds(self, round_, promise):

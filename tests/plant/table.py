@@ -48,7 +48,7 @@ def verdict(outcome):
     if outcome.remedy is not None:
         return "stops"
     if outcome.says:
-        return "warns"
+        return "warns" if outcome.is_warning else "continues"
     return "lacks"
 
 
