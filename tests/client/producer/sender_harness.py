@@ -103,6 +103,17 @@ class SenderHarness:
         self.deliveries.append((value, delivery))
         return delivery
 
+    def interrupt_after(self, method: str, application: Callable[[], Any]) -> None:
+        """Runs `application`, as another thread may, whenever the client's thread leaves an accumulator's method."""
+        original = getattr(self.accumulator, method)
+
+        def interrupted(*arguments: Any) -> Any:
+            result = original(*arguments)
+            application()
+            return result
+
+        setattr(self.accumulator, method, interrupted)
+
     def step(self) -> float | None:
         """One turn of the client's thread, without the passing of time."""
         self.network.expire_requests(self.now)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import random
 from typing import Any
 
@@ -352,6 +353,24 @@ def test_records_sent_before_the_partitions_were_known_go_where_their_keys_say()
     assert len(told) == 50
     assert all(metadata is not None and error is None for metadata, error in told)
     world.check()
+
+
+@pytest.mark.parametrize("method", ["set_partitions", "seal_due", "take_sealed", "divide"])
+@pytest.mark.parametrize("linger", [0.0, 0.005])
+def test_no_record_overtakes_those_sent_before_the_partitions_were_known(method: str, linger: float) -> None:
+    world = SenderHarness(linger=linger)
+    values = [big(number) for number in range(30)]
+    unsent = iter(values)
+
+    def send_two_batches() -> None:
+        for value in itertools.islice(unsent, 2):
+            world.send(value)
+
+    send_two_batches()
+    world.interrupt_after(method, send_two_batches)
+    world.run()
+    assert len(world.deliveries) > 2
+    assert world.partitions[0].values == values[: len(world.deliveries)]
 
 
 def test_a_topic_that_was_found_deleted_is_looked_for_again_by_the_next_send() -> None:

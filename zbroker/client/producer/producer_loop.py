@@ -1,7 +1,8 @@
 """Takes sealed batches from the accumulator, gives them to their partitions, and reports their outcome.
 
 Does no I/O: it is given the time and leaves requests in the `NetworkClient`. Each partition has a `Sender`, which
-decides when a batch is sent and what an answer means. Batches of a topic whose partitions are not known yet wait here.
+decides when a batch is sent and what an answer means. Batches of a topic whose partitions are not known yet wait here,
+and the topic's later batches wait behind them.
 """
 
 from __future__ import annotations
@@ -229,7 +230,8 @@ class ProducerLoop(LoopHandler):
             queue.fail_all(unknown[queue.tp.topic])
             del self._active[queue]
         for batch in self._accumulator.take_sealed():
-            if batch.partition >= 0:
+            # The application may fill a batch just after the partitions have become known. It must not overtake.
+            if batch.partition >= 0 and batch.topic not in self._awaiting_partitions:
                 self._enqueue(batch)
             else:
                 self._awaiting_partitions.setdefault(batch.topic, deque()).append(batch)
@@ -279,6 +281,8 @@ class ProducerLoop(LoopHandler):
                 batch = batches.popleft()
                 if topic in unknown:
                     self._context.fail(batch, unknown[topic])
+                elif found and batch.partition >= 0:
+                    self._enqueue(batch)
                 elif view is not None and found:
                     self._partition_records(batch, view)
                 else:
