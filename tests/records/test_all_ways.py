@@ -152,7 +152,8 @@ def check_plot(setting, readings, unreadable):
     numbers = [each.number for each in readings if each.number is not None]
     assert plot["counts"]["plotted"] == len(numbers)
     assert plot["counts"].get("without_number", 0) == len(readings) - len(numbers)
-    assert [line["mean"] for line in plot["lines"]] == [pytest.approx(sum(numbers) / len(numbers))]
+    means = [sum(numbers) / len(numbers)] if numbers else []
+    assert [line["mean"] for line in plot["lines"]] == pytest.approx(means)
     notes = re.findall(r"event: note\n(?:id: .*\n)?data: (.*)", events.text)
     check_warnings("plot", "".join(map(json.loads, notes)), unreadable)
 
