@@ -409,7 +409,7 @@ MISTAKES: list[tuple[Callable[[Patch], None], str | Profile, int]] = [
     (acknowledge_before_fsync, "disk", 0),
     (forget_sequences, "network", 0),
     (lead_whoever_is_back_last, "dark", 1),
-    (wait_for_nobody, "dark", 83),
+    (wait_for_nobody, "dark", 199),
     (elect_who_is_out_of_sync, "dark", 16),
     (refuse_without_confirmation, "network", 4),
     (forget_where_logs_ended, "network", 0),
