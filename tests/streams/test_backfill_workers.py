@@ -103,8 +103,7 @@ def peak_mib(deployment, days):
 @pytest.mark.timeout(600)
 def test_ten_times_the_backlog_stays_within_the_workers_memory(deployment):
     deployment.write_program(PROGRAM % "1m")
-    # The peak comes while windows close, and depends on timing. So both sides get the same number of windows.
-    usual = max(peak_mib(deployment, 7) for _ in range(10))
+    usual = peak_mib(deployment, 7)
     tenfold = peak_mib(deployment, 70)
     print(f"peak memory: {usual} MiB for a week, {tenfold} MiB for ten weeks")
     assert tenfold - usual <= MEMORY_MIB

@@ -10,6 +10,7 @@ from zbroker import InvalidApp
 from zbroker.streams import App, State, Timer, count, first, hopping, last, session, total, tumbling
 from zbroker.streams.simulation import START, AppSimulation
 from zbroker.streams.task.backfill import plan_backfill
+from zbroker.streams.task.operator_tree import OperatorTree
 
 pandas = pytest.importorskip("pandas")
 pytestmark = pytest.mark.slow
@@ -239,3 +240,21 @@ def test_the_warning_names_the_worst_lateness_and_the_option():
     assert "01:00:00 UTC is 10d behind event time" in warning
     assert "run `zbroker app reset app`, and start it with --backfill" in warning
     assert "first replace the output topics with empty topics" in warning
+
+
+@pytest.mark.parametrize(("memory", "most"), [("1MiB", 512), ("2MiB", 1024)])
+def test_memory_limits_the_windows_that_close_in_one_transaction(memory, most, monkeypatch):
+    closed = []
+    advance = OperatorTree.advance
+
+    def counted(*arguments, **options):
+        closed.append(advance(*arguments, **options))
+        return closed[-1]
+
+    monkeypatch.setattr(OperatorTree, "advance", counted)
+    with Backfilled(window_counter(tumbling("1m"), memory=memory)) as test:
+        send_at(test, *range(0, 5000 * MINUTE, MINUTE), run=False)
+        test.backfill()
+        test.finish()
+        assert len(counts(test)) == 5000
+    assert max(closed) == most

@@ -41,6 +41,8 @@ from zbroker.streams.topology import SINK, Stage, StageInput
 TRANSACTION_SECONDS = 0.2
 """After so long a transaction takes no more input, so that other tasks get their turn."""
 RECORDS_MAX = 100_000
+MEMORY_PER_RECORD = 2048
+"""Bytes of `memory` for each record or window of a transaction. Time alone would let a fast machine take too many."""
 SLICE_MAX = 2000
 """The most records that pass through the operators at a time. More would not fit into the processor's cache."""
 ASYNC_ROUNDS = 8
@@ -128,7 +130,7 @@ class Processor:
         most = min(SLICE_MAX, max(256, least * ASYNC_ROUNDS)) if self._is_async else SLICE_MAX
         self._slice = BatchSizer(TRANSACTION_SECONDS / 2, least, most)
         self._due = BatchSizer(TRANSACTION_SECONDS * 2, max(least, 16), RECORDS_MAX)
-        self._limit = RECORDS_MAX
+        self._limit = self._limit_max = min(RECORDS_MAX, settings.memory // MEMORY_PER_RECORD)
         """The most records, and the most windows, of one transaction."""
         self._errors: dict[Origin, Exception] = {}
         self._set_aside: dict[Origin, Exception] = {}
@@ -232,7 +234,7 @@ class Processor:
         if size > self._commit_bytes:
             raise MessageTooLarge(f"its results and state have {size} bytes, and one commit takes {self._commit_bytes}")
         if size < self._commit_bytes // 3:
-            self._limit = min(RECORDS_MAX, max(self._limit, items * 2))
+            self._limit = min(self._limit_max, max(self._limit, items * 2))
 
     def _accept(self, changes: Changes, taken: int, finished: bool) -> None:
         progress, counts = self._progress, self._progress.counts
