@@ -200,7 +200,9 @@ def test_a_record_that_an_app_has_set_aside_is_retried(cli: CommandLine, shared_
     cli("topic create ids names rejected")
     cli("produce ids", stdin=b"7\n")
     with app.started(shared_node.servers):
-        wait_for(lambda: values(cli, "rejected"), PATIENCE, "the record to fail")
+        # The record is in the topic before the task's first commit, from which `app retry` learns of that topic.
+        wait_for(lambda: "had this error last" in cli("app show naming"), PATIENCE, "the record to fail")
+        assert values(cli, "rejected")
         names["7"] = "oven"
         assert "retried 1 record" in cli("app retry naming")
         assert "oven" in wait_for(lambda: values(cli, "names"), PATIENCE, "the result")[0]
