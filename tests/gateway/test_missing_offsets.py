@@ -3,6 +3,9 @@
 import asyncio
 from types import SimpleNamespace
 
+import pytest
+
+from zbroker.errors import WaitTimedOut
 from zbroker.kafka.apis.offsets import offset_fetch
 from zbroker.protocol.messages import FetchOffsetsReply, GroupOffset, ListOffsetsReply, TopicPartitions
 
@@ -37,3 +40,32 @@ def test_an_added_partition_is_answered_with_its_log_start():
     request = SimpleNamespace(group_id="billing", topics=topics, require_stable=False)
     (topic,) = asyncio.run(offset_fetch(session, request))["topics"]
     assert [one["committed_offset"] for one in topic["partitions"]] == [7, -1, 42, 43, -1]
+
+
+@pytest.mark.parametrize(
+    ("second", "is_warned"),
+    [
+        (ListOffsetsReply(), False),
+        (ListOffsetsReply(log_start_offset=9, high_watermark=9), False),
+        (ListOffsetsReply(log_start_offset=9, high_watermark=10), True),
+        (WaitTimedOut("no leader"), True),
+    ],
+    ids=["never written", "all expired", "with a record", "unknown"],
+)
+def test_a_member_that_joins_again_is_warned_of_only_if_it_could_skip_records(second, is_warned):
+    async def ask(_request, partition=None, _timeout=None):
+        if partition is None:
+            return FetchOffsetsReply(offsets=[GroupOffset(topic="orders", offset=7)])
+        reply = {1: ListOffsetsReply(), 2: second}[partition[1]]
+        if isinstance(reply, Exception):
+            raise reply
+        return reply
+
+    events = []
+    session = SimpleNamespace(version=7, rejoining_group="billing", client=SimpleNamespace(ask=ask))
+    session.warn = lambda event, _sentence: events.append(event)
+    topics = [SimpleNamespace(name="orders", partition_indexes=[0, 1, 2])]
+    request = SimpleNamespace(group_id="billing", topics=topics, require_stable=False)
+    (topic,) = asyncio.run(offset_fetch(session, request))["topics"]
+    assert [(one["committed_offset"], one["error_code"]) for one in topic["partitions"]] == [(7, 0), (-1, 0), (-1, 0)]
+    assert events == ["position_reset"] * is_warned

@@ -372,7 +372,13 @@ def test_a_forgotten_member_cannot_commit_its_positions_without_its_id(raw, conn
     assert connect().commit(topic, 0, group_id=topic) == Code.NONE
 
 
-def test_the_log_names_a_forgotten_member_without_a_committed_offset(node, raw, topic):
+def test_the_log_names_a_forgotten_member_without_a_committed_offset(node, raw, admin, topic):
+    empty = f"{topic}-empty"
+    admin.create_topic(empty)
+    assert raw.produce(topic, batch(b"a")).error_code == Code.NONE
     assert raw.ask("Heartbeat", group_id=topic, member_id="m", generation_id=3).error_code == Code.UNKNOWN_MEMBER_ID
-    raw.ask("OffsetFetch", 7, group_id=topic, topics=[{"name": topic, "partition_indexes": [0]}])
-    wait_for(lambda: "skips the records that arrived meanwhile" in node.said(), PATIENCE, "the warning")
+    topics = [{"name": name, "partition_indexes": [0]} for name in (empty, topic)]
+    raw.ask("OffsetFetch", 7, group_id=topic, topics=topics)
+    wait_for(lambda: f"{topic!r} has no committed offset" in node.said(), PATIENCE, "the warning")
+    assert "skips the records that arrived meanwhile" in node.said()
+    assert f"{empty!r} has no committed offset" not in node.said()

@@ -10,7 +10,7 @@ from typing import Any
 
 from zbroker.client.expired_offsets import describe_expiry
 from zbroker.client.network.request_size import split_list
-from zbroker.errors import GroupNotEmpty, MemberFenced
+from zbroker.errors import GroupNotEmpty, MemberFenced, ZBrokerError
 from zbroker.kafka.apis.membership import describe, group_name, held_group, transactional_id
 from zbroker.kafka.apis.transactions import producer_of
 from zbroker.kafka.classic_coordinator import HeldGroup
@@ -26,6 +26,8 @@ from zbroker.topics import NAME_MAX
 
 METADATA_MAX = 4096
 EXPIRED = "the committed offset has expired"
+EMPTY_CHECK_SECONDS = 1.0
+"""A consumer waits for this check, which only decides about a warning."""
 
 Codes = dict[tuple[str, int], Code]
 Offsets = dict[tuple[str, int], GroupOffset]
@@ -237,12 +239,27 @@ async def _starts_of_added(session: Session, wanted: Message, committed: Offsets
     return starts
 
 
-def _warn_of_reset(session: Session, by_topic: dict[str, list[Fields]]) -> None:
-    """Logs that a member which had to join again has no committed offset to continue from."""
+async def _may_have_records(session: Session, topic: str, numbers: list[int]) -> bool:
+    """Returns False if all these partitions are known to be empty."""
+    for number in numbers:
+        request = ListOffsets(topic=topic, partition=number)
+        try:
+            reply = await session.client.ask(request, (topic, number), EMPTY_CHECK_SECONDS)
+        except ZBrokerError:
+            return True
+        if reply.high_watermark > reply.log_start_offset:
+            return True
+    return False
+
+
+async def _warn_of_reset(session: Session, by_topic: dict[str, list[Fields]]) -> None:
+    """Logs that a member which had to join again has no committed offset for a partition with records."""
     group = session.rejoining_group
     session.rejoining_group = ""
     for topic, partitions in by_topic.items():
-        if any(each["committed_offset"] < 0 for each in partitions):
+        # Clients commit nothing for an empty partition, and have nothing to skip there.
+        uncommitted = [each["partition_index"] for each in partitions if each["committed_offset"] < 0]
+        if await _may_have_records(session, topic, uncommitted):
             session.warn(
                 "position_reset",
                 f"a member of group {group!r} had to join again, and a partition of {topic[:255]!r} has no committed "
@@ -278,5 +295,5 @@ async def _committed(session: Session, wanted: Message, require_stable: bool) ->
         )
     topics = [{"name": name, "partitions": partitions} for name, partitions in by_topic.items()]
     if session.rejoining_group == wanted.group_id and code == Code.NONE and not unstable:
-        _warn_of_reset(session, by_topic)
+        await _warn_of_reset(session, by_topic)
     return {"group_id": wanted.group_id, "error_code": code, "topics": topics}
