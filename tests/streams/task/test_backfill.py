@@ -11,6 +11,7 @@ from zbroker.streams import App, State, Timer, count, first, hopping, last, sess
 from zbroker.streams.simulation import START, AppSimulation
 from zbroker.streams.task.backfill import plan_backfill
 from zbroker.streams.task.operator_tree import OperatorTree
+from zbroker.streams.task.processor import Processor
 
 pandas = pytest.importorskip("pandas")
 pytestmark = pytest.mark.slow
@@ -242,19 +243,26 @@ def test_the_warning_names_the_worst_lateness_and_the_option():
     assert "first replace the output topics with empty topics" in warning
 
 
+def results_of(monkeypatch, owner, name):
+    """Returns a list that collects what a method returns."""
+    results = []
+    method = getattr(owner, name)
+
+    def recorded(*arguments, **options):
+        results.append(method(*arguments, **options))
+        return results[-1]
+
+    monkeypatch.setattr(owner, name, recorded)
+    return results
+
+
 @pytest.mark.parametrize(("memory", "most"), [("1MiB", 512), ("2MiB", 1024)])
-def test_memory_limits_the_windows_that_close_in_one_transaction(memory, most, monkeypatch):
-    closed = []
-    advance = OperatorTree.advance
-
-    def counted(*arguments, **options):
-        closed.append(advance(*arguments, **options))
-        return closed[-1]
-
-    monkeypatch.setattr(OperatorTree, "advance", counted)
+def test_memory_limits_the_records_and_the_windows_of_one_transaction(memory, most, monkeypatch):
+    taken = results_of(monkeypatch, Processor, "_read")
+    closed = results_of(monkeypatch, OperatorTree, "advance")
     with Backfilled(window_counter(tumbling("1m"), memory=memory)) as test:
         send_at(test, *range(0, 5000 * MINUTE, MINUTE), run=False)
         test.backfill()
         test.finish()
         assert len(counts(test)) == 5000
-    assert max(closed) == most
+    assert (max(taken), max(closed)) == (most, most)
