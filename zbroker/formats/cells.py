@@ -50,6 +50,7 @@ _CODE = re.compile(
     r'0[0-9]+|-?[0-9]{16,}|\+ ?[1-9][0-9 ]{6,}|0[0-9]\.[0-9]{2}|[0-9]{1,3}(\.[0-9]{1,3}){3}|="[^"]*"'
     r"|(?P<exponent>[0-9]+[eE][0-9]+)"
 )
+_DASHES = re.compile(r"--+(?:[.,]-+)?")
 _DOUBTFUL = re.compile(r"0[0-9].*|[0-9]+[-.]")
 _UNUSUAL = re.compile(
     r"(?:(?P<sign>[-+\u2212\u2013]) *+)?(?>0(?=[0-9]))*+"
@@ -78,6 +79,17 @@ def kind_of(cell: str) -> Kind:
         return Kind.BOOLEAN
     kind = _usual_kind_of(_respelled(cell))
     return Kind.DOUBTFUL if kind is not Kind.WORD and _DOUBTFUL.fullmatch(cell) else kind
+
+
+def data_kind_of(cell: str) -> Kind:
+    """Returns the kind of a cell in a row of data, where a logger writes dashes for a sensor without a reading.
+
+    The search for the header uses `kind_of` instead, since dashes below the names are a ruler.
+
+    >>> [data_kind_of(cell).name for cell in ("----", "--.-", "--5")]
+    ['MISSING', 'MISSING', 'WORD']
+    """
+    return Kind.MISSING if _DASHES.fullmatch(cell) else kind_of(cell)
 
 
 def number_kind_of(cell: str) -> Kind:

@@ -22,7 +22,7 @@ from zbroker.formats.cells import (
     NUMBERS,
     Kind,
     as_json_number,
-    kind_of,
+    data_kind_of,
     number_kind_of,
 )
 from zbroker.formats.rows import DIGITS_AS_ZEROS, Note, shown
@@ -152,7 +152,7 @@ class Column:
             self._is_measured = self._is_measured or common is not Kind.INTEGER
             return
         for cell, count in Counter(cells).items():
-            kind = kind_of(cell)
+            kind = data_kind_of(cell)
             if kind is Kind.DOUBTFUL or (kind is Kind.CODE and self._is_stated):
                 self._doubtful = self._doubtful or cell
                 kind = number_kind_of(cell)
@@ -250,7 +250,7 @@ class Column:
         return kept
 
     def _one_to_json(self, cell: str) -> str:
-        kind = kind_of(cell)
+        kind = data_kind_of(cell)
         if kind is Kind.DOUBTFUL or (kind is Kind.CODE and self._is_stated):
             kind = number_kind_of(cell)
         if kind is Kind.MISSING:
