@@ -41,8 +41,10 @@ class MixedCluster(ClusterProcesses):
     def is_sent_a_snapshot(self, name, code):
         """Whether a node that was down for many changes of the metadata gets them as a snapshot."""
         topics = [f"while-{name}-{number}" for number in range(12)]
-        for topic in topics:
-            self.admin.create_topic(topic, partitions=1, replicas=1)
+        # Just after another voter's crash, the election of a controller takes as long as the default timeout.
+        with Admin(self.servers, timeout=60) as admin:
+            for topic in topics:
+                admin.create_topic(topic, partitions=1, replicas=1)
         self.bring_back(name, code)
         with Admin(self.nodes[name].servers) as admin:
             assert set(topics) <= {topic.name for topic in admin.topics()}
