@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import itertools
 from pathlib import Path
 
 import confluent_kafka
@@ -14,7 +15,10 @@ from schemas.readings import SCHEMA, bad, good, readings
 from support.bridges import BridgeProcess, Mosquitto, count, fill, stored, tcp, values
 from support.patience import PATIENCE
 
-from zbroker import Producer
+from zbroker import Delivery, Producer
+from zbroker.bridge.endpoint import BridgeRun
+from zbroker.bridge.settings import BridgeSettings, End
+from zbroker.bridge.topic_writer import TopicWriter
 from zbroker.kafka.errors import Code
 from zbroker.testing.nodes import ClusterProcesses, wait_for
 
@@ -94,6 +98,25 @@ def test_the_producer_and_the_bridges_store_the_others_once_and_in_order_while_l
         copied = stored(cluster.servers, "copy-errors")
         assert {record.value for record in copied} == set(bad(sent))
         assert b"does not fit the schema" in dict(copied[0].headers)["zbroker.error"]
+
+
+def test_misfits_that_fail_while_the_bridge_looks_at_them_are_set_aside_in_order(servers, admin, topic, monkeypatch):
+    errors = f"{topic}-errors"
+    admin.create_topic(errors, partitions=1)
+    settings = BridgeSettings(End("pull", tcp()), End("topic", topic), servers=servers, errors_to=errors)
+    misfits = bad(readings(0, 200))
+    job = BridgeRun(settings, print, print)
+    writer = TopicWriter(job, admin.describe_topic(topic), linger_ms=0, errors=admin.describe_topic(errors))
+    with contextlib.closing(writer):
+        deliveries = [writer.send(None, value) for value in misfits]
+        assert all(delivery.exception(PATIENCE) for delivery in deliveries)
+        # To the bridge, both records fail just after its first look.
+        looks = itertools.count()
+        done = Delivery.done
+        monkeypatch.setattr(Delivery, "done", lambda delivery: next(looks) > 0 and done(delivery))
+        writer.has_set_aside()
+        writer.flush()
+    assert values(servers, errors) == misfits
 
 
 def test_a_rep_bridge_answers_a_misfit_and_counts_it_as_dropped(servers, topic, tmp_path):

@@ -230,11 +230,13 @@ class TopicWriter:
         return self._refused.wait()
 
     def _sweep(self) -> None:
-        """Behind a record whose partition has no leader, those of the others would pile up."""
+        """Counts all finished records, so that they do not pile up behind a record whose partition has no leader."""
         pending = self._pending
-        for _ in range(len(pending)):
+        # Records finish meanwhile, in their partition's order. Asking the newest first keeps that order for misfits.
+        newest_first = [delivery.done() for delivery, _ in reversed(pending)]
+        for is_done in reversed(newest_first):
             record = pending.popleft()
-            (self._count if record[0].done() else pending.append)(record)
+            (self._count if is_done else pending.append)(record)
         self._sweep_at = 2 * len(pending) + SWEEP_MIN
 
     def _count(self, record: _Pending) -> None:
