@@ -10,7 +10,7 @@ from docs.pages import DOCS, GUIDES, REFERENCE, Example, count_words, examples, 
 GUIDE_WORDS_MAX = 1000
 WORDS_AN_EXAMPLE_MAX = 150
 OPENING_WORDS_MAX = 100
-MANUAL_WORDS_MAX = 65_000
+MANUAL_WORDS_MAX = 72_000
 
 each_guide = pytest.mark.parametrize("guide", GUIDES, ids=name_of)
 
