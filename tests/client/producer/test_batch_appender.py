@@ -222,6 +222,27 @@ def test_a_second_sender_that_comes_between_gets_another_batch() -> None:
         assert delivery._batch.values[delivery._index] == value
 
 
+@pytest.mark.parametrize("set_hook", [sys.settrace, sys.setprofile])
+@pytest.mark.parametrize("key", [None, b"k", "text"])
+def test_no_thread_resumes_an_appender_whose_yield_a_debugger_is_tracing(set_hook, key) -> None:
+    """Python would allow that, and then crash. The second thread takes the lock for a text key."""
+    producer = a_producer(Clock())
+    producer.send("t", b"before")
+    others = [lambda: producer.send("t", b"inner", key)]
+
+    def hook(frame, event, _argument):
+        if event == "return" and frame.f_code.co_name == "append_records" and others:
+            in_time(others.pop())
+        return hook
+
+    set_hook(hook)
+    try:
+        producer.send("t", b"outer")
+    finally:
+        set_hook(None)
+    assert [batch.values for batch in sealed(producer._accumulator)] == [[b"before", b"outer"], [b"inner"]]
+
+
 @pytest.mark.parametrize("key", [None, b"k"])
 def test_a_batch_sealed_while_its_pen_is_at_work_waits_for_nobody(key: bytes | None) -> None:
     """A signal's handler may flush in the midst of a `send`."""

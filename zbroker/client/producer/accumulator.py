@@ -249,7 +249,7 @@ class Accumulator:
             except StopIteration as end:
                 if end.value is not None and self.contains(end.value):
                     return end.value  # type: ignore[no-any-return]
-            except ValueError:
+            except IndexError:
                 pass
             # The batch is full, its appender was interrupted, or another thread is using the appender.
             self._seal(batch)

@@ -1,9 +1,9 @@
 """Appends records to an open batch, as fast as Python can.
 
-An appender is the `send` method of a generator that handles one call per iteration. A generator's state is in local
-variables, which are much faster than attributes. And a generator that is running cannot be entered again, so appends
-need no lock. A second thread or a signal's handler that tries gets a `ValueError`. The accumulator then seals the batch
-and opens another one, so that no thread ever waits for an appender.
+An appender resumes a generator that handles one call per iteration. A generator's state is in local variables, which
+are much faster than attributes. The appender takes the generator out of its slot for the call, so a second thread or a
+signal's handler gets an `IndexError`. The accumulator then seals the batch and opens another batch, so that no thread
+ever waits for an appender.
 
 ================= ==================================== ===================================================
 argument          appends                              returns
@@ -27,6 +27,7 @@ milliseconds old.
 from __future__ import annotations
 
 import sys
+from collections import deque
 from collections.abc import Generator, Sequence
 from typing import Any
 
@@ -43,7 +44,7 @@ COARSE_CLOCK_BYTES = 8192
 """Bytes of records between two readings after that."""
 
 LOCK_FREE: bool = getattr(sys, "_is_gil_enabled", lambda: True)()
-"""Whether appenders may be used without the lock. Without a GIL, other threads can enter a running generator."""
+"""Whether appenders may be used without the lock. Sealing relies on the GIL to order it with an append."""
 
 
 class KeyedRecord(msgspec.Struct, gc=False):
@@ -175,6 +176,16 @@ def append_records(batch: ProducerBatch) -> Generator[Delivery | None, Any, Deli
 
 def open_appender(batch: ProducerBatch) -> None:
     """Gives a batch its appender."""
-    appender = append_records(batch)
-    next(appender)
-    batch.appender = appender.send
+    generator = append_records(batch)
+    next(generator)
+    # Python's own check, "generator already executing", does not protect a generator: a debugger's or a profiler's
+    # callback for `yield` runs when the generator already counts as suspended. Resuming it then crashes Python.
+    slot = deque([generator.send])
+
+    def append(record: Any) -> Delivery | None:
+        resume = slot.pop()
+        delivery = resume(record)
+        slot.append(resume)
+        return delivery
+
+    batch.appender = append

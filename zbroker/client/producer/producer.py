@@ -279,7 +279,7 @@ class Producer(BaseClient):
             except StopIteration as end:
                 if end.value is not None and self._accumulator.contains(end.value):
                     return end.value  # type: ignore[no-any-return]
-            except (KeyError, TypeError, ValueError):
+            except (LookupError, TypeError, ValueError):
                 pass  # the topic is new, the key is not bytes, or another thread is using the appender
         # The slower path, which handles every case.
         self._check_open()
