@@ -434,6 +434,22 @@ def test_asyncio_and_cancellation(place):
     assert place.read() == [b"1", b"3"]
 
 
+@pytest.mark.parametrize("buffer_bytes", [2000, 1 << 20], ids=["full buffer", "empty buffer"])
+def test_gathered_calls_and_blocks_keep_their_order(place, buffer_bytes):
+    values = [(b"%d" % number).ljust(300 if number % 7 == 0 else 10) for number in range(300)]
+
+    async def write(producer, part):
+        async with producer.transaction() as tx:
+            await asyncio.gather(tx.send_many(place.name, part[:20]), *(tx.send(place.name, one) for one in part[20:]))
+
+    async def main():
+        async with place.producer(AsyncProducer, batch_bytes=1000, buffer_bytes=buffer_bytes) as producer:
+            await asyncio.gather(*(write(producer, values[first : first + 100]) for first in (0, 100, 200)))
+
+    asyncio.run(main())
+    assert place.read() == values
+
+
 def test_an_operator_finds_and_aborts_a_transaction(place, monkeypatch):
     monkeypatch.setattr(logging.getLogger("zbroker"), "handlers", [])  # a command puts its own there
 

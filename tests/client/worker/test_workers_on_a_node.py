@@ -25,6 +25,7 @@ from zbroker import (
     AsyncProducer,
     AsyncQueueWorker,
     ClientClosed,
+    Consumer,
     Forbidden,
     InvalidRequest,
     InvalidSetting,
@@ -689,3 +690,29 @@ def test_a_node_that_is_down_is_an_error_at_first():
 def test_a_wrong_argument_is_refused_at_once(topics, options):
     with pytest.raises((InvalidRequest, InvalidSetting, InvalidTopic)):
         QueueWorker("localhost:1", *topics, **{"queue": "q", **options})
+
+
+def test_gathered_takes_get_the_jobs_in_the_order_of_the_calls(queue):
+    values = [b"%d" % number for number in range(100)]
+    queue.fill(*values)
+
+    async def take():
+        async with queue.worker(AsyncQueueWorker) as worker:
+            return await asyncio.gather(*(worker.take(PATIENCE) for _ in values))
+
+    assert [job.value for jobs in asyncio.run(take()) for job in jobs] == values
+
+
+def test_handlers_that_send_keep_the_order_of_their_jobs(queue):
+    values = [b"%d" % number for number in range(300)]
+    results = f"{queue.name}-results"
+    queue.admin.create_topic(results)
+    queue.fill(*values)
+
+    async def copy():
+        async with AsyncProducer(queue.servers) as producer, queue.worker(AsyncQueueWorker) as worker:
+            await worker.run(lambda job: producer.send(results, job.value), concurrency=200, until_empty=True)
+
+    asyncio.run(copy())
+    with Consumer(queue.servers, results, start="earliest", until_end=True) as consumer:
+        assert [record.value for record in consumer] == values

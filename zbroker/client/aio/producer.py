@@ -3,19 +3,24 @@
 It wraps a `Producer`, and never polls a socket itself. The client's thread collects its notifications for the event
 loop, and passes them on with one `call_soon_threadsafe` (see `LoopQueue`) instead of one call per record. This works
 with any event loop.
+
+Records are buffered in the order in which their calls began. A call that has to wait before its last record is buffered
+takes a turn in the `CallOrder`, and so does every call that begins meanwhile.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection, Generator, Iterable
+from collections.abc import Callable, Collection, Generator, Iterable
 from datetime import datetime
+from functools import partial
 from os import PathLike
 from time import monotonic
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Literal
 
 from zbroker.client.aio.bridge import LOOP_SLICE, Bridge, task_waiter
+from zbroker.client.aio.call_order import CallOrder
 from zbroker.client.base_client import EXIT_TIMEOUT, wait_for_orphans
 from zbroker.client.latch import check_timeout
 from zbroker.client.producer.delivery import Delivery, DeliveryGroup, OnDelivery, ProducerBatch, unsettled
@@ -155,7 +160,8 @@ class AsyncProducer:
             delivery = await producer.send("sales", b"17.50")  # waits while the buffer is full
             print((await delivery).offset)
 
-    `Producer` describes the arguments.
+    Records keep the order in which the calls began, also with `asyncio.gather` or `asyncio.create_task`. `Producer`
+    describes the arguments.
     """
 
     def __init__(
@@ -181,6 +187,7 @@ class AsyncProducer:
         outbox_bytes: int = OUTBOX_BYTES,
     ) -> None:
         self._bridge = Bridge()
+        self._order = CallOrder()
         self._sends = 0
         """Sends since the last check of the time."""
         self._yield_at = 0.0
@@ -237,26 +244,36 @@ class AsyncProducer:
         on_delivery: OnDelivery | None = None,
     ) -> AsyncDelivery:
         """Sends a record, and waits only while the buffer is full. `Producer.send` describes the arguments."""
-        self._sends += 1
-        if self._sends >= CLOCK_CHECK_INTERVAL:
-            await self._yield_to_loop()
-        deadline = None if self._max_block is None else monotonic() + self._max_block
-        while True:
+        if not self._order.has_calls():
             try:
-                delivery = self._producer.send(
-                    topic,
-                    value,
-                    key,
-                    partition=partition,
-                    timestamp=timestamp,
-                    headers=headers,
-                    on_delivery=on_delivery,
-                )
+                delivery = self._producer.send(topic, value, key, partition, timestamp, headers, on_delivery)
             except BufferFull:
-                if not await self._wait_for_free_bytes(deadline):
-                    raise
-                continue
-            return AsyncDelivery(self._bridge, delivery)
+                pass
+            else:
+                self._sends += 1
+                if self._sends >= CLOCK_CHECK_INTERVAL:
+                    await self._yield_to_loop()  # only now, or the next task's record would overtake this record
+                return AsyncDelivery(self._bridge, delivery)
+        send = partial(self._producer.send, topic, value, key, partition, timestamp, headers, on_delivery)
+        return AsyncDelivery(self._bridge, await self._send_in_turn(send))
+
+    async def _send_in_turn(self, send: Callable[[], Delivery]) -> Delivery:
+        """Calls `send` after all earlier calls, and again while the buffer is full."""
+        deadline = self._block_deadline()
+        async with self._order.turn():
+            while True:
+                try:
+                    return send()
+                except BufferFull:
+                    if not await self._wait_for_free_bytes(deadline):
+                        raise
+
+    def _block_deadline(self) -> float | None:
+        """Returns when a call that begins now stops waiting for the buffer.
+
+        The wait for a turn needs no limit of its own, because the earlier calls have earlier deadlines.
+        """
+        return None if self._max_block is None else monotonic() + self._max_block
 
     async def _yield_to_loop(self) -> None:
         """Lets other tasks run now and then: a `send` that finds free memory does not wait."""
@@ -296,22 +313,23 @@ class AsyncProducer:
         timestamps: Iterable[int | datetime] | None = None,
     ) -> AsyncDelivery:
         """Sends many records, like `Producer.send_many`. Await the result to get a list of their metadata."""
-        deadline = None if self._max_block is None else monotonic() + self._max_block
-        while not (self._producer._connection.started or wait_for_orphans(0)):
-            if not await self._wait_for_free_bytes(deadline):
-                break  # the next call says why
-        bulk_send = self._producer._bulk_send(
-            topic, values, keys, partition, timestamp, headers, on_delivery, timestamps
-        )
-        while not bulk_send.advance(monotonic() + LOOP_SLICE):
-            if not bulk_send.buffer_full:
-                await asyncio.sleep(0)
-            elif not await self._wait_for_free_bytes(deadline):
-                reason = self._producer._accumulator.full_reason or "the buffer is full"
-                raise BufferFull(
-                    f"{reason}; details say how many records are on their way",
-                    accepted=bulk_send.group.accepted(),
-                )
+        deadline = self._block_deadline()
+        async with self._order.turn():
+            while not (self._producer._connection.started or wait_for_orphans(0)):
+                if not await self._wait_for_free_bytes(deadline):
+                    break  # the next call says why
+            bulk_send = self._producer._bulk_send(
+                topic, values, keys, partition, timestamp, headers, on_delivery, timestamps
+            )
+            while not bulk_send.advance(monotonic() + LOOP_SLICE):
+                if not bulk_send.buffer_full:
+                    await asyncio.sleep(0)
+                elif not await self._wait_for_free_bytes(deadline):
+                    reason = self._producer._accumulator.full_reason or "the buffer is full"
+                    raise BufferFull(
+                        f"{reason}; details say how many records are on their way",
+                        accepted=bulk_send.group.accepted(),
+                    )
         return AsyncDelivery(self._bridge, bulk_send.group)
 
     async def _wait_for_free_bytes(self, deadline: float | None) -> bool:
@@ -338,9 +356,12 @@ class AsyncProducer:
 
     async def _flush(self, timeout: float | None) -> None:
         deadline = None if timeout is None else monotonic() + timeout
-        batches = self._producer._accumulator.expedite_all()
         try:
-            await asyncio.wait_for(_wait_settled(self._bridge, batches), timeout)
+            if self._order.has_calls():
+                await asyncio.wait_for(self._order.wait(), timeout)
+            batches = self._producer._accumulator.expedite_all()
+            remaining = None if deadline is None else deadline - monotonic()
+            await asyncio.wait_for(_wait_settled(self._bridge, batches), remaining)
         except TimeoutError:
             raise self._producer._timed_out(timeout) from None
         if self._transactions is not None:

@@ -1,0 +1,64 @@
+"""Lets the calls of asyncio tasks go on in the order in which they began.
+
+`asyncio.Lock` is fair too, but it belongs to one event loop, and it admits only one waiting call in each iteration of
+the loop. A busy loop would then get new calls faster than it finishes the waiting calls.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import OrderedDict
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from itertools import islice
+
+WAKE_MAX = 256
+"""How many waiting calls are woken for one iteration of the event loop."""
+
+_Line = OrderedDict[object, asyncio.Future[None]]
+"""The unfinished calls, oldest first, each with the future that wakes it."""
+
+
+class CallOrder:
+    """A line of calls for each event loop, so that a loop that was stopped holds up no other loop."""
+
+    def __init__(self) -> None:
+        self._lines: dict[asyncio.AbstractEventLoop, _Line] = {}
+
+    def has_calls(self) -> bool:
+        """Returns whether a call has its turn or waits for it. If not, a call that never waits needs no turn."""
+        return bool(self._lines) and asyncio.get_running_loop() in self._lines
+
+    async def wait(self) -> None:
+        """Waits until the calls that have begun so far have had their turns."""
+        async with self.turn():
+            pass
+
+    @asynccontextmanager
+    async def turn(self) -> AsyncIterator[None]:
+        """Waits until all earlier calls have left their blocks. Later calls wait until this block is left."""
+        loop = asyncio.get_running_loop()
+        line = self._lines.setdefault(loop, OrderedDict())
+        call = object()
+        line[call] = loop.create_future()
+        try:
+            while next(iter(line)) is not call:
+                await line[call]
+                line[call] = loop.create_future()
+            yield
+        finally:
+            was_first = next(iter(line)) is call
+            del line[call]
+            if not line:
+                del self._lines[loop]
+            elif was_first and not loop.is_closed():
+                _wake_next(line)
+
+
+def _wake_next(line: _Line) -> None:
+    """Wakes the first calls, unless the first is awake. The loop runs them in this order, and most do not wait."""
+    if next(iter(line.values())).done():
+        return
+    for future in islice(line.values(), WAKE_MAX):
+        if not future.done():
+            future.set_result(None)
