@@ -6,7 +6,6 @@ Owns the list of the clients' threads, which must not wait for each other.
 from __future__ import annotations
 
 import threading
-import types
 from time import monotonic
 
 from zbroker._system.signals import SIGNALS_END_WAITS
@@ -108,16 +107,17 @@ def check_real_threads() -> None:
     """Refuses to start a client if Python's threads were replaced (`InvalidRequest`).
 
     gevent and eventlet can replace them with green threads, which share one real thread. A client's thread waits inside
-    ZeroMQ, and would block all the others for ever.
+    ZeroMQ, and would block all the others for ever. The debuggers of VS Code and PyCharm replace the same function, but
+    they start real threads.
     """
     start = getattr(threading, "_start_joinable_thread", None) or threading._start_new_thread  # type: ignore[attr-defined]
-    if isinstance(start, types.BuiltinFunctionType):
-        return
-    library = (getattr(start, "__module__", None) or "something").partition(".")[0]
+    library = (getattr(start, "__module__", None) or "").partition(".")[0]
     advice = {
         "gevent": "call monkey.patch_all(thread=False) instead of monkey.patch_all()",
         "eventlet": "call eventlet.monkey_patch(thread=False) instead of eventlet.monkey_patch()",
-    }.get(library, "leave `threading` as it is")
+    }.get(library)
+    if advice is None:
+        return
     raise InvalidRequest(
         f"{library} has replaced Python's threads in this process, and a zbroker client needs a real one: {advice}, or "
         "run the client in a process of its own"

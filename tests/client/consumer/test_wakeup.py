@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 from support.fakebroker import FakeBroker
+from support.patience import PATIENCE
 
 from zbroker import AsyncConsumer, AsyncProducer, Consumer, InvalidRequest, Producer
 from zbroker.client.aio import producer as aio
@@ -130,6 +131,18 @@ def test_others_run_while_a_task_sends_a_lot(broker: FakeBroker, many: bool, mon
         return found
 
     assert asyncio.run(run()) >= 10
+
+
+def test_a_client_runs_under_a_debugger_that_wraps_the_start_of_threads(monkeypatch: pytest.MonkeyPatch) -> None:
+    name = "_start_joinable_thread" if hasattr(threading, "_start_joinable_thread") else "_start_new_thread"
+    start = getattr(threading, name)
+
+    def wrapper(*arguments: Any, **options: Any) -> Any:
+        return start(*arguments, **options)
+
+    monkeypatch.setattr(threading, name, wrapper)
+    with FakeBroker({"t": 1}) as broker, Producer(broker.server) as producer:
+        assert producer.send("t", b"x").result(PATIENCE).offset == 0
 
 
 @pytest.mark.parametrize("by", ["gevent", "eventlet"])
