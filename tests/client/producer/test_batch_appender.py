@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import itertools
 import random
 import sys
 import threading
@@ -224,23 +225,35 @@ def test_a_second_sender_that_comes_between_gets_another_batch() -> None:
 
 @pytest.mark.parametrize("set_hook", [sys.settrace, sys.setprofile])
 @pytest.mark.parametrize("key", [None, b"k", "text"])
-def test_no_thread_resumes_an_appender_whose_yield_a_debugger_is_tracing(set_hook, key) -> None:
-    """Python would allow that, and then crash. The second thread takes the lock for a text key."""
-    producer = a_producer(Clock())
-    producer.send("t", b"before")
-    others = [lambda: producer.send("t", b"inner", key)]
+def test_another_thread_may_send_wherever_a_debugger_stops_an_appender(set_hook, key) -> None:
+    """The other thread takes the lock for a text key."""
 
-    def hook(frame, event, _argument):
-        if event == "return" and frame.f_code.co_name == "append_records" and others:
-            in_time(others.pop())
-        return hook
+    def try_at(nth: int) -> bool:
+        producer = a_producer(Clock())
+        made = {b"before": producer.send("t", b"before")}
+        events = itertools.count(1)
 
-    set_hook(hook)
-    try:
-        producer.send("t", b"outer")
-    finally:
-        set_hook(None)
-    assert [batch.values for batch in sealed(producer._accumulator)] == [[b"before", b"outer"], [b"inner"]]
+        def hook(frame, _event, _argument):
+            if frame.f_code.co_filename.endswith("batch_appender.py") and next(events) == nth:
+                in_time(lambda: made.update({b"inner": producer.send("t", b"inner", key)}))
+            return hook
+
+        set_hook(hook)
+        try:
+            made[b"outer"] = producer.send("t", b"outer")
+        finally:
+            set_hook(None)
+        made[b"after"] = producer.send("t", b"after")
+        values = [value for batch in sealed(producer._accumulator) for value in batch.values]
+        assert sorted(values) == sorted(made)
+        assert (values[0], values[-1]) == (b"before", b"after")
+        assert [delivery._batch.values[delivery._index] for delivery in made.values()] == list(made)
+        return b"inner" in made
+
+    nth = 1
+    while try_at(nth):
+        nth += 1
+    assert nth > 4
 
 
 @pytest.mark.parametrize("key", [None, b"k"])
@@ -305,7 +318,7 @@ def test_an_interrupted_pen_loses_nothing() -> None:
 class Between:
     """Acts once, where the nth call of the client's begins or ends: there a signal's handler may come.
 
-    Garbage is not collected meanwhile: it would end appenders of other tests, and what is raised in those reaches
+    Garbage is not collected meanwhile: it would run destructors of other tests, and what is raised in those reaches
     nobody.
     """
 

@@ -26,6 +26,7 @@ from zbroker.client.latch import ON_CLIENT_THREAD, Latch, on_client_thread, wait
 from zbroker.client.producer.batch_appender import (
     LOCK_FREE,
     RECORD_OVERHEAD,
+    BatchEnded,
     PreparedRecords,
     closed_appender,
     open_appender,
@@ -246,9 +247,9 @@ class Accumulator:
                 return delivery
             try:
                 return appender(records)
-            except StopIteration as end:
-                if end.value is not None and self.contains(end.value):
-                    return end.value  # type: ignore[no-any-return]
+            except BatchEnded as end:
+                if end.delivery is not None and self.contains(end.delivery):
+                    return end.delivery
             except IndexError:
                 pass
             # The batch is full, its appender was interrupted, or another thread is using the appender.

@@ -1,9 +1,11 @@
 """Appends records to an open batch, as fast as Python can.
 
-An appender resumes a generator that handles one call per iteration. A generator's state is in local variables, which
-are much faster than attributes. The appender takes the generator out of its slot for the call, so a second thread or a
-signal's handler gets an `IndexError`. The accumulator then seals the batch and opens another batch, so that no thread
-ever waits for an appender.
+An appender is a closure, which takes a token for each call instead of waiting for a lock. A second thread or a signal's
+handler finds no token, and gets an `IndexError`. The accumulator then seals the batch and opens another batch, so that
+no thread ever waits for an appender.
+
+An appender must not be a generator. Python lets a second thread resume a generator while a debugger traces its `yield`,
+and then crashes.
 
 ================= ==================================== ===================================================
 argument          appends                              returns
@@ -14,10 +16,9 @@ bytes             a value without key or headers       its `Delivery`
 anything else     nothing                              None
 ================= ==================================== ===================================================
 
-An appender ends with `StopIteration`, whose value is None if the batch is full. If the batch was sealed during the
-append, the value is the record's `Delivery`, and `Accumulator.contains` tells whether the batch has the record. An
-exception such as `KeyboardInterrupt` also ends the appender; the batch is then sent with what it has. Keys and headers
-are added before their value, and surplus ones do not count.
+An appender raises `BatchEnded` if its batch is full or sealed. After any exception, even `KeyboardInterrupt`, the token
+is gone, and the batch is sent with what it has. Keys and headers are added before their value, and surplus ones do not
+count.
 
 Timestamps: the appender reads the clock for each of a batch's first records, and after that every few records. It reads
 it as well once the client's thread has set `ProducerBatch.must_check`, so that timestamps are at most a few
@@ -28,7 +29,7 @@ from __future__ import annotations
 
 import sys
 from collections import deque
-from collections.abc import Generator, Sequence
+from collections.abc import Sequence
 from typing import Any
 
 import msgspec
@@ -70,27 +71,41 @@ class PreparedRecords(msgspec.Struct, gc=False):
     """One for each record, in place of `timestamp`."""
 
 
+class BatchEnded(Exception):
+    """A batch takes no more records.
+
+    Attributes:
+        delivery: None if the batch is full. If the batch was sealed during the append, this is the record's delivery,
+            and `Accumulator.contains` tells whether the batch has the record.
+    """
+
+    def __init__(self, delivery: Delivery | None = None) -> None:
+        self.delivery = delivery
+
+
 def closed_appender(_record: Any) -> None:
     """The appender of a sealed batch: appends nothing."""
     return
 
 
-def append_records(batch: ProducerBatch) -> Generator[Delivery | None, Any, Delivery | None]:
-    """The generator behind an appender; see the module. Needs one `next` first."""
+def open_appender(batch: ProducerBatch) -> None:
+    """Gives a batch its appender; see the module."""
     values, max_bytes = batch.values, batch.max_bytes
     keys: list[bytes | None] | None = None
     headers: list[Headers] | None = None  # never without keys
     index = size = next_check = 0
     length = -1
-    delivery: Delivery | None = None
-    while True:
-        record = yield delivery
+    token = deque([None])
+
+    def append_records(record: Any) -> Delivery | None:
+        nonlocal keys, headers, index, size, next_check, length
+        token.pop()
         if type(record) is bytes:
             added = len(record)
             size += added + RECORD_OVERHEAD
             if size >= next_check:
                 if size >= max_bytes and index:
-                    return None
+                    raise BatchEnded
                 batch.mark_time(index)
                 if index >= EXACT_CLOCK_RECORDS:
                     next_check = min(size + COARSE_CLOCK_BYTES, max_bytes)
@@ -109,19 +124,19 @@ def append_records(batch: ProducerBatch) -> Generator[Delivery | None, Any, Deli
             if batch.must_check:
                 batch.must_check = False
                 if batch.sealed:
-                    return Delivery(batch, index)
+                    raise BatchEnded(Delivery(batch, index))
                 batch.mark_time(index)
             delivery = Delivery(batch, index)
             index += 1
         elif type(record) is KeyedRecord:
             key, value = record.key, record.value
             if type(key) is not bytes or type(value) is not bytes:
-                delivery = None
-                continue
+                token.append(None)
+                return None
             size += len(key) + len(value) + RECORD_OVERHEAD
             if size >= next_check:
                 if size >= max_bytes and index:
-                    return None
+                    raise BatchEnded
                 batch.mark_time(index)
                 if index >= EXACT_CLOCK_RECORDS:
                     next_check = min(size + COARSE_CLOCK_BYTES, max_bytes)
@@ -137,7 +152,7 @@ def append_records(batch: ProducerBatch) -> Generator[Delivery | None, Any, Deli
             if batch.must_check:
                 batch.must_check = False
                 if batch.sealed:
-                    return Delivery(batch, index)
+                    raise BatchEnded(Delivery(batch, index))
                 batch.mark_time(index)
             delivery = Delivery(batch, index)
             index += 1
@@ -145,7 +160,7 @@ def append_records(batch: ProducerBatch) -> Generator[Delivery | None, Any, Deli
             new = record.values
             size += record.size
             if size >= max_bytes and index:
-                return None
+                raise BatchEnded
             if record.timestamps is not None:
                 batch.mark_timestamps(index, record.timestamps)
             elif record.timestamp is None:
@@ -165,27 +180,14 @@ def append_records(batch: ProducerBatch) -> Generator[Delivery | None, Any, Deli
                 keys += [None] * len(new) if record.keys is None else record.keys
             if headers is not None:
                 headers += [record.headers] * len(new)
-            values += new
+            values.extend(new)
             if batch.sealed:
-                return Delivery(batch, index)
+                raise BatchEnded(Delivery(batch, index))
             delivery = Delivery(batch, index)
             index += len(new)
         else:
             delivery = None
-
-
-def open_appender(batch: ProducerBatch) -> None:
-    """Gives a batch its appender."""
-    generator = append_records(batch)
-    next(generator)
-    # Python's own check, "generator already executing", does not protect a generator: a debugger's or a profiler's
-    # callback for `yield` runs when the generator already counts as suspended. Resuming it then crashes Python.
-    slot = deque([generator.send])
-
-    def append(record: Any) -> Delivery | None:
-        resume = slot.pop()
-        delivery = resume(record)
-        slot.append(resume)
+        token.append(None)
         return delivery
 
-    batch.appender = append
+    batch.appender = append_records

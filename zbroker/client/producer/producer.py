@@ -39,7 +39,7 @@ from zbroker.client.producer.arguments import (
     to_bytes_list,
     warn_of_unordered,
 )
-from zbroker.client.producer.batch_appender import KeyedRecord
+from zbroker.client.producer.batch_appender import BatchEnded, KeyedRecord
 from zbroker.client.producer.bulk_send import BulkSend
 from zbroker.client.producer.delivery import Appender, Delivery, DeliveryGroup, OnDelivery, unsettled
 from zbroker.client.producer.late_attempts import LateAttempts
@@ -276,9 +276,9 @@ class Producer(BaseClient):
                     delivery = batches.appenders[crc32(key) % batches.partition_count](KeyedRecord(key, value))
                 if delivery is not None:
                     return delivery
-            except StopIteration as end:
-                if end.value is not None and self._accumulator.contains(end.value):
-                    return end.value  # type: ignore[no-any-return]
+            except BatchEnded as end:
+                if end.delivery is not None and self._accumulator.contains(end.delivery):
+                    return end.delivery
             except (LookupError, TypeError, ValueError):
                 pass  # the topic is new, the key is not bytes, or another thread is using the appender
         # The slower path, which handles every case.
