@@ -107,8 +107,8 @@ def check_real_threads() -> None:
     """Refuses to start a client if Python's threads were replaced (`InvalidRequest`).
 
     gevent and eventlet can replace them with green threads, which share one real thread. A client's thread waits inside
-    ZeroMQ, and would block all the others for ever. The debuggers of VS Code and PyCharm replace the same function, but
-    they start real threads.
+    ZeroMQ, and would block all the others for ever. A debugger such as debugpy replaces the same function, but
+    it starts real threads.
     """
     start = getattr(threading, "_start_joinable_thread", None) or threading._start_new_thread  # type: ignore[attr-defined]
     library = (getattr(start, "__module__", None) or "").partition(".")[0]
