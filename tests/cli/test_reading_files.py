@@ -455,7 +455,7 @@ def test_any_table_that_python_writes_is_read_back(seed, monkeypatch):
 
 
 def test_a_pipe_that_pauses_is_streamed_and_keeps_its_types(monkeypatch):
-    monkeypatch.setattr(load, "PAUSE_S", 0.01)
+    monkeypatch.setattr(load, "PIPE_WAIT_S", 0.01)
     sink, (out, into) = Sink(), os.pipe()
 
     def instrument():

@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
-import os
-import stat
+import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from itertools import chain
 from typing import TYPE_CHECKING, BinaryIO, Protocol
 
 from zbroker._system.terminal import wait_for_input
+from zbroker.cli.standard_input import InputStopped, is_file
 from zbroker.formats.csv_input import CsvReader
 from zbroker.formats.file_text import read_text
 from zbroker.formats.growing import TEXT_ENDS
@@ -24,10 +25,9 @@ if TYPE_CHECKING:
 
 READ_SIZE = 1 << 18
 PIPE_CHECKED = 4 << 20
-"""Bytes at the start of a pipe that are checked like a file, unless it pauses."""
-PAUSE_S = 1.0
-SHORT_PAUSE_S = 0.05
-"""A pipe that is silent for so long may stay so."""
+"""The most bytes of a pipe that is checked like a file."""
+PIPE_WAIT_S = 1.0
+"""How long a pipe's first bytes wait for its end, before the pipe is streamed."""
 
 Advance = Callable[[int, int], None]
 """Shows progress: so many more bytes, and so many more records."""
@@ -95,7 +95,7 @@ def load(
     def check(chunks: Iterable[bytes]) -> None:
         _check(reader, texts(chunks, commits=False), sender, options.loaded_lines)
 
-    if _is_file(source):
+    if is_file(source):
         start = source.tell()
         check(_chunks(source, checked))
         size = source.tell() - start  # an instrument may still be writing to the file
@@ -116,13 +116,6 @@ def load(
         once.note_unfinished(f"the row in line {reader.unfinished_line} has no end")
     if is_empty:
         sender.note("the input has no rows")
-
-
-def would_wait(source: BinaryIO) -> bool:
-    """Returns whether the next read of the input may take long."""
-    if _is_file(source):
-        return False
-    return not wait_for_input(source.fileno(), SHORT_PAUSE_S)
 
 
 def _check(reader: CsvReader | JsonLinesReader, texts: Iterable[str], sender: Sender, loaded_lines: int) -> None:
@@ -159,13 +152,6 @@ def _encoded(rows: Rows, schema: TopicSchema | None) -> Iterator[Rows]:
     yield from Rows(range(len(values)), values, rows.keys, rows.times, problems).by_line(rows.lines)
 
 
-def _is_file(source: BinaryIO) -> bool:
-    try:
-        return stat.S_ISREG(os.fstat(source.fileno()).st_mode)
-    except OSError:
-        return source.seekable()
-
-
 def _chunks(
     source: BinaryIO, progress: Callable[[int], None] | None = None, size: int | None = None
 ) -> Iterator[bytes]:
@@ -185,10 +171,16 @@ def _counted(chunks: Iterable[bytes], advance: Advance) -> Iterator[bytes]:
 
 
 def _start_of_pipe(source: BinaryIO) -> tuple[bytes, bool]:
-    """What comes before the first pause, and whether that is all."""
+    """Returns what a pipe gives within `PIPE_WAIT_S` of its first bytes, and whether that is the whole input."""
     found = bytearray()
-    for chunk in _chunks(source):
-        found += chunk
-        if len(found) >= PIPE_CHECKED or not wait_for_input(source.fileno(), PAUSE_S):
-            return bytes(found), False
-    return bytes(found), True
+    deadline = 0.0
+    with suppress(InputStopped):  # the next read raises it again, after these bytes are sent
+        for chunk in _chunks(source):
+            found += chunk
+            deadline = deadline or time.monotonic() + PIPE_WAIT_S
+            time_left = max(0.0, deadline - time.monotonic())
+            if len(found) >= PIPE_CHECKED or not wait_for_input(source.fileno(), time_left):
+                break
+        else:
+            return bytes(found), True
+    return bytes(found), False

@@ -18,6 +18,7 @@ from zbroker.cli.errors import with_advice
 from zbroker.cli.file_checkpoints import LABEL, Checkpoint, Checkpoints, Start, label
 from zbroker.cli.formatting import format_count
 from zbroker.cli.record_sender import RECORD_ERRORS, RecordFailed, RecordSender
+from zbroker.cli.standard_input import InputStopped
 from zbroker.client.producer.producer import Producer
 from zbroker.client.producer.transaction import Transaction
 from zbroker.errors import ProducerFenced, TransactionAborted, ZBrokerError
@@ -103,11 +104,16 @@ class OnceSender(RecordSender):
         self._fingerprint = fingerprint
 
         def lines() -> Iterator[bytes]:
-            for part in whole_lines(chunks, ends, encoding, self._takes_last_line):
-                if part:
-                    yield part
-                if commits:
-                    self._commit_if_due()
+            try:
+                for part in whole_lines(chunks, ends, encoding, self._takes_last_line):
+                    if part:
+                        yield part
+                    if commits:
+                        self._commit_if_due()
+            except InputStopped:
+                if commits and self._can_commit():
+                    self._commit()
+                raise
 
         for text in _with_last_end(decode(lines()), line_end):
             fingerprint.add(text.encode() if isinstance(text, str) else text)
@@ -248,9 +254,12 @@ class OnceSender(RecordSender):
         self._producer = self._transaction
         self._commit_due = 0.0
 
+    def _can_commit(self) -> bool:
+        """Returns whether there are new rows, and the input has passed all stored rows, which a checkpoint replaces."""
+        return self._rows > self._committed_rows and not self._start.runs and bool(self._fingerprint.matches)
+
     def _commit_if_due(self) -> None:
-        # Until the input has passed all that is stored, a checkpoint would forget a part of it.
-        if self._rows <= self._committed_rows or self._start.runs or not self._fingerprint.matches:
+        if not self._can_commit():
             return
         now = time.monotonic()
         self._commit_due = self._commit_due or now + COMMIT_INTERVAL_S

@@ -39,10 +39,10 @@ from zbroker.cli.parsing import (
     separator_option,
 )
 from zbroker.cli.record_sender import RecordFailed, RecordSender
+from zbroker.cli.standard_input import stopping_between_chunks, would_wait
 from zbroker.cli.terminal import (
     Interrupted,
     ShowProgress,
-    Terminated,
     can_ask,
     log_to_stderr,
     print_error,
@@ -74,11 +74,8 @@ OUTBOX_RECORD_MAX = 4 << 20
 JSON_OVERHEAD_MAX = 6
 """Bytes that one byte of a record takes at most in JSON, as in `\\u0000`."""
 
-INTERRUPT_TIMEOUT_S = 1.0
-"""How long records may still be acknowledged after Ctrl-C."""
-
 STOP_TIMEOUT_S = 5.0
-"""The same after SIGTERM. Service managers commonly wait 10 s before they kill."""
+"""How long records may still be acknowledged after a signal. With `HOLD_S`, that is below Docker's 10 s to a kill."""
 
 SendRecords = Callable[[RecordSender, int, list[bytes]], None]
 """Sends the records of a chunk. The number is the first record's, counted from 1."""
@@ -231,6 +228,7 @@ def produce(
 
     At the start, a node must answer within --timeout. After that, the command retries each record for
     --delivery-timeout, so it survives restarts of nodes. The exit status is 0 only if every record was acknowledged.
+    A pipe's lines are sent within about a second. After Ctrl-C or SIGTERM, the complete lines are still sent.
 
     With --outbox, no node has to answer, and the exit status is 0 once the input is saved. The command uploads while it
     runs, and for up to 5 s more; the rest waits for the next command. With empty input it only uploads, until the
@@ -284,14 +282,14 @@ def produce(
     once: OnceSender | None = None
 
     def send_all(show: ShowProgress) -> None:
-        with once.loading() if once else nullcontext():
+        with stopping_between_chunks(sys.stdin.buffer) as source, once.loading() if once else nullcontext():
             if is_file:
-                _send_file(sender, how | {"schema": schema}, as_csv, show, once)
+                _send_file(source, sender, how | {"schema": schema}, as_csv, show, once)
             elif as_json:
                 longest = limit * JSON_OVERHEAD_MAX + (64 << 10)
-                _send_json(sys.stdin.buffer, sender, longest, _count_progress(show), schema, once)
+                _send_json(source, sender, longest, _count_progress(show), schema, once)
             else:
-                _send_lines(sender, separator, _count_progress(show), once, null=null, text=text)
+                _send_lines(source, sender, separator, _count_progress(show), once, null=null, text=text)
 
     is_outbox_new = outbox is not None and not outbox.exists()
     with ExitStack() as clients:
@@ -299,7 +297,7 @@ def produce(
             producer = connect(outbox=outbox)
             sender = RecordSender(producer, topic, **sending)
         else:
-            from zbroker.cli import file_checkpoints, file_loading, file_once
+            from zbroker.cli import file_checkpoints, file_once
             from zbroker.client.admin.batch_client import BatchClient
 
             client = clients.enter_context(BatchClient(servers, timeout=delivery_timeout))
@@ -310,7 +308,7 @@ def produce(
                 checkpoints,
                 is_finished=finished,
                 accepts_changes=accept_changes,
-                would_wait=partial(file_loading.would_wait, sys.stdin.buffer),
+                would_wait=partial(would_wait, sys.stdin.buffer),
                 **sending,
             )
         upload = None if outbox is None else partial(_upload, producer, sender, timeout)
@@ -377,8 +375,8 @@ def _run(
         sender.count_done()
         if upload is not None:
             upload()
-    except KeyboardInterrupt as signal:
-        why = _finish(producer, STOP_TIMEOUT_S if isinstance(signal, Terminated) else INTERRUPT_TIMEOUT_S)
+    except KeyboardInterrupt:
+        why = _finish(producer, STOP_TIMEOUT_S)
         raise Interrupted("; ".join(filter(None, (sender.summary(), why)))) from None
     except (RecordFailed, ZBrokerError, OSError) as error:
         _finish(producer, timeout)
@@ -441,14 +439,21 @@ def _follow_text(once: OnceSender, chunks: Iterable[bytes]) -> Iterator[bytes]:
 
 
 def _send_lines(
-    sender: RecordSender, separator: bytes | None, advance: Advance, once: OnceSender | None, *, null: bool, text: bool
+    source: BinaryIO,
+    sender: RecordSender,
+    separator: bytes | None,
+    advance: Advance,
+    once: OnceSender | None,
+    *,
+    null: bool,
+    text: bool,
 ) -> None:
     """Sends standard input, one record per line."""
     from zbroker.formats.record_format import RecordSplitter
     from zbroker.formats.text_input import TextDecoder
 
     end = b"\0" if null else b"\n"
-    chunks = _chunks(sys.stdin.buffer, READ_SIZE)
+    chunks = _chunks(source, READ_SIZE)
     if once:
         chunks = _follow_text(once, chunks) if text else once.follow(chunks, iter, end, ends=(end,), encoding="ascii")
     # A record that the splitter cuts must still be too large without its separator.
@@ -486,7 +491,12 @@ def _send_all(
 
 
 def _send_file(
-    sender: RecordSender, how: dict[str, Any], is_csv: bool, show: ShowProgress, once: OnceSender | None
+    source: BinaryIO,
+    sender: RecordSender,
+    how: dict[str, Any],
+    is_csv: bool,
+    show: ShowProgress,
+    once: OnceSender | None,
 ) -> None:
     from zbroker.cli.file_loading import load
     from zbroker.formats.rows import BadInput, ReadOptions
@@ -497,7 +507,7 @@ def _send_file(
         show(f"checking, {format_size(size)}", size, total)
 
     try:
-        load(sys.stdin.buffer, sender, ReadOptions(**how), _count_progress(show), checked, is_csv=is_csv, once=once)
+        load(source, sender, ReadOptions(**how), _count_progress(show), checked, is_csv=is_csv, once=once)
     except BadInput as problem:
         raise RecordFailed(str(problem)) from None
 
