@@ -272,7 +272,6 @@ def copies(records):
     return sorted(kept, key=lambda one: one[0])
 
 
-@pytest.mark.long
 def test_a_copy_has_every_record_once_and_in_order(cluster, admin, name, bridge, shared_node):
     edge = shared_node.servers
     with Admin(edge) as edge_admin:
@@ -304,7 +303,6 @@ def test_a_copy_outlasts_the_leader_of_its_source(cluster, admin, topic, bridge)
     assert copies(stored(cluster.servers, f"copy.{topic}")) == copies(stored(cluster.servers, topic))
 
 
-@pytest.mark.long
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize(("total", "seconds"), [(10_000, 5), pytest.param(100_000, 30, marks=pytest.mark.soak)])
 def test_each_record_is_one_row_whatever_is_killed_or_frozen(total, seconds, cluster, admin, name, bridge, postgres):

@@ -15,7 +15,9 @@ from docs.pages import GUIDES, REFERENCE, Example, examples, name_of
 from docs.test_tutorial import Reader, matches
 
 QUICK = {f"guides/{name}" for name in ("clients", "groups", "queues", "streams", "tables", "topics", "transactions")}
-"""The pages that plain `tox` runs. The others may need pandas or other programs, and wait for `tox -m long`."""
+"""The pages that plain `tox` runs. The others may need pandas or other programs."""
+FULL = {f"guides/{name}" for name in ("alarms", "files", "outbox", "queries")}
+"""The pages that `tox -m full` adds. The rest waits for `tox -m long`."""
 
 pytestmark = [pytest.mark.processes, pytest.mark.keyless("a reader has no key"), pytest.mark.timeout(900)]
 
@@ -50,13 +52,15 @@ def check(reader: Reader, example: Example, command: str, shown: str, *, is_last
     assert is_as_shown, f"line {example.line}: $ {command}\n{printed}"
 
 
+def marks_of(page: Path) -> list[pytest.MarkDecorator]:
+    if name_of(page) in QUICK:
+        return []
+    return [pytest.mark.tools] if name_of(page) in FULL else [pytest.mark.tools, pytest.mark.long]
+
+
 @pytest.mark.parametrize(
     "page",
-    [
-        pytest.param(page, marks=() if name_of(page) in QUICK else (pytest.mark.long, pytest.mark.tools))
-        for page in GUIDES + REFERENCE
-        if runnable(page)
-    ],
+    [pytest.param(page, marks=marks_of(page)) for page in GUIDES + REFERENCE if runnable(page)],
     ids=name_of,
 )
 def test_a_page_prints_what_it_shows(page: Path, tmp_path: Path) -> None:
