@@ -14,6 +14,7 @@ from zbroker.backup import backup, backup_job, restore
 from zbroker.cli.commands import produce as command
 from zbroker.cli.file_checkpoints import Checkpoint, Checkpoints
 from zbroker.client.admin.batch_client import BatchClient
+from zbroker.formats import csv_input
 from zbroker.formats.growing import TEXT_ENDS, whole_lines
 from zbroker.testing.nodes import running_node
 
@@ -150,6 +151,36 @@ def test_a_skipped_row_is_reported_only_once(topic):
     assert "3 records stored, 1 skipped" in topic.load(text, "--csv", "--on-error", "skip", status=1)
     assert topic.load(text + "5,4\n", "--csv") == ""
     assert [value["n"] for value in topic.values()] == [1, 2, 3, 4]
+
+
+TOTALS = "oven,kwh\na,1.5\nb,2.5\n----,----\nTotal,4.0\n"
+
+
+def test_a_ruler_is_reported_once_and_counts_as_a_row(topic):
+    assert "line 4: found a ruler" in topic.load(TOTALS, "--csv", status=1)
+    assert "3 records stored, 1 skipped" in topic.load(TOTALS, "--csv", "--on-error", "skip", status=1)
+    assert topic.load(TOTALS + "c,3.5\n", "--csv") == ""
+    assert "line 7: found a ruler" in topic.load(TOTALS + "c,3.5\n----,----\n", "--csv", status=1)
+    assert [value["oven"] for value in topic.values()] == ["a", "b", "Total", "c"]
+
+
+@pytest.mark.parametrize("is_reset", [False, True])
+def test_a_file_whose_ruler_was_stored_as_data_keeps_its_count(admin, topic, monkeypatch, is_reset):
+    with monkeypatch.context() as patch:
+        patch.setattr(csv_input, "find_rulers", lambda *_: ())  # as in 0.9.5
+        topic.load(TOTALS, "--csv")
+    if is_reset:  # only the records' labels are left
+        admin.reset_group(f"once:{topic.name}:logger", "earliest")
+    assert topic.load(TOTALS + "c,3.5\n", "--csv", *(["--on-error", "skip"] if is_reset else [])) == ""
+    assert [value["oven"] for value in topic.values()] == ["a", "b", "----", "Total", "c"]
+
+
+def test_loaded_rows_decide_the_order_of_new_dates(topic):
+    options = ("--csv", "--time-field", "day", "--time-zone", "UTC")
+    topic.load("day,n\n31/01/2026,1\n", *options)
+    topic.load("day,n\n31/01/2026,1\n01/02/2026,2\n", *options)
+    first, second = topic.records()
+    assert second.timestamp - first.timestamp == 86_400_000
 
 
 def test_a_row_that_the_schema_refuses_is_named_and_can_be_skipped(admin, topic):

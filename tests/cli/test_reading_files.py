@@ -1,5 +1,6 @@
 """`produce --csv` and `--jsonl` on files as people save them: the clean file's records, or a refusal with its cause."""
 
+import contextlib
 import csv
 import io
 import itertools
@@ -473,7 +474,120 @@ def test_a_pipe_that_pauses_is_streamed_and_keeps_its_types(monkeypatch):
     assert "'n' has '007' among numbers" in sink.problems[4]
 
 
+def streamed(*texts, **options):
+    """Returns the values and the bad lines that a pipe has given by the time that it waits for more than the texts."""
+
+    def pipe():
+        yield from texts
+        raise TimeoutError
+
+    values, problems = [], {}
+    with contextlib.suppress(TimeoutError):
+        for rows in CsvReader(ReadOptions(**options), LIMIT, lambda _: None).read(pipe(), is_checked=False):
+            for part in rows.split():
+                values += map(json.loads, part.values)
+                problems |= part.problems
+    return values, problems
+
+
+def test_a_stray_quote_does_not_hold_up_a_steady_pipe():
+    values, problems = streamed("n,s\n1,a\n", '2,"b\n', "3,c\n", "4,d\n", "5,e\n", "6,f\n")
+    assert [value["n"] for value in values] == [1, 3, 4, 5, 6]
+    assert list(problems) == [3]
+
+
+def test_a_cell_with_many_lines_may_arrive_slowly():
+    lines = ["one, two\n", "three\n", *["four, five\n"] * 5]
+    values, problems = streamed("n,s\n1,a\n", '2,"', *lines, 'end"\n')
+    assert (values[1:], problems) == ([{"n": 2, "s": "".join(lines) + "end"}], {})
+
+
+# Rulers ---
+
+
+@pytest.mark.parametrize("ruler", ["-----,------,----", ",------,", "-,--,-"])
+def test_a_ruler_above_totals_is_a_bad_row(ruler):
+    text = f"oven,kwh,hours\na,1.5,2\nb,----,----\nc,2.5,1\n{ruler}\nTotal,4.0,3\n"
+    sink = Sink()
+    with pytest.raises(BadInput, match="line 5: found a ruler"):
+        read(text, sink=sink)
+    assert sink.records == []
+    skipping = read(text, skips=True)
+    assert (list(skipping.problems), [value["kwh"] for value in skipping.values]) == ([5], [1.5, None, 2.5, 4.0])
+    assert streamed(*text.splitlines(True)) == (skipping.values, skipping.problems)
+
+
+@pytest.mark.parametrize(
+    ("text", "options", "second"),
+    [
+        ("c\n1.5\n----\n2.5\n", {}, [None]),
+        ("c,d\n1.5,1\n--.-,--.-\n", {}, [None, None]),
+        ("c,d\n1.5,1\n-,-\n", {}, [None, None]),
+        ("c,d\nopen,on\n--,--\n", {}, ["--", "--"]),
+        ("c,d\n1,2\n--,--\n", {"text_fields": ("c", "d")}, ["--", "--"]),
+    ],
+)
+def test_missing_readings_and_text_are_no_ruler(text, options, second):
+    assert list(read(text, **options).values[1].values()) == second
+
+
 # Times ---
+
+
+def dated(*days, is_csv=True, **options):
+    text = "t,n\n" * is_csv + "".join(f"{day},1\n" if is_csv else f'{{"t": "{day}"}}\n' for day in days)
+    return read(text, is_csv=is_csv, **{"time_fields": ("t",), "time_zone": "UTC", **options})
+
+
+@pytest.mark.parametrize("is_csv", [True, False])
+@pytest.mark.parametrize("skips", [False, True])
+@pytest.mark.parametrize(
+    ("first", "last", "meant"),
+    [
+        ("02/03/2026", "14/03/2026", "2026-03-02T00:00Z"),
+        ("02/03/2026", "03/14/2026", "2026-02-03T00:00Z"),
+        ("2-3-2026 1:00 PM", "3-14-2026 1:00 PM", "2026-02-03T13:00Z"),
+        ("Mon 02/03/2026 24:00", "Sat 14/03/2026 10:00", "2026-03-03T00:00Z"),
+    ],
+)
+def test_a_later_row_decides_whether_the_day_comes_first(first, last, meant, skips, is_csv, monkeypatch):
+    monkeypatch.setattr(load, "READ_SIZE", 1000)
+    sink = dated(*[first] * 600, last, first, is_csv=is_csv, skips=skips)
+    stamps = [stamp for _, stamp, _ in sink.records]
+    assert (stamps[:600] + stamps[601:], sink.problems) == ([ms(meant)] * 601, {})
+
+
+@pytest.mark.parametrize("is_csv", [True, False])
+@pytest.mark.parametrize(
+    "days",
+    [
+        ("02/03/2026", "03/03/2026"),
+        ("02/03/2026", "14/03/2026", "03/14/2026"),
+        ("14/03/2026", "02/03/2026", *["14/03/2026"] * 600, "03/14/2026"),
+        ("02/03/2026", "14.03.2026", "14-03-2026", "2026/03/14"),
+    ],
+)
+def test_dates_that_show_no_order_or_both_are_refused_before_anything_is_sent(days, is_csv, monkeypatch):
+    monkeypatch.setattr(load, "READ_SIZE", 1000)
+    sink = Sink()
+    with pytest.raises(BadInput, match="'02/03/2026': the day or the month may come first"):
+        dated(*days, is_csv=is_csv, sink=sink)
+    assert sink.records == []
+
+
+def test_an_impossible_date_decides_nothing():
+    assert list(dated("02/03/2026", "31/02/2026", skips=True).problems) == [2, 3]
+
+
+def test_a_date_that_a_later_row_decides_is_checked_too():
+    with pytest.raises(BadInput, match=r"line 2: .* skipped that time"):
+        dated("03/08/2026 02:30", *["03/09/2026 02:30"] * 600, "03/14/2026 02:30", time_zone="America/New_York")
+
+
+def test_a_streamed_pipe_knows_the_order_of_its_earlier_dates():
+    days = ("t,n\n02/03/2026,1\n", "31/03/2026,2\n", "01/04/2026,3\n")
+    values, problems = streamed(*days, time_fields=("t",), time_zone="UTC")
+    assert ([value["n"] for value in values], list(problems)) == ([2, 3], [2])
 
 
 @pytest.mark.parametrize(

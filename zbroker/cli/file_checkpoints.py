@@ -92,6 +92,16 @@ class Start(NamedTuple):
                 del self.runs[partition]
         return True
 
+    def has_bad_row(self, row: int) -> bool:
+        """Returns whether a row that is bad now was stored, by an older release or before the topic had a schema.
+
+        Rows that are sent together have no bad row among them, so a row within the only remaining run belongs to it.
+        """
+        if len(self.runs) != 1:
+            return False
+        ((partition, run),) = self.runs.items()
+        return row >= run.first and self.is_stored(row, partition)
+
 
 def group_of(topic: str, name: str) -> str:
     """Returns the group of an input's checkpoint, which is also the transactional id of its loads."""

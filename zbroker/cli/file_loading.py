@@ -92,19 +92,23 @@ def load(
             return decode(chunks)
         return once.follow(chunks, decode, "\n", ends=TEXT_ENDS, encoding=options.encoding, commits=commits)
 
-    def check(chunks: Iterable[bytes]) -> None:
-        _check(reader, texts(chunks, commits=False), sender, options.loaded_lines)
+    def check(read_all: Callable[[], Iterable[bytes]]) -> None:
+        reader.times.restart(postpones=True)
+        _check(reader, texts(read_all(), commits=False), sender, options.loaded_lines)
+        reader.times.restart()
+        if reader.times.needs_second_check and not sender.skips:
+            _check(reader, texts(read_all(), commits=False), sender, options.loaded_lines)
+            reader.times.restart()
 
+    chunks: Iterable[bytes]
     if is_file(source):
-        start = source.tell()
-        check(_chunks(source, checked))
-        size = source.tell() - start  # an instrument may still be writing to the file
-        source.seek(start)
-        chunks, is_checked = _chunks(source, size=size), True
+        file = _File(source)
+        check(partial(file.read, checked))
+        chunks, is_checked = file.read(), True
     else:
         first, is_checked = _start_of_pipe(source)
         if is_checked:
-            check(filter(None, [first]))
+            check(lambda: filter(None, [first]))
         chunks = chain(filter(None, [first]), () if is_checked else _chunks(source))
     is_empty = True
     for rows in reader.read(texts(_counted(chunks, advance), commits=True), is_checked=is_checked):
@@ -150,6 +154,21 @@ def _encoded(rows: Rows, schema: TopicSchema | None) -> Iterator[Rows]:
         except ValueError as error:
             problems[at] = str(error)
     yield from Rows(range(len(values)), values, rows.keys, rows.times, problems).by_line(rows.lines)
+
+
+class _File:
+    """A file that is read several times. Each pass ends where the first did, since an instrument may still write."""
+
+    def __init__(self, source: BinaryIO) -> None:
+        self._source = source
+        self._start = source.tell()
+        self._size: int | None = None
+
+    def read(self, progress: Callable[[int], None] | None = None) -> Iterator[bytes]:
+        """Yields the chunks of one pass."""
+        self._source.seek(self._start)
+        yield from _chunks(self._source, progress, self._size)
+        self._size = self._source.tell() - self._start
 
 
 def _chunks(

@@ -186,9 +186,9 @@ class OnceSender(RecordSender):
         super().send(number, msgspec.structs.replace(record, headers=headers, partition=partition))
 
     def reject(self, number: int, problem: str) -> None:
-        """Skips a bad row or ends the command, unless an earlier run has skipped the row."""
+        """Skips a bad row or ends the command, unless an earlier run has skipped or stored the row."""
         self._count_rows([number])
-        if self._rows <= self.loaded.rows:
+        if self._rows <= self.loaded.rows or self._start.has_bad_row(self._rows):
             self._found += 1
         else:
             super().reject(number, problem)

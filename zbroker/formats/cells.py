@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Iterator, Sequence
 from enum import Enum, auto
 
 
@@ -90,6 +91,22 @@ def data_kind_of(cell: str) -> Kind:
     ['MISSING', 'MISSING', 'WORD']
     """
     return Kind.MISSING if _DASHES.fullmatch(cell) else kind_of(cell)
+
+
+def find_rulers(columns: Sequence[Sequence[str]], lines: Sequence[int]) -> Iterator[tuple[int, tuple[int, ...]]]:
+    """Yields the line of each row that has nothing but dashes, and the columns in which it has several.
+
+    A table with one column has no rulers, since they look like a logger's missing readings.
+
+    >>> list(find_rulers([["10:00", "-----"], ["----", "----"]], [2, 3]))
+    [(3, (0, 1))]
+    """
+    # Dashes and empty cells sort before digits and letters, so one `min` rules out most blocks.
+    if len(columns) < 2 or not lines or any(min(cells) >= "." for cells in columns):
+        return
+    for line, row in zip(lines, zip(*columns, strict=True), strict=True):
+        if not "".join(row).strip("-") and (dashed := tuple(at for at, cell in enumerate(row) if len(cell) > 1)):
+            yield line, dashed
 
 
 def number_kind_of(cell: str) -> Kind:

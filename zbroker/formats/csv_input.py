@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from zbroker._util.text import quote_word
 from zbroker.formats import columns
+from zbroker.formats.cells import find_rulers
 from zbroker.formats.columns import Column, unprotected
 from zbroker.formats.csv_layout import INDEX, SAMPLE_LINES, Layout, find_layout, skip
 from zbroker.formats.row_times import TimeReader
@@ -24,6 +25,8 @@ SAMPLE_SIZE = 1 << 16
 """Characters in which the header is looked for, unless a pipe pauses before."""
 BLOCK_ROWS = 500
 """Rows that are converted together. More would not stay in the processor's cache."""
+OPEN_QUOTE_READS = 3
+"""Reads of a pipe after which an open quote is a mistake, if the lines behind the quote all look like rows."""
 
 _HOLDS: dict[ColumnType | None, type] = {
     "boolean": bool,
@@ -33,6 +36,10 @@ _HOLDS: dict[ColumnType | None, type] = {
     "time": str,
     "date": str,
 }
+_RULER = (
+    "found a ruler of dashes, expected a row of data; delete it, and any totals below it. --on-error skip leaves out "
+    "only the ruler"
+)
 _OTHER_LINE_ENDS = "\v\f\x1c\x1d\x1e\x85\u2028\u2029"
 
 
@@ -45,13 +52,14 @@ class Block(NamedTuple):
 
 
 class CsvReader:
-    """Reads one input, once or twice.
+    """Reads one input, once or several times.
 
     Args:
         limit: the most bytes of a record.
 
     Attributes:
         unfinished_line: with `may_grow`, the line of a last row whose quote is open, or 0.
+        times: reads the rows' times.
     """
 
     def __init__(self, options: ReadOptions, limit: int, note: Note) -> None:
@@ -59,6 +67,7 @@ class CsvReader:
         self._limit = limit
         self._note = note
         self.unfinished_line = 0
+        self.times = TimeReader(options)
         self._layout: Layout | None = None
         self._columns: list[Column] = []
         self._key: int | None = None
@@ -69,14 +78,18 @@ class CsvReader:
 
     def check(self, texts: Iterable[str]) -> Iterator[dict[int, str]]:
         """Learns the columns' types from the whole input, and yields the problems of rows and times."""
-        times = TimeReader(self._options)
+        rulers: dict[tuple[int, ...], int] = {}
         for block in self._blocks(texts, is_whole=True):
             self._observe(block)
+            for line, dashed in find_rulers(block.cells, block.lines):
+                if line > self._options.loaded_lines:
+                    rulers.setdefault(dashed, line)
             if self._time:
                 keys = self._keys(block) if self._options.in_order else None
-                times.check_all(self._times(block), keys, block.lines, block.problems)
+                self.times.check_all(self._time_texts(block), keys, block.lines, block.problems)
             yield block.problems
         self._decide()
+        yield {line: _RULER for dashed, line in rulers.items() if not self._hold_text(dashed)}
 
     def refuse_misfits(self, after_line: int) -> None:
         """Raises `BadInput` if `check` has found cells that do not fit their columns. The error names each column."""
@@ -99,12 +112,11 @@ class CsvReader:
 
     def read(self, texts: Iterable[str], *, is_checked: bool) -> Iterator[Rows]:
         """The records. Without `check`, a column gets its type from the first block in which it has values."""
-        times = TimeReader(self._options)
         for block in self._blocks(texts, is_whole=is_checked):
             if not is_checked:
                 self._observe(block)
                 self._decide()
-            yield self._records(block, times)
+            yield self._records(block)
 
     def _observe(self, block: Block) -> None:
         if block.lines:
@@ -115,22 +127,29 @@ class CsvReader:
         if self._layout:
             columns.decide(self._columns, self._layout.delimiter)
 
+    def _hold_text(self, places: Iterable[int]) -> bool:
+        """Returns whether these columns all hold text, in which dashes are a value like any other."""
+        return all(self._columns[at].holds is str for at in places)
+
     def _keys(self, block: Block) -> list[bytes | None] | None:
         if self._key is None:
             return None
         keys = list(map(str.encode, unprotected(block.cells[self._key])))
         return [*keys] if all(keys) else [key or None for key in keys]
 
-    def _times(self, block: Block) -> list[str]:
+    def _time_texts(self, block: Block) -> list[str]:
         parts = [block.cells[at] for at in self._time]
         return parts[0] if len(parts) == 1 else list(map(" ".join, zip(*parts, strict=True)))
 
-    def _records(self, block: Block, times: TimeReader) -> Rows:
+    def _records(self, block: Block) -> Rows:
         lines, problems = block.lines, block.problems
         if not lines:
             return Rows(problems=problems)
+        for line, dashed in find_rulers(block.cells, lines):
+            if not self._hold_text(dashed):
+                problems.setdefault(line, _RULER)
         keys = self._keys(block)
-        stamps = times.read_all(self._times(block), keys, lines, problems) if self._time else None
+        stamps = self.times.read_all(self._time_texts(block), keys, lines, problems) if self._time else None
         cells = [column.to_json(each, lines, problems) for column, each in zip(self._columns, block.cells, strict=True)]
         values = columns.to_objects([column.name for column in self._columns], cells)
         if self._never_null:
@@ -143,6 +162,7 @@ class CsvReader:
         """The rows of each text as soon as they are complete, so that those of a slow pipe do not wait."""
         pending, first = "", 1
         skipped = 0
+        open_reads = 0
         for text in chain(texts, [None]):
             if text is not None and self._layout is None and is_whole and len(pending + text) < SAMPLE_SIZE:
                 pending += text
@@ -156,17 +176,35 @@ class CsvReader:
                 taken = min(len(lines), max(0, self._layout.header.end + 1 - first))
                 taken, skipped = self._skip(lines, taken, first, skipped)
                 while taken < len(lines):
-                    block, used = self._parse(lines, taken, first, is_end=text is None and not self._options.may_grow)
+                    is_end = text is None and not self._options.may_grow
+                    is_overdue = not is_whole and not taken and open_reads >= OPEN_QUOTE_READS
+                    if is_overdue and self._are_rows(lines[1:]):  # a stray quote would hold up a steady pipe for hours
+                        block, used = self._parse(lines[:1], 0, first, is_end=True)
+                    else:
+                        block, used = self._parse(lines, taken, first, is_end=is_end)
                     doubts = self._layout.doubts
                     block.problems.update((line, doubts[line]) for line in doubts if line in block.lines)
                     yield block
                     if not used:
                         break
                     taken += used
+            if taken:
+                open_reads = 0
+            if self._layout and taken < len(lines) and "\n" in (text or ""):
+                open_reads += 1
             pending, first = "".join(lines[taken:]) + pending, first + taken
             if len(pending) > 2 * self._limit:
                 raise BadInput(first, f"the row has no end within {2 * self._limit:,} characters; is a quote missing?")
         self.unfinished_line = first if self._layout and pending.strip() else 0
+
+    def _are_rows(self, lines: list[str]) -> bool:
+        """Returns whether each line that is not blank has a cell for each of several columns."""
+        assert self._layout is not None
+        width = len(self._layout.header.cells)
+        try:
+            return width > 1 and {len(cells) for cells in self._reader(lines) if cells} == {width}
+        except csv.Error:
+            return False
 
     @property
     def _header_lines(self) -> int:

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import re
-from datetime import datetime, timedelta
+from collections.abc import Iterable
+from contextlib import suppress
+from datetime import date, datetime, timedelta
 
 from zbroker.formats.zones import parse_zone
 
@@ -21,6 +23,43 @@ _WRITTEN = re.compile(
 _LEAP_SECOND = re.compile(r"(?<=[Tt ][0-9]{2}:[0-9]{2}:)60")
 _END_OF_DAY = re.compile(r"(?<=[T ])24(?=:00(?::00(?:[.,]0+)?)?(?![\d:.,]| ?[AaPp]))")
 """The hour of 24:00, which ISO 8601 allows and data loggers write for the midnight that ends a day."""
+_DAY_AND_MONTH = re.compile(r"^(?:[A-Za-z]+,? +)?(\d\d?)([-/ ]) *(\d\d?)[-/., ]+(\d{4})(?!\d)", re.ASCII | re.MULTILINE)
+"""A date of `_WRITTEN` that may have the day or the month first. With points, the day always comes first."""
+
+
+class AmbiguousDate(ValueError):
+    """The day or the month may come first."""
+
+
+class DateOrder:
+    """Learns from an input's dates whether the day or the month comes first. Each separator has its own order.
+
+    >>> order = DateOrder()
+    >>> order.observe(["02/03/2026", "14/03/2026"])
+    >>> order.is_day_first("/"), order.is_day_first("-")
+    (True, None)
+    """
+
+    def __init__(self) -> None:
+        self._day_first: set[str] = set()
+        self._month_first: set[str] = set()
+
+    def observe(self, texts: Iterable[str]) -> None:
+        """Takes note of the dates that are valid in only one order."""
+        for first, mark, second, year in set(_DAY_AND_MONTH.findall("\n".join(texts))):
+            for day, month, marks in ((first, second, self._day_first), (second, first, self._month_first)):
+                with suppress(ValueError):
+                    if date(int(year), int(month), int(day)).day > 12:
+                        marks.add(mark)
+
+    def is_day_first(self, mark: str) -> bool | None:
+        """Returns the order of the dates with a separator, or None if they show no order, or both."""
+        return None if (mark in self._day_first) == (mark in self._month_first) else mark in self._day_first
+
+    @property
+    def is_mixed(self) -> bool:
+        """Whether dates with the same separator have shown both orders."""
+        return not self._day_first.isdisjoint(self._month_first)
 
 
 def parse_datetime(text: str) -> datetime:
@@ -37,16 +76,16 @@ def parse_datetime(text: str) -> datetime:
         raise ValueError(f"found {text!r}, expected a time such as 2024-05-31T12:00:00Z") from None
 
 
-def parse_written(text: str) -> datetime:
+def parse_written(text: str, order: DateOrder | None = None) -> datetime:
     """Returns a time in ISO 8601 or as people write it, which is naive unless the text has a zone."""
     if _END_OF_DAY.search(text):
-        return parse_written(_END_OF_DAY.sub("00", text)) + timedelta(days=1)
+        return parse_written(_END_OF_DAY.sub("00", text), order) + timedelta(days=1)
     if _LEAP_SECOND.search(text):
-        return parse_written(_LEAP_SECOND.sub("59", text)) + timedelta(seconds=1)
+        return parse_written(_LEAP_SECOND.sub("59", text), order) + timedelta(seconds=1)
     if _ISO.fullmatch(text):
         return datetime.fromisoformat(text)
     parts = _WRITTEN.fullmatch(" ".join(text.lower().split()))
-    day = parts and _day_of(parts)
+    day = parts and _day_of(parts, order)
     if not parts or not day:
         raise ValueError(
             "expected a time such as 2026-04-03T12:00:00Z; give another form with --time-format, such as "
@@ -62,7 +101,7 @@ def parse_written(text: str) -> datetime:
     return datetime(*day, hour, int(parts["minute"] or 0), int(parts["second"] or 0), micros, zone)
 
 
-def _day_of(parts: re.Match[str]) -> tuple[int, int, int] | None:
+def _day_of(parts: re.Match[str], order: DateOrder | None) -> tuple[int, int, int] | None:
     """Year, month and day. None for a year of two digits, or a word that is no month."""
     a, b, c = (int(part) if part.isdigit() else _MONTH_NUMBERS.get(part, 0) for part in parts.group("a", "b", "c"))
     if not (a and b) or max(a, c) < 1000:
@@ -74,10 +113,12 @@ def _day_of(parts: re.Match[str]) -> tuple[int, int, int] | None:
     if parts["b"].isalpha() or parts["mark"] == "." or a > 12 or a == b:
         return c, b, a
     mark = parts["mark"]
+    if order and (is_day_first := order.is_day_first(mark)) is not None:
+        return (c, b, a) if is_day_first else (c, a, b)
     clock = " %I:%M" if parts["half"] else " %H:%M" if parts["hour"] else ""
     for name, form in (("second", ":%S"), ("fraction", ".%f"), ("half", " %p"), ("zone", "%z")):
         clock += form if parts[name] else ""
-    raise ValueError(
+    raise AmbiguousDate(
         f"the day or the month may come first; give --time-format '%d{mark}%m{mark}%Y{clock}' or "
         f"'%m{mark}%d{mark}%Y{clock}'"
     )

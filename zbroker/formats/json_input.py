@@ -17,19 +17,21 @@ _text_of = msgspec.json.Decoder(str).decode
 
 
 class JsonLinesReader:
-    """Reads one input, once or twice.
+    """Reads one input, once or several times.
 
     Args:
         limit: the most bytes of a record.
 
     Attributes:
         unfinished_line: with `may_grow`, the line of a last object that has no end, or 0.
+        times: reads the objects' times.
     """
 
     def __init__(self, options: ReadOptions, limit: int) -> None:
         self._options = options
         self._limit = limit
         self.unfinished_line = 0
+        self.times = TimeReader(options)
         self._named = (*options.time_fields, *filter(None, [options.key_field]))
         rename = {f"field{at}": name for at, name in enumerate(dict.fromkeys(self._named))}
         try:
@@ -48,12 +50,12 @@ class JsonLinesReader:
         return self._rows(texts, only_problems=False)
 
     def _rows(self, texts: Iterable[str], *, only_problems: bool) -> Iterator[Rows]:
-        splitter, times = Splitter(4 * self._limit, compact=True), TimeReader(self._options)
+        splitter = Splitter(4 * self._limit, compact=True)
         for text in chain(texts, [] if self._options.may_grow else [None]):
             pieces = splitter.feed(text)
             rows = _by_index(pieces)
             if rows.values and self._named:
-                rows = self._with_fields(rows, times, only_problems=only_problems)
+                rows = self._with_fields(rows, only_problems=only_problems)
             if rows.values and max(map(len, rows.values)) > self._limit:
                 problem = f"the object is too large: the topic takes at most {self._limit:,} bytes (max_batch)"
                 rows.problems |= {
@@ -62,7 +64,7 @@ class JsonLinesReader:
             yield from rows.by_line(pieces.lines)
         self.unfinished_line = splitter.unfinished_line
 
-    def _with_fields(self, rows: Rows, times: TimeReader, *, only_problems: bool) -> Rows:
+    def _with_fields(self, rows: Rows, *, only_problems: bool) -> Rows:
         texts: dict[str, Sequence[str | None]]
         try:
             usual = self._decode_named(b"\n".join(rows.values))
@@ -77,9 +79,9 @@ class JsonLinesReader:
             parts = [[(text or "").strip() for text in texts[name]] for name in self._options.time_fields]
             joined = parts[0] if len(parts) == 1 else list(map(" ".join, zip(*parts, strict=True)))
             if only_problems:
-                times.check_all(joined, rows.keys, rows.lines, rows.problems)
+                self.times.check_all(joined, rows.keys, rows.lines, rows.problems)
             else:
-                rows.times = times.read_all(joined, rows.keys, rows.lines, rows.problems)
+                rows.times = self.times.read_all(joined, rows.keys, rows.lines, rows.problems)
         return rows
 
     @staticmethod

@@ -8,7 +8,7 @@ from contextlib import suppress
 from datetime import UTC, datetime, timedelta, timezone
 from decimal import Decimal
 
-from zbroker.formats.datetimes import parse_written
+from zbroker.formats.datetimes import AmbiguousDate, DateOrder, parse_written
 from zbroker.formats.rows import DIGITS_AS_ZEROS, ReadOptions, shown
 from zbroker.formats.zones import both_readings, offset_at, parse_zone
 from zbroker.protocol.timestamps import LIKELY_SECONDS, TIMESTAMP_MAX
@@ -62,13 +62,30 @@ def _parse_with(text: str, form: str) -> datetime:
 
 
 class TimeReader:
-    """Reads the times of one input, in its order."""
+    """Reads the times of one input, in its order. The input may be read several times, with `restart` before each."""
 
     def __init__(self, options: ReadOptions) -> None:
         self._options = options
         self._zone = parse_zone(options.time_zone) if options.time_zone else None
         self._repeated: dict[bytes | None, datetime] = {}
         """Each key's last time in an hour that the clocks repeat."""
+        self._order = DateOrder()
+        self._postpones = False
+        self._has_postponed = False
+
+    def restart(self, *, postpones: bool = False) -> None:
+        """Begins a pass over the input. What earlier passes have shown about day and month still counts.
+
+        Args:
+            postpones: whether an ambiguous date is no problem yet, because a later row may decide it.
+        """
+        self._repeated.clear()
+        self._postpones = postpones
+
+    @property
+    def needs_second_check(self) -> bool:
+        """Whether a pass has met dates before the rows that decide their order, or that cast doubt on it."""
+        return self._has_postponed or self._order.is_mixed
 
     def _usual(self, texts: Sequence[str]) -> list[datetime] | None:
         """The moments, if all are plain ISO times with a zone, or between which the clocks were not changed."""
@@ -121,14 +138,19 @@ class TimeReader:
             return [int(seconds * 1000 + _ROUNDING) for seconds in map(datetime.timestamp, moments)]
         if numbers := self._usual_numbers(texts):
             return numbers
+        if not self._options.time_format:
+            self._order.observe(texts)
         times = []
         for at, text in enumerate(texts):
             try:
                 times.append(self.read(text, keys[at] if keys else None))
             except (ValueError, OverflowError) as problem:
+                times.append(0)
+                if self._postpones and isinstance(problem, AmbiguousDate):
+                    self._has_postponed = True
+                    continue
                 found = f"has {shown(text)}: {problem}" if text else "is empty, expected a time"
                 problems.setdefault(lines[at], f"{' and '.join(map(repr, self._options.time_fields))} {found}")
-                times.append(0)
         return times
 
     def read(self, text: str, key: bytes | None = None) -> int:
@@ -148,7 +170,7 @@ class TimeReader:
             else:
                 found = int(value * UNITS[form or _unit_of(number[1])])
         else:
-            moment = _parse_with(text, form) if form else parse_written(text)
+            moment = _parse_with(text, form) if form else parse_written(text, self._order)
             found = (moment - _EPOCH) // _MS if moment.tzinfo else self._in_zone(moment, key)
         if not 0 <= found <= TIMESTAMP_MAX:
             raise ValueError("a record's time must be between the years 1970 and 5138")
