@@ -11,7 +11,7 @@ import os
 import signal
 import stat
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any, BinaryIO, cast
 
 from zbroker._system.signals import STOP_SIGNALS, signal_main_thread
@@ -71,7 +71,7 @@ class _StoppableInput(io.BufferedIOBase):
         interrupt: what the first signal's handler has raised.
     """
 
-    def __init__(self, source: BinaryIO, handlers: dict[int, Callable[[int, None], Any]]) -> None:
+    def __init__(self, source: BinaryIO, handlers: Mapping[int, Callable[[int, None], Any]]) -> None:
         self.interrupt: KeyboardInterrupt | None = None
         self._source = source
         self._read: Callable[[int], bytes] = getattr(source, "read1", source.read)
