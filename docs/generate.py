@@ -50,6 +50,7 @@ SHARED = (
     messages.Slowed,
     messages.ServiceCopy,
     messages.PartOutcomes,
+    messages.BridgeDrops,
     messages.Queue, messages.Failure, messages.LeasedJob, messages.QueueCursor, messages.JobId, messages.JobListing,
 )  # fmt: skip
 

@@ -278,5 +278,13 @@ def test_only_an_apps_user_reports_for_it_and_every_user_learns_that_the_cluster
     wait_for(lambda: not lab.admin.cluster().has_unhealthy_finding, PATIENCE)
 
 
+def test_a_reader_reports_the_drops_of_its_bridge_and_nothing_else(lab: Lab) -> None:
+    topic, other = lab.topic("archived"), lab.topic("foreign")
+    reader, drops = lab.raw(lab.user(read=topic)), m.BridgeDrops("archive", dropped=1, ago=m.DROPS_KEPT_MS)
+    assert isinstance(reader.ask(m.ReportOutcomes(topic=topic, drops=drops)), m.ReportOutcomesReply)
+    assert reader.ask(m.ReportOutcomes(topic=other, drops=drops)).code == "forbidden"
+    assert reader.ask(m.ReportOutcomes(topic=topic, drops=drops, parts=[m.PartOutcomes("p")])).code == "forbidden"
+
+
 def test_the_advice_for_a_load_covers_all_files_of_its_topic():
     assert "--group 'once:rooms:*'" in str(forbidden("pc1", "group", "once:rooms:logs/a:b.csv"))

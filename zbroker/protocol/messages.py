@@ -1453,14 +1453,29 @@ class PartOutcomes(msgspec.Struct, omit_defaults=True, frozen=True):
     rejected_key: Annotated[str, Meta(description="a key whose latest records are all malformed", max_length=255)] = ""
 
 
+DROPS_KEPT_MS = 3_600_000
+"""For how long a bridge's last drop counts."""
+
+
+class BridgeDrops(msgspec.Struct, omit_defaults=True, frozen=True):
+    """What a bridge has dropped since its start, or since its last hour without a drop."""
+
+    name: Annotated[str, Meta(description="of the bridge", max_length=255)] = ""
+    dropped: Annotated[Uint, Meta(description="messages that will never reach the sink")] = 0
+    overrun_seconds: Annotated[Uint, Meta(description="for how long it has left a publisher's messages unread")] = 0
+    ago: Annotated[Uint, Meta(description="ms since the last drop or overrun")] = 0
+    cause: Annotated[str, Meta(description="of that drop or overrun", max_length=OUTCOME_ERROR_MAX)] = ""
+
+
 class ReportOutcomes(Message, tag_field="op", tag="report_outcomes"):
     """Tells a node how pipelines or a bridge fare, for its findings. Each node is told, at least every 10 seconds."""
 
-    topic: Annotated[TopicName, Meta(description="where they set records aside")] = ""
+    topic: Annotated[TopicName, Meta(description="where they set records aside; for `drops`, the bridge's")] = ""
     app: Annotated[str, Meta(description="needs the right on its group; empty for a bridge", max_length=255)] = ""
     program: Annotated[Id, Meta(description="a hash of the app's source files")] = ""
     is_first: Annotated[bool, Meta(description="a worker has started: the app's other programs are past")] = False
     parts: Annotated[list[PartOutcomes], Meta(description="their counts", max_length=OUTCOME_PARTS_MAX)] = []
+    drops: Annotated[BridgeDrops | None, Meta(description="of a bridge; alone, it may come from a reader")] = None
 
 
 class ReportOutcomesReply(Message, tag_field="op", tag="report_outcomes"):
