@@ -5,12 +5,16 @@ from __future__ import annotations
 from collections.abc import Iterator
 from itertools import groupby, islice
 
-from zbroker._util.text import command_line
-from zbroker.metadata.health.node_checks import FailingPart, NodeFacts
+from zbroker._util.text import command_line, format_count
+from zbroker.metadata.health.node_checks import DroppingBridge, FailingPart, NodeFacts
 from zbroker.metadata.health.problem import DEPLOY, Problem
 from zbroker.metadata.health.queue_checks import NAMED_MAX
 
 PIPELINES_NAMED = 3
+DROPS_MIN = 5
+"""Fewer dropped messages, or seconds of overrun, are only a warning."""
+RECENT_DROP_MS = 300_000
+"""After this time without a drop, the finding is only a warning."""
 
 
 def app_failing(facts: NodeFacts) -> Iterator[Problem]:
@@ -53,6 +57,27 @@ def bridge_failing(facts: NodeFacts) -> Iterator[Problem]:
             name,
             f"the bridge {name} does not do its job: it {_describe(part)}. Correct the sender, or the sink's table or "
             "schema. Then run the bridge's command once with --retry, which delivers those records",
+        )
+
+
+def bridge_dropping(facts: NodeFacts) -> Iterator[Problem]:
+    """Yields the bridges that have dropped messages in the last hour, or may have made their publisher drop some."""
+    bridges: dict[str, DroppingBridge] = {}
+    for bridge in facts.dropping_bridges:
+        bridges.setdefault(bridge.name, bridge)
+    for name, bridge in islice(bridges.items(), NAMED_MAX):
+        losses = []
+        if bridge.dropped:
+            losses.append(f"has dropped {format_count(bridge.dropped, 'message')}")
+        if bridge.overrun_seconds:
+            losses.append(f"has not kept up with its publisher for {bridge.overrun_seconds} s")
+        is_recent = bridge.ago_ms < RECENT_DROP_MS
+        what = " and ".join(losses) or "has dropped messages"
+        since = "" if is_recent else f", but not in the last {RECENT_DROP_MS // 60_000} minutes"
+        yield Problem(
+            name,
+            f"the bridge {name} of the topic {bridge.topic} {what}{since}. The last cause: {bridge.cause}",
+            is_warning=not is_recent or bridge.dropped + bridge.overrun_seconds < DROPS_MIN,
         )
 
 

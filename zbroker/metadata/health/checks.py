@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from zbroker.metadata.health.app_checks import app_failing, app_not_running, bridge_failing
+from zbroker.metadata.health.app_checks import app_failing, app_not_running, bridge_dropping, bridge_failing
 from zbroker.metadata.health.cluster_checks import (
     ClusterFacts,
     files_differ,
@@ -154,6 +154,13 @@ NODE_CHECKS = (
     ),
     Check("app_not_running", True, "an interrupted deployment has left a stream app stopped", app_not_running),
     Check("bridge_failing", True, "a bridge sets most records aside", bridge_failing, quotes_data=True),
+    Check(
+        "bridge_dropping",
+        True,
+        "in the last hour, a bridge has dropped messages; a warning if few, or none for 5 minutes",
+        bridge_dropping,
+        quotes_data=True,
+    ),
     Check("app_drops_late", False, "a stream app keeps dropping records as late", app_drops_late),
     Check("long_transaction", False, "a transaction has held readers back for 10 s or more", long_transaction),
     Check(

@@ -103,6 +103,17 @@ class FailingPart(NamedTuple):
     """Set if only the records of this key fail, and all of them."""
 
 
+class DroppingBridge(NamedTuple):
+    """A bridge's drops, as in `BridgeDrops`. `topic` is the bridge's source or sink."""
+
+    ago_ms: int
+    name: str
+    topic: str
+    dropped: int
+    overrun_seconds: int
+    cause: str
+
+
 class NodeFacts(msgspec.Struct, kw_only=True):
     """What a node knows about itself. The parts of the broker that learn these facts keep them up to date.
 
@@ -137,6 +148,7 @@ class NodeFacts(msgspec.Struct, kw_only=True):
         clock_leads: by how many ms each other node's clock is at least ahead of this node's clock.
         dropping_apps: the apps that keep reporting to this node that they drop late records.
         failing_parts: the pipelines and bridges that do not do their job, sorted.
+        dropping_bridges: the bridges that have dropped messages in the last hour, the most recent drop first.
         is_deployed: `zbroker cluster deploy` has installed the node, so its files are not edited on its machine.
         apps_left_stopped: the services of apps that an interrupted deployment has taken out of the node's files.
         mqtt_outage: None if the node has no MQTT server, or if that serves.
@@ -171,6 +183,7 @@ class NodeFacts(msgspec.Struct, kw_only=True):
     clock_leads: dict[str, int] = {}
     dropping_apps: list[str] = []
     failing_parts: list[FailingPart] = []
+    dropping_bridges: list[DroppingBridge] = []
     is_deployed: bool = False
     apps_left_stopped: Sequence[str] = ()
     mqtt_outage: MqttOutage | None = None
