@@ -19,6 +19,8 @@ _FOR_THE_OWNER = ("other_disk", "not_voting")
 """Findings whose remedy changes who votes."""
 _WHILE_ROLLING = ("service_not_running", "app_not_running", "never_there")
 _NOT_DOING_ITS_JOB = ("app_failing", "bridge_failing")
+_OF_THE_PAST = ("bridge_dropping",)
+"""Findings that outlast their cause, which may be a restart of the deployment itself."""
 
 
 class Health(msgspec.Struct, frozen=True):
@@ -152,7 +154,7 @@ def node_problems(steps: Sequence[Step], before: Health, now: Health, *, is_last
     known = {(finding.code, finding.subject) for finding in before.findings}
     # A failing service moves on, and fails again on nodes that lack the correction. `unsteady_services` judges it.
     known |= {("service_failing", f"{name}@{node}") for name in _failed(before) for node in now.live_nodes}
-    ignored = {*_FOR_THE_OWNER, *_NOT_DOING_ITS_JOB, *(() if is_last else _WHILE_ROLLING)}
+    ignored = {*_FOR_THE_OWNER, *_NOT_DOING_ITS_JOB, *_OF_THE_PAST, *(() if is_last else _WHILE_ROLLING)}
     for finding in now.findings:
         is_new = before.has_controller and (finding.code, finding.subject) not in known
         if is_new and finding.unhealthy and finding.code not in ignored and finding.subject not in replaced:

@@ -14,6 +14,7 @@ import msgspec
 from zbroker.broker.cluster.peer_connections import PeerConnections
 from zbroker.broker.health.disk_space import DiskSpace
 from zbroker.broker.health.disk_stalls import DiskStallDetector
+from zbroker.broker.health.dropping_bridges import DroppingBridges
 from zbroker.broker.health.failing_parts import FailingParts
 from zbroker.broker.health.limit_usage import LimitUsage
 from zbroker.broker.health.peer_clocks import PeerClocks
@@ -88,6 +89,7 @@ class HealthMonitor:
         self.schema_violations = SchemaViolations()
         self.peer_clocks = PeerClocks()
         self.failing_parts = FailingParts()
+        self.dropping_bridges = DroppingBridges()
         self._settings = settings
         self._quorum = quorum
         self._peers = peers

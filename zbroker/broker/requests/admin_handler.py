@@ -152,6 +152,8 @@ class AdminHandler:
         """Takes the counts of pipelines or of a bridge. A topic that does not exist has no records to tell of."""
         if request.topic in self._quorum.cluster_state.topic_ids:
             self._health.failing_parts.add(request, now)
+            if request.drops is not None:
+                self._health.dropping_bridges.add(request.topic, request.drops, now)
         self._reply(to, messages.ReportOutcomesReply())
 
     def status(self, to: RequestContext, request: messages.Status, now: int, _wall: int) -> None:
