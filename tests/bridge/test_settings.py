@@ -7,7 +7,6 @@ import importlib.util
 import pytest
 
 from zbroker import Record
-from zbroker.bridge.pacing import Pace
 from zbroker.bridge.settings import parse_mqtt, without_password
 from zbroker.cli.root import cli
 
@@ -47,6 +46,8 @@ def refusal(capsys, monkeypatch):
         (f"pull:{SOCKET} topic:a --from 0", "--from is for a source topic:"),
         (f"topic:a push:{SOCKET} --partition 0", "--partition is for a source that is not a topic"),
         (f"topic:a pub:{SOCKET} --last-values --group g", "--last-values and --group cannot be used together"),
+        (f"topic:a pub:{SOCKET} --newest --group g", "--newest is for live viewers, and cannot be used with --group"),
+        (f"topic:a push:{SOCKET} --newest", "--newest is for a sink pub:"),
         (f"topic:a pub:{SOCKET} --speed 0", "expected a factor above 0"),
         (f"topic:a pub:{SOCKET} --speed nan", "expected a factor above 0"),
         ("topic:a topic:b", "needs --group"),
@@ -107,14 +108,6 @@ def test_the_filter_of_an_mqtt_url_is_taken_as_written():
 
 def record(value=None, timestamp=0):
     return Record("t", 0, 0, timestamp, None, value, ())
-
-
-def test_times_count_from_the_first_record_and_earlier_ones_leave_at_once():
-    pace, records = Pace(2), [record(timestamp=ms) for ms in (5000, 6000, 1000, 9000)]
-    assert pace.count_due(records, 100) == 1
-    pace.begin(records[0], 100)
-    pace.begin(records[1], 101.9)  # it was late
-    assert [pace.count_due(records[1:], now) for now in (100.49, 100.5, 101.99, 102)] == [0, 2, 2, 3]
 
 
 @pytest.mark.parametrize(

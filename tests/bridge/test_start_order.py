@@ -79,7 +79,7 @@ def test_sub_counts_what_it_could_not_store(was_ready, node, topic, bridge, prog
     address = tcp()
     if not was_ready:
         node.freeze()
-    source = bridge(f"sub:{address}", f"topic:{topic}", "--timeout", "1")
+    source = bridge(f"sub:{address}", f"topic:{topic}", "--timeout", "1", "--hwm", "1")
     feed = subscribed_feed(program, address)
     if was_ready:
         source.ready()
@@ -89,7 +89,7 @@ def test_sub_counts_what_it_could_not_store(was_ready, node, topic, bridge, prog
     source.wait_to_say("the publisher may be dropping messages")
     assert source.stop() == 1
     dropped = int(source.said.split()[-2])
-    assert 60 <= dropped <= 65, "the buffer holds 64 MiB"
+    assert 60 <= dropped <= 65, "the buffer holds 64 MiB, and --hwm further messages"
 
 
 @pytest.mark.parametrize("has_session", [False, True])

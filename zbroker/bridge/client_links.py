@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from math import inf
 
-from zbroker import Producer
+from zbroker import Consumer, Producer, TopicPartition
 from zbroker.client.base_client import BaseClient
 from zbroker.protocol.messages import Produce
 
@@ -12,6 +12,23 @@ from zbroker.protocol.messages import Produce
 def disconnects(client: BaseClient) -> int:
     """Returns how many connections a client has lost. Behind each loss, a node may have an old disk image."""
     return client._connection.handler.network.disconnects
+
+
+def unread_partitions(consumer: Consumer) -> list[TopicPartition]:
+    """Returns the partitions that have records before their end which no poll has returned, or may have some."""
+    fetchers = consumer._fetcher.partitions.copy()
+    positions = consumer.position()
+    unread = []
+    for tp in consumer.assignment():
+        fetcher = fetchers.get(tp)
+        if fetcher is None or tp not in positions:
+            unread.append(tp)
+        elif fetcher.end_offset is not None:
+            if positions[tp] < fetcher.end_offset:
+                unread.append(tp)
+        elif fetcher.merger.leader_epoch < 0 or positions[tp] < fetcher.merger.high_watermark:
+            unread.append(tp)
+    return unread
 
 
 class Upload:

@@ -15,9 +15,31 @@ if TYPE_CHECKING:
 
 MESSAGE_OVERHEAD = 200
 """Bytes that Python needs for a message besides its content."""
+ENDED_EARLY = "the bridge has ended before its last messages were stored"
 
 Origin = Literal["unkept", "session", "retained"]
 """Who else has a message: nobody, the bridge's MQTT session if there is a session, or the broker from earlier on."""
+
+
+def size_of(key: bytes | None, value: bytes | None, headers: Headers) -> int:
+    """Returns about how many bytes of memory a message takes."""
+    size = MESSAGE_OVERHEAD + len(key or b"") + len(value or b"")
+    for _, content in headers:
+        size += MESSAGE_OVERHEAD + len(content or b"")
+    return size
+
+
+def timestamp_of(arrived_at: float) -> int:
+    """Returns a monotonic time in milliseconds since the epoch, by the clock as it is now."""
+    age = monotonic() - arrived_at
+    return max(0, int((time() - age) * 1000))
+
+
+def drop_waiting(job: BridgeRun, count: int) -> None:
+    """Counts messages that a bridge still holds at its end as dropped, and says so."""
+    if count:
+        job.note_dropped(count, ENDED_EARLY)
+        job.warn(f"dropped {format_count(count, 'message')} that had waited for {job.settings.sink}")
 
 
 class EarlyMessage(NamedTuple):
@@ -33,8 +55,7 @@ class EarlyMessage(NamedTuple):
     @property
     def timestamp(self) -> int:
         """The time of arrival in milliseconds since the epoch, by the clock as it is now."""
-        age = monotonic() - self.arrived_at
-        return max(0, int((time() - age) * 1000))
+        return timestamp_of(self.arrived_at)
 
 
 class EarlyBuffer:
@@ -52,14 +73,9 @@ class EarlyBuffer:
     def add(self, key: bytes | None, value: bytes, headers: Headers = (), origin: Origin = "unkept") -> None:
         self._job.is_ready = True
         self.messages.append(EarlyMessage(key, value, headers, monotonic(), origin))
-        self._bytes += MESSAGE_OVERHEAD + len(key or b"") + len(value)
-        for _, content in headers:
-            self._bytes += MESSAGE_OVERHEAD + len(content or b"")
+        self._bytes += size_of(key, value, headers)
 
     def give_up(self) -> None:
         """Counts the remaining messages as dropped, and says so."""
-        if self.messages:
-            self._job.dropped += len(self.messages)
-            messages = format_count(len(self.messages), "message")
-            self._job.warn(f"dropped {messages} that had waited for {self._job.settings.sink}")
-            self.messages.clear()
+        drop_waiting(self._job, len(self.messages))
+        self.messages.clear()

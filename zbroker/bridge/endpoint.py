@@ -10,6 +10,7 @@ from math import inf
 from time import monotonic
 from typing import TYPE_CHECKING, Literal, TypeVar
 
+from zbroker.bridge.pacing import Pace
 from zbroker.bridge.settings import BridgeSettings
 from zbroker.bridge.waits import Waits
 from zbroker.client.lasting_warning import REMIND_S, describe_wait
@@ -53,10 +54,13 @@ class BridgeRun:
 
     Attributes:
         name: its name in a file of bridges, or that of its service; empty if it has none.
+        pace: the clock of `--speed`, from `paces_of`. Other bridges may share it.
         is_watched: whether a node asks for its waits.
         is_ready: whether the bridge may hold messages, and so needs time to stop.
         messages: how many have reached the sink.
-        dropped: how many never will.
+        dropped: how many never will. `note_dropped` counts them.
+        overrun_seconds: for how long the bridge has left a publisher's messages unread. It cannot count those drops.
+        last_drop: the monotonic time and the cause of the last drop or overrun.
         set_aside: how many have gone to `--errors-to`. `last_error` says why the last one has.
         unfinished: what was still on its way when the bridge ended; empty if nothing was.
         diverged_at: by source partition, the offset from which its leader epochs say that it was rewritten. It is kept
@@ -70,10 +74,13 @@ class BridgeRun:
         self.say = say
         self.warn = warn
         self.name = ""
+        self.pace: Pace | None = None
         self.is_watched = False
         self.is_ready = False
         self.messages = 0
         self.dropped = 0
+        self.overrun_seconds = 0
+        self.last_drop = (-inf, "")
         self.set_aside = 0
         self.last_error = ""
         self.unfinished = ""
@@ -83,6 +90,7 @@ class BridgeRun:
         self.waits = Waits(settings.timeout)
         self.stopping = threading.Event()
         self._has_said_ready = False
+        self._overrun_at = -inf
         self._warned_at: dict[str, float] = {}
         self._waiting_since: dict[str, float] = {}
         """When each wait began of which the bridge has warned."""
@@ -148,9 +156,24 @@ class BridgeRun:
         self.waits.on_progress("away", monotonic())
 
     def drop(self, reason: str) -> None:
-        """Counts a message that cannot be delivered."""
-        self.dropped += 1
+        """Counts a message that cannot be delivered, and warns."""
+        self.note_dropped(1, reason)
         self.warn_seldom("drop", f"dropped a message ({self.dropped} so far): {reason}", DROP_REPORT_S)
+
+    def note_dropped(self, count: int, cause: str) -> None:
+        """Counts messages that cannot be delivered, for the exit status and the cluster's findings."""
+        if count:
+            self.last_drop = (monotonic(), cause)
+            self.dropped += count
+
+    def note_overrun(self, cause: str) -> None:
+        """Notes and warns that a publisher may be dropping messages. Call it for as long as that lasts."""
+        now = monotonic()
+        self.last_drop = (now, cause)
+        if now >= self._overrun_at + 1:
+            self._overrun_at = now
+            self.overrun_seconds += 1
+        self.warn_seldom("full", cause)
 
     def note_set_aside(self, count: int, what: str, reason: str) -> None:
         """Counts messages that go to `--errors-to`. `what` names one of them, and `reason` says why it goes there."""
@@ -216,6 +239,14 @@ class Sink(ABC):
     def refusal(self) -> str:
         """Why the other side turns down what is sent, if it does. Data that moves is no progress then."""
         return ""
+
+    @property
+    def has_reader(self) -> bool:
+        """Whether the other side is there to take the first record. A replay's clock does not start before."""
+        return True
+
+    def on_caught_up(self) -> None:  # noqa: B027
+        """Takes note that the sink has got all records that the source has now."""
 
     def on_source_rewritten(self) -> None:  # noqa: B027
         """Takes note that the source may no longer have records that the sink has got."""

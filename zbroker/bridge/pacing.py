@@ -1,34 +1,61 @@
-"""`--speed`: when each record of a replay is due. Pure."""
+"""`--speed`: the clock that says when each record of a replay is due. Pure; times are monotonic seconds."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from typing import TYPE_CHECKING
+import threading
+from collections.abc import Hashable, Mapping
+from math import inf
 
-if TYPE_CHECKING:
-    from zbroker import Record
+from zbroker.bridge.settings import BridgeSettings
 
 
 class Pace:
-    """All times count from the moment when the first record left, so that delays do not add up."""
+    """The clock of one or several bridges. It starts once all are ready, at the earliest of their first records.
 
-    def __init__(self, speed: float) -> None:
+    All times count from that moment, so that delays do not add up.
+    """
+
+    def __init__(self, speed: float, bridges: int = 1) -> None:
         self._seconds_per_ms = 0.001 / speed
-        self._origin: tuple[int, float] | None = None
+        self._bridges = bridges
+        self._firsts: dict[Hashable, float] = {}
+        self._origin: tuple[float, float] | None = None
+        self._lock = threading.Lock()
 
-    def begin(self, record: Record, now: float) -> None:
-        """A record has left. Only the first one counts."""
-        if self._origin is None:
-            self._origin = record.timestamp, now
+    @property
+    def is_running(self) -> bool:
+        return self._origin is not None
 
-    def time_of(self, record: Record) -> float:
-        """When a record is due, on the clock of `now`."""
+    def on_ready(self, bridge: Hashable, first: int | None, now: float) -> None:
+        """Notes that a bridge could send its first record, which has the timestamp `first`, or that it has none."""
+        with self._lock:
+            self._firsts[bridge] = inf if first is None else first
+            earliest = min(self._firsts.values())
+            if self._origin is None and len(self._firsts) >= self._bridges and earliest < inf:
+                self._origin = earliest, now
+
+    def time_of(self, timestamp: int) -> float:
+        """Returns when a record is due."""
         assert self._origin is not None
-        timestamp, began = self._origin
-        return began + (record.timestamp - timestamp) * self._seconds_per_ms
+        first, began = self._origin
+        return began + (timestamp - first) * self._seconds_per_ms
 
-    def count_due(self, records: Sequence[Record], now: float) -> int:
-        """How many of the first records may leave."""
+    def due_until(self, now: float) -> float:
+        """Returns the latest timestamp that is due."""
         if self._origin is None:
-            return min(1, len(records))
-        return next((index for index, record in enumerate(records) if self.time_of(record) > now), len(records))
+            return -inf
+        first, began = self._origin
+        return first + (now - began) / self._seconds_per_ms
+
+
+def paces_of(bridges: Mapping[str, BridgeSettings]) -> dict[str, Pace]:
+    """Returns the clocks of the bridges with `--speed`. Those that replay one period at one speed share a clock."""
+    sharing: dict[Hashable, list[str]] = {}
+    for name, settings in bridges.items():
+        is_period = settings.start == "earliest" or isinstance(settings.start, tuple)
+        sharing.setdefault((settings.start, settings.until, settings.speed) if is_period else name, []).append(name)
+    paces: dict[str, Pace] = {}
+    for names in sharing.values():
+        if (speed := bridges[names[0]].speed) is not None:
+            paces |= dict.fromkeys(names, Pace(speed, len(names)))
+    return paces

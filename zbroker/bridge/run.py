@@ -13,17 +13,20 @@ from typing import Any
 from zbroker import TopicDescription, TopicPartition
 from zbroker._util.extras import missing_extra
 from zbroker.bridge.copy.sink import TopicSink
+from zbroker.bridge.drop_reports import reported_name, reporting_drops
 from zbroker.bridge.endpoint import TICK_S, Away, BridgeError, BridgeRun, Sink, Stopped
-from zbroker.bridge.error_topic import bridge_name
 from zbroker.bridge.other_members import has_abandoned_partitions
+from zbroker.bridge.pacing import Pace
 from zbroker.bridge.settings import BridgeSettings
 from zbroker.bridge.shared_group import watching_group
 from zbroker.bridge.source import Source
 from zbroker.bridge.source_watch import watching_source
 from zbroker.bridge.topic_reader import TopicReader, wait_for_sink
 from zbroker.bridge.topic_retry import retry_into_topic
-from zbroker.bridge.topic_writer import NAME_MAX, TopicWriter, describe_for_writing, sink_cluster
-from zbroker.bridge.zeromq.sinks import PubSink, PushSink, ReqSink
+from zbroker.bridge.topic_writer import TopicWriter, describe_for_writing, sink_cluster
+from zbroker.bridge.zeromq.newest_sink import NewestSink
+from zbroker.bridge.zeromq.pub_sink import PubSink
+from zbroker.bridge.zeromq.sinks import PushSink, ReqSink
 from zbroker.bridge.zeromq.sources import PullSource, RepSource, SubSource
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.admin.partition_history import find_topic
@@ -49,6 +52,7 @@ def run_bridge(job: BridgeRun) -> None:
     with (
         BatchClient(settings.servers, settings.timeout, key=settings.key) as admin,
         _reporting(job),
+        reporting_drops(job),
         contextlib.suppress(Stopped),
     ):
         if settings.source.kind == "topic":
@@ -81,7 +85,7 @@ def _reporting(job: BridgeRun) -> Iterator[None]:
     if (topic := settings.errors_to) is None:
         yield
         return
-    name = (job.name or bridge_name(settings))[:NAME_MAX]
+    name = reported_name(job)
 
     def count() -> Totals:
         failed = job.set_aside
@@ -192,6 +196,8 @@ def _run_out_of_topics(job: BridgeRun, admin: BatchClient) -> None:
         if not has_abandoned_partitions(job, admin, topics, read):
             return
         job.say(f"a member has left the group {settings.group!r} with unread partitions; this bridge reads them")
+        if settings.speed is not None:
+            job.pace = Pace(settings.speed)  # the first clock has passed their records
 
 
 def _deliver(job: BridgeRun, admin: BatchClient, topics: list[str]) -> list[TopicPartition]:
@@ -254,5 +260,5 @@ def _new_sink(job: BridgeRun, admin: BatchClient) -> Sink:
 
         return SqlSink(job, admin)
     if kind == "pub":
-        return PubSink(job, admin)
+        return NewestSink(job) if job.settings.newest else PubSink(job, admin)
     return {"push": PushSink, "req": ReqSink}[kind](job)

@@ -18,6 +18,7 @@ SOCKET_SOURCES = ("sub", "pull", "rep")
 SOCKET_SINKS = ("pub", "push", "req")
 SOCKETS = SOCKET_SOURCES + SOCKET_SINKS
 HWM = 1000
+PUB_HWM = 32
 
 PEERS = dict(zip(SOCKETS, SOCKET_SINKS + SOCKET_SOURCES, strict=True))
 _HOST = r"\[[0-9A-Fa-f:.]+(?:%\w+)?\]|[\w.-]+"
@@ -98,11 +99,17 @@ class BridgeSettings:
     every: float | None = None
     no_raw: bool = False
     skip_unreadable: bool = False
+    newest: bool = False
 
     @property
     def outside(self) -> End:
         """The end that is no topic; the sink if both are."""
         return self.sink if self.source.kind == "topic" else self.source
+
+    @property
+    def becomes_live(self) -> bool:
+        """Whether a `pub:` sink stops waiting for slow subscribers once it has sent the stored records."""
+        return self.group is None and self.speed is None and self.until is None and not self.until_end
 
     @property
     def upsert_key(self) -> tuple[str, ...]:
@@ -139,6 +146,9 @@ class BridgeSettings:
         for name in ("group", "start", "until", "until_end"):
             if self.last_values and name in given:
                 raise OptionError(name, f"--last-values and {flag(name)} cannot be used together")
+        for name in ("group", "start", "until", "until_end", "speed", "last_values", "hwm"):
+            if self.newest and name in given:
+                raise OptionError(name, f"--newest is for live viewers, and cannot be used with {flag(name)}")
 
     def _check_topics(self) -> None:
         if self.sink.kind != "topic":
@@ -175,7 +185,7 @@ _OPTIONS: dict[str, tuple[tuple[str, ...], str]] = {
     **dict.fromkeys(("start", "until"), (("from topic", "from parquet"), "a source topic: or parquet:")),
     "on_diverged": (("topic", "sql", "to parquet"), "the sinks topic:, sql: and parquet:"),
     **dict.fromkeys(("every", "no_raw"), (("to parquet",), "a sink parquet:")),
-    "last_values": (("pub",), "a sink pub:"),
+    **dict.fromkeys(("last_values", "newest"), (("pub",), "a sink pub:")),
     **dict.fromkeys(("to_servers", "to_key"), (("topic",), "a copy from topic: to topic:")),
     **dict.fromkeys(("table", "upsert", "flatten"), (("sql",), "a sink sql:")),
     "errors_to": (("sql", "topic", *SOCKET_SOURCES, "from mqtt", "from parquet"), "the sinks topic: and sql:"),

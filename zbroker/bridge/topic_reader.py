@@ -1,7 +1,8 @@
 """The way out of topics: feeds a `Sink`, keeps the pace, and commits only what the sink is done with.
 
 Records that were polled and are not done with are the *backlog*. There is no poll while there is one, except that a
-group's member whose backlog lasts pauses its partitions and polls on, so that the group can rebalance.
+group's member whose backlog lasts pauses its partitions and polls on, so that the group can rebalance. With
+`--speed`, records wait in a `Replay` until they are due. It pauses partitions itself, so polls go on.
 """
 
 from __future__ import annotations
@@ -15,10 +16,10 @@ from typing import Any
 
 from zbroker import Admin, Consumer, Record, TopicPartition
 from zbroker._util.text import format_count
-from zbroker.bridge.client_links import disconnects
+from zbroker.bridge.client_links import disconnects, unread_partitions
 from zbroker.bridge.delivered_positions import DeliveredPositions
 from zbroker.bridge.endpoint import TICK_S, Away, BridgeError, BridgeRun, PositionsMoved, Sink, Stopped
-from zbroker.bridge.pacing import Pace
+from zbroker.bridge.replay import Replay
 from zbroker.bridge.settings import BridgeSettings
 from zbroker.bridge.shared_group import client_id_of
 from zbroker.bridge.waits import STALL_S
@@ -38,6 +39,8 @@ from zbroker.errors import (
 from zbroker.protocol.unreadable import LogGap, describe_unreadable, find_gap
 
 POLL_RECORDS = 5000
+REPLAY_POLL_RECORDS = 1000
+"""A replay polls between two records that are due, so a poll has to be short."""
 COMMIT_INTERVAL_S = 1.0
 PAUSE_AFTER_S = 1.0
 """Age of a backlog from which a member polls with paused partitions. Pausing drops what was fetched ahead."""
@@ -95,15 +98,17 @@ def membership(settings: BridgeSettings) -> dict[str, Any]:
 
 def report_deleted(job: BridgeRun, tp: TopicPartition, offsets: range) -> None:
     """Counts deleted records as dropped, and warns."""
-    job.dropped += len(offsets)
     deleted = LogGap("deleted", offsets).describe(f"{tp.topic}/{tp.partition}")
     count = format_count(len(offsets), "record")
-    job.warn(f"{deleted} before the bridge read them ({count}); a longer `retention` outlasts a longer outage")
+    cause = f"{deleted} before the bridge read them ({count}); a longer `retention` outlasts a longer outage"
+    job.note_dropped(len(offsets), cause)
+    job.warn(cause)
 
 
 def poll_readable(job: BridgeRun, consumer: Consumer, timeout: float) -> list[Record]:
     """Returns the next records. Unreadable records end the bridge, or are dropped with `--skip-unreadable`."""
-    return poll_skipping(consumer, timeout, POLL_RECORDS, partial(_drop_unreadable, job))
+    count = POLL_RECORDS if job.pace is None else REPLAY_POLL_RECORDS
+    return poll_skipping(consumer, timeout, count, partial(_drop_unreadable, job))
 
 
 def _drop_unreadable(job: BridgeRun, tp: TopicPartition, offsets: range, error: ZBrokerError) -> None:
@@ -114,7 +119,7 @@ def _drop_unreadable(job: BridgeRun, tp: TopicPartition, offsets: range, error: 
         ) from error
     if (tp, offsets) not in job.skipped:  # a sink's own position stays before them until a later record comes
         job.skipped.add((tp, offsets))
-        job.dropped += len(offsets)
+        job.note_dropped(len(offsets), problem)
         job.warn(f"{problem}; the bridge skips them")
 
 
@@ -145,9 +150,9 @@ class TopicReader:
         self._offsets_before_poll: dict[TopicPartition, int] = {}
         self._read_partitions: set[TopicPartition] = set(start) if isinstance(start, dict) else set()
         self._compare_at = monotonic() + CHECK_AFTER_S  # a new consumer has no positions yet
-        self._pace = None if settings.speed is None else Pace(settings.speed)
         self._backlog: list[Record] = []
         self._polled_at = 0.0
+        self._catch_up_at = 0.0
         self._paused = False
         self._stalled_since: float | None = None
         self._unplaced: set[TopicPartition] = set()
@@ -184,6 +189,7 @@ class TopicReader:
             client_id=client_id_of(settings),
             **member,
         )
+        self._replay = None if job.pace is None else Replay(job, job.pace, self._consumer)
 
     def run(self) -> list[TopicPartition]:
         """Delivers records until the end, or until the job is stopped. Closes the sink, and returns the assignment."""
@@ -192,7 +198,7 @@ class TopicReader:
             with self._handling_errors():
                 self._poll(0)  # `latest` counts from here
             job.ready()
-            while not job.stopping.is_set() and (self._backlog or self._unplaced or not self._consumer.ended):
+            while not job.stopping.is_set() and not self._has_ended():
                 with self._handling_errors():
                     self._step()
             with contextlib.suppress(Away):
@@ -202,12 +208,20 @@ class TopicReader:
             job.stop()  # what is queued gets the timeout; at the end of a topic it gets all the time that it needs
             raise
         finally:
+            if self._replay is not None:
+                self._replay.leave()
             if self._sink.in_flight or self._stalled_since is not None:
                 job.unfinished = f"{job.settings.sink} has not taken the last records, which stay in their topic"
             self._close()
 
+    def _has_ended(self) -> bool:
+        is_merging = self._replay is not None and self._replay.merge
+        return not (self._backlog or is_merging or self._unplaced) and self._consumer.ended
+
     def _step(self) -> None:
-        if not self._backlog:
+        if self._replay is not None:
+            self._poll_for_replay(self._replay)
+        elif not self._backlog:
             if self._paused:
                 self._set_paused(False)
             self._poll(0 if self._unplaced else TICK_S)
@@ -218,18 +232,49 @@ class TopicReader:
             self._place()
         if self._job.settings.group is not None:
             self._commit_if_due()
-        due = len(self._backlog) if self._pace is None else self._pace.count_due(self._backlog, monotonic())
-        if due:
-            self._write(due)
-            return
+        if self._replay is not None and len(self._backlog) <= self._sink.in_flight:
+            self._take_due(self._replay)
+        if self._backlog:
+            self._write(len(self._backlog))
+        else:
+            self._idle()
+        if not self._backlog and monotonic() >= self._catch_up_at:
+            self._notice_catching_up()
+
+    def _idle(self) -> None:
         with self._job.calling("sink"):
             self._sink.idle()
         if monotonic() >= self._check_at:
             self._check_at = inf
             if not self._consumer.assignment():
                 self._check_source()
-        if self._backlog and self._pace is not None:
-            self._job.stopping.wait(min(TICK_S, self._pace.time_of(self._backlog[0]) - monotonic()))
+
+    def _notice_catching_up(self) -> None:
+        self._catch_up_at = monotonic() + TICK_S
+        if self._consumer.assignment() and not unread_partitions(self._consumer):
+            self._sink.on_caught_up()
+
+    def _poll_for_replay(self, replay: Replay) -> None:
+        pause = 0.0 if self._backlog or self._unplaced else replay.pause
+        if self._consumer.ended:  # its poll returns at once
+            self._job.stopping.wait(pause)
+        self._poll(0 if self._consumer.ended else pause)
+        replay.steer()
+
+    def _take_due(self, replay: Replay) -> None:
+        """Moves the records that are due to the backlog. Before the start, warns of a sink without a reader."""
+        has_reader = replay.is_running or self._sink.has_reader
+        if not self._backlog:
+            self._watch_start(is_stalled=bool(replay.merge) and not has_reader)
+        self._backlog += replay.take_due(self._unplaced, has_reader=has_reader)
+
+    def _watch_start(self, *, is_stalled: bool) -> None:
+        if not is_stalled:
+            self._stalled_since = None
+        elif self._stalled_since is None:
+            self._stalled_since = monotonic()
+        else:
+            self._watch_stall(self._stalled_since)
 
     @contextlib.contextmanager
     def _handling_errors(self) -> Iterator[None]:
@@ -253,9 +298,14 @@ class TopicReader:
     def _poll(self, timeout: float) -> None:
         if self._delivered is not None:
             self._offsets_before_poll = self._consumer.position()
+            if self._replay is not None:
+                self._offsets_before_poll |= self._backlog_starts()
             self._notice_deleted_topics()
         records = poll_readable(self._job, self._consumer, timeout)
-        self._backlog += records  # not in one statement: a callback within the poll replaces the backlog
+        if self._replay is None:
+            self._backlog += records  # not in one statement: a callback within the poll replaces the backlog
+        else:
+            self._replay.merge.add(records)
         self._polled_at = monotonic()
         if self._disconnects != (lost := disconnects(self._consumer)):
             self._disconnects = lost
@@ -278,8 +328,6 @@ class TopicReader:
         with self._job.calling("sink"):
             done = self._sink.write(backlog if count == len(backlog) else backlog[:count])
         if done:
-            if self._pace is not None:
-                self._pace.begin(backlog[0], monotonic())
             if self._job.diverged_at:
                 for record in backlog[:done]:
                     self._job.diverged_at.pop((record.topic, record.partition), None)
@@ -380,8 +428,9 @@ class TopicReader:
             self._settle()
         if partitions is None:
             partitions = sorted({*self._consumer.assignment(), *self._backlog_starts()})
+        positions = self._consumer.position()
         for tp, offset in self._backlog_starts().items():
-            if tp in partitions:
+            if tp in partitions and offset <= positions.get(tp, offset):  # a rewritten log has set the position back
                 self._steer(self._consumer.seek, tp, offset)
         self._stalled_since = None
         self._unplace(partitions)
@@ -431,6 +480,8 @@ class TopicReader:
     def _forget(self, partitions: Sequence[TopicPartition]) -> None:
         """Takes the partitions' records out of the backlog."""
         gone = set(partitions)
+        if self._replay is not None:
+            self._replay.merge.forget(gone)
         if not gone.isdisjoint(self._backlog_starts()):
             with contextlib.suppress(Away):
                 self._settle()
@@ -441,7 +492,8 @@ class TopicReader:
 
     def _backlog_starts(self) -> dict[TopicPartition, int]:
         starts = {(record.topic, record.partition): record.offset for record in reversed(self._backlog)}
-        return {TopicPartition(*tp): offset for tp, offset in starts.items()}
+        ahead = {} if self._replay is None else self._replay.merge.starts()
+        return ahead | {TopicPartition(*tp): offset for tp, offset in starts.items()}
 
     def _commit_if_due(self) -> None:
         known = self._uncommitted and self._uncommitted & self._consumer.position().keys()

@@ -36,6 +36,8 @@ NAME_MAX = 60
 """Characters of a bridge's name in its client id, which has at most 255 bytes."""
 SWEEP_MIN = 50_000
 WATCH_S = 1.0
+OFFER_S = 0.005
+"""How long `offer` waits for room. A message that arrives meanwhile gets its timestamp so much later."""
 
 _Pending = tuple[Delivery, Message | None]
 """A record's delivery. With `--errors-to`, also its message."""
@@ -48,16 +50,17 @@ def open_producer(
     name: str,
     linger_ms: float,
     max_batch: int = 0,
+    max_block: float = TICK_S,
     kind: Callable[..., Producer] = Producer,
 ) -> Producer:
-    """A producer that outlasts outages, and whose `send` raises `BufferFull` after a tick."""
+    """A producer that outlasts outages, and whose `send` raises `BufferFull` after `max_block` seconds."""
     return kind(
         servers,
         key=key,
         linger_ms=linger_ms,
         buffer_bytes=max(BUFFER_BYTES, 2 * max_batch),
         delivery_timeout=TIMEOUT_MAX,
-        max_block=TICK_S,
+        max_block=max_block,
         client_id=f"{CLIENT_ID} {name[:NAME_MAX]}".rstrip(),
     )
 
@@ -102,7 +105,7 @@ class TopicWriter:
 
     Attributes:
         on_outcome: called on the producer's thread whenever a record is stored or has failed.
-        full_warning: what a full buffer means for the source's messages, if that is worth a warning.
+        full_warning: what it means for the source's messages that `send` waits, if they may be lost meanwhile.
         unstored: how many records have failed or were given up, apart from those that count as dropped.
     """
 
@@ -132,7 +135,7 @@ class TopicWriter:
         self._watch_at = 0.0
         max_batch = parse_size(str(topic.settings["max_batch"]))
         self._producer = open_producer(
-            settings.servers, settings.key, name=job.name, linger_ms=linger_ms, max_batch=max_batch
+            settings.servers, settings.key, name=job.name, linger_ms=linger_ms, max_batch=max_batch, max_block=OFFER_S
         )
         self._upload = Upload(self._producer)
         self._keeps_messages = errors is not None
@@ -146,7 +149,24 @@ class TopicWriter:
         timestamp: int | None = None,
         partition: int | None = None,
     ) -> Delivery | ZBrokerError:
-        """Waits while the buffer is full. Returns the reason if the topic refuses the message, which counts as dropped.
+        """Does what `offer` does, but waits while the buffer is full."""
+        began_at = monotonic()
+        while (outcome := self.offer(key, value, headers, timestamp, partition)) is None:
+            if self.full_warning and monotonic() >= began_at + TICK_S:
+                self._job.note_overrun(f"the bridge's buffer is full, so {self.full_warning}")
+        return outcome
+
+    def offer(
+        self,
+        key: bytes | None,
+        value: bytes | None,
+        headers: Headers = (),
+        timestamp: int | None = None,
+        partition: int | None = None,
+    ) -> Delivery | ZBrokerError | None:
+        """Sends a message, or returns None if the buffer is full.
+
+        Returns the reason if the topic refuses the message, which counts as dropped.
 
         Args:
             partition: the one that the message has had. It counts without `--partition`.
@@ -160,21 +180,18 @@ class TopicWriter:
             partition = self._partition
         else:
             partition %= self._partition_count
-        while True:
-            try:
-                delivery = self._producer.send(self._topic, value, key, partition, timestamp, headers, self.on_outcome)
-            except MessageTooLarge as error:
-                return self._refuse(error)
-            except BufferFull:
-                if self.full_warning:
-                    self._job.warn_seldom("full", f"the bridge's buffer is full: {self.full_warning}")
-                self._check_deadline()
-            else:
-                kept = None
-                if self._keeps_messages:
-                    kept = Message(key, value, headers, int(time() * 1000) if timestamp is None else timestamp)
-                self._pending.append((delivery, kept))
-                return delivery
+        try:
+            delivery = self._producer.send(self._topic, value, key, partition, timestamp, headers, self.on_outcome)
+        except MessageTooLarge as error:
+            return self._refuse(error)
+        except BufferFull:
+            self._check_deadline()
+            return None
+        kept = None
+        if self._keeps_messages:
+            kept = Message(key, value, headers, int(time() * 1000) if timestamp is None else timestamp)
+        self._pending.append((delivery, kept))
+        return delivery
 
     def send_early(self, buffer: EarlyBuffer) -> Iterator[Delivery]:
         """Moves the buffer's messages to the producer, and yields their deliveries."""

@@ -41,14 +41,19 @@ def _read_bridges(file: Path, ctx: click.Context, defaults: Mapping[str, Any]) -
     listed = top.pop("bridges")
     shared = {**defaults, **_read_options(top, params, ctx)}
     bridges = {}
+    times: dict[tuple[str, str], Any] = {}
     for name, (_, entry) in listed.entries("bridges by name").items():
         # The ends come first: in braces, a comma cuts a URL, and the rest of its password would be an unknown key.
         for key, (_, value) in entry.entries(f"the bridge {name!r}").items():
             if key in ("source", "sink"):
                 _read(value, params[key], ctx)
         fields = entry.fields(list(params), required=["source", "sink"], expected=f"the bridge {name!r}")
+        options = _read_options(fields, params, ctx)
+        for key in fields.keys() & {"from", "until"}:  # -1h is one moment for all, so that they share their clock
+            option = str(params[key].name)
+            options[option] = times.setdefault((key, fields[key].text("a time")), options[option])
         try:
-            bridges[name] = BridgeSettings(**shared | _read_options(fields, params, ctx))
+            bridges[name] = BridgeSettings(**shared | options)
         except OptionError as problem:
             fields.get("from" if problem.option == "start" else problem.option, entry).fail(str(problem))
     if not bridges:

@@ -18,7 +18,7 @@ from paho.mqtt.subscribeoptions import SubscribeOptions
 
 from zbroker import Admin, Delivery
 from zbroker._util.text import format_count
-from zbroker.bridge.early_buffer import EarlyBuffer, Origin
+from zbroker.bridge.early_buffer import ENDED_EARLY, EarlyBuffer, Origin
 from zbroker.bridge.endpoint import TICK_S, Away, BridgeError, BridgeRun
 from zbroker.bridge.mqtt.circles import marks_as_headers
 from zbroker.bridge.mqtt.connection import Connection
@@ -157,7 +157,7 @@ class StandIn:
             self._connection.close()
             self._connection = None
         if self._overflow:
-            self._job.dropped += self._overflow
+            self._job.note_dropped(self._overflow, "the bridge's buffer was full before a node answered")
             messages = format_count(self._overflow, "message")
             self._job.warn(f"dropped {messages} that found the buffer full before a node answered")
             self._overflow = 0
@@ -206,7 +206,7 @@ class MqttSource(Source):
 
     def open(self, writer: TopicWriter) -> None:
         self._writer = writer
-        writer.full_warning = "the broker may be dropping messages of QoS 0"
+        writer.full_warning = "further messages get late timestamps, and the broker may be dropping messages of QoS 0"
 
     def step(self) -> None:
         while self._unkept and self._unkept[0].done() and not _is_unstored(self._unkept[0]):
@@ -399,4 +399,4 @@ class MqttSource(Source):
         early.give_up()
         if may_be_kept:
             self._job.warn("if the bridge has run before, its session at the broker still has those of QoS 1")
-        self._job.dropped += sum(1 for delivery in self._unkept if _is_unstored(delivery))
+        self._job.note_dropped(sum(1 for delivery in self._unkept if _is_unstored(delivery)), ENDED_EARLY)

@@ -166,7 +166,7 @@ class PartitionArchiver:
             event = "deleted"
             if is_replaced:  # until then, a restore may bring the records back
                 event = "replaced by a new topic"
-                self._job.dropped += len(lost)
+                self._job.note_dropped(len(lost), f"{topic} was {event} before its last records were archived")
             self._job.warn(
                 f"{topic} was {event}, and at least offsets {lost.start} to {lost.stop - 1} of "
                 f"{self._place} were not archived; run the bridge with --until-end before you delete a topic"
@@ -330,5 +330,5 @@ class PartitionArchiver:
         if warning not in self._warnings:
             # No file covers an unreadable tail, so every run meets it again.
             counted_end = self._committed_offset() or 0
-            self._job.dropped += len(range(max(offsets.start, counted_end), offsets.stop))
+            self._job.note_dropped(len(range(max(offsets.start, counted_end), offsets.stop)), warning)
         self._warn_once(warning)

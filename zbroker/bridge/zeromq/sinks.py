@@ -1,4 +1,4 @@
-"""The sinks `push:`, `pub:` and `req:`."""
+"""The sinks `push:` and `req:`."""
 
 from __future__ import annotations
 
@@ -8,18 +8,14 @@ from time import monotonic
 
 import zmq
 
-from zbroker import Admin, Record, TopicPartition
-from zbroker._util.zmq_calls import NOBLOCK, POLLIN, poll, send
+from zbroker import Record
+from zbroker._util.zmq_calls import NOBLOCK, POLLIN, POLLOUT, poll, send
 from zbroker.bridge.endpoint import TICK_S, BridgeRun, Sink
-from zbroker.bridge.newest import CONFLICT_WARNING_S, Age, Ages, describe_conflict
-from zbroker.bridge.topic_reader import read_to_end
 from zbroker.bridge.zeromq.sockets import BridgeSocket, frames_of
 from zbroker.errors import ERRORS_BY_CODE
 
 TICK_MS = int(TICK_S * 1000)
 SNDMORE = int(zmq.SNDMORE)
-SUBSCRIBING_S = 0.2
-"""Time after the first subscription in which the subscriber's further prefixes arrive."""
 _REFUSALS = frozenset(f"ERROR {code}".encode() for code in ERRORS_BY_CODE)
 """The answers of a `rep:` source that has not stored a message."""
 
@@ -68,6 +64,10 @@ class PushSink(Sink):
     def moved_at(self) -> float:
         return -inf if self._own is None else self._own.moved_at
 
+    @property
+    def has_reader(self) -> bool:
+        return bool(poll([(self._socket, POLLOUT)], 0))
+
     def idle(self) -> None:
         self._watch()
 
@@ -78,76 +78,6 @@ class PushSink(Sink):
     def close(self) -> bool:
         own, self._own = self._own, None
         return own is None or own.drain()
-
-
-class PubSink(PushSink):
-    """`pub:`: an XPUB that waits for its slowest subscriber, and tells of each subscription."""
-
-    def __init__(self, job: BridgeRun, admin: Admin) -> None:
-        super().__init__(job)
-        self._begins_at = -inf if job.settings.last_values else inf
-        self._last_values: dict[bytes | None, Record] = {}
-        self._ages = Ages(admin)
-        self._is_stale = False
-        self._owed: dict[bytes | None, None] = {}
-        """The keys whose last values a new subscriber has yet to get."""
-
-    def open(self, _topics: Sequence[str]) -> None:
-        self._open(zmq.XPUB, {zmq.XPUB_NODROP: 1, zmq.XPUB_VERBOSE: 1})
-
-    def load_last_values(self) -> dict[TopicPartition, int]:
-        """Reads the last values from the source, and returns the positions behind them."""
-        self._last_values = {}
-        self._ages.forget_tombstones()
-        ends = read_to_end(self._job, lambda records: self._remember(records, is_live=False))
-        self._owed = {key: None for key in self._owed if key in self._last_values}
-        self._is_stale = False
-        return ends
-
-    def on_source_rewritten(self) -> None:
-        self._is_stale = self._job.settings.last_values
-
-    def _remember(self, records: Sequence[Record], *, is_live: bool = True) -> None:
-        """Keeps the last value of each key."""
-        self._ages.begin_batch()
-        for record in records:
-            age = self._ages.of(self._last_values.get(record.key), record)
-            if age is not Age.NEWER:
-                age = max(age, self._ages.of_tombstone(record.key, record))
-            # Records without a key take turns between partitions, and old records are read in any order.
-            if record.key is not None and (age is Age.UNKNOWN or (age is Age.NEWER and is_live)):
-                self._job.warn_seldom(age.name, describe_conflict(record, age, "last value"), CONFLICT_WARNING_S)
-            if age is Age.NEWER:
-                continue
-            if record.value is None:
-                self._last_values.pop(record.key, None)
-            else:
-                self._last_values[record.key] = record
-
-    def write(self, records: Sequence[Record]) -> int:
-        self.idle()
-        if monotonic() < self._begins_at:
-            poll([(self._socket, POLLIN)], TICK_MS)
-            return 0
-        count = 0 if self._owed else super().write(records)
-        if self._job.settings.last_values:
-            self._remember(records[:count])
-        return count
-
-    def idle(self) -> None:
-        self._watch()
-        if self._is_stale:
-            self.load_last_values()
-        while poll([(self._socket, POLLIN)], 0):
-            event = self._socket.recv(NOBLOCK)
-            if event[:1] == b"\1":
-                self._begins_at = min(self._begins_at, monotonic() + SUBSCRIBING_S)
-                for key, record in self._last_values.items():
-                    if frames_of(record)[0].startswith(event[1:]):
-                        self._owed[key] = None
-        if self._owed:
-            keys = list(self._owed)
-            self._owed = dict.fromkeys(keys[self._send([self._last_values[key] for key in keys]) :])
 
 
 class ReqSink(PushSink):

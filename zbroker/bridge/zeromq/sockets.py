@@ -117,15 +117,27 @@ class BridgeSocket:
                 self._greeting.append(descriptor)
                 continue
             if event == zmq.EVENT_HANDSHAKE_SUCCEEDED:
-                del self._greeting[-1:]  # libzmq does not say whose it is
-                self._failed_handshakes = 0
-                self._job.waits.on_success("peer")
-                self._job.waits.on_success("kind")
+                self._on_greeted()
             elif event == zmq.EVENT_DISCONNECTED:
                 self._on_disconnected(descriptor)
-            if event != self._event:
-                self._event = event
-                self._event_at = monotonic()
+            self._note_event(event)
+
+    def on_handshake(self) -> None:
+        """Notes a handshake that the owner of a STREAM socket has made itself."""
+        self._read_events()
+        self._on_greeted()
+        self._note_event(int(zmq.EVENT_HANDSHAKE_SUCCEEDED))
+
+    def _note_event(self, event: int) -> None:
+        if event != self._event:
+            self._event = event
+            self._event_at = monotonic()
+
+    def _on_greeted(self) -> None:
+        del self._greeting[-1:]  # libzmq does not say whose it is
+        self._failed_handshakes = 0
+        self._job.waits.on_success("peer")
+        self._job.waits.on_success("kind")
 
     def _on_disconnected(self, descriptor: int) -> None:
         self._connections.pop(descriptor, None)

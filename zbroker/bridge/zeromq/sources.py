@@ -5,26 +5,29 @@ from __future__ import annotations
 import contextlib
 import socket as plain
 from collections import deque
-from collections.abc import Callable
+from math import inf
 from time import monotonic, sleep
 
 import zmq
 
 from zbroker import Delivery
 from zbroker._util.zmq_calls import NOBLOCK, POLLIN, poll
-from zbroker.bridge.early_buffer import EarlyBuffer
+from zbroker.bridge.early_buffer import ENDED_EARLY, drop_waiting
 from zbroker.bridge.endpoint import TICK_S, BridgeRun
 from zbroker.bridge.settings import HWM
 from zbroker.bridge.source import Source
 from zbroker.bridge.topic_writer import TopicWriter
+from zbroker.bridge.waits import STALL_S
+from zbroker.bridge.zeromq.arrivals import Arrivals
 from zbroker.bridge.zeromq.sockets import BridgeSocket, split_frames
-from zbroker.errors import BufferFull, ZBrokerError
+from zbroker.errors import ZBrokerError
 
 TICK_MS = int(TICK_S * 1000)
 STEP_MESSAGES = 1000
 GATHER_S = 0.001
 """The pause after a step that found ZeroMQ's queue far from full. To wake for a message costs more than to store it."""
-PUBLISHER_DROPS = "the publisher may be dropping messages"
+LATE_S = 1.0
+"""A bridge warns if its senders, which keep their messages, have waited for room for this long."""
 ANSWERS_MAX = 100_000
 """Answers that are kept for one sender that does not read them. Older ones are forgotten."""
 
@@ -38,7 +41,11 @@ class PullSource(Source):
         self._job = job
         self._own: BridgeSocket | None = None
         self._is_open = False
-        self._few = min(job.settings.hwm or HWM, STEP_MESSAGES) // 4
+        self._hwm = job.settings.hwm or HWM
+        self._few = min(self._hwm, STEP_MESSAGES) // 4
+        self._arrivals = Arrivals(self._hwm)
+        self._behind_since: float | None = None
+        """Since when messages have waited in the socket without a break."""
 
     def open(self, writer: TopicWriter) -> None:
         self._open(zmq.PULL)
@@ -47,6 +54,7 @@ class PullSource(Source):
     def _attach(self, writer: TopicWriter) -> None:
         self._writer = writer
         self._is_open = True
+        self._arrivals.limit()
         self._job.ready()
 
     def _open(self, kind: int, options: dict[int, int] | None = None) -> None:
@@ -54,22 +62,46 @@ class PullSource(Source):
         self._socket = self._own.socket
 
     def step(self) -> None:
-        self._pass_on(self._store)
-
-    def _pass_on(self, store: Callable[[list[bytes]], None]) -> None:
         self._watch()
-        if poll([(self._socket, POLLIN)], TICK_MS) and self._receive(store) < self._few:
+        is_storing = self._is_open and self._arrivals  # then `_store` does the waiting
+        if not is_storing and not poll([(self._socket, POLLIN)], TICK_MS):
+            self._behind_since = None
+        elif self._pass_on() < self._few and not is_storing:
             sleep(GATHER_S)
 
     def _watch(self) -> None:
         assert self._own is not None
         self._own.watch()
 
-    def _receive(self, store: Callable[[list[bytes]], None]) -> int:
-        """Stores messages, and returns how many: fewer than `STEP_MESSAGES` if the socket has no more."""
+    def _pass_on(self) -> int:
+        """Stores what the writer has room for, and takes further messages from the socket. Returns how many."""
+        if self._is_open and self._arrivals:
+            self._arrivals.pass_on(self._store, monotonic() + GATHER_S)
+        count = self._receive()
+        if (count < STEP_MESSAGES and not self._arrivals.is_full) or not poll([(self._socket, POLLIN)], 0):
+            self._behind_since = None
+            return count
+        if self._behind_since is None:
+            self._behind_since = monotonic()
+        self._on_behind(monotonic() - self._behind_since)
+        return count
+
+    def _on_behind(self, seconds: float) -> None:
+        """Is called for as long as messages wait in the socket, where nothing notes their time of arrival."""
+        if self._arrivals.is_full and seconds >= LATE_S:
+            self._job.warn_seldom("full", self._describe_full("further messages get late timestamps"))
+
+    def _describe_full(self, consequence: str) -> str:
+        return f"the bridge's buffer is full, so {consequence}; for a larger buffer, raise --hwm (now {self._hwm})"
+
+    def _receive(self) -> int:
+        """Takes messages, and returns how many: fewer than `STEP_MESSAGES` if there are no more, or no more room."""
         # A Frame knows whether more follow. Asking the socket takes five times as long as receiving.
-        recv = self._socket.recv
+        recv, store, arrivals = self._socket.recv, self._store, self._arrivals
+        must_queue = bool(arrivals) or not self._is_open
         for count in range(STEP_MESSAGES):
+            if must_queue and arrivals.is_full:
+                return count
             try:
                 frame = recv(NOBLOCK, copy=False)
             except zmq.Again:
@@ -78,20 +110,32 @@ class PullSource(Source):
             while frame.more:
                 frame = recv(NOBLOCK, copy=False)
                 frames.append(frame.bytes)
-            store(frames)
+            if must_queue or not store(frames, None):
+                must_queue = True
+                arrivals.add(frames, monotonic())
+                self._job.is_ready = True
         return STEP_MESSAGES
 
-    def _store(self, frames: list[bytes]) -> None:
+    def _store(self, frames: list[bytes], timestamp: int | None) -> bool:
+        """Gives a message to the writer. Returns False if the writer has no room."""
         if len(frames) == 1:
-            self._writer.send(None, frames[0])
-        else:
-            key, value, headers = split_frames(frames)
-            self._writer.send(key, value, headers)
+            return self._writer.offer(None, frames[0], (), timestamp) is not None
+        key, value, headers = split_frames(frames)
+        return self._writer.offer(key, value, headers, timestamp) is not None
+
+    def _receive_patiently(self) -> int:
+        """Does what `_receive` does, but waits until the writer has all the messages."""
+        count = self._receive()
+        while self._arrivals:
+            self._arrivals.pass_on(self._store, inf)
+            if not self._arrivals and count < STEP_MESSAGES:
+                count += self._receive()
+        return count
 
     def finish(self) -> None:
         # A sender may never pause, and the other half of the time is for storing what was taken.
         until = self._job.deadline - self._job.settings.timeout / 2
-        while self._receive(self._store) == STEP_MESSAGES:
+        while self._receive_patiently() >= STEP_MESSAGES:
             if monotonic() >= until:
                 self._job.unfinished = "messages were still arriving, and those on their way are lost"
                 break
@@ -106,7 +150,8 @@ class PullSource(Source):
     def close(self) -> None:
         self._close_socket()
         if self._is_open:
-            self._job.dropped += self._writer.unstored
+            self._job.note_dropped(self._writer.unstored, ENDED_EARLY)
+        drop_waiting(self._job, len(self._arrivals))
 
 
 class SubSource(PullSource):
@@ -114,33 +159,25 @@ class SubSource(PullSource):
 
     def __init__(self, job: BridgeRun) -> None:
         super().__init__(job)
-        self._early = EarlyBuffer(job)
         self._open(zmq.SUB)
         for prefix in job.settings.subscribe or (b"",):
             self._socket.subscribe(prefix)
 
     def listen(self) -> bool:
-        if self._early.is_full:
-            self._job.warn_seldom("full", f"the bridge's buffer is full: {PUBLISHER_DROPS}")
-            return False
-        with contextlib.suppress(BufferFull):
-            self._pass_on(self._keep)
-        return True
-
-    def _keep(self, frames: list[bytes]) -> None:
-        self._early.add(*split_frames(frames))
-        if self._early.is_full:
-            raise BufferFull("the other messages stay in the socket")
+        self.step()
+        return not self._arrivals.is_full
 
     def open(self, writer: TopicWriter) -> None:
-        writer.full_warning = PUBLISHER_DROPS
         self._attach(writer)
-        for _ in writer.send_early(self._early):
-            writer.check()
 
-    def close(self) -> None:
-        super().close()
-        self._early.give_up()
+    def _on_behind(self, seconds: float) -> None:
+        is_full = self._arrivals.is_full
+        if seconds >= (TICK_S if is_full else STALL_S):
+            consequence = "further messages get late timestamps, and the publisher may be dropping messages"
+            cause = f"messages arrive faster than the bridge can take them, so {consequence}"
+            if is_full:
+                cause = self._describe_full(consequence)
+            self._job.note_overrun(cause)
 
 
 class RepSource(PullSource):
@@ -160,14 +197,14 @@ class RepSource(PullSource):
         self._attach(writer)
 
     def step(self) -> None:
-        events = poll([(self._socket, POLLIN), (self._woken.fileno(), POLLIN)], TICK_MS)
+        events = poll([(self._socket, POLLIN), (self._woken.fileno(), POLLIN)], 0 if self._arrivals else TICK_MS)
         self._watch()
-        for ready, _ in events:
-            if ready is self._socket:
-                self._receive(self._store)
-            else:
-                self._woken.recv(64)
-                self._is_woken = False
+        ready = [one for one, _ in events]
+        if self._socket in ready or self._arrivals:
+            self._pass_on()
+        if self._woken.fileno() in ready:
+            self._woken.recv(64)
+            self._is_woken = False
         self._answer()
 
     def _on_outcome(self, *_outcome: object) -> None:
@@ -176,15 +213,18 @@ class RepSource(PullSource):
             with contextlib.suppress(OSError):  # the source is closed
                 self._wake.send(b"!")
 
-    def _store(self, frames: list[bytes]) -> None:
+    def _store(self, frames: list[bytes], timestamp: int | None) -> bool:
         if b"" not in frames[:-1]:
             self._job.drop("it has no empty frame before its content; a DEALER has to send one, as a REQ does")
-            return
+            return True
         body = frames.index(b"") + 1
-        outcome = self._writer.send(*split_frames(frames[body:]))
+        outcome = self._writer.offer(*split_frames(frames[body:]), timestamp)
+        if outcome is None:
+            return False
         if frames[0] not in self._waiting:
             self._waiting[frames[0]] = deque(maxlen=ANSWERS_MAX)
         self._waiting[frames[0]].append((frames[:body], outcome))
+        return True
 
     def _answer(self) -> None:
         for sender, waiting in list(self._waiting.items()):
@@ -207,8 +247,8 @@ class RepSource(PullSource):
 
     def finish(self) -> None:
         """What arrives from now on gets no answer, so its sender knows."""
-        self._receive(self._store)
         try:
+            self._receive_patiently()
             self._writer.flush()
         finally:
             self._answer()

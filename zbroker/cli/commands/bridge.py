@@ -119,8 +119,8 @@ class _Command(click.Command):
     "--hwm",
     metavar="N",
     type=WholeNumber(1, 2**31 - 1),
-    help="Messages in ZeroMQ's queue for each peer. Use a small number for large messages, such as camera frames.  "
-    "[default: 1000]",
+    help="Messages in ZeroMQ's queue for each peer. A source buffers as many again, with their times of arrival. Use a "
+    "small number for large messages, such as camera frames.  [default: 1000; 32 for pub:]",
 )
 @click.option(
     "--subscribe",
@@ -162,14 +162,19 @@ class _Command(click.Command):
     "--speed",
     metavar="FACTOR",
     type=ParsedText(_read_speed),
-    help="Keep the intervals between the records' timestamps, divided by FACTOR. A record with an earlier timestamp "
-    "than the previous record is sent immediately.",
+    help="Merge all topics and partitions by time, and keep the intervals between the records' timestamps, divided by "
+    "FACTOR. A record that is older than the previous record of its partition is sent right after that record.",
 )
 @click.option(
     "--last-values",
     is_flag=True,
     help="For pub: send a new subscriber the latest message of each of its keys. Other subscribers of those keys get "
     "them again.",
+)
+@click.option(
+    "--newest",
+    is_flag=True,
+    help="For pub: send a slow subscriber only the newest message. The subscriber has to set its RCVHWM to 1.",
 )
 @click.option(
     "--to-servers",
@@ -233,7 +238,7 @@ def bridge(ctx: click.Context, /, config: Path | None, **options: Any) -> None:
     sink    its peer  while the peer is slow or down  if the bridge is killed, with --group
     req:    REP       waits, and sends again          at least once
     push:   PULL      waits                           queued ones may be lost, others repeated
-    pub:    SUB       waits; absent peers miss them   the same
+    pub:    SUB       live: skips it; a replay waits  the same
     topic:  a cluster waits                           once and in order
     mqtt:   a broker  waits                           at least once
     sql:    database  waits                           one row for each record
@@ -295,10 +300,13 @@ def read_settings(ctx: click.Context, config: Path | None, options: dict[str, An
 def run_all(bridges: Mapping[str, BridgeSettings], *, retry: bool = False) -> int:
     """Runs bridges until all have ended, one has failed, or a signal comes. Returns the exit status."""
     from zbroker.bridge.endpoint import BridgeRun
+    from zbroker.bridge.pacing import paces_of
     from zbroker.bridge.run import retry_bridge, run_bridge
 
     jobs = {name: BridgeRun(settings, print_info, _printer(name, "warning")) for name, settings in bridges.items()}
+    paces = paces_of(bridges)
     for name, job in jobs.items():
+        job.pace = paces.get(name)
         job.name = name or os.environ.get(NAME_VARIABLE, "")
         job.is_watched = bool(os.environ.get(REPORTS_VARIABLE))
     reported: dict[str, tuple[int, Wait | None]] = {}

@@ -1,0 +1,97 @@
+"""Tells all nodes of the bridge's cluster what the bridge has dropped, for the finding `bridge_dropping`.
+
+A bridge that drops nothing sends nothing, and opens no connection for it.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+from collections.abc import Iterator
+from math import inf
+from time import monotonic
+
+from zbroker.bridge.endpoint import BridgeRun
+from zbroker.bridge.error_topic import bridge_name
+from zbroker.bridge.topic_writer import NAME_MAX
+from zbroker.client.admin.batch_client import BatchClient
+from zbroker.client.outcomes import IDLE_INTERVAL_S, INTERVAL_S
+from zbroker.client.topic_patterns import is_pattern, matches
+from zbroker.errors import ZBrokerError
+from zbroker.protocol.messages import DROPS_KEPT_MS, OUTCOME_ERROR_MAX, BridgeDrops, ReportOutcomes
+
+LAST_REPORT_S = 1.0
+"""How long a bridge that ends waits for the nodes to take its last report."""
+
+
+def reported_name(job: BridgeRun) -> str:
+    """Returns a bridge's name in findings."""
+    return (job.name or bridge_name(job.settings))[:NAME_MAX]
+
+
+class DropReports:
+    """Decides when to report. Times are monotonic seconds."""
+
+    def __init__(self, job: BridgeRun) -> None:
+        self._job = job
+        self._reported = self._forgotten = (0, 0)
+        """The job's drops and seconds of overrun: at the last report, and when the last finding ended."""
+        self._reported_at = -inf
+
+    def due(self, now: float) -> BridgeDrops | None:
+        """Returns the report that is due. It is repeated from time to time, since a node may have missed it."""
+        job = self._job
+        totals = (job.dropped, job.overrun_seconds)
+        at, cause = job.last_drop
+        if now - at >= DROPS_KEPT_MS / 1000:
+            self._forgotten = totals
+            return None
+        if totals == self._reported and now < self._reported_at + IDLE_INTERVAL_S:
+            return None
+        self._reported = totals
+        self._reported_at = now
+        return BridgeDrops(
+            name=reported_name(job),
+            dropped=totals[0] - self._forgotten[0],
+            overrun_seconds=totals[1] - self._forgotten[1],
+            ago=max(0, int((now - at) * 1000)),
+            cause=cause[:OUTCOME_ERROR_MAX].encode(errors="replace").decode(),
+        )
+
+
+@contextlib.contextmanager
+def reporting_drops(job: BridgeRun) -> Iterator[None]:
+    """Reports from a thread, so that a node that does not answer holds no message up."""
+    reports = DropReports(job)
+    ended = threading.Event()
+
+    def report() -> None:
+        settings = job.settings
+        with (
+            contextlib.suppress(ZBrokerError),
+            BatchClient(settings.servers, settings.timeout, key=settings.key) as client,
+        ):
+            is_last = False
+            while not is_last:
+                is_last = ended.wait(INTERVAL_S)
+                if (drops := reports.due(monotonic())) is not None:
+                    _send(job, client, drops)
+
+    thread = threading.Thread(target=report, name="zbroker-bridge-drops", daemon=True)
+    thread.start()
+    try:
+        yield
+    finally:
+        ended.set()
+        thread.join(LAST_REPORT_S)
+
+
+def _send(job: BridgeRun, client: BatchClient, drops: BridgeDrops) -> None:
+    """Sends a report in the name of a topic on which the bridge has a right."""
+    settings = job.settings
+    topic = (settings.source if settings.source.kind == "topic" else settings.sink).address
+    with contextlib.suppress(ZBrokerError):  # the work itself tells of an outage
+        if is_pattern(topic):
+            topic = min((one.name for one in client.topics() if matches([topic], one.name)), default="")
+        if topic:
+            client.report_outcomes([ReportOutcomes(topic=topic, drops=drops)])

@@ -1,0 +1,155 @@
+"""The sink `pub:`, without `--newest`.
+
+A replay waits for its slowest subscriber. A live bridge skips a subscriber whose queue stays full. Since the bridge
+sends records in bursts, it first waits a moment, or a burst would overflow the queue of every subscriber.
+
+The queue is short, because ZeroMQ counts messages of any size. It cannot follow the messages' size: a connection
+stops for good if its high-water mark is lowered while it is open.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Sequence
+from math import ceil, inf
+from time import monotonic
+
+import zmq
+
+from zbroker import Admin, Record, TopicPartition
+from zbroker._util.zmq_calls import NOBLOCK, POLLIN, poll
+from zbroker.bridge.endpoint import BridgeRun
+from zbroker.bridge.settings import PUB_HWM
+from zbroker.bridge.topic_reader import read_to_end
+from zbroker.bridge.zeromq.last_values import LastValues
+from zbroker.bridge.zeromq.sinks import TICK_MS, PushSink
+from zbroker.bridge.zeromq.sockets import frames_of
+
+SUBSCRIBING_S = 0.2
+"""Time after the first subscription in which the subscriber's further prefixes arrive."""
+QUEUED_MAX_S = 0.2
+"""A subscriber of a live bridge is slow if the oldest message in its full queue is this old."""
+HANDOVER_MS = 5
+"""How long ZeroMQ's thread may take to make room in the queue of a subscriber that is not slow."""
+DELAY_MAX_S = 1.0
+"""For how long in all a live bridge waits for subscribers, until it has caught up with its source again."""
+
+
+class PubSink(PushSink):
+    """`pub:`: an XPUB, which tells of each subscription."""
+
+    def __init__(self, job: BridgeRun, admin: Admin) -> None:
+        super().__init__(job)
+        settings = job.settings
+        self._hwm = settings.hwm or PUB_HWM
+        self._is_live = settings.becomes_live and settings.start in (None, "latest")
+        self._begins_at = -inf if self._is_live else inf
+        self._sent: deque[tuple[float, int]] = deque()
+        """When each of the latest bursts was sent, and how many messages had been sent at its end."""
+        self._sent_count = 0
+        self._delay = 0.0
+        self._last_values = LastValues(job, admin)
+        self._is_stale = False
+
+    def open(self, _topics: Sequence[str]) -> None:
+        self._open(zmq.XPUB, {zmq.XPUB_NODROP: 1, zmq.XPUB_VERBOSE: 1, zmq.SNDHWM: self._hwm})
+        if self._is_live:
+            self._socket.set(zmq.SNDTIMEO, HANDOVER_MS)
+
+    @property
+    def has_reader(self) -> bool:
+        return monotonic() >= self._begins_at
+
+    def on_caught_up(self) -> None:
+        self._delay = 0.0
+        if not self._is_live and self._job.settings.becomes_live and self.has_reader:
+            self._is_live = True
+            self._socket.set(zmq.SNDTIMEO, HANDOVER_MS)
+
+    def write(self, records: Sequence[Record]) -> int:
+        self.idle()
+        if not self.has_reader:
+            poll([(self._socket, POLLIN)], TICK_MS)
+            return 0
+        count = self._send_live(records) if self._is_live else self._send(records)
+        self._job.messages += count
+        if self._job.settings.last_values:
+            self._last_values.remember(records[:count])
+        return count
+
+    # Live ---
+
+    def _send_live(self, records: Sequence[Record]) -> int:
+        """Sends the first records, and returns how many. Skips slow subscribers."""
+        count = self._send(records)
+        if not count:
+            began_at = monotonic()
+            patience = min(self._oldest_queued_at() + QUEUED_MAX_S - began_at, DELAY_MAX_S - self._delay)
+            count = self._send_within(records[0], patience)
+            self._delay += monotonic() - began_at
+        self._note_sent(count)
+        return count
+
+    def _note_sent(self, count: int) -> None:
+        self._sent_count += count
+        self._sent.append((monotonic(), self._sent_count))
+        while self._sent[0][1] <= self._sent_count - self._hwm:
+            self._sent.popleft()
+
+    def _oldest_queued_at(self) -> float:
+        """Returns when the first of the last `hwm` messages was sent. No full queue has only later messages."""
+        return self._sent[0][0] if self._sent else -inf
+
+    def _send_within(self, record: Record, patience: float) -> int:
+        """Sends a record to all subscribers that have room within so many seconds. Returns 1.
+
+        ZeroMQ then leaves a skipped subscriber out, and does not wait for it, until half of its queue has left.
+        """
+        socket = self._socket
+        socket.set(zmq.SNDTIMEO, ceil(max(patience, 0.0) * 1000))
+        if not self._send((record,)):
+            socket.set(zmq.XPUB_NODROP, 0)
+            self._send((record,))
+            socket.set(zmq.XPUB_NODROP, 1)
+        socket.set(zmq.SNDTIMEO, HANDOVER_MS)
+        return 1
+
+    def close(self) -> bool:
+        if self._is_live and self._own is not None:
+            own, self._own = self._own, None
+            own.close(DELAY_MAX_S)  # what a slow subscriber misses is no failure
+        return super().close()
+
+    # Subscriptions and last values ---
+
+    def load_last_values(self) -> dict[TopicPartition, int]:
+        """Reads the last values from the source, and returns the positions behind them."""
+        self._last_values.clear()
+        ends = read_to_end(self._job, lambda records: self._last_values.remember(records, is_live=False))
+        self._is_stale = False
+        return ends
+
+    def on_source_rewritten(self) -> None:
+        self._is_stale = self._job.settings.last_values
+
+    def idle(self) -> None:
+        self._watch()
+        if self._is_stale:
+            self.load_last_values()
+        prefixes = []
+        while poll([(self._socket, POLLIN)], 0):
+            event = self._socket.recv(NOBLOCK)
+            if event[:1] == b"\1":
+                self._begins_at = min(self._begins_at, monotonic() + SUBSCRIBING_S)
+                prefixes.append(event[1:])
+        if prefixes:
+            self._send_last_values(tuple(prefixes))
+
+    def _send_last_values(self, prefixes: tuple[bytes, ...]) -> None:
+        """Sends last values. A subscriber gets more time for them, since no later message may replace them."""
+        owed = [record for record in self._last_values.records.values() if frames_of(record)[0].startswith(prefixes)]
+        sent = 0
+        while sent < len(owed) and not self._job.stopping.is_set():
+            count = self._send(owed[sent : sent + self._hwm]) or self._send_within(owed[sent], DELAY_MAX_S)
+            self._note_sent(count)
+            sent += count
