@@ -12,6 +12,8 @@ import argparse
 import contextlib
 import ctypes
 import itertools
+import json
+import os
 import statistics
 import subprocess
 import sys
@@ -55,6 +57,9 @@ CASES = [
 ]
 LATE_MS_MAX = 10
 """The target for 99 % of the messages of a replay with `--speed 1`."""
+LAB_LATE_MS_MAX = 20
+"""The same for a camera and slow control, which two bridges of one file replay from several partitions."""
+FRAME_BYTES, FRAME_MS, VALUE_MS = 3_000_000, 200, 2
 PEERS = {"pull": zmq.PUSH, "sub": zmq.XPUB, "rep": zmq.REQ, "push": zmq.PULL, "pub": zmq.SUB, "topic": zmq.PULL}
 
 _numbers = itertools.count()
@@ -138,6 +143,51 @@ def lateness(servers: str, admin: Admin, messages: int) -> float:
     return errors[int(0.99 * (messages - 1))]
 
 
+def record_run(servers: str, admin: Admin, seconds: float) -> tuple[str, dict[str, int]]:
+    """Stores a run. Returns its name and each feed's number of messages. A value is its ms since the run's start."""
+    run = f"run{next(_numbers)}"
+    admin.create_topic(f"{run}.camera", max_batch="4MiB")
+    for name in ("ovens", "pumps"):
+        admin.create_topic(f"{run}.values.{name}", 3)
+    frames, values = range(FRAME_MS // 2, int(seconds * 1000), FRAME_MS), range(0, int(seconds * 1000), VALUE_MS)
+    pixels = {"zmq.frame": os.urandom(FRAME_BYTES)}
+    with Producer(servers) as producer:
+        for at in frames:
+            producer.send(f"{run}.camera", b"%d" % at, b"camera", timestamp=1_700_000_000_000 + at, headers=pixels)
+        for number, at in enumerate(values):
+            topic = f"{run}.values.{'pumps' if number % 2 else 'ovens'}"
+            producer.send(topic, b"%d" % at, b"sensor", number % 3, 1_700_000_000_000 + at)
+    return run, {"camera": len(frames), "values": len(values)}
+
+
+def lab_lateness(servers: str, admin: Admin, seconds: float) -> float:
+    """The ms within which 99 % of a run's messages arrive at two subscribers, after their time on one clock."""
+    run, counts = record_run(servers, admin, seconds)
+    with tempfile.TemporaryDirectory() as folder, zmq.Context() as context, contextlib.ExitStack() as stack:
+        poller, bridges = zmq.Poller(), {}
+        for feed in counts:
+            socket = stack.enter_context(context.socket(zmq.SUB))
+            socket.subscribe(b"")
+            poller.register(socket, zmq.POLLIN)
+            sink = f"pub:tcp://127.0.0.1:{socket.bind_to_random_port('tcp://127.0.0.1')}"
+            bridges[feed] = {"source": f"topic:{run}.{feed}*", "sink": sink, "from": "earliest", "speed": 1}
+        (file := Path(folder) / "bridges.yaml").write_text(json.dumps({"servers": servers, "bridges": bridges}))
+        command = [sys.executable, "-m", "zbroker", "bridge", "--config", str(file)]
+        process = stack.enter_context(subprocess.Popen(command, stderr=subprocess.DEVNULL))
+        stack.callback(process.kill)
+        delays: list[float] = []
+        while len(delays) < sum(counts.values()):
+            if not (ready := poller.poll(PATIENCE_S * 1000)):
+                raise RuntimeError(f"only {len(delays)} messages have arrived")
+            for socket, _ in ready:
+                at = int(socket.recv_multipart(copy=False)[1].bytes)
+                delays.append(time.monotonic() * 1000 - at)
+    for name in ("camera", "values.ovens", "values.pumps"):
+        admin.delete_topic(f"{run}.{name}")
+    delays.sort()  # no message is early, so the least delay is the clock's start
+    return delays[int(0.99 * (len(delays) - 1))] - delays[0]
+
+
 def main(argv: Sequence[str] | None = None) -> int:
     parser = argparse.ArgumentParser(
         prog="python -m bench bridges", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
@@ -158,6 +208,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         for case in CASES:
             report(case.name, "µs", case.target_us, measure, case, max(1, int(case.messages * args.scale)))
         report("--speed 1, error of 99 % of the messages", "ms", LATE_MS_MAX, lateness, max(2, int(1000 * args.scale)))
+        report("--speed 1, a run on two sockets, 99 %", "ms", LAB_LATE_MS_MAX, lab_lateness, max(0.2, 10 * args.scale))
     if not holds:
         parser.error(f"no case has {args.case!r} in its name")
     return 0 if all(holds) else 1
