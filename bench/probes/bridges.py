@@ -88,6 +88,7 @@ def bridged(servers: str, admin: Admin, kind: str, *options: str) -> Iterator[tu
         if kind == "sub":
             socket.set(zmq.XPUB_NODROP, 1)
         if kind == "pub":
+            socket.rcvhwm = 0  # or a live bridge may skip it
             socket.subscribe(b"")
         socket.bind(address)
         with subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as process:
@@ -108,6 +109,8 @@ def measure(servers: str, admin: Admin, case: Case, messages: int) -> float:
     """Microseconds of CPU time for each message."""
     frames = case.frames
     options = ["--hwm", "8"] if frames is LARGE else []  # as the docs advise for camera frames
+    if case.kind == "pub":
+        options += ["--from", "earliest"]  # waits for the subscription, and is live from then on
     with bridged(servers, admin, case.kind, *options) as (topic, socket, pid), Producer(servers) as producer:
         stored_in, total = f"{topic}.copy" if case.kind == "topic" else topic, 0
 

@@ -13,6 +13,7 @@ from zbroker.bridge.endpoint import BridgeRun
 from zbroker.bridge.settings import BridgeSettings, End
 from zbroker.bridge.zeromq import last_values
 from zbroker.bridge.zeromq.last_values import LastValues
+from zbroker.bridge.zeromq.patience import Patience
 from zbroker.bridge.zeromq.viewer import GREETING, NoSubscriber, Viewer, encode_message
 from zbroker.testing.nodes import wait_for
 
@@ -61,6 +62,26 @@ def test_a_burst_that_is_longer_than_the_queue_reaches_a_subscriber_whole(server
         greet(producer, topic, subscriber)
     fill(servers, topic, numbers(0, 3000))
     assert [subscriber.recv() for _ in range(3000)] == numbers(0, 3000)
+
+
+def test_a_live_bridge_waits_for_a_burst_but_not_for_a_queue_of_old_frames():
+    patience = Patience(hwm=4)
+    for second in range(4):
+        patience.on_sent(1, second)
+    assert patience.seconds(3) == 0
+    patience.on_sent(4, 5)
+    assert patience.seconds(5.05) == pytest.approx(0.15)
+
+
+def test_a_subscriber_that_always_needs_a_little_longer_does_not_set_the_pace():
+    patience, now, waited = Patience(hwm=4), 0.0, 0.0
+    while now < 100:
+        patience.on_sent(4, now)
+        wait = min(patience.seconds(now), 0.1)
+        patience.on_waited(wait, now + wait)
+        waited += wait
+        now += wait + 0.01
+    assert 9 < waited < 11
 
 
 @pytest.mark.parametrize("binds", [True, False])

@@ -1,7 +1,6 @@
 """The sink `pub:`, without `--newest`.
 
-A replay waits for its slowest subscriber. A live bridge skips a subscriber whose queue stays full. Since the bridge
-sends records in bursts, it first waits a moment, or a burst would overflow the queue of every subscriber.
+A replay waits for its slowest subscriber. A live bridge skips a subscriber whose queue outlasts its `Patience`.
 
 The queue is short, because ZeroMQ counts messages of any size. It cannot follow the messages' size: a connection
 stops for good if its high-water mark is lowered while it is open.
@@ -9,7 +8,6 @@ stops for good if its high-water mark is lowered while it is open.
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Sequence
 from math import ceil, inf
 from time import monotonic
@@ -22,17 +20,16 @@ from zbroker.bridge.endpoint import BridgeRun
 from zbroker.bridge.settings import PUB_HWM
 from zbroker.bridge.topic_reader import read_to_end
 from zbroker.bridge.zeromq.last_values import LastValues
+from zbroker.bridge.zeromq.patience import Patience
 from zbroker.bridge.zeromq.sinks import TICK_MS, PushSink
 from zbroker.bridge.zeromq.sockets import frames_of
 
 SUBSCRIBING_S = 0.2
 """Time after the first subscription in which the subscriber's further prefixes arrive."""
-QUEUED_MAX_S = 0.2
-"""A subscriber of a live bridge is slow if the oldest message in its full queue is this old."""
 HANDOVER_MS = 5
 """How long ZeroMQ's thread may take to make room in the queue of a subscriber that is not slow."""
-DELAY_MAX_S = 1.0
-"""For how long in all a live bridge waits for subscribers, until it has caught up with its source again."""
+LAST_CHANCE_S = 1.0
+"""How long a live bridge waits to send a last value, or at its end. No later message may follow."""
 
 
 class PubSink(PushSink):
@@ -44,10 +41,7 @@ class PubSink(PushSink):
         self._hwm = settings.hwm or PUB_HWM
         self._is_live = settings.becomes_live and settings.start in (None, "latest")
         self._begins_at = -inf if self._is_live else inf
-        self._sent: deque[tuple[float, int]] = deque()
-        """When each of the latest bursts was sent, and how many messages had been sent at its end."""
-        self._sent_count = 0
-        self._delay = 0.0
+        self._patience = Patience(self._hwm)
         self._last_values = LastValues(job, admin)
         self._is_stale = False
 
@@ -61,7 +55,6 @@ class PubSink(PushSink):
         return monotonic() >= self._begins_at
 
     def on_caught_up(self) -> None:
-        self._delay = 0.0
         if not self._is_live and self._job.settings.becomes_live and self.has_reader:
             self._is_live = True
             self._socket.set(zmq.SNDTIMEO, HANDOVER_MS)
@@ -84,21 +77,10 @@ class PubSink(PushSink):
         count = self._send(records)
         if not count:
             began_at = monotonic()
-            patience = min(self._oldest_queued_at() + QUEUED_MAX_S - began_at, DELAY_MAX_S - self._delay)
-            count = self._send_within(records[0], patience)
-            self._delay += monotonic() - began_at
-        self._note_sent(count)
+            count = self._send_within(records[0], self._patience.seconds(began_at))
+            self._patience.on_waited(monotonic() - began_at, monotonic())
+        self._patience.on_sent(count, monotonic())
         return count
-
-    def _note_sent(self, count: int) -> None:
-        self._sent_count += count
-        self._sent.append((monotonic(), self._sent_count))
-        while self._sent[0][1] <= self._sent_count - self._hwm:
-            self._sent.popleft()
-
-    def _oldest_queued_at(self) -> float:
-        """Returns when the first of the last `hwm` messages was sent. No full queue has only later messages."""
-        return self._sent[0][0] if self._sent else -inf
 
     def _send_within(self, record: Record, patience: float) -> int:
         """Sends a record to all subscribers that have room within so many seconds. Returns 1.
@@ -106,7 +88,7 @@ class PubSink(PushSink):
         ZeroMQ then leaves a skipped subscriber out, and does not wait for it, until half of its queue has left.
         """
         socket = self._socket
-        socket.set(zmq.SNDTIMEO, ceil(max(patience, 0.0) * 1000))
+        socket.set(zmq.SNDTIMEO, ceil(patience * 1000))
         if not self._send((record,)):
             socket.set(zmq.XPUB_NODROP, 0)
             self._send((record,))
@@ -117,7 +99,7 @@ class PubSink(PushSink):
     def close(self) -> bool:
         if self._is_live and self._own is not None:
             own, self._own = self._own, None
-            own.close(DELAY_MAX_S)  # what a slow subscriber misses is no failure
+            own.close(LAST_CHANCE_S)  # what a slow subscriber misses is no failure
         return super().close()
 
     # Subscriptions and last values ---
@@ -146,10 +128,10 @@ class PubSink(PushSink):
             self._send_last_values(tuple(prefixes))
 
     def _send_last_values(self, prefixes: tuple[bytes, ...]) -> None:
-        """Sends last values. A subscriber gets more time for them, since no later message may replace them."""
+        """Sends the last values of the keys that begin with a prefix."""
         owed = [record for record in self._last_values.records.values() if frames_of(record)[0].startswith(prefixes)]
         sent = 0
         while sent < len(owed) and not self._job.stopping.is_set():
-            count = self._send(owed[sent : sent + self._hwm]) or self._send_within(owed[sent], DELAY_MAX_S)
-            self._note_sent(count)
+            count = self._send(owed[sent : sent + self._hwm]) or self._send_within(owed[sent], LAST_CHANCE_S)
+            self._patience.on_sent(count, monotonic())
             sent += count
