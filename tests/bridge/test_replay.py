@@ -14,7 +14,7 @@ import zmq
 from support.bridges import fill, numbers, tcp
 from support.patience import PATIENCE
 
-from zbroker import Producer, Record, TopicPartition
+from zbroker import Admin, Producer, Record, TopicPartition
 from zbroker.bridge import time_merge
 from zbroker.bridge.pacing import Pace, paces_of
 from zbroker.bridge.time_merge import TimeMerge
@@ -166,3 +166,18 @@ def test_two_feeds_of_a_file_reach_two_sockets_in_step(servers, admin, name, bri
     assert (values.recv(), camera.recv()) == (b"values", b"camera")
     assert time.monotonic() - began >= 1
     assert all_three.wait() == 0
+
+
+def test_a_replay_keeps_its_order_through_the_kill_of_its_node(site, name, bridge, program):
+    with Admin(site.servers, PATIENCE) as admin, Producer(site.servers, compression="none") as producer:
+        admin.create_topic(f"{name}.run", 2)
+        for at in range(100):  # more than a replay reads ahead
+            producer.send(f"{name}.run", bytes(900_000), b"%d" % at, at % 2, FIRST + at)
+    reader = program(zmq.PULL, bind=(address := tcp()), rcvhwm=1)
+    period = ("--from", "earliest", "--until", "2024-01-01", "--speed", "1")
+    sink = bridge(f"topic:{name}.run", f"push:{address}", "--servers", site.servers, "--hwm", "1", *period)
+    got = [reader.recv_multipart()[0]]
+    site.node.kill()
+    site.node.start()
+    got += [reader.recv_multipart()[0] for _ in range(99)]
+    assert (got, sink.wait()) == (numbers(0, 100), 0)
