@@ -12,7 +12,7 @@ from pathlib import Path
 
 from released.releases import HERE, Release
 
-WRITERS = {"shop": "streams", "depot": "transactions", "bakery": "notify", "mill": "deploy"}
+WRITERS = {"shop": "streams", "depot": "transactions", "bakery": "notify", "mill": "deploy", "garage": "mqtt"}
 """The programs that leave files, each with the newest package that a release needs to run it."""
 
 

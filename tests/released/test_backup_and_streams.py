@@ -7,7 +7,7 @@ import shutil
 
 import pytest
 from released.programs import shop
-from released.releases import FIFTH, FOURTH, HERE, SECOND, THIRD
+from released.releases import FIFTH, FOURTH, HERE, SECOND, SIXTH, THIRD
 
 from zbroker import Admin, Producer
 from zbroker.backup import backup, restore
@@ -21,7 +21,7 @@ pytestmark = [
 ]
 
 
-@pytest.fixture(params=[SECOND, THIRD, pytest.param(FOURTH, marks=pytest.mark.long), FIFTH])
+@pytest.fixture(params=[SECOND, THIRD, pytest.param(FOURTH, marks=pytest.mark.long), FIFTH, SIXTH])
 def expected(request, tmp_path):
     shutil.unpack_archive(HERE / f"data/shop-{request.param}.tar.gz", tmp_path)
     return json.loads((tmp_path / "expected.json").read_text())
@@ -39,7 +39,7 @@ def test_a_backup_is_restored_whole(expected, tmp_path):
 
 
 @pytest.mark.parametrize("state", ["state", "no-local-copy"])
-@pytest.mark.long_cases("450fbdc-no-local-copy", "f7217dc-*", "183117b-state", "5d30de6-no-local-copy")
+@pytest.mark.long_cases("450fbdc-no-local-copy", "f7217dc-*", "183117b-state", "5d30de6-no-local-copy", "69b785e-no-*")
 def test_an_app_goes_on_with_its_state(expected, tmp_path, state):
     with running_node(tmp_path) as node:
         found = shop.run_round(node.servers, tmp_path / state, 1)

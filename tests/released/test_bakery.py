@@ -9,7 +9,7 @@ import shutil
 import msgpack
 import pytest
 from released.programs import bakery
-from released.releases import FIFTH, FOURTH, HERE
+from released.releases import FIFTH, FOURTH, HERE, SIXTH
 from released.stored import snapshot_of
 from support.bridges import fill, stored
 from support.inboxes import Webhook
@@ -31,7 +31,9 @@ pytestmark = [
 only_the_folder = pytest.mark.parametrize("servers", ["data"], indirect=True)
 
 
-@pytest.fixture(params=[FOURTH, pytest.param(FIFTH, marks=pytest.mark.long)])
+@pytest.fixture(
+    params=[FOURTH, pytest.param(FIFTH, marks=pytest.mark.long), pytest.param(SIXTH, marks=pytest.mark.long)]
+)
 def kept(request, tmp_path):
     """Unpacks the release's files, and returns what its users and clients have kept."""
     shutil.unpack_archive(HERE / f"data/bakery-{request.param}.tar.gz", tmp_path)
@@ -152,8 +154,8 @@ def test_notify_resolves_a_reported_problem_and_continues_a_silence(request, ser
             assert bakery.row(table, bakery.SILENCES_KEY) == [["gate", [85_500, bakery.BEGIN]]]
     ((title, body),) = webhook.messages
     assert title == "zbroker test: resolved: silent mixers"
-    # Only the fifth release has stored when a problem began.
-    began = r"\n  began: .+ or earlier" if request.node.callspec.params["kept"] == FIFTH else ""
+    # The fourth release has not stored when a problem began.
+    began = r"\n  began: .+ or earlier" if request.node.callspec.params["kept"] != FOURTH else ""
     assert re.fullmatch(f"Resolved: mixer-1 has not written to mixers for 2s{began}", body)
 
 

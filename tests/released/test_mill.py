@@ -1,4 +1,4 @@
-"""The fifth release's journal, mark, tickets, cursors, alarms, archive and deployment continue where they were."""
+"""A release's journal, mark, tickets, cursors, alarms, archive and deployment continue where they were."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import shutil
 import msgspec
 import pytest
 from released.programs import mill
-from released.releases import FIFTH, HERE
+from released.releases import FIFTH, HERE, SIXTH
 from support.bridges import stored
 from support.inboxes import Webhook
 from support.patience import PATIENCE
@@ -30,9 +30,14 @@ pytestmark = [
 DAY = 86_400_000
 
 
+@pytest.fixture(params=[FIFTH, pytest.param(SIXTH, marks=pytest.mark.long)])
+def commit(request):
+    return request.param
+
+
 @pytest.fixture
-def kept(tmp_path):
-    shutil.unpack_archive(HERE / f"data/mill-{FIFTH}.tar.gz", tmp_path)
+def kept(commit, tmp_path):
+    shutil.unpack_archive(HERE / f"data/mill-{commit}.tar.gz", tmp_path)
     return json.loads((tmp_path / "kept.json").read_text())
 
 
@@ -48,19 +53,20 @@ def read_with(node, cursor, count):
     return found
 
 
-def test_the_journal_tickets_and_cursors_continue(kept, tmp_path):
+def test_the_journal_tickets_and_cursors_continue(commit, kept, tmp_path):
     with running_node(tmp_path, plain=True) as node:
         assert len(values(node, "sacks")) == kept["sacks"]
         answered, newest = kept["tickets"]
         assert mill.ask_plain(node.plain, "produce", answered, "k", "c")[1] == "0 2"
         assert mill.ask_plain(node.plain, "produce", newest, "k", "d")[1] == "0 3"
         assert read_with(node, kept["cursor"], 3) == ["b", "c", "d"]
-        # This member's session had ended, so its last reply comes again.
-        assert read_with(node, kept["member"], 4) == ["a", "b", "c", "d"]
+        # In the fifth release's folder, this member's session had ended, so its last reply comes again.
+        expected = ["a", "b", "c", "d"] if commit == FIFTH else ["b", "c", "d"]
+        assert read_with(node, kept["member"], len(expected)) == expected
 
 
 @pytest.mark.parametrize("origin", ["data", pytest.param("backup", marks=pytest.mark.long)])
-def test_groups_alarms_and_the_archive_continue(origin, kept, tmp_path):
+def test_groups_alarms_and_the_archive_continue(origin, commit, kept, tmp_path):
     if origin == "backup":
         shutil.rmtree(tmp_path / "data")
     with running_node(tmp_path) as node, BatchClient(node.servers, PATIENCE) as admin:
@@ -79,7 +85,8 @@ def test_groups_alarms_and_the_archive_continue(origin, kept, tmp_path):
         assert "old" not in text
 
         (grain,) = (topic for topic in admin.metadata().topics if topic.name == "grain")
-        assert admin.read(grain, 0, 6, size=1).removed_until is None
+        removed_until = None if commit == FIFTH else mill.bakery.BEGIN + DAY  # the fifth release did not store it
+        assert admin.read(grain, 0, 6, size=1).removed_until == removed_until
         admin.delete_records("grain", 0, 6)
         assert admin.read(grain, 0, 6, size=1).removed_until >= mill.bakery.BEGIN + 5 * DAY
         rows = zbroker.query("select n from grain order by n", servers=node.servers, archive=tmp_path / "archive")

@@ -89,7 +89,7 @@ def test_released_tools_leave_passwords_and_mqtt_rights_alone(install, commit, t
     assert after.password_hash == before.password_hash != ""
 
 
-def test_a_node_of_the_last_release_takes_a_fence_and_refuses_mqtt_users(install, tmp_path, monkeypatch):
+def test_a_node_of_the_fifth_release_takes_a_fence_and_refuses_mqtt_users(install, tmp_path, monkeypatch):
     cluster_key(tmp_path / "cluster.key").write()
     monkeypatch.setenv("ZBROKER_KEY", str(tmp_path / "cluster.key"))
     with contextlib.closing(MixedCluster(tmp_path, 1, key=tmp_path / "cluster.key")) as cluster:

@@ -36,7 +36,7 @@ def values(cluster, topic):
         return [record.value for record in consumer]
 
 
-@pytest.mark.long_cases("450fbdc", "f7217dc", "183117b")
+@pytest.mark.long_cases("450fbdc", "f7217dc", "183117b", "5d30de6")
 def test_the_python_client_does_everything_and_sees_what_todays_sees(release, cluster):
     name = f"client-{release.commit}"
     done = release.python(HERE / "programs/use_client.py", cluster.servers, name)
@@ -61,7 +61,7 @@ def test_the_python_client_does_everything_and_sees_what_todays_sees(release, cl
     assert about["version"] > 0
 
 
-@pytest.mark.long_cases("450fbdc", "f7217dc", "183117b")
+@pytest.mark.long_cases("450fbdc", "f7217dc", "183117b", "5d30de6")
 def test_the_command_line(release, cluster):
     name = f"cli-{release.commit}"
 
@@ -110,7 +110,7 @@ def printing(command, file, **options):
             process.kill()
 
 
-@pytest.mark.long_cases("450fbdc", "f7217dc", "183117b", "8316e9e")
+@pytest.mark.long_cases("450fbdc", "f7217dc", "183117b", "5d30de6", "8316e9e")
 def test_live_readers_go_on_through_a_change_of_leaders(release, cluster, tmp_path):
     name, folder = f"live-{release.commit}", release.folder / "examples/node"
     if subprocess.run([need("npm"), "ci"], cwd=folder, capture_output=True).returncode:

@@ -10,7 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
-from released.releases import FIFTH, HERE, SECOND
+from released.releases import FIFTH, HERE, SECOND, SIXTH
 
 import zbroker
 from zbroker import Admin, Consumer, Producer
@@ -104,7 +104,7 @@ class Load:
         self._threads.shutdown()
 
 
-@pytest.fixture(params=[SECOND, FIFTH])
+@pytest.fixture(params=[SECOND, FIFTH, SIXTH])
 def old(request, install):
     return install(request.param).folder
 
@@ -140,7 +140,7 @@ def join(cluster, tmp_path):
         yield start
 
 
-@pytest.mark.long_cases(SECOND)
+@pytest.mark.long_cases(SECOND, FIFTH)
 def test_nodes_are_upgraded_one_by_one_and_go_back_again(cluster, old, load, join):
     member = join("reader")
     for code in (TODAY, old):
