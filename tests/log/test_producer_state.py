@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import msgspec
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -11,6 +12,7 @@ from zbroker.log import DuplicateBatch, ProducerStates
 from zbroker.log import producer_state as snapshots
 from zbroker.log.durable_file import decode
 from zbroker.protocol.batch import MAGIC, BatchHeader
+from zbroker.protocol.outbox_epochs import FIRST_EPOCHS
 
 
 class Past:
@@ -206,6 +208,71 @@ def test_a_damaged_snapshot_is_none() -> None:
     assert snapshots.decode(body) == past.table.snapshot(1, 0)
     assert decode(snapshots.MAGIC, data[:-1], "x") is None
     assert decode(snapshots.MAGIC, data[:-1] + b"?", "x") is None
+
+
+# Outboxes ---
+
+DAY = 86_400_000
+VAN, CRON = FIRST_EPOCHS[0], FIRST_EPOCHS[1]
+
+
+def restart(past: Past, day: int) -> set[int]:
+    """Lets time pass, and replaces the table by one from its snapshot. Returns the remembered producers."""
+    past.append(-1, pid=-1, epoch=-1, time=day * DAY)
+    data = past.table.snapshot(past.offset, day * DAY).encode()
+    past.table = ProducerStates(past.table.expiry)
+    past.table.restore(snapshots.decode(decode(snapshots.MAGIC, data, "x")))
+    return set(past.table.last_batches())
+
+
+def test_the_last_batch_of_an_outbox_is_known_for_a_year() -> None:
+    past = Past(7 * DAY)
+    past.append(0, epoch=VAN)
+    assert restart(past, 366) == {1}
+    assert past.check(0, epoch=VAN) == DuplicateBatch(0, 0, 7)
+    past.append(-1, pid=-1, epoch=-1, time=367 * DAY)
+    assert past.check(0, epoch=VAN) is None
+    assert restart(past, 367) == set()
+
+
+def test_short_lived_producers_neither_stay_nor_push_a_parked_outbox_out(monkeypatch) -> None:
+    monkeypatch.setattr(ProducerStates, "OUTBOXES_KEPT", 2)
+    past = Past(7 * DAY)
+    past.append(0, epoch=VAN)
+    for start in range(1000, 3000):
+        past.append(0, pid=start * 10, time=DAY)
+        for batch in range(1 + start % 7):  # another outbox, whose program starts again and again
+            past.append(0, pid=start, epoch=CRON + batch, time=DAY)
+    assert len(restart(past, 8)) == 4001
+    assert restart(past, 9) == {1, 2999}
+    assert past.check(0, epoch=VAN) == DuplicateBatch(0, 0, 7)
+
+
+def test_of_too_many_outboxes_those_that_are_idle_for_longest_expire(monkeypatch) -> None:
+    monkeypatch.setattr(ProducerStates, "OUTBOXES_KEPT", 2)
+    past = Past(7 * DAY)
+    for pid in (3, 1, 4, 2):
+        past.append(0, pid=pid, epoch=FIRST_EPOCHS[1000 * pid])
+    assert restart(past, 7) == {1, 2, 3, 4}
+    assert restart(past, 8) == {4, 2}
+
+
+def test_a_batch_that_may_be_rolled_back_does_not_replace_the_earlier_id_of_its_outbox() -> None:
+    past = Past(7 * DAY)
+    past.append(0, epoch=VAN)
+    past.append(-1, pid=-1, epoch=-1, time=30 * DAY)
+    past.append(0, pid=2, epoch=VAN, time=30 * DAY)
+    assert set(past.table.snapshot(2, 30 * DAY).producers) == {1}
+    past.table.rollback(2, 30 * DAY)
+    assert past.check(0, epoch=VAN) == DuplicateBatch(0, 0, 7)
+
+
+def test_an_outbox_in_the_snapshot_of_an_older_version_is_known_for_a_year() -> None:
+    past = Past(7 * DAY)
+    past.table.restore(snapshots.decode(msgspec.msgpack.encode([1, 0, {1: [[VAN + 3, 0, 0, 0, 0, 0, 7, True]]}])))
+    past.offset = 1
+    assert restart(past, 300) == {1}
+    assert past.check(0, epoch=VAN + 3) == DuplicateBatch(0, 0, 7)
 
 
 Step = tuple[int, int, int, int]

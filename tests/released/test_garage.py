@@ -14,12 +14,17 @@ from support.mqtt_devices import connected, publish, subscribe
 from support.patience import PATIENCE
 
 from zbroker import Producer
+from zbroker.log import durable_file, producer_state
 from zbroker.testing.nodes import running_node, wait_for
 
 pytestmark = [
     pytest.mark.keyless(reason="the folder has its own key"),
     pytest.mark.filterwarnings("ignore:Python 3.14 will:DeprecationWarning"),
 ]
+COUNT_BATCHES = """
+from zbroker.log.producer_state import decode
+print(sum(len(known) for body in input().split() for known in decode(bytes.fromhex(body)).producers.values()))
+"""
 
 
 @pytest.fixture
@@ -61,6 +66,19 @@ def test_an_outbox_is_uploaded_once_and_keeps_its_refused_record(node, tmp_path,
     # The release can have its file back.
     refused = json.loads(install(SIXTH).python("-m", "zbroker", "outbox", outbox, "--refused").stdout)
     assert (refused["value"], refused["partition"]) == ("refused", 9)
+
+
+def test_the_release_reads_a_producer_snapshot_that_has_an_outbox(node, tmp_path, install):
+    with Producer(node.servers, outbox=tmp_path / "new.db") as producer:
+        producer.send("trips", "new")
+        producer.drain(PATIENCE)
+    node.stop()
+    snapshots = [path.read_bytes() for path in node.data.rglob("*.producers")]
+    bodies = [durable_file.decode(producer_state.MAGIC, data, "") for data in snapshots]
+    batches = [batch for body in bodies for known in producer_state.decode(body).producers.values() for batch in known]
+    assert any(batch.first_epoch for batch in batches)
+    count = install(SIXTH).python("-c", COUNT_BATCHES, given=" ".join(body.hex() for body in bodies)).stdout
+    assert int(count) == len(batches)
 
 
 def test_a_load_with_once_adds_only_the_new_rows(node):

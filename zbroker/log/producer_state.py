@@ -6,6 +6,9 @@ the clock: a leader whose clock is wrong forgets nobody.
 For each producer the last five written batches are remembered, and all that are not written yet. The state is rolled
 back with the log, down to `rollback_floor`: batches that newer ones pushed out are kept aside for a while.
 
+An outbox may repeat its last batch after months. So the newest producer id of each outbox stays for a year, and its
+earlier ids expire like all others (see `protocol.outbox_epochs`).
+
 A transactional producer also has an open transaction or a last marker. From those follows the last stable offset. Pure.
 """
 
@@ -21,12 +24,19 @@ from zbroker.errors import OutOfOrderSequence, ProducerFenced, UnknownProducer
 from zbroker.log import durable_file
 from zbroker.protocol.batch import TRANSACTIONAL, BatchHeader
 from zbroker.protocol.markers import encode_marker, is_blank
+from zbroker.protocol.outbox_epochs import FIRST_EPOCHS
 
 MAGIC = b"ZBPR"
 
 
 class BatchMetadata(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A producer's batch, from its header; `is_first`: the producer was unknown before it, or had expired."""
+    """A producer's batch, from its header.
+
+    Attributes:
+        is_first: the producer was unknown before it, or had expired.
+        first_epoch: the epoch with which an outbox's producer has begun. It is 0 for other producers, and in the
+            snapshots of older versions, which ignore this field.
+    """
 
     epoch: int
     base_sequence: int
@@ -36,6 +46,12 @@ class BatchMetadata(msgspec.Struct, frozen=True, array_like=True, gc=False):
     run_time: int
     leader_epoch: int
     is_first: bool = False
+    first_epoch: int = 0
+
+    @property
+    def outbox(self) -> int:
+        """The number that the producer ids of one outbox share, or 0 if the batch is not an outbox's."""
+        return (self.first_epoch or self.epoch) if self.epoch >= FIRST_EPOCHS.start else 0
 
 
 class DuplicateBatch(msgspec.Struct, frozen=True, gc=False):
@@ -98,7 +114,7 @@ class ProducerStates:
     """The remembered batches of each producer.
 
     Attributes:
-        expiry: ms of run time after which an idle producer is forgotten.
+        expiry: ms of run time after which an idle producer is forgotten, unless it is the newest of an outbox.
         written_offset: everything below it is written. Of those batches, each producer keeps the last five.
         last_run_time: run time of the newest batch in the log.
         changes: grows with each change: the newest snapshot is up to date as long as this stays.
@@ -116,6 +132,8 @@ class ProducerStates:
     TRANSACTIONS_KEPT, ENDED_MS = 1000, 300_000
     """A producer is forgotten once so many have had a transaction since its own ended, and no copy of its marker can
     come any more. Flink has a new producer for each checkpoint, and every snapshot lists them all."""
+    OUTBOXES_KEPT, OUTBOX_EXPIRY = 10_000, 366 * 86_400_000
+    """So many outboxes are remembered for so many ms. Beyond that number, those that are idle for longest expire."""
 
     __slots__ = (
         "_earlier", "_forgotten", "_holds", "_producers", "changes", "expiry", "fence_end", "last_run_time",
@@ -158,7 +176,7 @@ class ProducerStates:
             raise _fenced(header, state.epoch)
         entries = self._producers.get(header.producer_id)
         if entries is None or (
-            self.last_run_time - entries[-1].run_time > self.expiry and not self._is_open(header.producer_id)
+            self.last_run_time - entries[-1].run_time > self.expiry and self._has_expired(header.producer_id)
         ):
             if not any_sequence:
                 self._check_unknown(header)
@@ -192,6 +210,16 @@ class ProducerStates:
         if not entries:
             return None
         return entries[-1].epoch, entries[-1].last_sequence
+
+    def _has_expired(self, producer: int) -> bool:
+        """Returns whether a producer that has been idle for longer than `expiry` counts as unknown.
+
+        An outbox's earlier ids count as known until the next snapshot forgets them, which does no harm.
+        """
+        last = self._producers[producer][-1]
+        if last.outbox:
+            return self.last_run_time - last.run_time > self.OUTBOX_EXPIRY
+        return not self.transactions.get(producer, _NO_TRANSACTION).is_open
 
     def _check_unknown(self, header: BatchHeader) -> None:
         if header.base_sequence:
@@ -255,8 +283,11 @@ class ProducerStates:
             return
         entries = self._producers.setdefault(header.producer_id, [])
         fresh = not entries or (
-            self.last_run_time - entries[-1].run_time > self.expiry and not self._is_open(header.producer_id)
+            self.last_run_time - entries[-1].run_time > self.expiry and self._has_expired(header.producer_id)
         )
+        first_epoch = 0
+        if header.producer_epoch >= FIRST_EPOCHS.start:
+            first_epoch = header.producer_epoch if fresh else entries[-1].outbox
         if header.stamp_attributes & TRANSACTIONAL:
             self._join_transaction(header)
         elif not header.max_timestamp and is_blank(header):
@@ -270,6 +301,7 @@ class ProducerStates:
             header.run_time,
             header.leader_epoch,
             fresh,
+            first_epoch,
         )
         self.changes += 1
         entries.append(entry)
@@ -310,16 +342,28 @@ class ProducerStates:
                     del self.transactions[producer]
                     self.rollback_floor = max(self.rollback_floor, offset)
         state = {}
+        outboxes = self._newest_of_outboxes(offset, time)
         for producer, entries in list(self._producers.items()):
             known = [entry for entry in entries if entry.base_offset < offset]
             is_open = transactions.get(producer, _NO_TRANSACTION).is_open
             is_kept = known and known[-1].base_offset > forgotten.get(producer, -1)
-            if is_kept and (is_open or time - known[-1].run_time <= self.expiry):
+            if is_kept and (is_open or producer in outboxes or time - known[-1].run_time <= self.expiry):
                 state[producer] = _since_first(known)[-self.BATCHES_RETAINED :]
             elif len(known) == len(entries):
                 del self._producers[producer]  # expired, and nothing in flight
                 self.rollback_floor = max(self.rollback_floor, offset)
         return ProducerSnapshot(offset, time, state, transactions)
+
+    def _newest_of_outboxes(self, offset: int, time: int) -> set[int]:
+        """Returns the producer id with which each remembered outbox has last written below an offset."""
+        newest: dict[int, tuple[int, int]] = {}
+        for producer, entries in self._producers.items():
+            if not entries[-1].outbox:
+                continue
+            last = next((entry for entry in reversed(entries) if entry.base_offset < offset), None)
+            if last is not None and last.outbox and time - last.run_time <= self.OUTBOX_EXPIRY:
+                newest[last.outbox] = max((last.base_offset, producer), newest.get(last.outbox, (-1, -1)))
+        return {producer for _, producer in nlargest(self.OUTBOXES_KEPT, newest.values())}
 
     def restore(self, snapshot: ProducerSnapshot) -> None:
         """Replaces the state by that of a snapshot."""
@@ -380,9 +424,6 @@ class ProducerStates:
             del self._holds[producer]
             if new is not None:
                 self._holds = dict(sorted([*self._holds.items(), (producer, new)], key=itemgetter(1)))
-
-    def _is_open(self, producer: int) -> bool:
-        return self.transactions.get(producer, _NO_TRANSACTION).is_open
 
     def _join_transaction(self, header: BatchHeader) -> None:
         producer, offset, epoch = header.producer_id, header.base_offset, header.producer_epoch

@@ -17,6 +17,7 @@ from zbroker.log.settings import LogSettings
 from zbroker.log.verifier import verify_folder
 from zbroker.protocol import batch as batches
 from zbroker.protocol import compacted_batch
+from zbroker.protocol.outbox_epochs import FIRST_EPOCHS
 from zbroker.testing.simulator.disk import SimulatedDisk
 
 
@@ -246,6 +247,19 @@ def test_a_key_that_was_deleted_is_there_again_when_it_is_written_again(keyed: K
 
 
 # Producers, time, epochs, indexes ---
+
+
+@pytest.mark.parametrize("has_snapshots", [True, False])
+def test_a_parked_outbox_is_known_after_compaction_and_a_crash(keyed: Keyed, has_snapshots: bool) -> None:
+    sent = keyed.put((b"k0", b"parked"), producer=(4, FIRST_EPOCHS[5], 0))
+    keyed.fill(20, keys=1, time=5 * keyed.settings.producer_expiry)
+    keyed.roll()
+    keyed.compact()
+    assert sent.base_offset not in keyed.check()
+    for name in [] if has_snapshots else ["checkpoint", *keyed.world.names(".producers")]:
+        keyed.world.remove(keyed.world.path(name))
+    keyed.world.crash()
+    assert keyed.log.producers.check(sent).base_offset == sent.base_offset
 
 
 def test_duplicates_are_known_over_what_is_compacted(keyed: Keyed) -> None:
