@@ -5,9 +5,11 @@ Each function raises `BlockingIOError` if another holds the lock, and another `O
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import os
 import sys
+from pathlib import Path
 
 if sys.platform == "win32":
     import msvcrt
@@ -29,6 +31,12 @@ if sys.platform == "win32":
     def unlock_range(descriptor: int, start: int, length: int) -> None:
         """Ends a lock that `lock_range` took with the same numbers."""
         _change_lock(descriptor, msvcrt.LK_UNLCK, start, length)
+
+    def remove_locked_file(descriptor: int, path: Path) -> None:
+        """Closes a locked file, and removes it unless another program has opened it."""
+        os.close(descriptor)
+        with contextlib.suppress(OSError):
+            path.unlink()
 
     def _change_lock(descriptor: int, mode: int, start: int, length: int) -> None:
         position = os.lseek(descriptor, 0, os.SEEK_CUR)
@@ -52,3 +60,9 @@ else:
     def unlock_range(descriptor: int, start: int, length: int) -> None:
         """Ends a lock that `lock_range` took with the same numbers."""
         fcntl.lockf(descriptor, fcntl.LOCK_UN, length, start)
+
+    def remove_locked_file(descriptor: int, path: Path) -> None:
+        """Removes a locked file if possible, and closes it. Whoever locks it next has to check that it still exists."""
+        with contextlib.suppress(OSError):
+            path.unlink()
+        os.close(descriptor)

@@ -26,8 +26,9 @@ from zbroker import (
     UnsupportedVersion,
     WaitTimedOut,
 )
+from zbroker._system import WINDOWS
 from zbroker.client.network import sockets
-from zbroker.client.outbox import outbox, store
+from zbroker.client.outbox import lock, outbox, store
 from zbroker.client.outbox.contents import Change, Chunk
 from zbroker.client.outbox.store import OutboxStore
 from zbroker.testing.nodes import free_ports, wait_for
@@ -202,6 +203,46 @@ def test_a_file_that_is_cut_short_counts_as_damaged(nowhere, file):
         assert file.with_suffix(".db.damaged-1").stat().st_size == 3000
 
 
+@pytest.mark.parametrize("position", [18, 19, 47], ids=["write version", "read version", "schema format"])
+def test_a_bad_format_byte_counts_as_damage(nowhere, file, position):
+    with opened(nowhere, file) as producer:
+        producer.send("t", b"old")
+    damaged = bytearray(file.read_bytes())
+    damaged[position] = 9
+    file.write_bytes(damaged)
+    with opened(nowhere, file) as producer:
+        producer.send("t", b"new")
+    assert waiting(file) == [b"new"]
+    assert file.with_suffix(".db.damaged-1").read_bytes() == damaged
+
+
+@pytest.mark.skipif(WINDOWS, reason="Windows does not tell a file's blocks")
+@pytest.mark.parametrize("sparse_bytes", [0, store.RESERVE_BYTES_MAX], ids=["new", "left sparse"])
+def test_the_reserve_takes_room_without_fallocate(file, monkeypatch, sparse_bytes):
+    monkeypatch.delattr(os, "posix_fallocate", raising=False)  # as on macOS
+    reserve = file.with_suffix(".db-reserve")
+    reserve.touch()
+    os.truncate(reserve, sparse_bytes)
+    OutboxStore(file, 1 << 30).check_room()
+    assert reserve.stat().st_blocks * 512 >= reserve.stat().st_size == store.RESERVE_BYTES_MAX
+
+
+def test_a_lock_that_its_holder_has_just_removed_does_not_count(file, monkeypatch):
+    first, second, third = (lock.OutboxLock(file) for _ in range(3))
+    assert first.acquire(0)
+
+    def lock_after_a_change_of_holder(descriptor):
+        monkeypatch.undo()
+        first.release()
+        assert third.acquire(0)
+        lock.lock_file(descriptor)
+
+    monkeypatch.setattr(lock, "lock_file", lock_after_a_change_of_holder)
+    assert not second.acquire(0)
+    third.release()
+    assert list(file.parent.iterdir()) == []
+
+
 def test_a_wal_is_renamed_with_its_file(file):
     opened = OutboxStore(file, 1 << 20)
     opened.open()
@@ -288,6 +329,49 @@ def test_a_forked_child_leaves_the_file_to_its_parent(nowhere, file):
     )
     assert (done.returncode, done.stdout.split()) == (-signal.SIGKILL, ["ClientClosed", "InvalidRequest"]), done.stderr
     assert waiting(file) == [b"before", b"after"]
+
+
+@pytest.mark.skipif(not hasattr(os, "fork"), reason="Windows has no fork")
+def test_a_child_that_outlives_its_parent_does_not_keep_the_lock(nowhere, file):
+    done = python(
+        """
+        import os, sys
+        from zbroker import Producer
+
+        producer = Producer(sys.argv[1], outbox=sys.argv[2])
+        producer.send("t", b"1").result()
+        if os.fork():
+            os._exit(0)
+        from zbroker.client.outbox.lock import OutboxLock
+        print(OutboxLock(sys.argv[2]).acquire(float(sys.argv[3])), flush=True)
+        os._exit(0)
+        """,
+        nowhere,
+        file,
+        PATIENCE / 2,
+    )
+    assert done.stdout == "True\n", done.stderr
+
+
+def test_a_program_that_copies_its_open_outbox_keeps_others_out(nowhere, file):
+    done = python(
+        """
+        import os, pathlib, subprocess, sys
+        from zbroker import Producer
+
+        producer = Producer(sys.argv[1], outbox=sys.argv[2])
+        producer.send("t", b"before").result()
+        for each in pathlib.Path(sys.argv[2]).parent.iterdir():
+            each.open("rb").close()
+        subprocess.run([sys.executable, "-m", "zbroker", "outbox", sys.argv[2]])
+        producer.send("t", b"after").result()
+        os._exit(0)
+        """,
+        nowhere,
+        file,
+    )
+    assert waiting(file) == [b"before", b"after"]
+    assert "is in use" in done.stderr
 
 
 def test_a_program_that_ends_by_ctrl_c_without_closing_saves_its_buffer(nowhere, file):

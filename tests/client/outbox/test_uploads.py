@@ -136,12 +136,12 @@ def test_a_new_producer_id_is_taken_before_the_epochs_run_out(site):
     device.drain()
     encoder = device.loop.encoder
     first_id = encoder.producer_id
-    encoder.next_epoch = contents.EPOCH_MAX - 1
+    encoder.batch_count = contents.BATCHES_MAX - 1
     for value in numbers(1, 4):
         device.put(value)
         device.drain()
     assert encoder.producer_id != first_id
-    assert encoder.next_epoch == 2
+    assert encoder.batch_count == 2
     assert site.values() == numbers(0, 4)
 
 
@@ -423,6 +423,29 @@ def test_a_row_that_cannot_be_decoded_does_not_keep_the_device_from_starting(sit
     change_file(site.folder / "outbox.db", "update sending set chosen = x'c1'")
     assert site.start_device().loop.count == 0
     assert (site.folder / "outbox.db.damaged-1").exists()
+
+
+@pytest.mark.parametrize(
+    "statement",
+    [
+        "update waiting set topic = cast(x'74ff' as text)",
+        "update sending set cluster_id = cast(x'ff' as text)",
+        "update sending set count = null",
+        "update waiting set number = null",
+        "alter table sending rename column chosen to chosem",
+    ],
+)
+def test_a_value_or_a_column_of_the_wrong_kind_is_damage(site, statement, caplog):
+    device = site.start_device()
+    lose_reply(site, device, [b"sent"])
+    put_all(device, [b"waiting"])
+    device.cut_power()
+    change_file(site.folder / "outbox.db", statement)
+    device = site.start_device()
+    device.put(b"new")
+    device.drain()
+    assert site.values() == [b"sent", b"new"]
+    assert any("is kept as outbox.db.damaged-1" in line for line in logged(caplog))
 
 
 def test_rows_with_wrong_bytes_are_reported_and_hold_up_no_others(site, caplog):

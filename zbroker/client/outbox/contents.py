@@ -5,12 +5,12 @@ offline. Later it moves into a `Batch`, or becomes `Refused`. A `Change` has all
 transaction.
 
 Each batch has a producer id, an epoch of its own and sequence 0. So its leader recognises it whenever it is repeated,
-and no batch depends on the fate of another.
+and no batch depends on the fate of another. The epochs also tell the leader to remember the outbox for a year.
 """
 
 from __future__ import annotations
 
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Sequence
 from itertools import repeat
 from zlib import crc32
@@ -26,8 +26,8 @@ from zbroker.client.records import Headers
 from zbroker.errors import InvalidRecord, ZBrokerError, is_schema_refusal
 from zbroker.protocol.batch import NO_PRODUCER, decode_records, encode_batch, payload_intact, read_header
 
-EPOCH_MAX = 2**31 - 2**24
-"""From this epoch on, a new producer id is needed. An epoch has 31 bits, and one round may take many."""
+BATCHES_MAX = 2**28 - 2**24
+"""After so many batches, a new producer id is needed. There is room for 2**28 epochs, and one round may take many."""
 
 
 class SavedRecord(msgspec.Struct, array_like=True, gc=False):
@@ -144,20 +144,34 @@ class Change(msgspec.Struct):
 
 
 class BatchEncoder:
-    """Adds records to a `Change` as batches, and gives out their ids and epochs."""
+    """Adds records to a `Change` as batches, and gives out their ids and epochs.
+
+    Attributes:
+        first_epoch: the epoch of a producer id's first batch in each partition (see `protocol.outbox_epochs`).
+        batch_count: how many batches have this producer id.
+    """
 
     def __init__(self, codec: int, first_partition: int) -> None:
         self.producer_id = NO_PRODUCER
         self.cluster_id = ""
-        self.next_epoch = 0
+        self.first_epoch = 0
+        self.batch_count = 0
         self.next_id = 1
+        self._epochs_used: Counter[tuple[str, int]] = Counter()
+        """By topic id and partition."""
         self._codec = codec
         self._keyless_partition = first_partition
 
     @property
     def is_ready(self) -> bool:
         """Whether it has a producer id with epochs left."""
-        return self.producer_id != NO_PRODUCER and self.next_epoch < EPOCH_MAX
+        return self.producer_id != NO_PRODUCER and self.batch_count < BATCHES_MAX
+
+    def use_producer_id(self, producer_id: int) -> None:
+        """Gives later batches a new producer id, whose epochs begin anew."""
+        self.producer_id = producer_id
+        self.batch_count = 0
+        self._epochs_used.clear()
 
     def spread(self, records: Sequence[SavedRecord], view: TopicView, change: Change) -> None:
         """Adds records to their partitions. Those without a key go to the next partition in turn."""
@@ -182,10 +196,11 @@ class BatchEncoder:
         if not records:
             return
         base = records[0].timestamp
+        epoch = self.first_epoch + self._epochs_used[view.topic_id, partition]
         data = encode_batch(
             [(record.timestamp - base, record.key, record.value, record.headers) for record in records],
             base_timestamp=base, max_timestamp=max([record.timestamp for record in records]), codec=self._codec,
-            producer_id=self.producer_id, producer_epoch=self.next_epoch, base_sequence=0,
+            producer_id=self.producer_id, producer_epoch=epoch, base_sequence=0,
         )  # fmt: skip
         size = read_header(data).uncompressed_size
         if size <= view.max_batch:
@@ -193,7 +208,8 @@ class BatchEncoder:
             ids = (self.cluster_id, view.topic_id)
             change.added.append(Batch(self.next_id, partition, *ids, len(records), chosen, data, may_be_stored=False))
             self.next_id += 1
-            self.next_epoch += 1
+            self.batch_count += 1
+            self._epochs_used[view.topic_id, partition] += 1
         elif len(records) == 1:
             change.refused.append(Refused(records[0], str(record_too_large(size, view.max_batch, view.name))))
         else:

@@ -21,7 +21,8 @@ from zbroker.client.network.loop_handler import LoopHandler
 from zbroker.client.network.metadata import MetadataCache
 from zbroker.client.network.network_client import NetworkClient
 from zbroker.client.outbox.contents import Backlog, BatchEncoder, Change, Chunk
-from zbroker.client.outbox.reports import RefusalReporter
+from zbroker.client.outbox.identity import identify
+from zbroker.client.outbox.reports import RefusalReporter, warn_of_copy
 from zbroker.client.outbox.store import OutboxStore, StoreDamaged, StoreFailed
 from zbroker.client.outbox.upload import REMIND_S, TopicUpload, UploadContext
 from zbroker.client.producer.accumulator import Accumulator
@@ -31,6 +32,7 @@ from zbroker.client.producer.producer_identity import ProducerIdentity
 from zbroker.client.producer.producer_loop import run_callbacks
 from zbroker.client.producer.sender import SenderSettings
 from zbroker.errors import ClientClosed, DeliveryTimeout, InvalidRequest, InvalidTopic, MessageTooLarge, ZBrokerError
+from zbroker.protocol.batch import NO_PRODUCER
 from zbroker.topics import check_name
 from zbroker.units import format_size
 
@@ -107,6 +109,7 @@ class OutboxLoop(LoopHandler):
     def _open(self) -> None:
         try:
             backlogs = self.store.open()
+            self._identify(backlogs)
         except StoreDamaged as damage:
             backlogs = self._replace_file(damage)
         repairs = []
@@ -129,7 +132,21 @@ class OutboxLoop(LoopHandler):
         for topic in self._topics.values():
             topic.abandon()
         self._topics = {}
-        return self.store.open()
+        backlogs = self.store.open()
+        self._identify(backlogs)
+        return backlogs
+
+    def _identify(self, backlogs: dict[str, Backlog]) -> None:
+        """Notes in the file where it is, and warns if another outbox may have the same waiting records."""
+        saved = self.store.read_identity()
+        identity, difference = identify(saved, self.store.find_place(), self._context.random)
+        self.encoder.first_epoch = identity.first_epoch
+        self.encoder.use_producer_id(NO_PRODUCER)  # an id's epochs must not fall, and a new file's may be lower
+        if difference and backlogs:
+            warn_of_copy(self.store.path, difference, backlogs)
+        if identity != saved:
+            with contextlib.suppress(StoreFailed):  # the next write meets the same trouble
+                self.store.write_identity(identity)
 
     # Any thread ---
 
@@ -354,7 +371,7 @@ class OutboxLoop(LoopHandler):
             self._identity = ProducerIdentity(self.network, self.metadata, self._context.random)
         if not self._identity.known:
             return self._identity.step(now)
-        self.encoder.producer_id, self.encoder.next_epoch = self._identity.producer_id, self._identity.producer_epoch
+        self.encoder.use_producer_id(self._identity.producer_id)
         self._identity = None
         return None
 

@@ -1,4 +1,4 @@
-"""Logs the records that an outbox sets aside, at most once a minute, since a program may send nothing but misfits."""
+"""Logs that an outbox may be a copy, and which records it sets aside."""
 
 from __future__ import annotations
 
@@ -8,13 +8,24 @@ from pathlib import Path
 
 from zbroker._util.text import format_count, quote_word
 from zbroker.client.logger import log
-from zbroker.client.outbox.contents import Change
+from zbroker.client.outbox.contents import Backlog, Change
 
 REPORT_INTERVAL = 60.0
 
 
+def warn_of_copy(path: Path, difference: str, backlogs: dict[str, Backlog]) -> None:
+    """Warns that an outbox's records were saved elsewhere, and names the commands that remove them."""
+    count = sum(backlog.count for backlog in backlogs.values())
+    commands = [f"`zbroker outbox {quote_word(str(path))} --drop {topic}`" for topic in sorted(backlogs)]
+    log.warning(
+        "the outbox %s has %s saved %s, and uploads them. If the outbox was moved, that is right. If it is a copy, as "
+        "on a cloned card, the original's records are stored twice: stop this program, and empty each copy with %s",
+        path, format_count(count, "record"), difference, " and ".join(commands),
+    )  # fmt: skip
+
+
 class RefusalReporter:
-    """The refusals that the next report will have."""
+    """Reports refusals at most once a minute, since a program may send nothing but misfits."""
 
     def __init__(self, path: Path) -> None:
         self._path = path

@@ -6,6 +6,7 @@ table    rows
 waiting  chunks. A topic's records are numbered, so two lookups count them
 sending  encoded batches
 refused  single records. A row's `position` is the bytes of all rows before it, so one lookup finds the oldest tenth
+identity one `Identity`. Older versions neither make nor read this table
 ======== ==============================================================================================================
 
 Uploading needs writes too. So a file named `…-reserve` occupies room, which is given to SQLite when a write without
@@ -21,12 +22,16 @@ import sqlite3
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
+from typing import TypeVar
 
 import msgspec
 
+from zbroker._system import identity as system
 from zbroker._system.disk_space import allocate
 from zbroker._system.forks import after_fork_in_child
 from zbroker.client.outbox.contents import Backlog, Batch, Change, Chunk, Refused, SavedRecord
+from zbroker.client.outbox.identity import Identity, Place
+from zbroker.client.outbox.lock import OutboxLock
 from zbroker.errors import InvalidRequest, UnsupportedVersion
 
 FORMAT = 1
@@ -41,6 +46,10 @@ RESERVE_BYTES_MAX = 16 << 20
 STEP_BYTES = 4 << 20
 """The least room that is worth waiting for on a full disk, or giving back. Also the most that is copied for that."""
 REFUSED_SHARE = 10
+_WRITE_VERSION_AT, _WRITE_VERSION_MAX = 18, 2
+"""SQLite takes a file for read-only if this byte of its header is higher."""
+_DAMAGED_LAYOUT = ("unsupported file format", "no such table", "no such column", "has no column named")
+"""SQLite has only its general error code for these."""
 
 _TABLES = f"""
 begin;
@@ -55,6 +64,8 @@ pragma application_id = {APPLICATION_ID};
 pragma user_version = {FORMAT};
 commit;
 """
+
+_Row = TypeVar("_Row")
 
 _open_databases: set[sqlite3.Connection] = set()
 
@@ -83,16 +94,26 @@ def _translating_errors() -> Iterator[None]:
     try:
         yield
     except sqlite3.DatabaseError as error:
-        is_damaged = _code_of(error) in (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB)
-        raise (StoreDamaged if is_damaged else StoreFailed)(str(error)) from error
-    except msgspec.DecodeError as error:
+        raise (StoreDamaged if _is_damage(error) else StoreFailed)(str(error)) from error
+    except (msgspec.DecodeError, UnicodeDecodeError) as error:
         raise StoreDamaged(f"a row cannot be decoded: {error}") from error
     except OSError as error:
         raise StoreFailed(error.strerror) from error
 
 
+def _is_damage(error: sqlite3.DatabaseError) -> bool:
+    if _code_of(error) == sqlite3.SQLITE_ERROR:
+        return any(words in str(error) for words in _DAMAGED_LAYOUT)
+    return _code_of(error) in (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB)
+
+
 def _code_of(error: BaseException | None) -> int:
     return getattr(error, "sqlite_errorcode", 0) & 0xFF
+
+
+def _checked(row: object, kind: type[_Row]) -> _Row:
+    """Returns a row if its values have the right types. SQLite lets any column have any type, so damage can too."""
+    return msgspec.convert(row, kind, builtin_types=(bytes,))
 
 
 class OutboxStore:
@@ -108,6 +129,7 @@ class OutboxStore:
         self._reserve = Path(f"{self.path}-reserve")
         self._reserve_bytes = min(RESERVE_BYTES_MAX, STEP_BYTES + 2 * limit)
         self._is_reserved = False
+        self._lock = OutboxLock(self.path)
         self._database: sqlite3.Connection
 
     # Opening and closing ---
@@ -121,19 +143,37 @@ class OutboxStore:
         """
         try:
             with _translating_errors(), contextlib.ExitStack() as on_error:
+                self._take_lock()
+                on_error.callback(self._lock.release)
                 self._database = sqlite3.connect(
                     self.path, timeout=LOCK_TIMEOUT, isolation_level=None, check_same_thread=False
                 )
                 _open_databases.add(self._database)
                 on_error.callback(self.close)
+                self._database.text_factory = bytes.decode  # the default's error for bad UTF-8 has no code
                 self._prepare()
                 backlogs = self._read_backlogs()
                 on_error.pop_all()
                 return backlogs
         except StoreFailed as error:
-            if _code_of(error.__cause__) != sqlite3.SQLITE_BUSY:
-                raise
-        raise InvalidRequest(
+            code = _code_of(error.__cause__)
+            if code == sqlite3.SQLITE_BUSY:  # an older version has the file, or another program
+                raise self._in_use() from None
+            if code == sqlite3.SQLITE_READONLY and self._write_version() > _WRITE_VERSION_MAX:
+                raise StoreDamaged("its header has an unknown write version") from error
+            raise
+
+    def _write_version(self) -> int:
+        with _translating_errors(), self.path.open("rb") as file:
+            file.seek(_WRITE_VERSION_AT)
+            return int.from_bytes(file.read(1))
+
+    def _take_lock(self) -> None:
+        if not self._lock.acquire(LOCK_TIMEOUT):
+            raise self._in_use()
+
+    def _in_use(self) -> InvalidRequest:
+        return InvalidRequest(
             f"the outbox {self.path} is in use; stop the producer that has it, since only one program can open it"
         )
 
@@ -154,6 +194,7 @@ class OutboxStore:
         )
         if is_new:
             self._database.executescript(_TABLES)
+        self._database.execute("delete from refused where 0")  # only a write shows that the file is read-only
         # A killed process may have left a commit that is not flushed. Its batches must not be sent before it is.
         self._checkpoint()
 
@@ -163,26 +204,33 @@ class OutboxStore:
         topic = ""
         following = "select topic, number from waiting where topic > ? order by topic, number limit 1"
         while row := execute(following, (topic,)).fetchone():
-            topic, first = row
+            topic, first = _checked(row, tuple[str, int])
             last = "select number + count from waiting where topic = ? order by number desc limit 1"
             backlogs[topic] = Backlog(first, self._number(last, topic))
-        for row in execute("select * from sending order by id").fetchall():
-            row_id, topic, partition, cluster_id, topic_id, count, chosen, data = row
-            indexes = msgspec.msgpack.decode(chosen)
+        batches = "select id, topic, partition, cluster_id, topic_id, count, chosen, batch from sending order by id"
+        for row in execute(batches).fetchall():
+            values = _checked(row, tuple[int, str, int, str, str, int, bytes, bytes])
+            row_id, topic, partition, cluster_id, topic_id, count, chosen, data = values
+            indexes = msgspec.msgpack.decode(chosen, type=list[int])
             backlogs[topic].batches.append(Batch(row_id, partition, cluster_id, topic_id, count, indexes, data))
         return dict(backlogs)
 
     def close(self) -> None:
-        """Closes the file. A second call does nothing."""
+        """Closes and unlocks the file. A second call does nothing."""
+        self._close_database()
+        self._lock.release()
+
+    def _close_database(self) -> None:
         _open_databases.discard(self._database)
         self._database.close()
 
     def set_aside(self) -> Path:
         """Closes and renames the file with its WAL, and returns the new name."""
-        self.close()
+        self._close_database()
         names = (Path(f"{self.path}.damaged-{number}") for number in itertools.count(1))
         target = next(name for name in names if not name.exists())
-        with _translating_errors():
+        with _translating_errors(), contextlib.closing(self):
+            self._take_lock()
             with contextlib.suppress(FileNotFoundError):
                 os.replace(f"{self.path}-wal", f"{target}-wal")  # first, so that no new file ever gets this WAL
             os.replace(self.path, target)
@@ -193,7 +241,7 @@ class OutboxStore:
     def _number(self, query: str, *values: object) -> int:
         with _translating_errors():
             rows = self._database.execute(query, values).fetchall()
-        return int(rows[0][0]) if rows else 0
+            return _checked(rows[0], tuple[int])[0] if rows else 0
 
     def used_bytes(self) -> int:
         """Returns the size of the file without its free pages."""
@@ -208,7 +256,7 @@ class OutboxStore:
         query = "select count, crc, records, number from waiting where topic = ? order by number"
         with _translating_errors(), contextlib.closing(self._database.execute(query, (topic,))) as rows:
             for row in rows:
-                chunks.append(Chunk(*row))
+                chunks.append(Chunk(*_checked(row, tuple[int, int, bytes, int])))
                 size -= len(chunks[-1].data)
                 if size <= 0:
                     break
@@ -227,7 +275,33 @@ class OutboxStore:
             for record, reason in self._database.execute(query, (topic,)):
                 yield Refused(msgspec.msgpack.decode(record, type=SavedRecord), reason)
 
+    def read_identity(self) -> Identity | None:
+        """Returns the identity that a producer has saved, or None if there is none that can be read."""
+        if not self._number("select count(*) from sqlite_master where name = 'identity'"):
+            return None
+        with _translating_errors(), contextlib.suppress(msgspec.DecodeError, UnicodeDecodeError):
+            for (data,) in self._database.execute("select cast(data as blob) from identity").fetchall():
+                return msgspec.msgpack.decode(data or b"", type=Identity)
+        return None
+
+    def find_place(self) -> Place:
+        """Returns where the file is now."""
+        with _translating_errors():
+            return Place(system.file_number(self.path), system.board_ids(), system.adapter_addresses())
+
     # Writing ---
+
+    def write_identity(self, identity: Identity) -> None:
+        """Replaces the saved identity."""
+
+        def statements() -> int:
+            self._database.execute("create table if not exists identity (data blob)")
+            self._database.execute("delete from identity")
+            return self._database.execute(
+                "insert into identity values (?)", (msgspec.msgpack.encode(identity),)
+            ).rowcount
+
+        self._commit(statements, may_take_reserve=True)
 
     def write(self, changes: Sequence[Change], *, has_new_records: bool = False) -> int:
         """Commits changes in one flushed transaction. Returns how many old refused records it has dropped."""

@@ -54,7 +54,7 @@ ROUND_SECONDS = 2.0
 """How long a round should take. A batch that is cut off begins again, so it has to fit a short stay on a weak link."""
 ROUND_BYTES_MIN = 16 << 10
 DELETE_DELAY = 1.0
-"""Seconds that a stored batch waits for a write to share. It cannot stay: after a week, its leader forgets it."""
+"""Seconds that a stored batch waits for a write to share. It should not stay: a copy of the file would repeat it."""
 REFUSED_PAUSE = 30.0
 """Seconds between attempts after an error that only a person can mend. New metadata end the pause."""
 REMIND_S = 3600.0
