@@ -114,6 +114,7 @@ class Handshake(PeerMessage, tag="handshake"):
         topic_count: number of topics in the sender's cluster, internal ones excluded; -1 where it does not know.
         wall_time: the sender's clock, in ms since the epoch. Older versions neither send nor read it.
         late_drops: by app, how many ms ago it dropped late records, oldest first. Older versions ignore it.
+        frame_max: the sender's `limits: frame`, in bytes. Older versions neither send nor read it.
     """
 
     disk_id: str
@@ -133,6 +134,7 @@ class Handshake(PeerMessage, tag="handshake"):
     topic_count: Annotated[int, Meta(ge=-1)] = -1
     wall_time: int | None = None
     late_drops: dict[str, list[int]] = {}
+    frame_max: Number = 0
 
 
 class NameInUse(PeerMessage, tag="name_in_use"):
