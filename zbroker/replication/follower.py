@@ -595,7 +595,8 @@ class Follower:
                 written=log.written_offset if agreed else 0,
                 flushed=log.flushed_offset if agreed else 0,
                 durable_epoch=self._durable_epoch if agreed else -1,
-                send_limit=self._received - log.pending_bytes + MAX_IN_FLIGHT_BYTES,
+                # A large batch of an earlier session may still be pending, and a negative limit does not decode.
+                send_limit=max(0, self._received - log.pending_bytes + MAX_IN_FLIGHT_BYTES),
                 high_watermark=self.high_watermark, log_start=self._log_start, read_round=self._read_round,
             )
         )  # fmt: skip
