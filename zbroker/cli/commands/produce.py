@@ -68,8 +68,8 @@ JSON_READ_SIZE = 1 << 18
 FILE_BUFFER = 16 << 20
 """The producer's buffer for rows. Each takes several times its size while it waits, with its key and its time."""
 
-OUTBOX_RECORD_MAX = 4 << 20
-"""The default `max_batch`. With an outbox, the topic's own is not known at the start."""
+OUTBOX_RECORD_MAX = 64 << 20
+"""The largest `max_batch` on nodes with default limits. With an outbox, the topic's own is not known at the start."""
 
 JSON_OVERHEAD_MAX = 6
 """Bytes that one byte of a record takes at most in JSON, as in `\\u0000`."""
@@ -266,7 +266,8 @@ def produce(
             '--json with lines such as {"value": 5}',
             kind="warning",
         )
-    buffer: dict[str, Any] = {"buffer_bytes": max(FILE_BUFFER, 2 * limit)} if is_file else {}
+    file_buffer = max(FILE_BUFFER, 2 * limit) if outbox is None else FILE_BUFFER
+    buffer: dict[str, Any] = {"buffer_bytes": file_buffer} if is_file else {}
     connect = partial(
         Producer, servers, acks=acks, compression=compression, delivery_timeout=delivery_timeout, **buffer
     )
