@@ -15,6 +15,7 @@ from zbroker.log.checkpoint_scheduler import ROUND_MS
 from zbroker.log.journal.journal import JournalSettings
 from zbroker.protocol.batch import Buffer
 from zbroker.protocol.features import FEATURE_LEVEL
+from zbroker.protocol.frame_size import DEFAULT_FRAME, DEFAULT_MEMORY
 from zbroker.protocol.messages import ClusterChange, Push, Reply, User
 from zbroker.protocol.peer_messages import CheckTransaction
 from zbroker.security.rights import ANONYMOUS
@@ -174,10 +175,8 @@ class BrokerSettings(msgspec.Struct, frozen=True, kw_only=True):
     voters: tuple[str, ...]
     file: Mapping[str, str] = {}
     """What this node's configuration says of the cluster as a whole; see `zbroker.metadata.cluster_settings`."""
-    frame_max: int = 8 << 20
-    batch_max: int = (8 << 20) - (64 << 10)
-    """The largest `max_batch` that a topic may have: its batches have to fit into a frame with their head."""
-    memory_max: int = 256 << 20
+    frame_max: int = DEFAULT_FRAME
+    memory_max: int = DEFAULT_MEMORY
     in_flight_max: int = 1000
     """Requests that one client may have unanswered."""
     in_flight_total_max: int = 100_000

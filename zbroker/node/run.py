@@ -20,7 +20,7 @@ from zbroker._system.node_support import HAS_PRODUCTION_NODE
 from zbroker._system.waiting import SHORTEST_WAIT_S
 from zbroker.broker.broker import Broker
 from zbroker.broker.interfaces import BrokerSettings
-from zbroker.config import FRAME_OVERHEAD, Config
+from zbroker.config import Config
 from zbroker.errors import DataFolderError
 from zbroker.node import development, systemd
 from zbroker.node.disk import data_folder_info
@@ -41,6 +41,7 @@ from zbroker.node.reactor import Reactor, monotonic_ms
 from zbroker.node.services.deployment import Deployed
 from zbroker.node.services.supervisor import Supervisor
 from zbroker.node.signals import Signals
+from zbroker.protocol.frame_size import FRAME_MAX
 from zbroker.security.keys import KeyFile
 from zbroker.units import Address
 from zbroker.version import __version__
@@ -113,8 +114,9 @@ def run_node(
         )  # fmt: skip
         stack.callback(lambda: listener.close(LINGER_MS))
         peers = {each.name: each.address for each in config.cluster.nodes if each.name != config.node}
+        # A replica must copy whatever its leader has stored, also under a higher limit or an earlier `max_batch`.
         peer_transport = ZmqPeerTransport(
-            listener.context, listen, own.address.port, peers, frame_max=limits.frame, key=key
+            listener.context, listen, own.address.port, peers, frame_max=FRAME_MAX, key=key
         )
         stack.callback(lambda: peer_transport.close(LINGER_MS))
         file_system = FileSystemFlush(config.data)
@@ -287,7 +289,6 @@ def _broker_settings(config: Config, folder: DataFolder, key: KeyFile | None) ->
         kafka="" if config.kafka is None else str(config.kafka.advertised),
         file=config.cluster.to_strings(),
         frame_max=config.limits.frame,
-        batch_max=config.limits.frame - FRAME_OVERHEAD,
         memory_max=config.limits.memory,
         software=f"zbroker {__version__}",
         cluster_keys=() if key is None else key.cluster,

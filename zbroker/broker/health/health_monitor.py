@@ -182,6 +182,7 @@ class HealthMonitor:
         facts = ClusterFacts(
             quorum.cluster_state, controller, self._settings.voters, handshakes,
             quorum.voter_set.missing(list(handshakes)), self._readiness.quorum_loss_advice(), self.facts.is_deployed,
+            self._peers.frame_limits(members=()),
         )  # fmt: skip
         self._cluster_findings = run_checks(CLUSTER_CHECKS, facts)
         self._peers.topic_count = sum(not is_internal(each.name) for each in quorum.cluster_state.topics.values())

@@ -135,14 +135,17 @@ class RequestHandler:
         schemas: SchemaGate,
         recover_quorum: Callable[[RequestContext, RecoverQuorum, int, int], None],
         why_closed: Callable[[], ZBrokerError],
+        batch_max: Callable[[], int],
     ) -> None:
         """
         Args:
             recover_quorum: the last resort of a node that has no controller: taken whatever state it is in.
             why_closed: why no requests are taken.
+            batch_max: returns the bytes of the largest batch that all nodes take.
         """
         self.is_open = False
         self._settings = settings
+        self._batch_max = batch_max
         self._quorum = quorum
         self._replica_manager = replica_manager
         self._controller_channel = controller_channel
@@ -563,7 +566,7 @@ class RequestHandler:
     def _batch_limit(self, request: Produce, partition: Partition) -> int:
         """A batch that Kafka's client has kept within `max_batch` may be larger here, as far as a frame takes it."""
         limit = partition.settings.max_batch
-        return unpacked_limit(limit, self._settings.batch_max) if 0 < request.kafka_size <= limit else limit
+        return unpacked_limit(limit, self._batch_max()) if 0 < request.kafka_size <= limit else limit
 
     def _add_job(
         self, to: RequestContext, partition: Partition, size: int, steps: Job, now: int, wall: int, *, wants_reply: bool

@@ -18,6 +18,7 @@ from zbroker.metadata.health.app_checks import app_failing, app_not_running, bri
 from zbroker.metadata.health.cluster_checks import (
     ClusterFacts,
     files_differ,
+    frame_too_small,
     kafka_configs_differ,
     no_controller,
     nodes_down,
@@ -103,6 +104,7 @@ CLUSTER_CHECKS = (
     Check("other_disk", True, "a voter is back on an empty data folder", voters_on_other_disks),
     Check("not_voting", True, "a node does not vote, and its file says so", not_voting),
     Check("not_in_sync", True, "a node copies what it missed", not_in_sync),
+    Check("frame_too_small", True, "a node's `limits` are too small for a topic's `max_batch`", frame_too_small),
     Check("one_copy", False, "topics with one replica, on several machines", topics_with_one_copy),
     Check("voters_share_machine", False, "voters on separate machines would survive more", voters_share_machine),
     Check("replicas_share_machine", False, "a partition could be on more machines", replicas_share_machine),

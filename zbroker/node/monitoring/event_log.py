@@ -188,6 +188,10 @@ EVENTS: dict[str, tuple[int, str]] = {
         logging.ERROR,
         "a connection from {address} was closed: it had sent {received} MiB, and memory ran out (limits: memory)",
     ),
+    "request_too_large": (
+        logging.WARNING,
+        "the plain port closed a connection from {peer}: its request was far larger than {limit} bytes (limits: frame)",
+    ),
     "descriptors_gone": (
         logging.ERROR,
         "{connections} connections use all file descriptors: {ended} from {addresses} were closed; raise `ulimit -n`",
