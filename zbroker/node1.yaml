@@ -54,8 +54,8 @@ plain: 127.0.0.1:5595            # for ZeroMQ clients in any language (docs/guid
 # mqtt: 127.0.0.1:1883           # for MQTT devices (docs/guides/mqtt.md); not served unless set, and needs `zbroker mqtt init`
 
 # limits:
-#   frame: 8MiB                  # the largest frame that the node accepts
-#   memory: 256MiB               # the most memory for requests and replies in flight
+#   memory: 256MiB               # the most memory for requests and replies in flight; a topic's max_batch
+#                                # can be a quarter of it
 #   clients: 10000
 
 # Programs that this node starts and watches; see docs/guides/services.md. SIGHUP reads them again.

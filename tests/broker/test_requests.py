@@ -48,6 +48,10 @@ def refused(reply: Any, code: str, *words: str) -> ErrorReply:
 # Records ---
 
 
+def test_a_frame_above_the_limit_is_refused(simulated: SimulatedNode) -> None:
+    refused(simulated.ask(Produce(topic="t"), bytes(65 << 20)), "too_large", "limits: frame")
+
+
 def test_what_is_produced_is_pushed_and_read(simulated: SimulatedNode) -> None:
     first, second = simulated.produce(b"a", b"b"), simulated.produce(b"c")
     assert (first.base_offset, second.base_offset) == (0, 2)
@@ -272,9 +276,8 @@ BAD = [
     ("invalid_setting", ["colour"], CreateTopic(name="u", settings={"colour": "red"}, request_id="1"), None),
     ("invalid_setting", ["one node"], CreateTopic(name="u", settings={"replicas": 3}, request_id="1"), None),
     ("invalid_setting", ["max_batch", "limits: frame"],
-     CreateTopic(name="u", settings={"max_batch": "16MiB"}, request_id="1"), None),
-    ("invalid_setting", ["max_batch"], AlterTopic(name="t", settings={"max_batch": "16MiB"}), None),
-    ("too_large", ["limits: frame"], Produce(topic="t"), batch([bytes(9 << 20)])),
+     CreateTopic(name="u", settings={"max_batch": "65MiB"}, request_id="1"), None),
+    ("invalid_setting", ["max_batch"], AlterTopic(name="t", settings={"max_batch": "65MiB"}), None),
     ("invalid_setting", ["only grow"], AlterTopic(name="t", settings={"partitions": 0}), None),
     ("invalid_setting", ["named to change"], AlterTopic(name="t"), None),
     ("unsupported_version", ["version 1"], Hello(versions=[7]), None),

@@ -218,7 +218,7 @@ def _offsets(subscriber: zmq.Socket[bytes]) -> list[int]:
 
 def test_an_oversized_frame_is_refused_and_the_connection_lives(node: NodeProcess) -> None:
     with RawClient(node.servers) as client:
-        reply = client.ask(Status(), bytes(9 * MIB))
+        reply = client.ask(Status(), bytes(65 * MIB))
         assert reply.code == "too_large"
         assert "limits: frame" in reply.message
         assert client.ask(Status()).node == "node1"
@@ -227,7 +227,7 @@ def test_an_oversized_frame_is_refused_and_the_connection_lives(node: NodeProces
 def test_a_frame_of_twice_the_limit_ends_that_connection_only(node: NodeProcess) -> None:
     with RawClient(node.servers) as client, RawClient(node.servers) as hostile:
         hostile.ask(Status())
-        hostile.socket.send_multipart((wire.encode(Status(id=1)), bytes(17 * MIB)))
+        hostile.socket.send_multipart((wire.encode(Status(id=1)), bytes(129 * MIB)))
         assert client.ask(Status()).node == "node1"
 
 

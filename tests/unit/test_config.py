@@ -142,7 +142,7 @@ def test_one_node_with_nothing_but_what_is_required(tmp_path: Path) -> None:
         node="node1",
         data=tmp_path / "configs" / "data",
         cluster=config.ClusterConfig("lab", (node,), ("node1",), {}),
-        limits=Limits(frame=8 << 20, memory=256 << 20, clients=10_000),
+        limits=Limits(frame=65_600 << 10, memory=256 << 20, clients=10_000),
     )
     assert read.this_node is read.cluster.nodes[0]
 
@@ -210,6 +210,14 @@ def test_http_may_use_a_port_that_another_machine_needs() -> None:
     assert config.loads(nodes(2) + "\nhttp: 127.0.0.1:5554").http == Address("127.0.0.1", 5554)
     text = nodes(1, "  n2: 10.0.0.2:6000") + "\nhttp: 0.0.0.0:6000"
     assert config.loads(text).http == Address("0.0.0.0", 6000)
+
+
+@pytest.mark.parametrize(
+    ("limits", "frame_kib"),
+    [("{}", 65_600), ("{memory: 128MiB}", 32_832), ("{memory: 16MiB}", 8192), ("{frame: 8MiB, memory: 256MiB}", 8192)],
+)
+def test_the_frame_follows_the_memory_unless_the_file_sets_it(limits: str, frame_kib: int) -> None:
+    assert config.loads(f"{nodes(1)}\nlimits: {limits}").limits.frame == frame_kib << 10
 
 
 def test_a_smaller_frame_with_smaller_batches() -> None:
@@ -287,6 +295,7 @@ def test_the_template_shows_the_defaults() -> None:
 def test_the_three_machines(number: int) -> None:
     read = config.load(ROOT / f"configs/lan/node{number}.yaml")
     assert read.this_node.name == f"node{number}"
+    assert read.plain == Address("0.0.0.0", 5595)
     assert [node.name for node in read.cluster.nodes] == ["node1", "node2", "node3"]
     assert topics.new_settings({}, read.cluster.topics, nodes=3).min_insync == 2
 

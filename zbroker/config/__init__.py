@@ -32,6 +32,7 @@ from zbroker.kafka_shared.settings import FETCH_COMPRESSIONS, GatewaySettings, d
 from zbroker.machines import first_voters, group_by_host, plain_host
 from zbroker.mqtt_shared.routes import Route, routes_text
 from zbroker.mqtt_shared.settings import MqttSettings
+from zbroker.protocol.frame_size import DEFAULT_FRAME, DEFAULT_MEMORY, FRAME_MAX, FRAME_OVERHEAD, default_frame
 from zbroker.units import (
     Address,
     UnitError,
@@ -41,9 +42,6 @@ from zbroker.units import (
     parse_host,
     parse_size,
 )
-
-FRAME_OVERHEAD = 64 << 10
-"""Bytes of a frame that are kept free for everything but the batch's payload."""
 
 NODES_MAX = 255
 
@@ -71,9 +69,9 @@ _NAME_EXPECTED = "a name of up to 63 letters, digits, dots, underscores and hyph
 class Limits(msgspec.Struct, frozen=True):
     """The limits of one node. Sizes are in bytes."""
 
-    frame: int = 8 << 20
-    """The largest frame that the node accepts."""
-    memory: int = 256 << 20
+    frame: int = DEFAULT_FRAME
+    """The largest frame that the node accepts from a client. It follows `memory` unless the file sets it."""
+    memory: int = DEFAULT_MEMORY
     """The most memory for requests and replies in flight."""
     clients: int = 10_000
     """The most clients that may be connected at once."""
@@ -376,11 +374,12 @@ def _http_hosts(item: YamlValue) -> tuple[str, ...]:
 def _limits(item: YamlValue) -> Limits:
     fields = item.fields(Limits.__struct_fields__, expected="limits")
     ranges = {
-        "frame": (64 << 10, 1 << 30),
+        "frame": (64 << 10, FRAME_MAX),
         "memory": (1 << 20, 1 << 50),
         "clients": (1, 1_000_000),
     }
     values = {name: _limit(value, name, *ranges[name]) for name, value in fields.items()}
+    values.setdefault("frame", default_frame(values.get("memory", DEFAULT_MEMORY)))
     limits = Limits(**values)
     if limits.memory < 2 * limits.frame:
         at = fields.get("memory", fields.get("frame", item))
@@ -536,7 +535,7 @@ def _check_frame(max_batch: int, limits: Limits, item: YamlValue) -> None:
     if max_batch > room:
         item.fail(
             f"found max_batch {format_size(max_batch)}, expected at most {format_size(room)}, "
-            f"for a frame is limited to {format_size(limits.frame)}"
+            f"for a frame is limited to {format_size(limits.frame)} (limits: frame, by default a quarter of memory)"
         )
 
 

@@ -1,8 +1,8 @@
-# expect: 8:23 found max_batch 8MiB, expected at most 8128KiB, for a frame is limited to 8MiB
+# expect: 8:23 found max_batch 65MiB, expected at most 64MiB, for a frame is limited to 65600KiB
 node: node1
 data: data
 cluster:
   name: lab
   nodes:
     node1: 127.0.0.1:5550
-  topics: {max_batch: 8MiB}
+  topics: {max_batch: 65MiB}

@@ -12,6 +12,7 @@ from metadata.states import apply, nodes, register, set_isr, topic
 
 from zbroker.errors import InvalidRequest
 from zbroker.metadata.controller import node_removal, partition_leaders
+from zbroker.metadata.controller.batch_limit import FrameLimit
 from zbroker.metadata.health.checks import CLUSTER_CHECKS, NODE_CHECKS, run_checks
 from zbroker.metadata.health.cluster_checks import ClusterFacts
 from zbroker.metadata.health.fault_tolerance import fault_tolerance
@@ -53,6 +54,17 @@ def test_nothing_is_wrong_with_a_healthy_cluster() -> None:
     topic(alone, "a")
     assert run_checks(CLUSTER_CHECKS, ClusterFacts(alone, "a", "a", {})) == []
     assert fault_tolerance(alone) == (0, "a is the only node")
+
+
+def test_an_assumed_frame_limit_is_a_finding_only_while_the_node_is_behind() -> None:
+    state = cluster()
+    topic(state, "abc")
+    limits = {"c": FrameLimit(1 << 20, is_assumed=True)}
+    assert found(state, frame_limits=limits) == []
+    set_isr(state, "a", "ab")
+    behind, small = found(state, frame_limits=limits)
+    assert (behind.code, small.code, small.subject) == ("not_in_sync", "frame_too_small", "c")
+    assert "probably 960KiB (limits: frame" in small.sentence
 
 
 def test_a_node_is_down_until_it_is_registered_again() -> None:

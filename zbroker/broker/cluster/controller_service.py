@@ -24,7 +24,7 @@ import msgspec
 
 from zbroker.broker.cluster.peer_connections import PeerConnections
 from zbroker.broker.interfaces import BrokerSettings, NewId, ReportEvent
-from zbroker.errors import InvalidSetting, InvalidTopic, NotReady, UnsupportedVersion, ZBrokerError
+from zbroker.errors import InvalidTopic, NotReady, UnsupportedVersion, ZBrokerError
 from zbroker.metadata.bootstrap import ClusterIdentity
 from zbroker.metadata.controller import (
     feature_levels,
@@ -39,14 +39,13 @@ from zbroker.metadata.controller import (
     unclean_recovery,
     voters,
 )
+from zbroker.metadata.controller.batch_limit import check_batch_limit
 from zbroker.metadata.controller.partition_limit import check_partition_limit
 from zbroker.metadata.quorum import MetadataQuorum
 from zbroker.metadata.records import (
     LeaderChanged,
     MetadataRecord,
     ProducerIdsAllocated,
-    TopicAltered,
-    TopicCreated,
     TopicDeleted,
     UncleanLeaderElected,
     UncleanRecoveryStarted,
@@ -72,7 +71,6 @@ from zbroker.protocol.peer_messages import (
     ReportLogEnds,
 )
 from zbroker.replication.high_watermark import is_majority
-from zbroker.units import format_size
 
 CONNECTIONS_REFUSED_MS = 500
 """How long a report that a node is gone counts; it is repeated while it is true."""
@@ -544,20 +542,17 @@ class ControllerService:
             )  # fmt: skip
         return records
 
+    def batch_max(self) -> int:
+        """Returns the bytes of the largest batch that all nodes take, as far as this node has heard them."""
+        return min(limit.batch for limit in self._peers.frame_limits(self._quorum.cluster_state.nodes).values())
+
     def _check_limits(self, draft: ClusterState, records: Sequence[MetadataRecord]) -> Sequence[MetadataRecord]:
-        """The same records, if the batches of a topic fit into the frames that nodes take, and nodes carry its copies.
+        """Returns the same records, if all nodes take the topic's batches and have room for its replicas.
 
         Raises:
             InvalidSetting: they do not.
         """
-        limit = self._settings.batch_max
-        for record in records:
-            if isinstance(record, TopicCreated | TopicAltered) and record.settings.max_batch > limit:
-                raise InvalidSetting(
-                    f"max_batch: found {format_size(record.settings.max_batch)}, expected at most "
-                    f"{format_size(limit)}: a batch has to fit into a frame (limits: frame)",
-                    setting="max_batch",
-                )
+        check_batch_limit(draft, records, self._peers.frame_limits(draft.nodes))
         check_partition_limit(draft, records, self._settings.session_timeout)
         return records
 

@@ -30,7 +30,7 @@ peer has lost one.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Container, Sequence
 from typing import Literal
 
 import msgspec
@@ -39,6 +39,7 @@ from zbroker.broker.cluster.identity_conflicts import IdentityConflicts
 from zbroker.broker.cluster.node_identity import NodeIdentity
 from zbroker.broker.interfaces import BrokerSettings, PeerTransport
 from zbroker.errors import ZBrokerError
+from zbroker.metadata.controller.batch_limit import FrameLimit, frame_limits
 from zbroker.metadata.rollback_protection import is_rolled_back
 from zbroker.protocol import peer_messages
 from zbroker.protocol.batch import Buffer
@@ -200,7 +201,7 @@ class PeerConnections:
             peer_votes_alone=identity.is_only_voter(node), voters=list(settings.voters),
             disk_is_empty=self.lacks_first_voters, host=settings.host, port=settings.port,
             software=settings.software, feature_level=settings.feature_level, findings=self.findings,
-            late_drops=self.late_drops,
+            late_drops=self.late_drops, frame_max=settings.frame_max,
             expected_node=node, topic_count=self.topic_count, wall_time=self._wall(self._now),
         )  # fmt: skip
         self._peer_transport.send(node, "control", [self._envelope(node, peer), peer_messages.encode(handshake)])
@@ -346,6 +347,12 @@ class PeerConnections:
         """The newest feature level that each live node knows, this one included."""
         peers = {name: self.handshakes[name].feature_level for name in self.alive()}
         return peers | {self._settings.node: self._settings.feature_level}
+
+    def frame_limits(self, members: Container[str]) -> dict[str, FrameLimit]:
+        """Returns the limits of this node, of the live nodes, and of the `members` that were heard before."""
+        settings, alive = self._settings, self.alive()
+        reported = {name: each.frame_max for name, each in self.handshakes.items() if name in members or name in alive}
+        return frame_limits(settings.node, settings.frame_max, settings.memory_max, reported)
 
     def alive(self) -> list[str]:
         """The linked peers that are there now. A peer stays linked when its process ends, for it may only be slow."""

@@ -12,14 +12,15 @@ from zbroker._util.text import command_line
 from zbroker.kafka_shared.configs import differences
 from zbroker.machines import better_voters, count_machines
 from zbroker.metadata import cluster_settings
+from zbroker.metadata.controller.batch_limit import FrameLimit, advise_limit, describe_limit
 from zbroker.metadata.controller.log_comparison import waiting_for
 from zbroker.metadata.controller.node_removal import topics_on
 from zbroker.metadata.controller.voters import missing_voters
 from zbroker.metadata.health.problem import DEPLOY, Problem
-from zbroker.metadata.state import ClusterState
+from zbroker.metadata.state import ClusterState, TopicState
 from zbroker.protocol.peer_messages import Handshake
 from zbroker.topics import is_internal
-from zbroker.units import Address
+from zbroker.units import Address, format_size
 
 ENOUGH_VOTERS = 3
 MAX_NAMES_SHOWN = 20
@@ -38,6 +39,7 @@ class ClusterFacts(NamedTuple):
         unheard_voters: the voters that do not answer, if the others are too few to elect a controller.
         quorum_loss_advice: what to do in that case, and the command if there is one.
         is_deployed: as in `NodeFacts`.
+        frame_limits: the limits of this node and of the nodes that answer now.
     """
 
     state: ClusterState
@@ -47,6 +49,7 @@ class ClusterFacts(NamedTuple):
     unheard_voters: Collection[str] = ()
     quorum_loss_advice: tuple[str, str] = ("", "")
     is_deployed: bool = False
+    frame_limits: Mapping[str, FrameLimit] = {}
 
 
 WHY_DOWN = {
@@ -175,6 +178,28 @@ def not_in_sync(facts: ClusterFacts) -> Iterator[Problem]:
                 node,
                 f"{node} is not in sync yet with {_partitions(number)}: it copies the missing records",
             )
+
+
+def frame_too_small(facts: ClusterFacts) -> Iterator[Problem]:
+    """Nodes that do not take a topic's `max_batch`. An assumed limit counts only while the node is out of sync."""
+    topics = [topic for topic in facts.state.topics.values() if not is_internal(topic.name)]
+    for node, limit in sorted(facts.frame_limits.items()):
+        larger = [topic for topic in topics if topic.settings.max_batch > limit.batch]
+        if limit.is_assumed:
+            larger = [topic for topic in larger if _is_behind(node, topic)]
+        if not larger:
+            continue
+        needed = max(topic.settings.max_batch for topic in larger)
+        names = _some(sorted(topic.name for topic in larger))
+        yield Problem(
+            node,
+            f"{describe_limit([node], limit)}, but the max_batch of {names} is up to {format_size(needed)}, so large "
+            f"records fail there. Lower max_batch, or {advise_limit(needed, [limit])}",
+        )
+
+
+def _is_behind(node: str, topic: TopicState) -> bool:
+    return any(node in part.replicas and node not in part.isr for part in topic.partitions)
 
 
 def files_differ(facts: ClusterFacts) -> Iterator[Problem]:
