@@ -57,7 +57,6 @@ def test_tokens_of_format_1_stay_readable():
         ([b"produce", format_token(replace(TICKET, partitions=0)), b"k", b"v"], "malformed", "damaged"),
         ([b"produce", b"ticket:2:abcd", b"k", b"v"], "unsupported_version", "upgrade"),
         ([b"produce", b"t", *[b""] * 20_002], "too_large", "several requests"),
-        ([b"produce", b"t", b"", bytes(8 << 20)], "too_large", "8 MiB"),
         ([b"fetch", b"t"], "malformed", "`consume`"),
         ([b"fetch", SHORT], "malformed", "no cursor"),
         ([b"consume", b"t", b"max=0"], "invalid_request", "from 1 to 10000"),
@@ -159,3 +158,37 @@ def test_a_waiting_write_names_its_partition_and_the_cause():
         assert describe_wait("t", sent).startswith("t/1 has not confirmed the write: too few replicas")
 
     asyncio.run(run())
+
+
+def test_large_requests_are_bounded_and_leave_room_for_the_same_users_small_ones():
+    async def perform(_user, _request):
+        await asyncio.Future()
+
+    async def run():
+        port = answers.Answers(perform)
+        refused = []
+        large = bytes(32 << 20)
+        for number, value in enumerate([large, large, large, b"small"]):
+            port.on_request("ann", [b"produce", b"t", b"", value], lambda _, number=number: refused.append(number))
+        return refused
+
+    assert asyncio.run(run()) == [2]
+
+
+def test_the_kept_result_of_a_large_request_displaces_no_other_result():
+    small, large, other = ([b"produce", SHORT, b"", value] for value in (b"v", bytes(17 << 20), b"x" * (17 << 20)))
+    performed = []
+
+    async def perform(_user, request):
+        performed.append(request.rows[0][2][:1])
+        return [b"ok"]
+
+    async def run():
+        port = answers.Answers(perform)
+        for frames in (small, large, small, large, other):
+            port.on_request("ann", frames, lambda _: None)
+            port.on_tick(monotonic() + 2)
+            await asyncio.gather(*asyncio.all_tasks() - {asyncio.current_task()})
+
+    asyncio.run(run())
+    assert performed == [b"v", b"\0", b"x"]

@@ -12,27 +12,29 @@ import zmq
 from zbroker._system import sockets
 from zbroker._util.zmq_calls import MORE, NOBLOCK, send
 from zbroker.broker.interfaces import ReportEvent
-from zbroker.errors import InvalidRequest, Overloaded
+from zbroker.errors import InvalidRequest, NotReady, Overloaded
 from zbroker.node.limits import descriptors
-from zbroker.node.limits.connection_limiter import ConnectionLimiter
+from zbroker.node.limits.connection_limiter import ConnectionLimiter, close_connection
+from zbroker.node.limits.long_messages import LongMessages
 from zbroker.node.limits.memory import MemoryGuard
 from zbroker.node.listeners import acceptor, routing_ids
 from zbroker.node.listeners.zap import HANDSHAKE_MS, KEY_SIZE, REQUESTS, ZapHandler
-from zbroker.plain.answers import OPEN_BYTES_MAX, Respond
+from zbroker.plain.answers import Respond, open_bytes_max
 from zbroker.plain.replies import Frames, refusal
-from zbroker.plain.requests import FRAMES_MAX, REQUEST_BYTES_MAX, envelope_length
+from zbroker.plain.requests import FRAMES_MAX, envelope_length, too_large
+from zbroker.protocol.frame_size import DEFAULT_FRAME
 from zbroker.security.keys import KeyFile
 
 CLIENTS_MAX = 10_000
 REQUESTS_A_TURN = 128
 FRAMES_A_TURN = 5000
+REPORT_MS = 60_000
 REPLIES_MAX = 1000
 """Replies that may wait for one client before more are dropped."""
 _OPTIONS = {
     zmq.LINGER: 0,
     zmq.SNDHWM: REPLIES_MAX,
     zmq.RCVHWM: 0,  # libzmq can abort if this queue is full; `MemoryGuard` bounds it instead
-    zmq.MAXMSGSIZE: 2 * REQUEST_BYTES_MAX,
     zmq.HANDSHAKE_IVL: HANDSHAKE_MS,
     # Not every library knows ZMTP's pings, so TCP finds the clients that are gone.
     zmq.TCP_KEEPALIVE: 1,
@@ -40,6 +42,7 @@ _OPTIONS = {
     zmq.TCP_KEEPALIVE_INTVL: 10,
     zmq.TCP_KEEPALIVE_CNT: 3,
 }
+_NO_LIMIT = "no node has told this port yet how large a request may be; repeat the request"
 _CHOSEN_ID = "with a routing id of its own, a client could get another client's replies; leave ZMQ_ROUTING_ID unset"
 
 
@@ -62,7 +65,11 @@ class Listener:
         self._loop = asyncio.get_running_loop()
         self._replies: list[Frames] = []
         self._is_woken = False
-        self._memory = MemoryGuard(OPEN_BYTES_MAX)
+        self._request_max = DEFAULT_FRAME
+        self._is_limit_known = False
+        self._report = report
+        self._report_at = 0
+        self._memory = MemoryGuard(open_bytes_max(self._request_max))
         allowance = descriptors.set_limit(CLIENTS_MAX, lambda *_, **__: None)  # the node has warned of a low limit
         self._limiter = ConnectionLimiter(
             [server_socket.getsockname()[1]],
@@ -70,6 +77,7 @@ class Listener:
             lambda paused: sockets.set_paused(server_socket, paused=paused),
             report,
         )
+        self._long_messages = LongMessages(self._limiter.list_connections)
         routing_ids.randomize()
         self._context = zmq.Context()
         self.zap = ZapHandler(self._context, key)
@@ -90,6 +98,12 @@ class Listener:
         self._loop.remove_reader(self.zap.socket.fileno())
         self._context.destroy(linger=0)
 
+    def set_request_max(self, size: int) -> None:
+        """Sets the bytes of the largest request, which the nodes' limits decide."""
+        self._request_max = size
+        self._is_limit_known = True
+        self._memory.set_limit(open_bytes_max(size))
+
     def on_tick(self, now: int) -> None:
         """Keeps the limits; `now` is monotonic, in ms. Raises `Overloaded` if only a restart can free the memory."""
         self.zap.on_tick(now)
@@ -98,6 +112,7 @@ class Listener:
         self._limiter.enforce_limit(now)
         if self._has_keys and self._memory.has_grown() and self._limiter.close_strangers(now):
             self._memory.on_strangers_closed(now)
+        self._close_long_senders(now)
         if self._memory.is_exceeded(now):
             match self._limiter.close_fastest():
                 case "ended":
@@ -107,6 +122,16 @@ class Listener:
                         f"the plain port holds {self._memory.used() >> 20} MiB, and ends to free them; look for a "
                         "client that does not read its replies"
                     )
+
+    def _close_long_senders(self, now: int) -> None:
+        """Closes the connections whose request is too long to wait for its end and answer it."""
+        for connection in self._long_messages.find(self._memory.used(), 2 * self._request_max):
+            close_connection(connection)
+            self._memory.pause(now)
+            if now >= self._report_at:
+                self._report_at = now + REPORT_MS
+                peer = connection.address.removeprefix("::ffff:")
+                self._report("request_too_large", peer=peer, limit=self._request_max)
 
     def _admit(self) -> None:
         self.zap.answer_requests(CLIENTS_MAX)
@@ -147,15 +172,22 @@ class Listener:
         """Reads the rest of a message, and passes it on. Returns the number of its frames."""
         receive = self._router.recv
         frames: Frames = []
+        size = 0
         more = True
         while more:
             frame = receive(NOBLOCK, copy=False)
             more = frame.more
-            if len(frames) <= FRAMES_MAX:  # one frame too many is enough to refuse the request
+            size += len(frame)
+            # One frame too many is enough to refuse the request.
+            if len(frames) <= FRAMES_MAX and size <= self._request_max:
                 frames.append(frame.bytes)
+        if watched := self._long_messages.watched:
+            watched.pop(int(frame.get(zmq.SRCFD)), None)
         split = envelope_length(frames)
         respond = partial(self._reply, [sender, *frames[:split]])
-        if self._ids.was_issued(sender) or (not self._has_keys and len(sender) >= routing_ids.RANDOM_ID_MIN):
+        if size > self._request_max:
+            respond(refusal(too_large(size, self._request_max) if self._is_limit_known else NotReady(_NO_LIMIT)))
+        elif self._ids.was_issued(sender) or (not self._has_keys and len(sender) >= routing_ids.RANDOM_ID_MIN):
             key = str(frame.get("User-Id"))[:KEY_SIZE] if self._has_keys else ""
             self._on_request(key, frames[split:], respond)
         else:

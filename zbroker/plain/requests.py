@@ -15,7 +15,8 @@ from zbroker.protocol.frames import ROUTING_FRAME_MAX, ROUTING_FRAMES_MAX
 from zbroker.protocol.timestamps import check_timestamp
 from zbroker.topics import check_name
 
-REQUEST_BYTES_MAX = 8 << 20
+SMALL_REQUEST_BYTES = 8 << 20
+"""The port takes a request of this size whatever the nodes' limits are, since it may be for several partitions."""
 FRAMES_MAX = 4 * RECORDS_MAX + ROUTING_FRAMES_MAX + 3
 HEADERS_MAX = 100_000
 """Of all records of a request."""
@@ -91,12 +92,17 @@ def envelope_length(frames: Sequence[bytes]) -> int:
     return 0
 
 
+def too_large(size: int, limit: int) -> MessageTooLarge:
+    """Returns the error for a request of `size` bytes that is above the port's limit."""
+    return MessageTooLarge(
+        f"the request has {size} bytes, and the nodes take {limit} (limits: frame); send fewer or smaller records"
+    )
+
+
 def parse_request(frames: Sequence[bytes], now: int) -> Request:
     """Returns the request of the frames behind the envelope. `now` is in ms since the epoch."""
     verb = frames[0] if frames else b""
     size = sum(map(len, frames))
-    if size > REQUEST_BYTES_MAX:
-        raise MessageTooLarge(f"a request has at most {REQUEST_BYTES_MAX >> 20} MiB; send fewer or smaller records")
     if verb not in _FORMS:
         raise MalformedMessage(
             f"found {_shown(verb)}, expected produce, ticket, consume, fetch or leave as the first frame; this is "

@@ -8,6 +8,7 @@ import gc
 import os
 import socket
 from collections.abc import Sequence
+from math import isfinite
 from time import monotonic
 
 from zbroker._system.signals import STOP_SIGNALS
@@ -104,9 +105,17 @@ class _Port:
     def _cause_of_wait(self, request: requests.Request) -> str:
         return self._cluster.unreachable_reason or self._writing.cause_of_wait(request)
 
+    def _follow_frame_limit(self) -> None:
+        frame_max = self._cluster.frame_max
+        if isfinite(frame_max):
+            request_max = max(requests.SMALL_REQUEST_BYTES, int(frame_max))
+            self._listener.set_request_max(request_max)
+            self._answers.set_request_max(request_max)
+
     async def _tick(self) -> None:
         while True:
             now = monotonic()
+            self._follow_frame_limit()
             self._answers.on_tick(now, self._cause_of_wait)
             self._listener.on_tick(int(now * 1000))
             await asyncio.sleep(TICK_S)

@@ -133,7 +133,7 @@ class ConnectionLimiter:
             return
         self._closed_at = now
         self._check_at = now + FULL_MS
-        connections = self._list_connections()
+        connections = self.list_connections()
         surplus = pick_surplus(connections)
         for each in surplus:
             close_connection(each)
@@ -148,7 +148,7 @@ class ConnectionLimiter:
     def close_strangers(self, now: int) -> bool:
         """Closes the connections whose CURVE handshake is far too long. Returns whether there were any."""
         strangers = [
-            one for one in self._list_connections() if one.sent <= WELCOME_BYTES and one.received > HANDSHAKE_BYTES
+            one for one in self.list_connections() if one.sent <= WELCOME_BYTES and one.received > HANDSHAKE_BYTES
         ]
         for one in strangers:
             close_connection(one)
@@ -167,7 +167,7 @@ class ConnectionLimiter:
         Returns:
             `"looked"` after a first call, `"ended"` if a connection was closed, `"nobody"` if none sends much.
         """
-        before, self._last_seen = self._last_seen, self._list_connections()
+        before, self._last_seen = self._last_seen, self.list_connections()
         if not before and self._last_seen:
             return "looked"
         found, self._last_seen = pick_fastest(before, self._last_seen), []
@@ -177,7 +177,8 @@ class ConnectionLimiter:
         self.report("connection_ended", address=found.address, received=found.received >> 20)
         return "ended"
 
-    def _list_connections(self) -> list[Connection]:
+    def list_connections(self) -> list[Connection]:
+        """Returns all connections to the ports."""
         found: list[Connection] = []
         try:
             names = descriptors.with_reserve(lambda: os.listdir("/dev/fd"))

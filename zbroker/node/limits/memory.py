@@ -30,11 +30,15 @@ class MemoryGuard:
 
     def __init__(self, limit: int, measure: Callable[[], int] = resident_bytes) -> None:
         """`limit` is the configured `limits: memory`, in bytes; `measure` returns the process's memory."""
-        self.allowed = limit * 2 + SPARE_BYTES
+        self.set_limit(limit)
         self._measure = measure
         self._baseline = measure()
         self._check_at = 0
         self._peak = 0
+
+    def set_limit(self, limit: int) -> None:
+        """Sets the bytes that requests and replies in flight may have."""
+        self.allowed = limit * 2 + SPARE_BYTES
 
     def is_exceeded(self, now: int) -> bool:
         """Whether connections must be closed to free memory.
