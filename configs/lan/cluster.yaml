@@ -4,6 +4,8 @@
 #
 #     base, base+1        for clients and the other nodes     (5550, 5551)
 #     base+2, base+3      only for the other nodes            (5552, 5553)
+#
+# The node files also serve the plain port, 5595.
 
 name: lab                        # for people to read; nodes use the id that the cluster gets when it is formed
 

@@ -5,5 +5,7 @@ data: ../../data/node3           # use a folder on a permanent disk of the machi
                                  # share it, and never copy it from another node
 cluster: cluster.yaml            # the same file on every machine
 
+plain: 0.0.0.0:5595              # for ZeroMQ clients in any language, with the same keys (docs/guides/plain.md)
+
 # http: 0.0.0.0:5554             # /metrics and /health, for your monitoring
-# limits: {memory: 256MiB}       # use less on a small machine
+# limits: {memory: 256MiB}       # use less on a small machine; a topic's max_batch can be a quarter of it

@@ -14,7 +14,10 @@ import pytest
 from docs.pages import GUIDES, REFERENCE, Example, examples, name_of
 from docs.test_tutorial import Reader, matches
 
-QUICK = {f"guides/{name}" for name in ("clients", "groups", "queues", "streams", "tables", "topics", "transactions")}
+QUICK = {
+    f"guides/{name}"
+    for name in ("bare-sockets", "clients", "groups", "queues", "streams", "tables", "topics", "transactions")
+}
 """The pages that plain `tox` runs. The others may need pandas or other programs."""
 FULL = {f"guides/{name}" for name in ("alarms", "files", "outbox", "queries")}
 """The pages that `tox -m full` adds. The rest waits for `tox -m long`."""
