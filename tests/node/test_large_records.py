@@ -121,6 +121,10 @@ def test_a_node_that_returns_with_a_small_limit_still_copies_large_records(clust
     with Producer(cluster.servers) as producer:
         producer.send(topic, value).result(PATIENCE)
     usual = node.config.read_text()
+
+    def send_plain():
+        return ask(cluster.nodes["node1"].plain, b"produce", topic.encode(), b"", bytes(9 * MIB))
+
     node.config.write_text(json.dumps(json.loads(usual) | {"limits": {"frame": "8MiB"}}))
     try:
         node.start()
@@ -130,7 +134,9 @@ def test_a_node_that_returns_with_a_small_limit_still_copies_large_records(clust
             return found == [("frame_too_small", "node3")]
 
         wait_for(is_the_only_finding, PATIENCE, "node3 to be in sync")
+        wait_for(lambda: b"take 8388608 (limits: frame)" in send_plain()[-1], PATIENCE, "the port to follow")
     finally:
         cluster.stop("node3")
         node.config.write_text(usual)
         node.start()
+    wait_for(lambda: send_plain()[0] == b"ok", PATIENCE, "the port to follow the repaired limit")

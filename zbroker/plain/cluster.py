@@ -51,6 +51,9 @@ class Cluster:
 
     def __init__(self, servers: Sequence[Address], key: KeyFile | None, timeout: float) -> None:
         self.timeout = timeout
+        self.frame_max = inf
+        """The bytes of the largest frame that all live nodes take; infinite until a node has answered."""
+        self._frame_max_version = -1
         self._servers = servers
         self._key = key
         self._loop = asyncio.get_running_loop()
@@ -73,11 +76,25 @@ class Cluster:
         """Why no node answers; empty while nodes answer."""
         return self._prompt[0].metadata.unreachable_reason
 
-    @property
-    def frame_max(self) -> float:
-        """The bytes of the largest frame that all known nodes take."""
-        limits = [hello.max_frame_bytes for hello in self._prompt[0].network.hellos.values()]
-        return min(filter(None, limits), default=inf)
+    async def refresh_frame_max(self) -> None:
+        """Asks the live nodes for their limits if the metadata have changed, as they do when a node restarts.
+
+        A connection's own `hello` is not enough: a node refuses that request while it starts.
+        """
+        version = self.version
+        if version < 0 or version == self._frame_max_version:
+            return
+        listed = await self.send(AdminRequest(messages.Metadata(topics=[]), updates_metadata=False))
+        if not isinstance(listed, messages.MetadataReply):
+            return
+        addresses = [Address(node.host, node.port) for node in listed.nodes if node.alive]
+        replies = await asyncio.gather(
+            *(self.send(AdminRequest(messages.Hello(), one, attempts=1)) for one in addresses)
+        )
+        limits = [reply.max_frame_bytes for reply in replies if isinstance(reply, messages.HelloReply)]
+        self.frame_max = min(filter(None, limits), default=self.frame_max)
+        if len(limits) == len(replies):
+            self._frame_max_version = version
 
     def send(self, request: AdminRequest) -> asyncio.Future[ReplyOrError]:
         """Sends a request at the end of this turn. The future's result is the reply or the error."""

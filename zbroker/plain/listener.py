@@ -21,7 +21,7 @@ from zbroker.node.listeners import acceptor, routing_ids
 from zbroker.node.listeners.zap import HANDSHAKE_MS, KEY_SIZE, REQUESTS, ZapHandler
 from zbroker.plain.answers import Respond, open_bytes_max
 from zbroker.plain.replies import Frames, refusal
-from zbroker.plain.requests import FRAMES_MAX, envelope_length, too_large
+from zbroker.plain.requests import FRAMES_MAX, SMALL_REQUEST_BYTES, envelope_length, too_large
 from zbroker.protocol.frame_size import DEFAULT_FRAME
 from zbroker.security.keys import KeyFile
 
@@ -185,8 +185,10 @@ class Listener:
             watched.pop(int(frame.get(zmq.SRCFD)), None)
         split = envelope_length(frames)
         respond = partial(self._reply, [sender, *frames[:split]])
-        if size > self._request_max:
-            respond(refusal(too_large(size, self._request_max) if self._is_limit_known else NotReady(_NO_LIMIT)))
+        if size > SMALL_REQUEST_BYTES and not self._is_limit_known:
+            respond(refusal(NotReady(_NO_LIMIT)))
+        elif size > self._request_max:
+            respond(refusal(too_large(size, self._request_max)))
         elif self._ids.was_issued(sender) or (not self._has_keys and len(sender) >= routing_ids.RANDOM_ID_MIN):
             key = str(frame.get("User-Id"))[:KEY_SIZE] if self._has_keys else ""
             self._on_request(key, frames[split:], respond)

@@ -30,6 +30,8 @@ from zbroker.security.keys import KeyFile
 from zbroker.units import Address
 
 TICK_S = 0.1
+FRAME_LIMIT_S = 1.0
+"""How often the nodes are asked for their limits at most."""
 GC_THRESHOLD = 20_000
 """Each record is a few objects for a moment, which need no collection."""
 
@@ -72,7 +74,9 @@ class _Port:
         self._listener = Listener(server_socket, key, self._on_request, report)
 
     async def run(self, *, for_node: bool) -> None:
-        work = asyncio.gather(self._tick(), self._each_second(for_node), self._follow_users())
+        work = asyncio.gather(
+            self._tick(), self._each_second(for_node), self._follow_users(), self._follow_frame_limit()
+        )
         loop = asyncio.get_running_loop()
         stopping = handling_signals(not_ignored(STOP_SIGNALS), lambda _: loop.call_soon_threadsafe(work.cancel))
         with stopping, contextlib.closing(self._listener):
@@ -105,17 +109,18 @@ class _Port:
     def _cause_of_wait(self, request: requests.Request) -> str:
         return self._cluster.unreachable_reason or self._writing.cause_of_wait(request)
 
-    def _follow_frame_limit(self) -> None:
-        frame_max = self._cluster.frame_max
-        if isfinite(frame_max):
-            request_max = max(requests.SMALL_REQUEST_BYTES, int(frame_max))
-            self._listener.set_request_max(request_max)
-            self._answers.set_request_max(request_max)
+    async def _follow_frame_limit(self) -> None:
+        while True:
+            await self._cluster.refresh_frame_max()
+            if isfinite(self._cluster.frame_max):
+                request_max = max(requests.SMALL_REQUEST_BYTES, int(self._cluster.frame_max))
+                self._listener.set_request_max(request_max)
+                self._answers.set_request_max(request_max)
+            await asyncio.sleep(FRAME_LIMIT_S if isfinite(self._cluster.frame_max) else TICK_S)
 
     async def _tick(self) -> None:
         while True:
             now = monotonic()
-            self._follow_frame_limit()
             self._answers.on_tick(now, self._cause_of_wait)
             self._listener.on_tick(int(now * 1000))
             await asyncio.sleep(TICK_S)
