@@ -18,7 +18,8 @@ from zbroker.testing.nodes import wait_for
         ("cleanup.policy", "delete", "cleanup", "delete"),
         ("cleanup.policy", "delete,compact", "cleanup", "compact,delete"),
         ("compression.type", "zstd", "cleanup", "delete"),
-        ("max.message.bytes", "10485760", "max_batch", "8128KiB"),
+        ("max.message.bytes", "10485760", "max_batch", "10MiB"),
+        ("max.message.bytes", "104857600", "max_batch", "64MiB"),
         ("max.message.bytes", "100", "max_batch", "1KiB"),
         ("min.cleanable.dirty.ratio", "0.001", "min_dirty", 1),
         ("min.insync.replicas", "2", "min_insync", 1),
@@ -44,8 +45,8 @@ def test_a_finding_names_what_does_not_hold_until_the_setting_is_changed(raw, ad
         return [each.sentence for each in admin.cluster().findings if name in each.sentence]
 
     name = f"a{name}"  # among the first that are named
-    create(raw, name, {"max.message.bytes": 10485761, "compression.type": "lz4"})
-    assert "max.message.bytes=10485761 holds as 8323072" in wait_for(findings)[0]
+    create(raw, name, {"max.message.bytes": 104857601, "compression.type": "lz4"})
+    assert "max.message.bytes=104857601 holds as 67108864" in wait_for(findings)[0]
     admin.alter_topic(name, max_batch="2MiB")
     assert own_configs(raw, name) == {"max.message.bytes": "2097152", "compression.type": "lz4"}
     wait_for(lambda: not findings())

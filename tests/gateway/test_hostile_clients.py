@@ -18,7 +18,7 @@ from zbroker.kafka.errors import Code
 
 ROUNDS = int(os.environ.get("ZBROKER_KAFKA_ROUNDS", "20"))
 GOOD = batch(b"value")
-BOMB = bytes(9 << 20)
+BOMB = bytes(17 << 20)
 
 UNANSWERABLE = {
     "negative length": struct.pack(">i", -1),

@@ -47,9 +47,9 @@ def test_a_compressed_batch_counts_as_it_was_sent_and_zbrokers_own_uncompressed(
 
 
 def test_a_batch_that_would_not_fit_into_a_frame_is_refused_and_harms_nobody(raw, name):
-    create(raw, name, {"max.message.bytes": 10 << 20})
-    assert raw.produce(name, batch(bytes((8 << 20) - (64 << 10) - 80))).error_code == Code.MESSAGE_TOO_LARGE
-    assert raw.produce(name, batch(bytes(7 << 20))).base_offset == 0
+    create(raw, name, {"max.message.bytes": 80 << 20})
+    assert raw.produce(name, batch(bytes((64 << 20) - 80))).error_code == Code.MESSAGE_TOO_LARGE
+    assert raw.produce(name, batch(bytes(32 << 20))).base_offset == 0
 
 
 @pytest.mark.parametrize("wait", [0, 100], ids=["from the leader", "from pushes"])

@@ -12,7 +12,7 @@ from zbroker.testing.nodes import wait_for
 pytestmark = FOREIGN
 PAGE = Path(__file__).parents[3] / "docs/guides/moving-from-kafka.md"
 OFTEN = ("sync.topic.configs", "sync.group.offsets", "emit.checkpoints", "refresh.groups")
-CONFIGS = {"max.message.bytes": "10485760", "retention.bytes": "1048576", "compression.type": "zstd"}
+CONFIGS = {"max.message.bytes": "104857600", "retention.bytes": "1048576", "compression.type": "zstd"}
 
 
 def test_mirror_maker_copies_records_configs_and_offsets(real_kafka, node, admin, raw, name, tmp_path):
@@ -32,9 +32,10 @@ def test_mirror_maker_copies_records_configs_and_offsets(real_kafka, node, admin
             assert [record.value for record in stored(node.servers, name, len(values))] == values
             assert own_configs(raw, name) == CONFIGS | {"retention.ms": "3600000"}
             assert set_configs(kafka, name, {"retention.ms": "-1", "compression.type": None}) == 0
-            changed = {"max.message.bytes": "10485760", "retention.bytes": "1048576", "retention.ms": "-1"}
+            changed = {"max.message.bytes": "104857600", "retention.bytes": "1048576", "retention.ms": "-1"}
             wait_for(lambda: own_configs(raw, name) == changed, PATIENCE, "the changed configs")
             wait_for(lambda: raw.committed(name) == [len(values)], 3 * PATIENCE, "the group's offset")
     settings = admin.describe_topic(name).settings
-    assert (settings["retention"], settings["retention_size"], settings["max_batch"]) == ("forever", "1MiB", "8128KiB")
-    assert "max.message.bytes=10485760 holds as 8323072" in " ".join(each.sentence for each in admin.cluster().findings)
+    assert (settings["retention"], settings["retention_size"], settings["max_batch"]) == ("forever", "1MiB", "64MiB")
+    findings = " ".join(each.sentence for each in admin.cluster().findings)
+    assert "max.message.bytes=104857600 holds as 67108864" in findings
