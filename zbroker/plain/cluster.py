@@ -81,16 +81,14 @@ class Cluster:
 
         A connection's own `hello` is not enough: a node refuses that request while it starts.
         """
-        version = self.version
-        if version < 0 or version == self._frame_max_version:
+        metadata = self._prompt[0].metadata
+        version = metadata.version
+        if metadata.last_reply is None or version == self._frame_max_version:
             return
-        listed = await self.send(AdminRequest(messages.Metadata(topics=[]), updates_metadata=False))
-        if not isinstance(listed, messages.MetadataReply):
-            return
-        addresses = [Address(node.host, node.port) for node in listed.nodes if node.alive]
-        replies = await asyncio.gather(
-            *(self.send(AdminRequest(messages.Hello(), one, attempts=1)) for one in addresses)
-        )
+        alive = {node.name for node in metadata.last_reply.nodes if node.alive}
+        addresses = [address for name, address in metadata.nodes.items() if name in alive]
+        sent = [self.send(AdminRequest(messages.Hello(), address, attempts=1)) for address in addresses]
+        replies = await asyncio.gather(*sent)
         limits = [reply.max_frame_bytes for reply in replies if isinstance(reply, messages.HelloReply)]
         self.frame_max = min(filter(None, limits), default=self.frame_max)
         if len(limits) == len(replies):
