@@ -1,15 +1,16 @@
 """Configs, dry runs, and what Kafka's consoles and tools ask for."""
 
 import asyncio
+import json
 from types import SimpleNamespace
 
 import pytest
-from gateway.kafka_clients import batch, create, own_configs, set_configs, values_in
+from gateway.kafka_clients import RawClient, batch, create, own_configs, set_configs, values_in
 
 from zbroker.kafka.apis import inventory
 from zbroker.kafka.errors import Code
 from zbroker.protocol import messages
-from zbroker.testing.nodes import wait_for
+from zbroker.testing.nodes import ClusterProcesses, wait_for
 
 
 @pytest.mark.parametrize(
@@ -109,3 +110,13 @@ def test_a_topic_that_exists_is_called_so_whatever_else_is_wrong(raw, topic):
     wanted = [{"name": name, "num_partitions": 1, "replication_factor": 3} for name in (topic, f"{topic}-new")]
     found = [each.error_code for each in raw.ask("CreateTopics", topics=wanted).topics]
     assert found == [Code.TOPIC_ALREADY_EXISTS, Code.INVALID_REPLICATION_FACTOR]
+
+
+@pytest.mark.keyless("it has its own cluster, whose gateway takes no login")
+def test_max_message_bytes_holds_as_what_the_node_with_the_smallest_limit_takes(tmp_path):
+    cluster = ClusterProcesses(tmp_path, 2, session_timeout="10s", kafka={})
+    small = cluster.nodes["node2"].config
+    small.write_text(json.dumps(json.loads(small.read_text()) | {"limits": {"frame": "8MiB"}}))
+    with cluster, RawClient(cluster.nodes["node1"].kafka) as raw:
+        create(raw, "orders", {"max.message.bytes": "10485760"})
+        assert cluster.admin.describe_topic("orders").settings["max_batch"] == "8128KiB"

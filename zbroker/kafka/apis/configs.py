@@ -125,9 +125,16 @@ async def _alter(session: Session, read: Read, validate_only: bool, resource: Me
         return
     topic = await session.client.topic(resource.resource_name)
     configs = TopicConfigs(topic, session.client.topic_defaults)
-    change = configs.change(read(resource.configs, configs.values), session.client.batch_max)
+    change = configs.change(read(resource.configs, configs.values), await batch_max_for(session, resource.configs))
     message = messages.AlterTopic(name=topic.name, topic_id=topic.topic_id, **change._asdict())
     await changes.alter(session, message, validate_only)
+
+
+async def batch_max_for(session: Session, given: list[Message]) -> int:
+    """Returns the largest `max_batch` that all nodes take. The nodes are asked only if the configs need that."""
+    if any(config.name == "max.message.bytes" for config in given):
+        return await session.client.ask_batch_max()
+    return session.client.batch_max
 
 
 def _values(given: list[Message]) -> Given:

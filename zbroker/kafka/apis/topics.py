@@ -33,7 +33,7 @@ async def create_topics(session: Session, request: Message) -> Fields:
 async def _create(session: Session, validate_only: bool, wanted: Message) -> Fields:
     name = check_name(wanted.name)
     try:
-        message, topic = _plan(session, wanted)
+        message, topic = _plan(session, wanted, await configs.batch_max_for(session, wanted.configs))
     except REFUSALS:
         # Tools create their topics at every start, with whatever their own defaults are.
         await session.client.check_manage_right(name)
@@ -57,7 +57,7 @@ async def _check_new(session: Session, name: str) -> None:
         raise KafkaError(Code.TOPIC_ALREADY_EXISTS, f"topic {name!r} exists")
 
 
-def _plan(session: Session, wanted: Message) -> tuple[messages.CreateTopic, messages.Topic]:
+def _plan(session: Session, wanted: Message, batch_max: int) -> tuple[messages.CreateTopic, messages.Topic]:
     """The request for a node, and the topic that would come of it. Raises `KafkaError` or `InvalidSetting`."""
     client, name, counts = session.client, wanted.name, _counts(session, wanted)
     if missing := [config.name for config in wanted.configs if config.value is None]:
@@ -68,7 +68,7 @@ def _plan(session: Session, wanted: Message) -> tuple[messages.CreateTopic, mess
         return messages.Topic(name=name, settings=resolved.to_strings(), kafka_configs=kept)
 
     plain = TopicConfigs(topic_with(counts, {}), client.topic_defaults)
-    change = plain.change({config.name: config.value for config in wanted.configs}, client.batch_max)
+    change = plain.change({config.name: config.value for config in wanted.configs}, batch_max)
     settings = change.settings | counts
     kept = {config: text for config, text in change.kafka_configs.items() if text is not None}
     return messages.CreateTopic(name=name, settings=settings, kafka_configs=kept), topic_with(settings, kept)

@@ -88,6 +88,12 @@ class ClusterClient:
         frames = [hello.max_frame_bytes for hello in self._core.network.connected.values()]
         return min(filter(None, frames), default=self._frame_max or FRAME_DEFAULT) - HEAD_MAX
 
+    async def ask_batch_max(self) -> int:
+        """Returns the largest batch that all live nodes take, also those to which this client is not connected."""
+        asked = [self.send(messages.Hello(), node.name) for node in self.metadata.nodes if node.alive]
+        replies = [reply for reply, _ in await asyncio.gather(*asked) if isinstance(reply, messages.HelloReply)]
+        return min((reply.max_frame_bytes - HEAD_MAX for reply in replies), default=self.batch_max)
+
     def close(self) -> None:
         """Ends the client without waiting. Its calls fail."""
         self._connection.end(ClientClosed("the gateway has closed this connection to the cluster"))
