@@ -1,5 +1,6 @@
 """Records of nearly 32 MiB on real nodes, with `max_batch` as the only setting."""
 
+import contextlib
 import json
 import random
 import subprocess
@@ -76,6 +77,21 @@ def test_the_commands(cluster, has_outbox, tmp_path):
     if has_outbox:
         run("produce", topic, *outbox)  # uploads what is left
     is_equal = run("consume", topic, "--from", "earliest", "--until-end") == line
+    assert is_equal
+
+
+def test_bridges_record_and_replay(cluster, topic, value):
+    with zmq.Context() as context, contextlib.ExitStack() as stack:
+        camera, viewer = (stack.enter_context(context.socket(kind)) for kind in (zmq.PUSH, zmq.PULL))
+        camera.linger = 0
+        camera.sndtimeo = viewer.rcvtimeo = int(PATIENCE * 1000)
+        source, sink = (f"tcp://127.0.0.1:{each.bind_to_random_port('tcp://127.0.0.1')}" for each in (camera, viewer))
+        for ends in ([f"pull:{source}", f"topic:{topic}"], [f"topic:{topic}", f"push:{sink}", "--from", "earliest"]):
+            command = [sys.executable, "-m", "zbroker", "bridge", *ends, "--servers", cluster.servers]
+            bridge = stack.enter_context(subprocess.Popen(command))
+            stack.callback(bridge.kill)
+        camera.send_multipart([b"cam", b"about", value])
+        is_equal = viewer.recv_multipart() == [b"cam", b"about", value]
     assert is_equal
 
 
