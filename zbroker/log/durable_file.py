@@ -165,6 +165,12 @@ def remove(files: Files, path: str) -> None:
         files.remove(path)
 
 
+def remove_caches(files: Files, folder: str, base: int) -> None:
+    """Removes the index and the time map of the segment with a base offset."""
+    for suffix in file_names.CACHES:
+        remove(files, file_names.path(folder, base, suffix))
+
+
 def flush(files: Files, folder: str, path: str) -> None:
     """Flushes a file. A failure is final (`StorageFailed`): a second fsync could succeed without writing anything."""
     try:

@@ -4,6 +4,9 @@ from __future__ import annotations
 
 LOG = ".log"
 INDEX = ".index"
+TIMES = ".times"
+CACHES = (INDEX, TIMES)
+"""The files that are derived from one segment, and go whenever it is cut, replaced or deleted."""
 PRODUCER_SNAPSHOT = ".producers"
 TEMPORARY = ".tmp"
 DELETED = ".deleted"
@@ -19,7 +22,7 @@ _DIGITS = 20
 
 
 def name(offset: int, suffix: str) -> str:
-    """The name of the file that belongs to an offset: a segment, an index or a producer snapshot."""
+    """The name of the file that belongs to an offset: a segment, one of its caches or a producer snapshot."""
     return f"{offset:020d}{suffix}"
 
 

@@ -45,7 +45,7 @@ def _is_whole(files: Files, folder: str, segment: Segment, unreadable: set[str])
 
 def _remove_derived_files(files: Files, folder: str, segments: list[Segment], first: int) -> None:
     for segment in segments:
-        durable_file.remove(files, file_names.path(folder, segment.base_offset, file_names.INDEX))
+        durable_file.remove_caches(files, folder, segment.base_offset)
     for offset in file_names.offsets(files.list(folder), file_names.PRODUCER_SNAPSHOT):
         if offset > first:
             durable_file.remove(files, file_names.path(folder, offset, file_names.PRODUCER_SNAPSHOT))

@@ -68,6 +68,7 @@ from zbroker.log.set_aside import SetAside
 from zbroker.log.settings import LogSettings
 from zbroker.log.storage import Completion, Storage, StorageRequest
 from zbroker.log.tail import LogTail, PendingWrite
+from zbroker.log.time_map import MapTimes, SaveTimeMap
 from zbroker.log.write_requests import (
     INLINE_MAX,
     ImmediateResult,
@@ -863,7 +864,7 @@ class Log:
         if completion.is_read_error and (delay := self._on_read_error(completion)) is not None:
             return delay
         event: LogEvent | None = None
-        if isinstance(request, Read | Search):
+        if isinstance(request, Read | Search | MapTimes | SaveTimeMap):
             event = self.reader.on_done(completion)
             if self.cleaner.swap_range is not None:
                 self.proceed()

@@ -78,7 +78,11 @@ class ReadResult(msgspec.Struct):
 
 
 class Read(StorageRequest):
-    """Reads batches from one segment (`LogReader.read`)."""
+    """Reads batches from one segment (`LogReader.read`).
+
+    Attributes:
+        passed: without a `place`, how many offsets the result covers, because they have no record of a period.
+    """
 
     token: Any
     place: SegmentView | None
@@ -91,13 +95,14 @@ class Read(StorageRequest):
     segments: list[Segment]
     markers: tuple[StoredMarker, ...]
     refusal: ZBrokerError | None = None
+    passed: int = 0
 
     def run(self, files: Files) -> ReadResult:
         """The batches; raises `refusal` where the log has refused the read already."""
         if self.refusal is not None:
             raise self.refusal
         if self.place is None:
-            return ReadResult(b"", self.offset, self.offset, -1)
+            return ReadResult(b"", self.offset, self.offset + self.passed, -1)
         path = file_names.path(self.owner, self.place.base_offset, file_names.LOG)
         index = None
         position = self.place.position

@@ -1,14 +1,15 @@
 """Reads of a log: checks each one, submits its request, and turns the result into an event.
 
 It owns the indexes of sealed segments that are in memory, and the file positions at which the next reads will probably
-begin, and the markers that they will probably need. `read_requests` does the work on files.
+begin, and the markers that they will probably need. `read_requests` does the work on files, and `time_maps` says what
+the read of a period can pass over.
 """
 
 from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import Callable
-from typing import Any
+from typing import Any, NamedTuple
 
 from zbroker.errors import DataDamaged, NotReady, OffsetOutOfRange, StorageFailed, ZBrokerError
 from zbroker.log.damage import damaged_error, merge_ranges
@@ -18,6 +19,8 @@ from zbroker.log.past_end import FindPastEnd
 from zbroker.log.read_requests import FindFirstBatches, FindOffset, Read, ReadResult, Search, SegmentView
 from zbroker.log.segment import Segment
 from zbroker.log.storage import Completion
+from zbroker.log.time_map import MapTimes, SaveTimeMap
+from zbroker.log.time_maps import TimeMaps
 from zbroker.log.write_requests import ImmediateResult
 from zbroker.protocol.markers import StoredMarker
 from zbroker.protocol.messages import Isolation
@@ -25,6 +28,17 @@ from zbroker.protocol.messages import Isolation
 INDEXES_LOADED = 8
 POSITIONS_REMEMBERED = 64
 MARKERS_REMEMBERED = 1024
+
+
+class _PeriodRead(NamedTuple):
+    """The arguments of `LogReader.read_period`."""
+
+    token: Any
+    offset: int
+    max_bytes: int
+    limit: int
+    isolation: Isolation
+    times: range
 
 
 class LogReader:
@@ -44,6 +58,7 @@ class LogReader:
         self._positions: dict[int, tuple[int, int]] = {}
         self._indexed_segments: dict[int, Segment] = {}
         self._markers: tuple[StoredMarker, ...] = ()
+        self._time_maps = TimeMaps(log)
         self._ranges_in_use: dict[int, tuple[int, int]] = {}
         self._blocked_range = (0, 0)
         self._blocked_reads: list[Callable[[], None]] = []
@@ -54,11 +69,13 @@ class LogReader:
         self._positions.clear()
         self._indexed_segments.clear()
         self._markers = ()
+        self._time_maps.forget()
 
     def forget_segments(self, gone: set[int]) -> None:
         """Forgets segments that were deleted, by their base offsets."""
         self._indexed_segments = {base: s for base, s in self._indexed_segments.items() if base not in gone}
         self._positions = {next_: at for next_, at in self._positions.items() if at[0] not in gone}
+        self._time_maps.forget(gone)
 
     def release_indexes(self) -> None:
         """Drops the indexes of sealed segments that are on disk, except those that were loaded for recent reads."""
@@ -78,9 +95,15 @@ class LogReader:
         for read in held:
             read()
 
-    def on_done(self, completion: Completion) -> LogEvent:
-        """Turns the result of a read or a search into its event."""
+    def on_done(self, completion: Completion) -> LogEvent | None:
+        """Turns the result of a read or a search into its event. Returns None if the read of a period goes on."""
         self._ranges_in_use.pop(id(completion.request), None)
+        if isinstance(completion.request, MapTimes):
+            self._on_times_mapped(completion, completion.request)
+            return None
+        if isinstance(completion.request, SaveTimeMap):
+            self._read_period(completion.request.token, may_map=False)
+            return None
         if isinstance(completion.request, Read):
             return self._on_read_done(completion, completion.request)
         assert isinstance(completion.request, Search)
@@ -109,13 +132,20 @@ class LogReader:
         self._read(token, offset, max_bytes, self._log.written_offset, self._log.first_offset, None)
 
     def _read(
-        self, token: Any, offset: int, max_bytes: int, limit: int, first: int, isolation: Isolation | None
+        self,
+        token: Any,
+        offset: int,
+        max_bytes: int,
+        limit: int,
+        first: int,
+        isolation: Isolation | None,
+        passed: int = 0,
     ) -> None:
         log = self._log
         refusal = self._error_before_reading(offset, first)
         limit = min(limit, log.written_offset)
         place = None
-        if refusal is None and offset < limit:
+        if refusal is None and offset < limit and not passed:
             place = self._locate(offset)
             if _overlap((place.base_offset, place.end_offset), self._blocked_range):
                 self._blocked_reads.append(lambda: self._read(token, offset, max_bytes, limit, first, isolation))
@@ -123,7 +153,7 @@ class LogReader:
         request = Read(
             owner=log.folder, lane="read", token=token, place=place, offset=offset, limit=limit, max_bytes=max_bytes,
             interval=log.settings.index_interval, generation=self._generation, refusal=refusal, isolation=isolation,
-            segments=log.segments, markers=self._markers,
+            segments=log.segments, markers=self._markers, passed=passed,
         )  # fmt: skip
         log.submit(request)
         if place is not None:
@@ -224,6 +254,60 @@ class LogReader:
     def _out_of_range(self, offset: int) -> OffsetOutOfRange:
         start, end = max(self._log.start_offset, self.deleting_below), self._log.end_offset
         return OffsetOutOfRange(f"offset {offset} is not in the log, which has {start} to {end}", start=start, end=end)
+
+    # Reading a period ---
+
+    def read_period(
+        self, token: Any, offset: int, max_bytes: int, limit: int, isolation: Isolation, times: range
+    ) -> None:
+        """Reads as `read` does, or passes over offsets that have no record with one of these timestamps.
+
+        The `ReadDone` has either the batches from the offset on, which may have any records, or no batch and a later
+        `next_offset`. At most one slice of a time map is made for it, so a first read takes many steps, not a long one.
+        """
+        self._read_period(_PeriodRead(token, offset, max_bytes, limit, isolation, times), may_map=True)
+
+    def _read_period(self, read: _PeriodRead, *, may_map: bool) -> None:
+        log, offset, size, passed = self._log, read.offset, read.max_bytes, 0
+        limit = min(read.limit, log.written_offset)
+        if log.state == "open" and log.start_offset <= offset < limit:
+            number = max(self._find_segment(offset), 0)
+            plan = self._time_maps.plan(number, offset, read.times, size)
+            size, passed = plan.size, min(plan.offset, limit) - offset
+            if plan.needs_map and may_map and not passed:
+                self._map_times(read, log.segments[number])
+                return
+        self._read(read.token, offset, size, limit, log.start_offset, read.isolation, passed)
+
+    def _map_times(self, read: _PeriodRead, segment: Segment) -> None:
+        log, base = self._log, segment.base_offset
+        if _overlap((base, segment.end_offset), self._blocked_range):
+            self._blocked_reads.append(lambda: self._read_period(read, may_map=True))
+            return
+        # Bad blocks count as damage, which may have any time. The read that gets there deals with them.
+        request = MapTimes(
+            owner=log.folder, lane="times", token=read, segment=Segment(base, segment.size, segment.end_offset),
+            is_sealed=segment is not log.segments[-1], known=self._time_maps.get(base),
+            part_size=self._time_maps.part_size, generation=self._generation, accepts_bad_blocks=True,
+        )  # fmt: skip
+        log.submit(request)
+        self._ranges_in_use[id(request)] = (base, segment.end_offset)
+
+    def _on_times_mapped(self, completion: Completion, request: MapTimes) -> None:
+        """Keeps and saves a map, and goes on with its read. After an error, the read does without the map."""
+        log, base = self._log, request.segment.base_offset
+        is_current = request.generation == self._generation and log.state == "open" and self._find_segment(base) >= 0
+        if completion.error is None and is_current:
+            self._time_maps.remember(base, completion.result)
+            if request.has_grown:
+                log.submit(
+                    SaveTimeMap(
+                        owner=log.folder, lane="times", token=request.token, base_offset=base,
+                        time_map=completion.result,
+                    )
+                )  # fmt: skip
+                return
+        self._read_period(request.token, may_map=False)
 
     # Searching by time ---
 

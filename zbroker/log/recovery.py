@@ -227,7 +227,7 @@ class _Recovery:
                 known.swap.apply_to(self.checkpoint)
         if known.restart_offset >= 0:
             listing = files.list(folder)
-            for suffix in (file_names.INDEX, file_names.LOG, file_names.PRODUCER_SNAPSHOT):
+            for suffix in (*file_names.CACHES, file_names.LOG, file_names.PRODUCER_SNAPSHOT):
                 for offset in file_names.offsets(listing, suffix):
                     durable_file.remove(self.files, file_names.path(folder, offset, suffix))
             durable_file.flush_folder(files, folder)
@@ -336,13 +336,17 @@ class _Recovery:
             snapshots.append(offset)
 
     def _remove_deleted_segments(self) -> None:
-        """Deletes these segments, whose headers are not needed any more, and temporary files."""
+        """Deletes these segments, whose headers are not needed any more, temporary files and stray time maps."""
         for base in self.deleted_segments:
-            for suffix in (file_names.INDEX, file_names.LOG):
+            for suffix in (*file_names.CACHES, file_names.LOG):
                 durable_file.remove(self.files, file_names.path(self.folder, base, suffix))
+        bases = set(self.bases)
         for name in self.listing:
             stem = name.removesuffix(file_names.TEMPORARY)
-            if stem != name and file_names.offset_of(stem, file_names.LOG) is not None:
+            is_unfinished = stem != name and file_names.offset_of(stem, file_names.LOG) is not None
+            # Older releases delete segments without their time maps.
+            mapped = file_names.offset_of(stem, file_names.TIMES)
+            if is_unfinished or (mapped is not None and (stem != name or mapped not in bases)):
                 durable_file.remove(self.files, f"{self.folder}/{name}")
 
     def _was_clean_shutdown(self) -> bool:
@@ -626,7 +630,7 @@ class _Recovery:
                     self.files.truncate(self._path(end), 0)
                 state.segments.append(Segment(end, end_offset=end, index=self._new_index(end)))
             else:
-                for suffix in (file_names.INDEX, file_names.LOG):
+                for suffix in (*file_names.CACHES, file_names.LOG):
                     durable_file.remove(self.files, file_names.path(self.folder, scanned.segment.base_offset, suffix))
         if not state.segments or ((lost or last < 0) and state.segments[-1].base_offset < end):
             self.files.write(self._path(end), 0, [])

@@ -10,6 +10,7 @@ A request's lane says what may overtake it. One log has at most one request on `
 write      appends, new epochs, truncation, recovery: what must be ordered with appends
 flush      what runs beside writes: flushes, checkpoints, deleted segments
 read       reads and searches
+times      slices of time maps, which must not keep reads waiting
 compaction slices of a compaction: there are many, and nothing waits for them
 metadata   every request of the metadata log, which never waits for other logs' flushes
 ========== ===================================================================================================
@@ -28,7 +29,7 @@ from zbroker.protocol.batch import Buffer
 
 _Result = TypeVar("_Result")
 
-Lane = Literal["write", "flush", "read", "compaction", "metadata"]
+Lane = Literal["write", "flush", "read", "times", "compaction", "metadata"]
 DiskEvidence = Literal["flushes", "writes", "work", "nothing"]
 """What a completed request shows of the disk: `flushes`, that the disk can flush; `writes`, only that the operating
 system takes data; `work`, only that a long request has ended."""

@@ -280,4 +280,4 @@ def _is_log_file(name: str) -> bool:
     small = (file_names.LEADER_EPOCHS, file_names.CHECKPOINT, file_names.CLEANER_STATE, file_names.FSYNC_FAILED)
     if stem in small or name == file_names.PROBE:
         return True
-    return any(file_names.offset_of(stem, suffix) is not None for suffix in (file_names.LOG, file_names.INDEX))
+    return any(file_names.offset_of(stem, suffix) is not None for suffix in (file_names.LOG, *file_names.CACHES))

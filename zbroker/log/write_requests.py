@@ -265,7 +265,7 @@ class Maintenance(StorageRequest):
         if self.removal is not None:
             self.checkpoint.removed_until = self.removal.newest_time(files, self.owner)
         for base in self.deleted_segments:
-            durable_file.remove(files, file_names.path(self.owner, base, file_names.INDEX))
+            durable_file.remove_caches(files, self.owner, base)
         if self.lost is not None:
             with contextlib.suppress(*os_errors.LIMIT_ERRORS):  # a full disk must still delete segments
                 lost_offsets.save(files, self.owner, self.lost)
@@ -500,7 +500,7 @@ class Truncate(StorageRequest):
             if offset > end:
                 durable_file.remove(files, file_names.path(self.owner, offset, file_names.PRODUCER_SNAPSHOT))
         for segment in self.segments[max(len(kept) - 1, 0) :]:
-            durable_file.remove(files, file_names.path(self.owner, segment.base_offset, file_names.INDEX))
+            durable_file.remove_caches(files, self.owner, segment.base_offset)
             segment.indexed_size = 0
         durable_file.flush_folder(files, self.owner)
 
@@ -577,7 +577,7 @@ class TruncateFully(StorageRequest):
 
     def _discard_all(self, files: Files) -> TruncationResult:
         for base in self.segments:
-            durable_file.remove(files, file_names.path(self.owner, base, file_names.INDEX))
+            durable_file.remove_caches(files, self.owner, base)
             durable_file.remove(files, file_names.path(self.owner, base, file_names.LOG))
         for offset in self.snapshots:
             durable_file.remove(files, file_names.path(self.owner, offset, file_names.PRODUCER_SNAPSHOT))

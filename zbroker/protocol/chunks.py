@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
+from operator import attrgetter
 from typing import Any, NamedTuple, TypeVar
 
 import msgpack
@@ -51,6 +52,11 @@ class Batch(NamedTuple):
         for base, records in self.decode_slices(_decode_records, first):
             yield _kept(records, base, first)
 
+    def timestamp_deltas(self) -> Iterator[list[int]]:
+        """Yields the records' timestamp deltas in slices, without decoding the rest. Raises as `decode_slices` does."""
+        for _, rows in self.decode_slices(decode_times):
+            yield list(map(_delta_of, filter(None, rows)))
+
     def decode_slices(self, decode: Callable[[Buffer], T], first: int = 0) -> Iterator[tuple[int, T]]:
         """Arrays of about `SLICE_BYTES` of records, decoded, each with its first offset. None ends before `first`.
 
@@ -69,6 +75,16 @@ class Batch(NamedTuple):
                     yield offsets.start, decode_with_strings(decode, b"".join((array_head(len(offsets)), part)))
         except (InvalidBatch, ValueError, msgpack.UnpackException, *DECODE_ERRORS) as error:
             raise malformed_records(header, error) from None
+
+
+class Timed(msgspec.Struct, array_like=True, gc=False):
+    """A record of which only the first field is decoded."""
+
+    timestamp_delta: int
+
+
+decode_times = msgspec.msgpack.Decoder(list[Timed | None]).decode
+_delta_of = attrgetter("timestamp_delta")
 
 
 class _Outline(msgspec.Struct, array_like=True):

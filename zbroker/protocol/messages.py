@@ -423,6 +423,12 @@ class Fetch(Message, tag_field="op", tag="fetch"):
         Isolation, Meta(description="uncommitted: with the records of open and aborted transactions")
     ] = "committed"
     with_epochs: Annotated[bool, Meta(description="asks for `epochs` in the reply")] = False
+    since: Annotated[
+        Uint | None, Meta(description="ms since the epoch; the reply may pass over records that are before it")
+    ] = None
+    until: Annotated[
+        Uint | None, Meta(description="ms since the epoch; the reply may pass over records that are not before it")
+    ] = None
 
 
 class FetchReply(Message, tag_field="op", tag="fetch"):

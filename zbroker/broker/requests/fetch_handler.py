@@ -17,7 +17,7 @@ from zbroker.broker.quotas import FetchQuota
 from zbroker.errors import DataDamaged, Diverged, NotReady, OffsetOutOfRange, StaleEpoch, ZBrokerError
 from zbroker.log.events import OffsetFound, ReadDone
 from zbroker.log.lost_offsets import LostOffsets
-from zbroker.protocol.batch import Buffer, iter_batches
+from zbroker.protocol.batch import MAX_INT64, Buffer, iter_batches
 from zbroker.protocol.markers import is_blank
 from zbroker.protocol.messages import Fetch, FetchReply, Isolation, ListOffsets, ListOffsetsReply, PartitionStats
 
@@ -159,7 +159,12 @@ class PendingFetch:
             return
         partition.pending_reads += 1
         end = _readable_end(partition, request.isolation)
-        partition.log.reader.read(self._on_read, request.offset, request.max_bytes, end, request.isolation)
+        reader = partition.log.reader
+        if request.since is None and request.until is None:
+            reader.read(self._on_read, request.offset, request.max_bytes, end, request.isolation)
+        else:
+            times = _times(request)
+            reader.read_period(self._on_read, request.offset, request.max_bytes, end, request.isolation, times)
 
     def _on_read(self, event: ReadDone) -> None:
         partition = self._partition
@@ -193,6 +198,12 @@ class PendingFetch:
         if self._request.with_epochs:
             reply.epochs = log.epochs.of_records(log.start_offset, self._request.offset)[-EARLIER_EPOCHS_MAX:]
         self._respond(reply, chunk)
+
+
+def _times(request: Fetch) -> range:
+    """Returns the timestamps that a fetch asks for."""
+    since = -MAX_INT64 - 1 if request.since is None else request.since
+    return range(since, MAX_INT64 + 1 if request.until is None else request.until)
 
 
 def _readable_end(partition: Partition, isolation: Isolation) -> int:

@@ -41,7 +41,7 @@ class SegmentSwap(msgspec.Struct, array_like=True, frozen=True):
         files go.
         """
         for base in self.replaced:
-            durable_file.remove(files, file_names.path(folder, base, file_names.INDEX))
+            durable_file.remove_caches(files, folder, base)
         path = file_names.path(folder, self.new_segment.base_offset, file_names.LOG)
         temporary = path + file_names.TEMPORARY
         if files.size(temporary) >= 0:

@@ -27,7 +27,8 @@ _JOIN_BELOW = 4096
 _COMPACTED = file_names.LOG + file_names.TEMPORARY
 """Files that compaction writes. They may take half of the disk reserve, since compaction frees space in the end. The
 other half is left for small files."""
-_WITHOUT_SPARES = (_COMPACTED, file_names.INDEX + file_names.TEMPORARY)
+_TIME_MAP = file_names.TIMES + file_names.TEMPORARY
+_WITHOUT_SPARES = (_COMPACTED, _TIME_MAP, file_names.INDEX + file_names.TEMPORARY)
 _WITHOUT_RESERVE = (f"{cut_off.FOLDER}/", frames.PATH)
 _READ, _WRITE = os.O_RDONLY, os.O_RDWR | os.O_CREAT
 
@@ -302,8 +303,10 @@ def _groups(buffers: Sequence[Buffer]) -> list[Sequence[Buffer]]:
 
 
 def _may_use_reserve(path: str) -> bool:
-    """Whether a write to this file may use the disk reserve: not new records, cut tails or the probe for space."""
-    if path.endswith(file_names.PROBE) or path.startswith(_WITHOUT_RESERVE) or f"{file_names.KEPT_TAIL}/" in path:
+    """Whether a write to this file may use the disk reserve: not new records, cut tails, time maps or the probe."""
+    if path.endswith((file_names.PROBE, _TIME_MAP)):
+        return False
+    if path.startswith(_WITHOUT_RESERVE) or f"{file_names.KEPT_TAIL}/" in path:
         return False
     return not path.endswith(file_names.LOG) or path.startswith(f"{METADATA_FOLDER}/")
 

@@ -33,9 +33,11 @@ from zbroker.node.disk import lockstep
 from zbroker.node.disk.file_system_flush import FileSystemFlush
 from zbroker.protocol.batch import Buffer
 
-THREADS: dict[Lane, int] = {"write": 2, "flush": 2, "read": 2, "compaction": 1, "metadata": 1}
-"""The threads of each lane. Metadata have a lane of their own, so that they never wait for data. Compaction has only
-one thread, since it needs much processor time."""
+THREADS: dict[Lane, int] = {"write": 2, "flush": 2, "read": 2, "times": 1, "compaction": 1, "metadata": 1}
+"""The threads of each lane. Metadata have a lane of their own, so that they never wait for data. Compaction and time
+maps have only one thread each, since they need much processor time."""
+READING_LANES: tuple[Lane, ...] = ("read", "times")
+"""The lanes that flush nothing, and so do not keep the reactor from writing."""
 THREADS_MAX: dict[Lane, int] = {"write": 16, "flush": 16}
 """The most threads of a lane while requests wait."""
 QUEUED_A_THREAD = 4
@@ -163,7 +165,7 @@ class ThreadedStorage:
         self._is_signalled = False
         for _ in range(min(COMPLETIONS_A_TURN, len(self._completions))):
             completion = self._completions.popleft()
-            if completion.request.lane != "read":
+            if completion.request.lane not in READING_LANES:
                 self._on_threads -= 1
                 self._sharing.discard(completion.request)
             done.append(completion)
@@ -186,7 +188,7 @@ class ThreadedStorage:
     def _hand_to_thread(self, requests: list[StorageRequest]) -> None:
         """Queues requests of one lane for one of its threads, and starts another thread if too many wait."""
         lane = requests[0].lane
-        if lane != "read":
+        if lane not in READING_LANES:
             self._on_threads += len(requests)
         queue = self._lanes[lane]
         threads = len(self._threads[lane])
