@@ -168,5 +168,5 @@ def check_consumer_until(setting, readings):
                 unread -= {record.key for record in consumer.poll(PATIENCE)}
             except InvalidRecord:
                 consumer.skip_damaged()
-    has_warned = any("records of the period" in line for line in warnings)
-    assert has_warned == bool(unread) or (has_warned and setting.plant.has_bad_batch)
+    assert not unread
+    assert not any("records of the period" in line for line in warnings)

@@ -6,14 +6,14 @@ from contextlib import ExitStack
 
 import pytest
 from click.testing import CliRunner
+from support.patience import PATIENCE
 from support.unreadable import store_undecodable
 
 import zbroker
 from zbroker import Consumer, Producer
 from zbroker.cli import terminal
 from zbroker.cli.commands import consume
-from zbroker.client.consumer import late_records
-from zbroker.client.consumer.consumer import PeriodConsumer
+from zbroker.client.consumer.consumer import ResumableConsumer
 from zbroker.client.logger import log
 from zbroker.console.client import ConsoleClient
 from zbroker.console.query import Query
@@ -107,21 +107,45 @@ def test_the_console_exports_no_record_before_its_time(servers, untidy):
     assert [json.loads(line)["offset"] for line in asyncio.run(read()).splitlines()] == FROM_START
 
 
-def test_a_consumer_warns_only_if_its_stop_may_hide_records(servers, untidy, caplog, monkeypatch):
-    def warnings(since, until, **options):
+def test_a_group_warns_only_if_its_stop_hides_records(servers, untidy, caplog):
+    def warnings(since, until):
         caplog.clear()
-        with Consumer(
-            servers, untidy, start=("time", since), until=("time", until), fetch_bytes=1, **options
-        ) as reader:
+        period = {"start": ("time", since), "until": ("time", until)}
+        with Consumer(servers, untidy, group=f"{untidy}.{since}.{until}", fetch_bytes=1, **period) as reader:
             assert list(reader) == []
         log.flush(30)
         return caplog.text
 
-    assert f"the first at offset {WANTED[0]};" in warnings(START, END, group=untidy)
+    assert f"the first at offset {WANTED[0]};" in warnings(START, END)
     assert f"the first at offset {WANTED[-1]};" in warnings(START + 2, END)
     assert warnings(START + 2, END - 1) == ""
-    monkeypatch.setattr(late_records, "SEARCH_BYTES_MAX", 1)
-    assert "it is not known" in warnings(START + 2, END)
+
+
+def test_a_consumer_has_exactly_the_period_without_a_warning(servers, untidy, caplog):
+    assert read_period(Consumer, servers, untidy) == WANTED
+    assert caplog.text == ""
+
+
+def test_a_consumer_that_goes_on_from_the_position_misses_no_later_record(servers, producer, topic):
+    producer.send_many(topic, [b"x"] * 5, partition=0, timestamps=[START, END, END + 1, START, END + 2]).result()
+    start, found = "earliest", []
+    for until in END, END + 2, END + 3:
+        with Consumer(servers, topic, start=start, until=("time", until)) as reader:
+            found.append([record.offset for record in reader])
+            start = reader.position()
+    assert found == [[0, 3], [1, 2, 3], [4]]
+
+
+@pytest.mark.parametrize(
+    ("place", "since", "first"), [("earliest", 0, 0), (0, 0, 0), (("time", 7), 7, 0), (4, START, 4)]
+)
+def test_a_seek_before_the_period_moves_its_start(servers, untidy, place, since, first):
+    with Consumer(servers, untidy, start={(untidy, 0): ("time", START)}, until=("time", END)) as reader:
+        assert [record.offset for record in reader] == WANTED
+        reader.seek(untidy, 0, place)
+        assert [record.offset for record in reader] == [
+            offset for offset, time in enumerate(TIMES) if offset >= first and since <= time < END
+        ]
 
 
 def read_period(kind, servers, topic):
@@ -134,8 +158,8 @@ def read_period(kind, servers, topic):
 def test_a_period_from_before_append_time_stays_whole(caller, admin, servers, untidy, caplog):
     admin.alter_topic(untidy, timestamp="append")
     assert read_pages(caller, untidy, **PERIOD)[0] == WANTED
-    assert read_period(PeriodConsumer, servers, untidy) == WANTED
-    assert read_period(Consumer, servers, untidy) == []
+    assert read_period(Consumer, servers, untidy) == WANTED
+    assert read_period(ResumableConsumer, servers, untidy) == []
     assert f"the first at offset {WANTED[0]};" in caplog.text
     rows = zbroker.query(
         f'select _offset from "{untidy}"', servers=servers, start=PERIOD["from_"], until=PERIOD["until"]
@@ -150,7 +174,7 @@ def test_a_stamped_record_ends_a_period_before_an_open_transaction(caller, admin
     with Producer(servers, transactional_id=topic) as other, other.transaction() as transaction:
         transaction.send(topic, b"x", partition=0).result()
         assert not caller.page(topic, **PERIOD)["more"]
-        assert read_period(PeriodConsumer, servers, topic) == [0]
+        assert read_period(ResumableConsumer, servers, topic) == [0]
         assert read_period(Consumer, servers, topic) == [0]
     assert "stops at" not in caplog.text
 
@@ -161,14 +185,19 @@ def test_a_period_does_not_end_at_an_open_transaction(caller, producer, servers,
         with other.transaction() as transaction:
             transaction.send(topic, b"x", partition=0, timestamp=END).result()
             assert read_period(Consumer, servers, topic) == [0]
+            assert read_period(ResumableConsumer, servers, topic) == [0]
             assert "stops at" not in caplog.text
+            assert not caller.page(topic, **PERIOD)["more"]
             producer.send(topic, b"late", partition=0, timestamp=START).result()
-            assert read_period(Consumer, servers, topic) == [0]
+            assert read_period(ResumableConsumer, servers, topic) == [0]
             assert "the first at offset 3;" in caplog.text
+            reader = streams.enter_context(Consumer(servers, topic, start=("time", START), until=("time", END)))
+            assert [record.offset for record in reader.poll(PATIENCE)] == [0]
             page = caller.page(topic, limit=1, **PERIOD)
             assert page["more"]
             stream = streams.enter_context(caller.follow(topic, **PERIOD))
             assert stream.next().data["offset"] == 0
+        assert [record.offset for record in reader] == [3]
         assert stream.next().data["offset"] == 3
         assert stream.next().name == "end"
     assert read_pages(caller, topic, from_=page["next"], until=PERIOD["until"])[0] == [3]

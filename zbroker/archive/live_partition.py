@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 from collections.abc import Iterable, Iterator, Sequence
 
 from zbroker.archive.continuation import ArchiveEnd, Continuation, generations_before
@@ -15,10 +14,9 @@ from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.admin.log_ends import may_hold_back
 from zbroker.client.admin.partition_history import PartitionHistory, run_operation
 from zbroker.client.expiry import find_newest_before
-from zbroker.client.periods import ALWAYS, EARLIEST, LATEST, Period, stamps_records
+from zbroker.client.periods import ALWAYS, EARLIEST, LATEST, Period
 from zbroker.client.positions import find_resumption
 from zbroker.client.records import Record
-from zbroker.errors import DataDamaged, OffsetOutOfRange
 
 
 class LivePartition(FileGaps):
@@ -62,9 +60,8 @@ class LivePartition(FileGaps):
             generations = generations_before(present, folder, files, history.lineage)
         self._in_log, self.gaps = cover(history.partition, files, generations, log)
         first = self._find_start()
-        stop = self._find_stop()
-        self.reads = [(range(max(one.start, first), min(one.stop, stop)), number) for one, number in self._in_log]
-        if held and stop == self._end:
+        self.reads = [(range(max(one.start, first), min(one.stop, self._end)), number) for one, number in self._in_log]
+        if held:
             self.gaps.append(Gap(history.partition, log.generation.number, held, "open_transaction"))
 
     def pieces(self, offsets: range, generation: int) -> Iterator[list[Record]]:
@@ -121,19 +118,10 @@ class LivePartition(FileGaps):
         until = self._period.until
         return self._end if until == LATEST else min(self._end, self.history.first_newer(until - 1))
 
-    def _find_stop(self) -> int:
-        """Returns the end of the read. Where producers set the times, an older record may follow any record."""
-        history = self.history
-        if stamps_records(history.topic) and (stop := self._first_later()) < self._end:
-            with contextlib.suppress(DataDamaged, OffsetOutOfRange):
-                fetched = self._client.read(history.topic, history.partition, stop, size=1)
-                if self._period.ends_at_first(fetched.batches):
-                    return stop
-        return self._end
-
     def _concerns(self, gap: Gap, period: Period) -> bool:
         if gap.reason == "open_transaction":
-            return may_hold_back(self._client, self.history.topic, gap.partition, gap.offsets, period)
+            topic = self.history.topic
+            return run_operation(self._client, lambda: may_hold_back(topic, gap.partition, gap.offsets, period))
         known = self._known_times.get(gap)
         return super()._concerns(gap, period) if known is None else period.overlaps(*known)
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from functools import partial
 
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.admin.partition_history import run_operation
@@ -115,7 +116,10 @@ class LogReader:
         """Yields the batches of one fetch. If a batch is malformed, `offset` stays at its beginning."""
         first = self.offset
         self.malformed = None
-        fetched = self._client.read(self._topic, self._partition, first, self._epoch, size=size)
+        read = partial(self._client.read, self._topic, self._partition, first, self._epoch, size=size)
+        fetched = read(period=self._period)
+        if not fetched.batches and first < min(fetched.compacted_below, fetched.next_offset):
+            fetched = read()  # only the batches show what compaction has removed
         self.stable_end = fetched.high_watermark
         self.compacted_below = fetched.compacted_below
         if fetched.next_offset <= first:

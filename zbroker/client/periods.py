@@ -1,8 +1,9 @@
 """Decides which records belong to a period. Pure.
 
-A leader finds the first record that is not before a time, so no record of a period lies before that offset. Nothing
-says where the last record lies, since producers set the timestamps and may upload late. So readers go on to the end of
-the log, and pass over the batches without a record of the period. Only with `timestamp=append` do they stop earlier.
+A leader finds the first record that is not before a time, so no record of a period lies before that offset. The last
+record may lie anywhere, since producers set the timestamps and may upload late. So every reader goes on to the end of
+the log with fetches that name the period (`Period.narrow`), and the leader passes over the parts without such records.
+A reply may still have other records, and an older node sends them all, so the reader selects.
 """
 
 from __future__ import annotations
@@ -13,21 +14,13 @@ import msgspec
 
 from zbroker.client.records import Record
 from zbroker.errors import ZBrokerError
-from zbroker.protocol.batch import APPEND_TIME, BatchHeader, Buffer, iter_batches
-from zbroker.protocol.chunks import Batch
-from zbroker.protocol.messages import Topic
+from zbroker.protocol.batch import APPEND_TIME
+from zbroker.protocol.chunks import Batch, decode_times
+from zbroker.protocol.messages import Fetch, Topic
 
 EARLIEST = -(2**63)
 LATEST = 2**63 - 1
 
-
-class _Timed(msgspec.Struct, array_like=True, gc=False):
-    """A record of which only the first field is decoded."""
-
-    timestamp_delta: int
-
-
-_decode_times = msgspec.msgpack.Decoder(list[_Timed | None]).decode
 _delta_of = attrgetter("timestamp_delta")
 
 
@@ -52,6 +45,12 @@ class Period(msgspec.Struct, frozen=True):
         """Returns whether any time from `oldest` to `newest` is in the period."""
         return newest >= self.since and oldest < self.until
 
+    def narrow(self, fetch: Fetch) -> Fetch:
+        """Returns the fetch with this period. Its reply may then move `next_offset` on without any batch."""
+        since = self.since if self.since > 0 else None
+        until = max(self.until, 0) if self.until < LATEST else None
+        return msgspec.structs.replace(fetch, since=since, until=until)
+
     def select(self, records: list[Record]) -> list[Record]:
         """Returns the records of the period."""
         if self == ALWAYS:
@@ -72,28 +71,13 @@ class Period(msgspec.Struct, frozen=True):
         oldest = newest if is_stamped or header.span == 1 else EARLIEST
         if header.is_control or not self.overlaps(oldest, newest):
             return None
-        for start, rows in batch.decode_slices(_decode_times, first):
+        for start, rows in batch.decode_slices(decode_times, first):
             if header.timestamp_of(min(map(_delta_of, filter(None, rows)), default=0)) >= self.until:
                 continue
             for offset, row in enumerate(rows, start):
                 if row is not None and offset >= first and header.timestamp_of(row.timestamp_delta) in self:
                     return offset
         return None
-
-    def ends_at(self, header: BatchHeader) -> bool:
-        """Returns whether no record of the period lies in or behind a batch of a topic with `timestamp=append`.
-
-        The setting alone does not tell, because the topic may have records from before it was set.
-        """
-        is_stamped = bool(header.stamp_attributes & APPEND_TIME)
-        return is_stamped and not header.is_control and header.append_time >= self.until
-
-    def ends_at_first(self, batches: Buffer) -> bool:
-        """Returns `ends_at` for the first of some fetched batches, or False if there is no valid batch."""
-        try:
-            return next((self.ends_at(header) for _, header in iter_batches(batches)), False)
-        except ZBrokerError:
-            return False
 
     def needs(self, batch: Batch) -> bool:
         """Returns whether a reader has to decode a batch. An unreadable batch is needed, so that it is reported."""

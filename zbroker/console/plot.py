@@ -14,6 +14,7 @@ from typing import Annotated, Any
 
 import msgspec
 
+from zbroker.client.periods import ALWAYS, Period
 from zbroker.client.records import Record
 from zbroker.console.forms import preview, visible
 from zbroker.errors import InvalidRequest
@@ -167,6 +168,13 @@ class Plot:
     def first_timestamp(self) -> int | None:
         """No record with an earlier timestamp is needed."""
         return None if self._is_open or self._query.time else int(self.start)
+
+    @property
+    def timestamps(self) -> Period:
+        """No record with another timestamp is needed. A period that ends now also counts the records ahead of it."""
+        if (first := self.first_timestamp) is None:
+            return ALWAYS
+        return Period(first) if self._span else Period(first, int(self.end))
 
     def move_to(self, now: float) -> None:
         """Lets a period that ends now go on, and forgets what has left it."""

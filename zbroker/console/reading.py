@@ -66,7 +66,8 @@ async def read_page(client: ConsoleClient, topic: Topic, query: Query, scans: li
         return chunk.problem
 
     async def advance(scan: Scan) -> None:
-        fetched = await fetch_next(client, topic, scan.partition, scan.offset, scan.fetch_bytes)
+        period = scan.period_at(scan.offset)
+        fetched = await fetch_next(client, topic, scan.partition, scan.offset, scan.fetch_bytes, period)
         if problem := await aside(partial(take, scan, fetched)):
             await emit("note", problem)
 
@@ -177,6 +178,6 @@ async def export(client: ConsoleClient, query: Query) -> AsyncIterator[bytes]:
     for scan in await open_scans(client, topic, query, query.partitions(len(topic.partitions))):
         offset = scan.origin
         while offset < scan.end:
-            fetched = await fetch_next(client, topic, scan.partition, offset, FETCH_BYTES_MAX)
+            fetched = await fetch_next(client, topic, scan.partition, offset, FETCH_BYTES_MAX, scan.period_at(offset))
             lines, offset = await aside(partial(to_lines, fetched, scan))
             yield lines

@@ -15,7 +15,7 @@ from functools import partial
 from itertools import islice
 from typing import Any
 
-from zbroker.client.periods import ALWAYS
+from zbroker.client.periods import ALWAYS, Period
 from zbroker.client.records import Record
 from zbroker.console.forms import Row, row_of
 from zbroker.protocol.messages import TopicSchema
@@ -53,6 +53,10 @@ class Scan:
         if self._is_full:
             return 0
         return self.position - self.start if self._backward else self.end - self.position
+
+    def period_at(self, offset: int) -> Period:
+        """Returns the period whose records count from an offset on."""
+        return self.period if offset >= self.period_offset else ALWAYS
 
     def in_period(self, records: list[Record]) -> list[Record]:
         """Leaves out the records that are older than the time at which the search starts."""

@@ -11,6 +11,7 @@ from zbroker.client.admin.fetching import fetch_batches
 from zbroker.client.admin.operations import Operation, Result, ask, find_topic
 from zbroker.client.aio.admin import AsyncAdmin
 from zbroker.client.batch_records import to_records
+from zbroker.client.periods import ALWAYS, Period
 from zbroker.client.records import Record, TopicPartition
 from zbroker.errors import DataDamaged, InvalidRecord, OffsetOutOfRange, ZBrokerError
 from zbroker.protocol import messages
@@ -22,6 +23,8 @@ from zbroker.serving.chunk import Chunk
 
 DECODED_BYTES_MAX = 4 << 20
 """A fetch is decoded up to about here, however well it was compressed. Other pages' records wait meanwhile."""
+TIMES_SPEEDUP = 4
+"""How much cheaper it is to decode only the timestamps."""
 ITEM_BYTES = 100
 """What a record or a header counts as, beside its bytes."""
 
@@ -63,20 +66,30 @@ class Fetcher(ABC):
         return await self._call(ask(message, messages.ListOffsetsReply, TopicPartition(topic.name, partition)))
 
     async def fetch(
-        self, topic: messages.Topic, partition: int, offset: int, size: int, *, wait: bool = False
+        self,
+        topic: messages.Topic,
+        partition: int,
+        offset: int,
+        size: int,
+        *,
+        wait: bool = False,
+        period: Period = ALWAYS,
     ) -> Fetched:
-        """About `size` bytes of records from an offset on. Steps over deleted and damaged offsets, and says so."""
+        """Returns about `size` bytes of records from an offset on, or steps over unreadable offsets and says so.
+
+        Batches without a record of the period are passed over. The other batches are returned whole.
+        """
         message = messages.Fetch(
             topic=topic.name, topic_id=topic.topic_id, partition=partition, offset=offset, max_bytes=size,
             max_wait=int(self.timeout * 600) if wait else 0,
         )  # fmt: skip
         place = TopicPartition(topic.name, partition)
         try:
-            reply, batches = await self._fetch_batches(message)
+            reply, batches = await self._fetch_batches(period.narrow(message))
         except (OffsetOutOfRange, DataDamaged, InvalidRecord) as error:
             gap = _gap(error, partition, offset)
             return Fetched(True, lambda: gap, are_deleted=isinstance(error, OffsetOutOfRange))
-        decode = partial(_decode, place, batches, offset, reply)
+        decode = partial(_decode, place, batches, offset, reply, period)
         return Fetched(reply.next_offset > offset, decode, reply.leader_epoch, last_epoch=reply.last_fetched_epoch)
 
 
@@ -104,7 +117,9 @@ def _gap(error: ZBrokerError, partition: int, offset: int) -> Chunk:
     return Chunk([], gap.offsets.stop, gap.offsets.stop, 0, f"partition {partition}: {gap.describe()}{cause}")
 
 
-def _decode(place: TopicPartition, batches: list[Batch], offset: int, reply: messages.FetchReply) -> Chunk:
+def _decode(
+    place: TopicPartition, batches: list[Batch], offset: int, reply: messages.FetchReply, period: Period
+) -> Chunk:
     records: list[Record] = []
     size = work = 0
     for batch in batches:
@@ -112,6 +127,11 @@ def _decode(place: TopicPartition, batches: list[Batch], offset: int, reply: mes
         if header.is_control:
             continue
         first = max(offset, header.base_offset)
+        if work > DECODED_BYTES_MAX:
+            return Chunk(records, first, reply.high_watermark, size)
+        if period != ALWAYS and not period.needs(batch):
+            work += header.uncompressed_size // TIMES_SPEEDUP
+            continue
         try:
             for offsets, rows in batch.slices(first):
                 if work > DECODED_BYTES_MAX and first > offset:

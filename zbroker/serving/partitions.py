@@ -5,11 +5,11 @@ from __future__ import annotations
 from abc import abstractmethod
 from collections import deque
 from collections.abc import Callable, Coroutine, Sequence
-from functools import partial
 from typing import Any, TypeVar
 
 from zbroker.client.admin.operations import Operation, Result, ask
 from zbroker.client.admin.past_ends import past_end
+from zbroker.client.periods import ALWAYS, Period
 from zbroker.client.positions import Absence, Verdict, judge
 from zbroker.client.records import Record, TopicPartition
 from zbroker.errors import DataDamaged, Diverged, OffsetOutOfRange
@@ -108,10 +108,14 @@ class PartitionReader:
             return Position.behind(records[0], fetched.last_epoch if self._keeps_epochs else NONE)
         return Position(offset, epoch=fetched.last_epoch)
 
-    async def read(self, position: Position, size: int = FETCH_BYTES, *, wait: bool = False) -> Span:
-        """Returns about `size` bytes of records from a position on, or the gap that lies there."""
+    async def read(
+        self, position: Position, size: int = FETCH_BYTES, *, wait: bool = False, period: Period = ALWAYS
+    ) -> Span:
+        """Returns about `size` bytes of a period's records from a position on, or the gap that lies there."""
         try:
-            fetched = await self._client.fetch(self.topic, self.partition, position.offset, size, wait=wait)
+            fetched = await self._client.fetch(
+                self.topic, self.partition, position.offset, size, wait=wait, period=period
+            )
             seen = (self._client.disconnects, fetched.leader_epoch)
             if seen != self._verified and not await self._has_record_before(position):
                 return await self._after_divergence(position)
@@ -120,7 +124,7 @@ class PartitionReader:
         self._verified = seen
         if not fetched.has_offsets:
             return Span([], position, is_last=True)
-        return await self._decoded(partial(self._decode, position, fetched))
+        return await self._decoded(lambda: self._decode(position, fetched).within(period))
 
     def _decode(self, position: Position, fetched: Fetched) -> Span:
         chunk = fetched.decode()

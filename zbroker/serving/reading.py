@@ -8,6 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 from time import monotonic
 from typing import Any, TypeVar
 
+from zbroker.client.periods import ALWAYS, Period
 from zbroker.errors import NotReady
 from zbroker.protocol.messages import Topic
 from zbroker.serving.client import Fetched, Fetcher
@@ -35,11 +36,13 @@ async def together(coroutines: Iterable[Coroutine[Any, Any, T]]) -> list[T]:
     return [task.result() for task in tasks]
 
 
-async def fetch_next(client: Fetcher, topic: Topic, partition: int, offset: int, size: int) -> Fetched:
+async def fetch_next(
+    client: Fetcher, topic: Topic, partition: int, offset: int, size: int, period: Period = ALWAYS
+) -> Fetched:
     """Fetches at an offset that is known to be committed. A new leader may not know that yet."""
     deadline = monotonic() + client.timeout
     while monotonic() < deadline:
-        fetched = await client.fetch(topic, partition, offset, size, wait=True)
+        fetched = await client.fetch(topic, partition, offset, size, wait=True, period=period)
         if fetched.has_offsets:
             return fetched
     raise NotReady(f"the leader of partition {partition} does not serve offset {offset} yet")

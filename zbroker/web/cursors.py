@@ -6,8 +6,9 @@ from collections import deque
 from functools import partial
 from typing import NamedTuple
 
+from zbroker.client.admin.log_ends import may_hold_back
 from zbroker.client.last_records import rank_last
-from zbroker.client.periods import ALWAYS, LATEST, stamps_records
+from zbroker.client.periods import LATEST
 from zbroker.errors import InvalidRequest, OffsetOutOfRange, UnknownPartition
 from zbroker.formats.times import Start
 from zbroker.protocol.messages import Topic
@@ -19,7 +20,6 @@ from zbroker.serving.spans import Span
 from zbroker.web.bookmarks import Progress
 from zbroker.web.login import Login
 from zbroker.web.parameters import Choices
-from zbroker.web.skipping import period_ends_at, skip_to_period
 from zbroker.web.snapshots import Snapshots
 from zbroker.web.spans import Selection
 
@@ -39,7 +39,6 @@ class Cursor:
         self._has_snapshot_gaps = False
         self._period = choices.bookmark.period
         self._passed_from = choices.bookmark.passed_from
-        self._is_outside_period = False
         if choices.until is None:  # the bookmark may be that of a page which had an end
             self.progress.end = NONE
 
@@ -87,15 +86,12 @@ class Cursor:
         reader = self.reader
         if not isinstance(until, tuple):
             return await reader.offset_of(until)
-        if stamps_records(reader.topic):
-            stop = await reader.offset_of(until)
-            if await period_ends_at(self._login.client, reader.topic, reader.partition, stop, self._period):
-                return stop
         ends = await reader.ends()
-        if self._choices.ends_in_future or self._choices.last is not None:
-            return ends.high_watermark
-        # Records of a finished period may lie in or behind an open transaction.
-        return max(ends.high_watermark, ends.replicated_end)
+        held = range(ends.high_watermark, ends.replicated_end)
+        if not held or self._choices.ends_in_future or self._choices.last is not None:
+            return held.start
+        must_wait = await self._login.client.run(may_hold_back(reader.topic, reader.partition, held, self._period))
+        return held.stop if must_wait else held.start
 
     async def read(self, count_max: int, size: int = FETCH_BYTES, *, wait: bool = False) -> Span:
         """Returns the next wanted records. The cursor stays where it is until `move_to`."""
@@ -114,20 +110,7 @@ class Cursor:
 
     async def read_at(self, position: Position, size: int = FETCH_BYTES, *, wait: bool = False) -> Span:
         """Reads once from a position on, and returns the records of the period."""
-        if self._is_outside_period and (skipped := await self._skip(position)):
-            return skipped
-        span = await self.reader.read(position, size, wait=wait)
-        is_unreadable = any(gap.reason == "damaged" for gap in span.gaps)
-        if is_unreadable and self._period != ALWAYS and (skipped := await self._skip(position)):
-            return skipped
-        self._is_outside_period = bool(span.entries) and span.entries[-1].record.timestamp not in self._period
-        return span.within(self._period)
-
-    async def _skip(self, position: Position) -> Span | None:
-        """Returns an empty span over the next batches, if they have no record of the period."""
-        reader = self.reader
-        later = await skip_to_period(self._login.client, reader.topic, reader.partition, position, self._period)
-        return Span([], later) if later.offset > position.offset else None
+        return await self.reader.read(position, size, wait=wait, period=self._period)
 
     def within_end(self, span: Span) -> Span:
         """Returns the part of a span that lies in the period and before the cursor's end."""

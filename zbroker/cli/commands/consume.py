@@ -233,10 +233,10 @@ def consume(
             loop.write(records)
             if has_end or loop.remaining == 0:
                 return
-        from zbroker.client.consumer.consumer import PeriodConsumer
+        from zbroker import Consumer
 
         open_consumer = partial(
-            PeriodConsumer,
+            Consumer,
             servers,
             *(topics if partition is None else dict.fromkeys(topic for topic, _ in partitions)),
             group=group,

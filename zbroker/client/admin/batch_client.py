@@ -32,6 +32,7 @@ from zbroker.client.admin.right_probes import PROBE_PASSED, manage_probe, write_
 from zbroker.client.admin.suspension import retry_if_suspended
 from zbroker.client.network.network_client import Body, ReplyOrError
 from zbroker.client.network.request_size import split_list
+from zbroker.client.periods import ALWAYS, Period
 from zbroker.client.records import TopicPartition
 from zbroker.errors import Forbidden, NotReady, UnknownQueue, UnknownTopic, ZBrokerError, error_from_code
 from zbroker.protocol import messages
@@ -50,7 +51,7 @@ class FetchedBatches(NamedTuple):
     """Batches of one partition, back to back, and the state of its log.
 
     Attributes:
-        batches: whole batches; empty if there is nothing to read, or if compaction removed all records there.
+        batches: whole batches; empty if there is nothing to read, or if the leader has passed over the offsets.
         records: how many offsets the batches cover, including records that compaction removed, but no blanks.
         next_offset: the offset for the next read.
         next_epoch: the leader epoch of the record before `next_offset`, for the next read; -1 if it is not known.
@@ -93,12 +94,15 @@ class BatchClient(Admin):
         known = [hello.max_frame_bytes for hello in list(self._requests.network.connected.values())]
         return min(filter(None, known), default=FRAME_MAX)
 
-    def read(self, topic: messages.Topic, partition: int, offset: int, epoch: int = -1, *, size: int) -> FetchedBatches:
+    def read(
+        self, topic: messages.Topic, partition: int, offset: int, epoch: int = -1, *, size: int, period: Period = ALWAYS
+    ) -> FetchedBatches:
         """Returns committed batches, starting at an offset.
 
         Args:
             epoch: the leader epoch of the record before the offset; -1 if it is not known.
             size: the approximate number of bytes to read. The first batch is returned even if it is larger.
+            period: the leader may pass over offsets without a record of this period. There are no batches then.
 
         Raises:
             OffsetOutOfRange: the offset is outside the log.
@@ -107,7 +111,9 @@ class BatchClient(Admin):
             UnknownTopic: the topic was deleted.
             TopicChanged: the topic was deleted, and possibly created again.
         """
-        return retry_if_suspended(lambda: self._run(read_batches(topic, partition, offset, epoch, size)), self._timeout)
+        return retry_if_suspended(
+            lambda: self._run(read_batches(topic, partition, offset, epoch, size, period)), self._timeout
+        )
 
     def restore(self, topic: messages.Topic, partition: int, batches: bytes | memoryview, after: int) -> int:
         """Appends batches of a backup to a topic that is being restored. Batches that the log already has are skipped.
@@ -365,7 +371,7 @@ def _tell_all_nodes(requests: Sequence[messages.Request]) -> Operation[None]:
 
 
 def read_batches(
-    topic: messages.Topic, partition: int, offset: int, epoch: int, size: int
+    topic: messages.Topic, partition: int, offset: int, epoch: int, size: int, period: Period = ALWAYS
 ) -> Operation[FetchedBatches]:
     """See `BatchClient.read`."""
     message = messages.Fetch(
@@ -376,7 +382,7 @@ def read_batches(
         last_fetched_epoch=epoch,
         max_bytes=size,
     )
-    reply, batches = yield from fetch_batches(message)
+    reply, batches = yield from fetch_batches(period.narrow(message))
     records = sum(batch.header.span for batch in batches if not is_blank(batch.header))
     return FetchedBatches(
         joined(batches), records, reply.next_offset, reply.last_fetched_epoch, reply.leader_epoch,

@@ -14,6 +14,9 @@ from zbroker.client.records import TopicPartition
 from zbroker.errors import ZBrokerError
 from zbroker.protocol import messages
 
+SEARCHED_BYTES_MAX = 4 << 20
+"""Of one fetch, however well it was compressed. A server's other requests wait while it is searched."""
+
 Ends = dict[TopicPartition, range | ZBrokerError]
 """The offsets from each partition's last stable offset to its high watermark, or why they are not known."""
 
@@ -39,15 +42,21 @@ def _take_ends(topics: Sequence[messages.Topic]) -> Operation[Ends]:
     return ends
 
 
-def may_hold_back(client: Admin, topic: messages.Topic, partition: int, held: range, period: Period) -> bool:
-    """Returns whether offsets behind an open transaction may have a record of a period, as far as one fetch shows."""
+def may_hold_back(topic: messages.Topic, partition: int, held: range, period: Period) -> Operation[bool]:
+    """Returns whether the offsets in and behind an open transaction may have a record of a period."""
     if period == ALWAYS:
         return True
-    message = messages.Fetch(
-        topic=topic.name, topic_id=topic.topic_id, partition=partition, offset=held.start, isolation="uncommitted"
-    )
-    try:
-        reply, batches = run_operation(client, lambda: fetch_batches(message))
-    except ZBrokerError:
-        return True
-    return reply.next_offset < held.stop or any(map(period.needs, batches))
+    offset = held.start
+    while offset < held.stop:
+        message = messages.Fetch(
+            topic=topic.name, topic_id=topic.topic_id, partition=partition, offset=offset, isolation="uncommitted"
+        )
+        try:
+            reply, batches = yield from fetch_batches(period.narrow(message))
+        except ZBrokerError:
+            return True
+        is_too_large = sum(batch.header.uncompressed_size for batch in batches) > SEARCHED_BYTES_MAX
+        if reply.next_offset <= offset or is_too_large or any(map(period.needs, batches)):
+            return True
+        offset = reply.next_offset
+    return False

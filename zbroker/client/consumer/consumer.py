@@ -45,7 +45,6 @@ from zbroker.client.latch import check_not_client_thread, check_timeout
 from zbroker.client.network.connection import Connection
 from zbroker.client.network.metadata import MetadataCache
 from zbroker.client.network.network_client import NetworkClient
-from zbroker.client.periods import Period
 from zbroker.client.records import Record, TopicPartition
 from zbroker.client.serializers import Deserializer
 from zbroker.client.topic_patterns import matches
@@ -72,7 +71,7 @@ class BaseConsumer(BaseClient):
     """The thread, or task, that made the last call."""
     _input: TransactionInput | None = None
     """None unless the application commits for a group. Other threads read it, even before `__init__` has ended."""
-    _reads_whole_period = False
+    _reads_whole_period = True
     _was_refused_as_input = False
     """Whether a transaction has named it although it commits automatically."""
 
@@ -164,7 +163,6 @@ class BaseConsumer(BaseClient):
             monotonic,
             deserializer,
             key_deserializer,
-            Period.between(default_start, ("time", settings.until)) if settings.whole_period else None,
             metadata.schema_of,
         )
         self._waiter = self._new_waiter()
@@ -383,8 +381,15 @@ class BaseConsumer(BaseClient):
 
         Without arguments, returns `{(topic, partition): offset}` for all partitions. If a partition's position is not
         known yet, the position is None or the partition is missing from the dict.
+
+        Once a consumer with `until` has ended, a position is at most the offset of the first record that is not before
+        `until`. So a consumer that starts there misses no later record.
         """
         positions = self._collector.positions()
+        if self._fetcher.settings.until is not None and self._has_ended():
+            for tp, fetcher in self._fetcher.partitions.copy().items():
+                if tp in positions:
+                    positions[tp] = fetcher.period.resume_offset(positions[tp])
         if topic is None:
             return positions
         return positions.get(TopicPartition(topic, 0 if partition is None else partition))
@@ -593,9 +598,11 @@ class Consumer(BaseConsumer):
         until_end: stop at the end offsets that the partitions had at the time of the first `poll`. The consumer waits
             for transactions that were open at that time. In a group, a member stops at the end of its own partitions. A
             member without partitions stops as soon as all partitions are assigned to other members.
-        until: stop each partition before its first record at or after this time. Pass a `datetime`, a `timedelta` (that
-            long ago) or `("time", milliseconds)`. A warning is logged if earlier records lie behind that record. In all
-            other respects, `until` works like `until_end`.
+            Without a group, records that are older than a time in `start` are left out.
+        until: return only records before this time, and stop as with `until_end`. Pass a `datetime`, a `timedelta`
+            (that long ago) or `("time", milliseconds)`. Records that were uploaded late are included. A member of a
+            group instead stops each partition before its first record at or after this time, and logs a warning if
+            earlier records lie behind that record.
         isolation: `"committed"` skips the records of aborted transactions, and waits at the start of an open
             transaction. `"uncommitted"` returns all records immediately.
 
@@ -755,13 +762,13 @@ class Consumer(BaseConsumer):
         self.close()
 
 
-class PeriodConsumer(Consumer):
-    """A consumer that returns exactly the records of a period, if it has an end and no group. Internal.
+class ResumableConsumer(Consumer):
+    """A consumer that passes over no record, and stops at the first record that is not before `until`. Internal.
 
-    Its position passes over other records, so a reader that goes on from that position later would miss them.
+    It is for readers that store their position as they go, like the members of a group.
     """
 
-    _reads_whole_period = True
+    _reads_whole_period = False
 
 
 def commit_waiting(member: Consumer, tp: TopicPartition, waiting: range, timeout: float) -> None:

@@ -42,12 +42,12 @@ class ConsumerSettings(msgspec.Struct, frozen=True):
     request_timeout: float
     until_end: bool
     until: int | None = None
-    """With `until_end`: the end is the first record that is not before this time, ms since the epoch."""
+    """With `until_end`: the end of the period, ms since the epoch."""
     grouped: bool = False
     """Whether a group decides which partitions are read."""
     isolation: Isolation = "committed"
     whole_period: bool = False
-    """Whether reading goes on behind the first record that is not before `until`."""
+    """Whether exactly the period is read. Otherwise reading stops at the first record that is not before `until`."""
 
 
 class GroupSettings(msgspec.Struct, frozen=True):

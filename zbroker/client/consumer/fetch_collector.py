@@ -10,13 +10,14 @@ from collections.abc import Callable
 from itertools import islice
 from typing import NoReturn
 
+import msgspec
+
 from zbroker.client.consumer import fast_path
 from zbroker.client.consumer.batch_decoder import decode_batch, with_way_past
 from zbroker.client.consumer.fetch_merger import BatchSlice
 from zbroker.client.consumer.offset_committer import OffsetAndEpoch
 from zbroker.client.consumer.prefetch_buffer import CompletedFetch, PrefetchBuffer
 from zbroker.client.consumer.subscription import BatchInHand, SubscriptionState
-from zbroker.client.periods import ALWAYS, Period
 from zbroker.client.records import Record, TopicPartition
 from zbroker.client.serializers import Deserializer, deserializer
 from zbroker.errors import Diverged, OffsetOutOfRange, SerializationError, ZBrokerError, clone_error
@@ -36,7 +37,6 @@ class FetchCollector:
         make_room: called when the buffer has room again and something waits for that.
         clock: seconds as the session's end is counted in them.
         values, keys: deserializers.
-        period: only its records are handed out.
         schema_of: returns a topic's schema, whose encoding `values` must not contradict.
     """
 
@@ -48,10 +48,8 @@ class FetchCollector:
         clock: Callable[[], float],
         values: Deserializer = None,
         keys: Deserializer = None,
-        period: Period | None = None,
         schema_of: Callable[[str], TopicSchema | None] = lambda _: None,
     ) -> None:
-        self._period = None if period == ALWAYS else period
         self.skippable: ZBrokerError | None = None
         """The last error that named offsets which cannot be read."""
         self.raised: set[TopicPartition] = set()
@@ -97,7 +95,7 @@ class FetchCollector:
         subscription, ready = self._subscription, self._buffer.ready
         if subscription.batch is None and not ready:
             return []
-        if subscription.batch is None and len(ready) == 1 and not (self._value_of or self._key_of or self._period):
+        if subscription.batch is None and len(ready) == 1 and not (self._value_of or self._key_of or ready[0].period):
             whole = fast_path.collect_only_batch(ready[0], subscription, max_records, self._clock)
             if whole is not None:
                 self._remove_first()
@@ -231,7 +229,7 @@ class FetchCollector:
             InvalidRecord, SerializationError, …: details give the offsets `first` to `next` to step over.
         """
         first = batch.first_offset
-        period = self._period
+        period = fetch.period
         if period is not None and not period.needs(Batch(batch.data, batch.byte_offset, batch.header)):
             return []
         try:
@@ -250,7 +248,7 @@ class FetchCollector:
         if len(found) < len(records):
             first = records[len(found)].offset
             rest = BatchSlice(batch.data, batch.byte_offset, batch.header, first)
-            behind = CompletedFetch(fetch.tp, fetch.fetched_for, fetch.position, rest, bytes_before=fetch.bytes_before)
+            behind = msgspec.structs.replace(fetch, batch=rest)
             # Ctrl-C comes between calls: there is none before both halves are where they belong.
             fetch.position = first
             self._buffer.ready.insert(1, behind)

@@ -29,7 +29,6 @@ subscription ended; it is fetched later.
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import partial
 from math import inf
 from typing import Any, Literal, TypeVar
 
@@ -43,7 +42,7 @@ from zbroker.client.consumer.consumer_settings import (
 )
 from zbroker.client.consumer.fetch_merger import BatchSlice, FetchMerger
 from zbroker.client.consumer.last_batch import LastBatch
-from zbroker.client.consumer.period_end import PeriodEnd
+from zbroker.client.consumer.partition_period import PartitionPeriod
 from zbroker.client.consumer.prefetch_buffer import CompletedFetch, PrefetchBuffer
 from zbroker.client.consumer.subscription import FetchPosition
 from zbroker.client.held_back import open_transaction
@@ -58,6 +57,7 @@ from zbroker.client.network.network_client import (
     SubjectSubscription,
 )
 from zbroker.client.network.node_features import has_feature
+from zbroker.client.periods import ALWAYS
 from zbroker.client.records import TopicPartition
 from zbroker.errors import (
     CorruptBatch,
@@ -71,7 +71,6 @@ from zbroker.errors import (
     ZBrokerError,
 )
 from zbroker.protocol import messages
-from zbroker.protocol.batch import Buffer
 from zbroker.protocol.chunks import complete_end
 from zbroker.protocol.frames import subject
 from zbroker.protocol.markers import is_blank
@@ -91,7 +90,6 @@ HELD_BACK_WARNING = 2.0
 STALL_WARNING = 5.0
 """The same for a consumer without an end, to which short transactions are normal."""
 
-FetchOutcome = messages.FetchReply | ZBrokerError
 Reply = TypeVar("Reply", messages.FetchReply, messages.ListOffsetsReply)
 
 
@@ -152,7 +150,7 @@ class PartitionFetcher:
         self.last_batch = LastBatch(context.network)
         self.end_offset: int | None = None
         """Where to stop, with `until_end`."""
-        self._period_end = PeriodEnd(context.settings, context.metadata, tp, topic_id)
+        self.period = PartitionPeriod(context.settings, tp, topic_id)
         self.awaited_end = -1
         """The replicated end when the end was first asked for, if an open transaction lay before it; else -1.
 
@@ -195,6 +193,8 @@ class PartitionFetcher:
         self.retry_at = 0.0
         self.corrupt_fetches = 0
         start = target.start
+        if target.from_seek and start is not None:
+            self.period.on_seek(start)
         if target.paused:
             self._unsubscribe()
             # What was fetched and not handed out is still to be read, so a paused partition is not at its end.
@@ -239,7 +239,7 @@ class PartitionFetcher:
         self.truncated_from = None
         self.start = "earliest"
         self.end_offset, self.awaited_end = None, -1
-        self._period_end = PeriodEnd(self._context.settings, self._context.metadata, self.tp, topic_id)
+        self.period = PartitionPeriod(self._context.settings, self.tp, topic_id)
         self.state = "starting"
         self.emitted_position = -1
         topic, partition = self.tp
@@ -360,7 +360,7 @@ class PartitionFetcher:
             isolation=None if settings.isolation == "committed" else settings.isolation,
         )  # fmt: skip
         on_reply = self._on_start_offset
-        if self.end_offset is None and settings.until is not None and self._period_end.may_stop_early:
+        if settings.until is not None and not self.period.knows_first_later:
             request.at, request.timestamp = "time", settings.until
             on_reply = self._on_end_offset
         elif isinstance(start, int):
@@ -378,7 +378,7 @@ class PartitionFetcher:
         self.request = self._context.network.send(address, request, on_reply, now=now, timeout=settings.request_timeout)
 
     def _on_end_offset(self, request: InFlightRequest, outcome: ReplyOrError, _body: Body, now: float) -> None:
-        """The first record that is not before `until`: there the partition ends for this consumer."""
+        """Takes the first record that is not before `until`."""
         reply = self._check_reply(request, outcome, messages.ListOffsetsReply, now)
         if reply is None:
             return
@@ -387,14 +387,8 @@ class PartitionFetcher:
         if reply.offset == reply.high_watermark < min(self.awaited_end, reply.replicated_end):
             self.merger.on_high_watermark(reply.leader_epoch, reply.high_watermark)
             self.retry_at = now + FETCH_MAX_WAIT  # the search has ended at an open transaction
-        elif (fetch := self._period_end.on_first_later(reply)) is not None:
-            self._fetch_aside(request.address, fetch, partial(self._on_first_later_batch, reply.offset), now)
-        else:
-            self._end_at(reply.offset)
-
-    def _on_first_later_batch(self, offset: int, _outcome: FetchOutcome, batches: Buffer) -> None:
-        if self._period_end.confirm_stop(batches):
-            self._end_at(offset)
+        elif (stop := self.period.on_first_later(reply)) is not None:
+            self._end_at(stop)
 
     def _end_at(self, offset: int) -> None:
         self.end_offset = offset
@@ -439,6 +433,7 @@ class PartitionFetcher:
         if self._context.settings.until_end and self.end_offset is None:
             self.end_offset = max(reply.high_watermark, reply.replicated_end)
             self._note_end(reply, now)
+            self.period.on_log_end(reply)
         if isinstance(start, int):
             self._set_position(start, self.start_epoch)
         else:
@@ -490,7 +485,8 @@ class PartitionFetcher:
     def _send_fetch(self, address: Address, now: float) -> None:
         merger, settings = self.merger, self._context.settings
         if (search := self._due_search()) is not None:
-            self._fetch_aside(address, search, self._on_searched, now)
+            timeout = settings.request_timeout + FETCH_MAX_WAIT
+            self.request = self._context.network.send(address, search, self._on_searched, now=now, timeout=timeout)
             return
         if not merger.is_lagging and self.subscribed_to is None:
             self._subscribe(address)
@@ -504,32 +500,26 @@ class PartitionFetcher:
             max_bytes=settings.fetch_bytes, max_wait=int(wait * 1000), isolation=settings.isolation,
             with_epochs=merger.lacks_earlier_epochs,
         )  # fmt: skip
+        request = self.period.wanted.narrow(request)
         self.request = self._context.network.send(
             address, request, self._on_fetch, now=now, timeout=settings.request_timeout + wait
         )
 
     def _due_search(self) -> messages.Fetch | None:
-        return self._period_end.due_search(self.merger.position, self.merger.high_watermark, FETCH_MAX_WAIT)
+        return self.period.due_search(self.merger.position, self.merger.high_watermark, FETCH_MAX_WAIT)
 
-    def _on_searched(self, outcome: FetchOutcome, batches: Buffer) -> None:
-        self._period_end.on_searched(outcome, batches)
+    def _on_searched(self, request: InFlightRequest, outcome: ReplyOrError, body: Body, now: float) -> None:
+        """Takes batches that are not for the application, which gets no error if they are deleted or damaged."""
+        if self.request is request and isinstance(outcome, OffsetOutOfRange | DataDamaged):
+            self.request = None
+            self.period.on_searched(outcome, b"")
+        elif (reply := self._check_reply(request, outcome, messages.FetchReply, now)) is not None:
+            self._on_success()
+            if (stop := self.period.on_searched(reply, body or b"")) is not None:
+                self._end_at(stop)
+        else:
+            return
         self._check_end()
-
-    def _fetch_aside(
-        self, address: Address, fetch: messages.Fetch, on_outcome: Callable[[FetchOutcome, Buffer], None], now: float
-    ) -> None:
-        """Fetches batches that are not for the application, which gets no error if they are deleted or damaged."""
-
-        def on_reply(request: InFlightRequest, outcome: ReplyOrError, body: Body, at: float) -> None:
-            if self.request is request and isinstance(outcome, OffsetOutOfRange | DataDamaged):
-                self.request = None
-                on_outcome(outcome, b"")
-            elif (reply := self._check_reply(request, outcome, messages.FetchReply, at)) is not None:
-                self._on_success()
-                on_outcome(reply, body or b"")
-
-        timeout = self._context.settings.request_timeout + fetch.max_wait / 1000
-        self.request = self._context.network.send(address, fetch, on_reply, now=now, timeout=timeout)
 
     def _fetch_last_batch(self, address: Address, now: float) -> None:
         request = messages.Fetch(
@@ -656,6 +646,7 @@ class PartitionFetcher:
     def _set_position(self, position: int, epoch: int) -> None:
         if epoch < 0:  # a pause keeps the epoch, and a seek does not
             self.last_batch.forget()
+        self.period.on_position(position)
         before = self.merger
         self.merger = FetchMerger(position, epoch)
         self.merger.on_high_watermark(before.leader_epoch, before.high_watermark)
@@ -674,6 +665,7 @@ class PartitionFetcher:
     def _buffer_batches(self, batches: list[BatchSlice]) -> None:
         buffer, end_offset = self._context.buffer, self.end_offset
         last, epoch = None, -1
+        period = None if self.period.wanted == ALWAYS else self.period.wanted
         if batches:
             self.last_batch.header = batches[-1].header
         for batch in batches:
@@ -690,7 +682,8 @@ class PartitionFetcher:
                     last.position = position
                     continue
                 buffer.append(last)
-            last, epoch = CompletedFetch(self.tp, self.fetch_position, position, batch), header.leader_epoch
+            last = CompletedFetch(self.tp, self.fetch_position, position, batch, period=period)
+            epoch = header.leader_epoch
         if last is not None:
             buffer.append(last)
         position = self.merger.position if end_offset is None else min(self.merger.position, end_offset)
@@ -701,7 +694,7 @@ class PartitionFetcher:
 
     def _check_end(self) -> None:
         if self.end_offset is not None and self.merger.position >= self.end_offset:
-            if self._period_end.is_searching:
+            if self.period.is_searching:
                 self._unsubscribe()
                 return
             self.close()
@@ -835,6 +828,7 @@ class PartitionFetcher:
         self.emitted_position = position
         if self._context.settings.until_end:
             self.end_offset, self.awaited_end = None, -1  # it may be beyond what there is now
+            self.period.forget_end()
             self.start, self.start_epoch, self.state = position, epoch, "starting"
         self._stop_with_error(Diverged(
             f"the log of {topic}/{partition} was rewritten: what is at offsets {position} to {before - 1} is no "

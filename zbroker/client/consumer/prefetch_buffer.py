@@ -11,6 +11,7 @@ import msgspec
 
 from zbroker.client.consumer.fetch_merger import BatchSlice
 from zbroker.client.consumer.subscription import FetchPosition
+from zbroker.client.periods import Period
 from zbroker.client.records import TopicPartition
 from zbroker.errors import ZBrokerError
 
@@ -31,6 +32,8 @@ class CompletedFetch(msgspec.Struct, gc=False):
     """Of a position without a batch: the leader epoch of the offset before it, or -1."""
     bytes_before: int = 0
     """The buffer's `bytes_in` when this was put in."""
+    period: Period | None = None
+    """Only its records of the batch are handed out."""
 
 
 class PrefetchBuffer:
