@@ -22,7 +22,7 @@ from zbroker.bridge.pacing import Pace
 from zbroker.bridge.settings import BridgeSettings
 from zbroker.bridge.shared_group import client_id_of
 from zbroker.bridge.waits import STALL_S
-from zbroker.client.consumer.consumer import PeriodConsumer
+from zbroker.client.consumer.consumer import ResumableConsumer
 from zbroker.client.consumer.skipping import poll_skipping
 from zbroker.errors import (
     Diverged,
@@ -172,7 +172,7 @@ class TopicReader:
             }
         self._closing = False
         # A sink's stored position must not pass the later records, which the next run has to deliver.
-        open_consumer = Consumer if sink.keeps_positions else PeriodConsumer
+        open_consumer = ResumableConsumer if sink.keeps_positions else Consumer
         self._consumer = open_consumer(
             settings.servers,
             settings.source.address,

@@ -26,7 +26,7 @@ from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.admin.partition_history import PartitionHistory, find_topic
 from zbroker.client.consumer.consumer import commit_waiting
 from zbroker.client.consumer.late_records import LateRecordSearch
-from zbroker.client.periods import Period, stamps_records
+from zbroker.client.periods import Period
 from zbroker.client.topic_patterns import matches
 from zbroker.errors import (
     DataDamaged,
@@ -181,17 +181,18 @@ class ParquetSink:
         topic = find_topic(self._admin, tp.topic)
         period = Period.between(self._job.settings.start, ("time", self._job.settings.until))
         end = PartitionHistory(self._admin, topic, tp.partition).end
-        search = LateRecordSearch(tp, period, stop, end, stamps_records=stamps_records(topic))
+        search = LateRecordSearch(period, stop, end)
         while not search.is_done:
             try:
-                fetched = self._admin.read(topic, tp.partition, search.offset, size=FETCH_BYTES)
+                fetched = self._admin.read(topic, tp.partition, search.offset, size=FETCH_BYTES, period=period)
             except (DataDamaged, OffsetOutOfRange) as error:
                 search.give_up(str(error))
-                return
+                break
             if fetched.next_offset <= search.offset:
                 search.give_up("an open transaction holds them back")
-                return
+                break
             search.on_fetch(fetched.batches, fetched.next_offset, fetched.high_watermark)
+        search.warn(tp)
 
     # As a member ---
 
