@@ -218,9 +218,10 @@ def _cover(oldest: Sequence[int], newest: Sequence[int]) -> tuple[Span, ...]:
     if not oldest:
         return ()
     # No span has a time between the n-th end and the next start, because n spans have begun and n have ended.
-    starts, ends = sorted(oldest), sorted(newest)
+    starts = sorted(oldest)
+    ends = starts if newest is oldest else sorted(newest)
     cuts: list[int] = []
-    if starts[-1] - ends[0] > GAP_MIN_MS:
+    if starts[-1] - ends[0] > GAP_MIN_MS and max(map(sub, starts[1:], ends)) > GAP_MIN_MS:
         gaps = list(map(sub, starts[1:], ends))
         longest = heapq.nlargest(SPANS_MAX - 1, range(len(gaps)), key=gaps.__getitem__)
         cuts = sorted(at for at in longest if gaps[at] > GAP_MIN_MS)
