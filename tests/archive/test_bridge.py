@@ -30,6 +30,13 @@ MARCH_3 = 1_772_496_000_000
 DAY = 86_400_000
 
 
+def test_an_archive_that_stops_at_a_time_warns_of_a_late_upload(archive, topic, servers):
+    with Producer(servers) as producer:
+        for day in 0, *[2] * 9, 0:
+            producer.send(topic, bytes(100_000), partition=0, timestamp=MARCH_3 + day * DAY).result()
+    assert "the first at offset 10;" in archive.catch_up("--until", "2026-03-04T00:00Z")
+
+
 def test_a_period_is_replayed_byte_for_byte(archive, admin, servers, name, run):
     admin.create_topic(name, 2)
     admin.create_topic(f"{name}.replay", 2)

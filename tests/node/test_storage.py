@@ -105,6 +105,17 @@ def test_nothing_runs_inline_while_a_thread_uses_the_disk(disk: Disk, lane: Lane
     assert disk.here() == [again]
 
 
+def test_time_maps_keep_neither_writes_nor_reads_waiting(disk: Disk) -> None:
+    gate = threading.Event()
+    for _ in range(3):
+        disk.work("times", small=False, until=gate)
+    write = disk.work()
+    assert disk.here() == [write]
+    read = disk.work("read", small=False)
+    assert [completion.request for completion in disk.elsewhere(1)] == [read]
+    gate.set()
+
+
 def test_queued_inline_requests_go_to_a_thread_once_one_uses_the_disk(disk: Disk) -> None:
     """An interval's flush is asked for in the same turn, of the same file perhaps."""
     gate = threading.Event()

@@ -2,7 +2,9 @@
 
 import asyncio
 import json
-from contextlib import ExitStack
+import random
+from contextlib import ExitStack, suppress
+from datetime import UTC, datetime
 
 import pytest
 from click.testing import CliRunner
@@ -11,14 +13,19 @@ from support.unreadable import store_undecodable
 
 import zbroker
 from zbroker import Consumer, Producer
+from zbroker.archive.log_reader import LogReader
 from zbroker.cli import terminal
 from zbroker.cli.commands import consume
+from zbroker.client.admin.batch_client import BatchClient
+from zbroker.client.admin.partition_history import find_topic
 from zbroker.client.consumer.consumer import ResumableConsumer
 from zbroker.client.logger import log
+from zbroker.client.periods import Period
 from zbroker.console.client import ConsoleClient
 from zbroker.console.query import Query
 from zbroker.console.reading import export
 from zbroker.security.keys import find_key
+from zbroker.testing.nodes import wait_for
 
 pytestmark = pytest.mark.keyless("test_rights.py has the logins")
 
@@ -153,6 +160,50 @@ def read_period(kind, servers, topic):
         found = [record.offset for record in reader]
     log.flush(30)
     return found
+
+
+@pytest.mark.parametrize("seed", range(2))
+def test_readers_find_what_a_look_at_all_records_finds(caller, admin, producer, servers, topic, seed):
+    rng = random.Random(seed)
+    name = admin.create_topic(f"{topic}.two", 2, segment_size="1MiB").name
+    with Producer(servers, transactional_id=name) as other:
+        for number in range(80):
+            clock = START + number * 60_000
+            wrong = [5, YEAR_2036, rng.randrange(START, clock + 1)]
+            times = [rng.choice(wrong) if rng.random() < 0.1 else clock for _ in range(rng.choice([1, 5]))]
+            batch = {"values": [b"x" * 30_000] * len(times), "partition": number % 2, "timestamps": times}
+            if rng.random() < 0.8:
+                producer.send_many(name, **batch).result()
+                continue
+            with suppress(InterruptedError), other.transaction() as transaction:
+                transaction.send_many(name, **batch).result()
+                if rng.random() < 0.5:
+                    raise InterruptedError
+    with Consumer(servers, name, start="earliest", until_end=True) as reader:
+        everything = sorted((record.partition, record.offset, record.timestamp) for record in reader)
+    for _ in range(4):
+        since = START + rng.randrange(80) * 60_000
+        until = since + rng.choice([1, 5, 30]) * 60_000
+        expected = [(partition, offset) for partition, offset, time in everything if since <= time < until]
+        with Consumer(servers, name, start=("time", since), until=("time", until)) as reader:
+            assert sorted((record.partition, record.offset) for record in reader) == expected
+        start, end = (datetime.fromtimestamp(time / 1000, UTC).isoformat() for time in (since, until))
+        page = caller.page(name, from_=start, until=end, limit=1000)
+        assert sorted((record["partition"], record["offset"]) for record in page["records"]) == expected
+        rows = zbroker.query(f'select _partition, _offset from "{name}"', servers=servers, start=start, until=end)
+        assert sorted(rows.fetchall()) == expected
+
+
+def test_a_reader_of_a_period_notices_compaction_in_parts_that_it_could_pass_over(admin, producer, servers, topic):
+    name = admin.create_topic(f"{topic}.once", 1, cleanup="compact", segment_size="1MiB", min_dirty=1).name
+    for _ in range(12):
+        producer.send(name, bytes(300_000), key=b"k", timestamp=END).result()
+    with BatchClient(servers) as client:
+        wait_for(lambda: client.read(find_topic(client, name), 0, 0, size=1).compacted_below, PATIENCE)
+        admin.alter_topic(name, cleanup="delete")
+        reader = LogReader(client, find_topic(client, name), 0, 0, print, period=Period(START, END))
+        assert list(reader.pieces(12)) == []
+    assert 0 in reader.removed
 
 
 def test_a_period_from_before_append_time_stays_whole(caller, admin, servers, untidy, caplog):
