@@ -186,6 +186,17 @@ def test_a_map_that_was_made_before_a_truncation_is_not_kept_after_it(simulated)
     assert read_period(simulated, FIRST_HOUR)[0] == list(range(10, 40))
 
 
+def test_a_compacted_segment_gets_a_new_map(world):
+    keyed = Keyed(world)
+    keyed.fill(30, time=START)
+    keyed.roll()
+    read_period(world, range(9))
+    keyed.compact()
+    assert not time_maps(world)
+    assert read_period(world, range(9)) == ([], [], 0)
+    assert len(time_maps(world)) == len(world.log.segments) - 1
+
+
 def test_maps_go_with_their_segments(log):
     write_hours(log, range(1, 6))
     read_period(log, FIRST_HOUR)

@@ -194,7 +194,7 @@ def test_readers_find_what_a_look_at_all_records_finds(caller, admin, producer, 
         assert sorted(rows.fetchall()) == expected
 
 
-def test_a_reader_of_a_period_notices_compaction_in_parts_that_it_could_pass_over(admin, producer, servers, topic):
+def test_a_reader_of_a_period_tells_removed_records_from_those_of_other_times(admin, producer, servers, topic):
     name = admin.create_topic(f"{topic}.once", 1, cleanup="compact", segment_size="1MiB", min_dirty=1).name
     for _ in range(12):
         producer.send(name, bytes(300_000), key=b"k", timestamp=END).result()
@@ -203,7 +203,7 @@ def test_a_reader_of_a_period_notices_compaction_in_parts_that_it_could_pass_ove
         admin.alter_topic(name, cleanup="delete")
         reader = LogReader(client, find_topic(client, name), 0, 0, print, period=Period(START, END))
         assert list(reader.pieces(12)) == []
-    assert 0 in reader.removed
+    assert 0 == reader.removed.start < reader.removed.stop < reader.compacted_below
 
 
 def test_a_period_from_before_append_time_stays_whole(caller, admin, servers, untidy, caplog):

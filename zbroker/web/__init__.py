@@ -34,7 +34,6 @@ module            owns
 `shared_keys`     last values of keys that are in several partitions; pure
 `availability`    whether partitions can be read and written now
 `cursors`         where a request begins and ends in a partition
-`skipping`        the batches that a period does not need
 `pages`           a page of records
 `tails`           the newest records of a partition, which streams share
 `streams`         one stream of server-sent events
