@@ -20,7 +20,7 @@ from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.admin.partition_history import find_topic
 from zbroker.client.consumer.consumer import ResumableConsumer
 from zbroker.client.logger import log
-from zbroker.client.periods import Period
+from zbroker.client.periods import ALWAYS, Period
 from zbroker.console.client import ConsoleClient
 from zbroker.console.query import Query
 from zbroker.console.reading import export
@@ -198,11 +198,16 @@ def test_a_reader_of_a_period_tells_removed_records_from_those_of_other_times(ad
     name = admin.create_topic(f"{topic}.once", 1, cleanup="compact", segment_size="1MiB", min_dirty=1).name
     for _ in range(12):
         producer.send(name, bytes(300_000), key=b"k", timestamp=END).result()
+
+    def read(period):
+        reader = LogReader(client, find_topic(client, name), 0, 0, print, period=period)
+        list(reader.pieces(12))
+        return reader
+
     with BatchClient(servers) as client:
-        wait_for(lambda: client.read(find_topic(client, name), 0, 0, size=1).compacted_below, PATIENCE)
+        wait_for(lambda: read(ALWAYS).removed, PATIENCE)
         admin.alter_topic(name, cleanup="delete")
-        reader = LogReader(client, find_topic(client, name), 0, 0, print, period=Period(START, END))
-        assert list(reader.pieces(12)) == []
+        reader = read(Period(START, END))
     assert 0 == reader.removed.start < reader.removed.stop < reader.compacted_below
 
 

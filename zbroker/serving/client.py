@@ -118,7 +118,7 @@ def _gap(error: ZBrokerError, partition: int, offset: int) -> Chunk:
 
 
 def _decode(
-    place: TopicPartition, batches: list[Batch], offset: int, reply: messages.FetchReply, period: Period
+    place: TopicPartition, batches: list[Batch], offset: int, reply: messages.FetchReply, period: Period = ALWAYS
 ) -> Chunk:
     records: list[Record] = []
     size = work = 0
