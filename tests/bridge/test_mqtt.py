@@ -109,3 +109,11 @@ def test_a_message_goes_round_a_circle_only_once(length, servers, admin, name, b
         assert sinks[0].stop() == 0
     assert values(servers, topics[0]) == [b"first", b"first", b"second", b"second"]
     assert sinks[0].said.endswith("2 messages, 0 dropped\n")
+
+
+def test_further_parts_of_messages_are_named_once(servers, topic, run, tmp_path):
+    fill(servers, topic, [b"1", b"2"], headers={"zmq.frame": b"pixels"})
+    with Mosquitto(tmp_path) as broker:
+        status, said = run(f"topic:{topic}", f"{broker.url}/a", "--from", "earliest", "--until-end")
+    assert (status, said.count("which MQTT leaves out; a bridge to parquet:")) == (0, 1)
+    assert said.endswith("2 messages, 0 dropped\n")

@@ -222,3 +222,12 @@ def test_upsert_lets_the_present_partition_decide_if_a_clock_is_wrong(servers, a
     fill(servers, topic, [b"1"] * 3, [b"b", b"e", b"tie"], partition=1, timestamp=now)
     assert "may replace" not in load("--upsert")[1]
     assert dict(query(url, f"select _key, _value from {topic}")) == {"a": 1, "b": 1, "d": 0, "e": 0, "tie": 1}
+
+
+def test_further_parts_of_messages_are_named_once(servers, topic, url, load):
+    fill(servers, topic, as_json({"n": 0}), headers={"unit": b"C"})
+    assert "leaves out" not in load()[1]
+    fill(servers, topic, as_json({"n": 1}, {"late": 2}, {"n": 3}), headers={"zmq.frame": b"pixels"})
+    status, said = load()
+    assert (status, said.count("which an SQL table leaves out; a bridge to parquet:")) == (0, 1)
+    assert query(url, f"select count(*) from {topic}") == [(4,)]

@@ -275,3 +275,12 @@ def test_a_signal_gives_prefetched_jobs_back_while_the_command_goes_on(queue, tm
 def test_a_wrong_prefetch_is_refused(queue, options, sentence):
     result = queue.work(options, "true")
     assert (result.exit_code, sentence in result.stderr) == (2, True)
+
+
+def test_further_parts_of_messages_are_named_once(queue):
+    queue.send(b"plain")
+    assert "leaves out" not in queue.work("", "true").stderr
+    with Producer(queue.servers) as producer:
+        producer.send_many(queue.name, [b"1", b"2", b"3"], headers={"zmq.frame": b"pixels"}).result(PATIENCE)
+    result = queue.work("--concurrency 3", "true")
+    assert (result.exit_code, result.stderr.count("a QueueWorker in Python has them in job.headers")) == (0, 1)

@@ -20,7 +20,7 @@ from zbroker.testing.nodes import running_node
 def records(*values, key=b"k"):
     encoded = [json.dumps(value).encode() if isinstance(value, dict) else value for value in values]
     return [
-        SimpleNamespace(topic="t", key=key, value=value, timestamp=1500, partition=0, offset=offset)
+        SimpleNamespace(topic="t", key=key, value=value, timestamp=1500, partition=0, offset=offset, headers=())
         for offset, value in enumerate(encoded)
     ]
 

@@ -110,3 +110,31 @@ def test_a_model_is_a_stream_apps_deserializer_too(sale):
     with app.simulate() as test:
         test.send("in", sale)
         assert [record.value for record in test.read("out")] == ["5.00"]
+
+
+def test_a_frame_has_the_further_parts_of_messages():
+    library("pandas")
+    headers = [(("unit", b"C"),), (("zmq.frame", b"\xff"), ("unit", b"C"), ("zmq.frame", b""))]
+    records = [Record("t", 0, 0, 0, b"cam", b'{"n": 1}', one) for one in headers]
+    assert zbroker.to_pandas(records)["_frames"].tolist() == [None, [b"\xff", b""]]
+    assert list(zbroker.to_pandas(records[:1]).columns) == [*OWN, "n"]
+    frame = zbroker.to_pandas([Record("t", 0, 0, 0, b"cam", b'{"_frames": 7}', headers[1])])
+    assert frame[["_frames", "__frames"]].values.tolist() == [[7, [b"\xff", b""]]]
+
+
+@pytest.mark.parametrize(
+    ("values", "cells"),
+    [
+        ([b"\xff\xd8", bytes(8), b"\1\0\0\0", b"AAAA", b"1234"], None),
+        ([b"on", b"off\0", b"\2ok\3", b"21.5", b"\xff"], ["on", "off\0", "\2ok\3", 21.5, b"\xff"]),
+    ],
+)
+def test_binary_values_stay_bytes_in_a_frame(values, cells):
+    library("pandas")
+    assert zbroker.to_pandas(map(record, values))["_value"].tolist() == (cells or values)
+
+
+def test_a_binary_field_of_messagepack_stays_bytes_in_a_frame():
+    library("pandas")
+    frame = zbroker.to_pandas([record(msgspec.msgpack.encode({"name": "a", "pixels": b"\xff\0"}))])
+    assert frame[["name", "pixels"]].values.tolist() == [["a", b"\xff\0"]]

@@ -405,3 +405,27 @@ def test_a_stopped_group_warns_if_it_skips_records_of_a_recreated_topic(ann, adm
     assert ann.ask("fetch", ann.token("consume", topic, f"group={topic}earliest", "from=earliest"))[0] == b"ok"
     reply = ann.ask("fetch", ann.token("consume", topic, f"group={topic}latest"))
     assert (reply[0], reply[2]) == (b"warning", b"offsets_expired")
+
+
+def test_the_short_form_says_once_that_it_leaves_out_further_parts(node, ann, topic):
+    cursor = ann.token("consume", topic, "from=earliest", "max=1")
+    with Producer(node.servers, key=node.key) as producer:
+        producer.send(topic, b"0", b"a", headers={"unit": b"C"}).result(60)
+        cursor, values = ann.read(cursor, 1)
+        producer.send_many(topic, [b"1", b"2"], [b"a", b"a"], headers={"zmq.frame": b"\xff"}).result(60)
+    for _ in attempts():
+        status, cursor, *rest = ann.ask("fetch", cursor)
+        if rest:
+            break
+    assert (status, rest[0], b"form=long" in rest[1]) == (b"warning", b"parts_omitted", True)
+    assert values + ann.read(cursor, 2)[1] == [b"0", b"1", b"2"]
+
+    cursor = ann.token("consume", topic, "from=earliest", "form=long")
+    headers = []
+    for _ in attempts():
+        status, cursor, *records = ann.ask("fetch", cursor)
+        assert status == b"ok"
+        headers += records[3::4]
+        if len(headers) == 3:
+            break
+    assert headers == [b"unit=C", b"zmq.frame=%FF", b"zmq.frame=%FF"]

@@ -29,6 +29,7 @@ from zbroker.archive.columns import (
     convert,
 )
 from zbroker.client.records import Record
+from zbroker.formats.message_parts import further_parts
 from zbroker.formats.record_json import VALUE
 from zbroker.formats.record_table import EXACT_IN_FLOAT, OWN_COLUMNS, as_text, fields_of
 from zbroker.formats.values import UNREADABLE, plain_text
@@ -69,6 +70,7 @@ class Converter:
     Attributes:
         misfits: by column, how many values did not fit.
         has_ambiguous_keys: whether a table has `_raw_key` without `raw`, since `_key` does not identify a key.
+        part_bytes: the largest size of a record's further parts. None if no record has had such parts.
     """
 
     def __init__(
@@ -83,6 +85,7 @@ class Converter:
         self.layout = layout
         self.misfits: Counter[str] = Counter()
         self.has_ambiguous_keys = False
+        self.part_bytes: int | None = None
         self._add_columns = add_columns
         self._declared = declared
         self._raw = raw
@@ -217,6 +220,9 @@ class Converter:
         if any(map(attrgetter("headers"), records)):
             headers = [list(record.headers) or None for record in records]
             columns["_headers"] = pa.array(headers, LAST_COLUMNS["_headers"])
+            for record in records:
+                if parts := further_parts(record.headers):
+                    self.part_bytes = max(self.part_bytes or 0, sum(map(len, parts)))
         if self._raw:
             columns |= {"_raw_key": keys, "_raw": values}
         elif pc.any(pc.match_substring_regex(keys, _LIKE_AN_ESCAPE)).as_py():

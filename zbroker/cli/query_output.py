@@ -22,23 +22,35 @@ from zbroker.formats.escapes import escape_json
 from zbroker.queries.statement import identifier, literal
 
 ROWS_AT_ONCE = 2048
+GROUP_ROWS = 122_880
+"""DuckDB's default for a row group."""
 TABLE_ROWS_MAX = 1000
 """A table's rows have to be in memory, since all of them decide how wide a column is."""
+PART_BYTES_AT_ONCE = 8 << 20
+"""Fewer rows are taken at a time if they have more than this of messages' further parts."""
 
 _STRING_OR_NAN = re.compile(r'"(?:[^"\\]++|\\.)*+"|-?(NaN|Infinity)')
 _NUMBERS = ("TINYINT", "SMALLINT", "INTEGER", "BIGINT", "HUGEINT", "FLOAT", "DOUBLE", "DECIMAL")
 
 
-def write_table(result: duckdb.DuckDBPyRelation, before_output: Callable[[], None]) -> None:
+def _rows_at_once(result: duckdb.DuckDBPyRelation, part_bytes: int, most: int = ROWS_AT_ONCE) -> int:
+    """Returns how many rows fit into memory together, if each binary row may have `part_bytes`."""
+    if not part_bytes or not any("BLOB" in str(kind) for kind in result.types):
+        return most
+    return max(1, min(most, PART_BYTES_AT_ONCE // part_bytes))
+
+
+def write_table(result: duckdb.DuckDBPyRelation, before_output: Callable[[], None], part_bytes: int = 0) -> None:
     """Writes a table for people. A long result becomes several tables."""
     names = [escape_text(name) for name in result.columns]
     numbers = list(itertools.compress(names, are_numbers(result)))
-    for rows in _filled(_pages(_as_texts(result), TABLE_ROWS_MAX, before_output), TABLE_ROWS_MAX):
+    size = _rows_at_once(result, part_bytes, TABLE_ROWS_MAX)
+    for rows in _filled(_pages(_as_texts(result), size, before_output), size):
         cells = [["NULL" if cell is None else cell for cell in row] for row in rows]
         terminal.print_table(names, cells, numbers=numbers)
 
 
-def write_csv(result: duckdb.DuckDBPyRelation, before_output: Callable[[], None]) -> None:
+def write_csv(result: duckdb.DuckDBPyRelation, before_output: Callable[[], None], part_bytes: int = 0) -> None:
     """Writes CSV that a spreadsheet can open safely, as `consume --csv` does."""
     as_cell = _terminal_cell if terminal.on_terminal() else text_cell
     converters = [str if is_number else as_cell for is_number in are_numbers(result)]
@@ -46,7 +58,7 @@ def write_csv(result: duckdb.DuckDBPyRelation, before_output: Callable[[], None]
     if terminal.is_output_a_new_file():
         header = "\ufeff" + header
     lines = [header]
-    for rows in _pages(_as_texts(result), ROWS_AT_ONCE, before_output):
+    for rows in _pages(_as_texts(result), _rows_at_once(result, part_bytes), before_output):
         for row in rows:
             pairs = zip(converters, row, strict=True)
             line = ",".join("" if cell is None else convert(cell) for convert, cell in pairs)
@@ -55,7 +67,7 @@ def write_csv(result: duckdb.DuckDBPyRelation, before_output: Callable[[], None]
         lines = []
 
 
-def write_json(result: duckdb.DuckDBPyRelation, before_output: Callable[[], None]) -> None:
+def write_json(result: duckdb.DuckDBPyRelation, before_output: Callable[[], None], part_bytes: int = 0) -> None:
     """Writes JSON Lines. JSON has no NaN and no infinity, so these are strings."""
     pairs = []
     for number, (name, kind) in enumerate(zip(_distinct(result.columns), result.types, strict=True), 1):
@@ -63,7 +75,8 @@ def write_json(result: duckdb.DuckDBPyRelation, before_output: Callable[[], None
         if str(kind) in ("FLOAT", "DOUBLE"):
             value = f"if(isfinite(#{number}), {value}, to_json(#{number}::varchar))"
         pairs.append(f"{literal(name)}, {value}")
-    for rows in _pages(result.project(f"json_object({', '.join(pairs)})::varchar"), ROWS_AT_ONCE, before_output):
+    lines = result.project(f"json_object({', '.join(pairs)})::varchar")
+    for rows in _pages(lines, _rows_at_once(result, part_bytes), before_output):
         terminal.write(b"".join(escape_json(_with_quoted_nan(line).encode()) + b"\n" for (line,) in rows), [])
 
 
@@ -74,10 +87,11 @@ def _with_quoted_nan(line: str) -> str:
     return _STRING_OR_NAN.sub(lambda found: f'"{float(found[0])}"' if found[1] else found[0], line)
 
 
-def write_parquet(result: duckdb.DuckDBPyRelation, path: Path) -> None:
+def write_parquet(result: duckdb.DuckDBPyRelation, path: Path, part_bytes: int = 0) -> None:
     """Writes a file, which replaces an older file only when it is whole."""
+    size = _rows_at_once(result, part_bytes, GROUP_ROWS)
     with replacing(path) as unfinished:
-        result.write_parquet(str(unfinished), compression="zstd")
+        result.write_parquet(str(unfinished), compression="zstd", row_group_size=size)
 
 
 @contextlib.contextmanager

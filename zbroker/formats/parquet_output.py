@@ -18,6 +18,7 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 
 from zbroker.client.records import Record
+from zbroker.formats.message_parts import FRAMES, frames_column, further_parts
 from zbroker.formats.record_table import (
     OWN_COLUMNS,
     SchemaOf,
@@ -38,7 +39,8 @@ _OWN_TYPES = (pa.string(), pa.string(), pa.timestamp("ms", "UTC"), pa.int32(), p
 _KIND_IN_SCHEMA = {"boolean": "boolean", "integer": "integer", "float": "float", "text": "text"}
 _KIND_IN_SCHEMA |= {"time": "text", "date": "text"}
 
-Row = tuple[tuple[Any, ...], dict[str, bytes]]
+Row = tuple[tuple[Any, ...], dict[str, bytes], list[bytes] | None]
+"""A record's own cells, the JSON of its fields, and its further parts."""
 
 
 class TooManyColumns(ValueError):
@@ -78,6 +80,8 @@ class ParquetWriter:
         self._kinds: dict[str, set[str]] = {name: set() for name in fields}
         self._declared: defaultdict[str, set[str]] = defaultdict(set)
         self._with_nan: set[str] = set()
+        self.takes_parts = not fields or FRAMES in fields
+        self._has_parts = False
         self._first_own = 0 if with_topic else 1
         self._spool = tempfile.TemporaryFile(dir=path.parent)  # noqa: SIM115
         self._pieces = 0
@@ -104,9 +108,12 @@ class ParquetWriter:
                         kinds.add(kind_of(data))
                         if data == b"NaN":
                             self._with_nan.add(name)
-            rows.append(
-                ((record.topic, as_text(record.key), record.timestamp, record.partition, record.offset), fields)
-            )
+            parts = None
+            if record.headers and self.takes_parts:
+                parts = further_parts(record.headers) or None
+                self._has_parts |= parts is not None
+            own = record.topic, as_text(record.key), record.timestamp, record.partition, record.offset
+            rows.append((own, fields, parts))
         if len(self._kinds) > COLUMNS_MAX:
             raise TooManyColumns(
                 f"the records have more than {COLUMNS_MAX:,} different fields; choose some with --field"
@@ -118,7 +125,12 @@ class ParquetWriter:
     @property
     def empty_fields(self) -> list[str]:
         """The chosen fields in which no record has a value, perhaps because they are misspelled."""
-        return [name for name, kinds in self._kinds.items() if self._is_chosen and not kinds]
+        return [name for name, kinds in self._field_kinds().items() if self._is_chosen and not kinds]
+
+    def _field_kinds(self) -> dict[str, set[str]]:
+        """Returns the kinds of values in each field that gets a column. A chosen `_frames` may mean only the parts."""
+        means_parts = self._has_parts and not self._kinds.get(FRAMES)
+        return {name: kinds for name, kinds in self._kinds.items() if not (means_parts and name == FRAMES)}
 
     def close(self) -> None:
         """Drops the records."""
@@ -126,9 +138,11 @@ class ParquetWriter:
 
     def finish(self) -> None:
         """Writes the file."""
-        types = {name: _type_of(kinds, self._declared[name]) for name, kinds in self._kinds.items()}
+        types = {name: _type_of(kinds, self._declared[name]) for name, kinds in self._field_kinds().items()}
         own = list(zip(OWN_COLUMNS, _OWN_TYPES, strict=True))[self._first_own :]
         schema = pa.schema([*own, *((name, kind) for name, (kind, _) in types.items())])
+        if self._has_parts:
+            schema = schema.append(pa.field(frames_column(types), pa.list_(pa.binary())))
         unfinished = self._path.with_name(f".{self._path.name}.{os.getpid()}")
         # Statistics leave NaN out, and readers that rely on them would filter wrongly.
         without_nan = [name for name in schema.names if name not in self._with_nan]
@@ -137,7 +151,9 @@ class ParquetWriter:
                 for rows in self._groups():
                     columns: list[Any] = list(zip(*(row[0] for row in rows), strict=True))[self._first_own :]
                     for name, (_, convert) in types.items():
-                        columns.append([convert(fields[name]) if name in fields else None for _, fields in rows])
+                        columns.append([convert(fields[name]) if name in fields else None for _, fields, _ in rows])
+                    if self._has_parts:
+                        columns.append([parts for _, _, parts in rows])
                     writer.write_table(pa.table(columns, schema=schema))
             unfinished.replace(self._path)
         finally:

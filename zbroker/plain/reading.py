@@ -9,6 +9,7 @@ from time import monotonic
 
 from zbroker.client.lineage import Lineage
 from zbroker.errors import InvalidRequest, ServersUnreachable, UnknownTopic
+from zbroker.formats.message_parts import FRAME_HEADER, describe_omission
 from zbroker.plain.client import UserClient
 from zbroker.plain.leaders import Leaders, check_elected
 from zbroker.plain.members import Membership, new_member_id
@@ -169,6 +170,18 @@ async def _wait(reads: Sequence[Read], until: float) -> None:
         read.waiters.discard(waiter)
 
 
+def _warn_of_parts(cursor: Cursor, spans: Sequence[Span]) -> Frames | None:
+    """Returns the warning for a reader of the short form, before its first record with further parts."""
+    if cursor.is_long or cursor.is_warned:
+        return None
+    records = (entry.record for span in spans for entry in span.entries[: cursor.records_max])
+    sentence = describe_omission(records, "the short form", f"with form=long, they are the headers {FRAME_HEADER}")
+    if not sentence:
+        return None
+    cursor.is_warned = True
+    return warning(format_token(cursor), "parts_omitted", sentence)
+
+
 def _collect(cursor: Cursor, own: Sequence[Read], reads: Reads) -> Frames:
     """Returns the reply with what has been read. Errors and gaps come first, so that busy partitions hide none."""
 
@@ -188,6 +201,8 @@ def _collect(cursor: Cursor, own: Sequence[Read], reads: Reads) -> Frames:
         if span.gaps:
             advance(read, span, 0)
             return warning(format_token(cursor), span.gaps[0].reason, span.gaps[0].detail)
+    if reply := _warn_of_parts(cursor, [span for _, span in spans]):
+        return reply
     frames: Frames = []
     room = cursor.records_max
     size = 0

@@ -68,7 +68,7 @@ class Member(msgspec.Struct, array_like=True):
 
 
 class Cursor(msgspec.Struct, array_like=True):
-    """A reader's place. `turn` counts its requests."""
+    """A reader's place. `turn` counts its requests. `is_warned` is whether it was told that it misses message parts."""
 
     topic: TopicName
     topic_id: Id
@@ -77,6 +77,7 @@ class Cursor(msgspec.Struct, array_like=True):
     places: dict[_Partition, Place] = {}
     member: Member | None = None
     turn: _Count = 0
+    is_warned: bool = False
 
 
 _Token = TypeVar("_Token", Ticket, Cursor)

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import dataclasses
 import importlib
+import re
+from collections import Counter
 from collections.abc import Iterable, Mapping
 from typing import Any
 
@@ -13,10 +15,15 @@ from zbroker.client.consumer.consumer import BaseConsumer, Consumer, has_end, sc
 from zbroker.client.python_values import from_model, is_model
 from zbroker.client.records import Record
 from zbroker.errors import InvalidRequest
-from zbroker.formats.record_json import VALUE, fields_of, rename_reserved
+from zbroker.formats.message_parts import frames_column, further_parts
+from zbroker.formats.record_json import VALUE, rename_reserved
 from zbroker.formats.record_table import EXACT_IN_FLOAT, OWN_COLUMNS, SchemaOf, as_text, schema_for
+from zbroker.formats.values import MESSAGEPACK_MAPS, decode, decode_leniently, escaped_text
+from zbroker.protocol.messages import TopicSchema
 
 _RESERVED = frozenset(OWN_COLUMNS)
+_CONTROL = re.compile(rb"[\x00-\x01\x04-\x08\x0e-\x1a]")
+"""Control characters, except those with which instruments frame and format their text."""
 
 
 def to_pandas(records: Iterable[Record]) -> Any:
@@ -27,7 +34,8 @@ def to_pandas(records: Iterable[Record]) -> Any:
 
     The columns are `_key`, `_timestamp` (in UTC), `_partition`, `_offset`, and one for each field of the values. A
     value without fields is in `_value`. If the records come from several topics, `_topic` comes first. Values that no
-    deserializer has decoded are read as JSON or MessagePack, or else as text.
+    deserializer has decoded are read as JSON or MessagePack, or else as text. Binary values stay bytes. If records
+    have the further parts of a ZeroMQ message, the last column is `_frames`, with a list of bytes or None.
 
     Args:
         records: a `Consumer` with `until_end` or `until`, or records such as the result of `poll`.
@@ -56,8 +64,12 @@ def to_pandas(records: Iterable[Record]) -> Any:
     if own["_topic"].nunique() < 2:
         del own["_topic"]
     rows = [rename_reserved(_fields(record, schema_of), _RESERVED) for record in listed]
+    _keep_binary_topics(listed, rows)
     names = dict.fromkeys(name for row in rows for name in row)
     columns = {name: _column(pandas, [row.get(name) for row in rows]) for name in names}
+    parts = [further_parts(record.headers) or None for record in listed]
+    if any(parts):
+        columns[frames_column(names)] = pandas.Series(parts, dtype=object)
     return pandas.concat([own, pandas.DataFrame(columns, index=own.index)], axis="columns")
 
 
@@ -71,8 +83,10 @@ def _check_consumer(consumer: BaseConsumer) -> None:
 def _fields(record: Record, schema_of: SchemaOf | None) -> dict[str, Any]:
     """Returns the fields of a record's bytes, or of what a deserializer has made of them."""
     value = record.value
-    if value is None or isinstance(value, bytes):
-        return fields_of(value, schema_for(record, schema_of))
+    if value is None:
+        return {}
+    if isinstance(value, bytes):
+        return _stored_fields(value, schema_for(record, schema_of))
     if is_model(type(value)):
         value = from_model(value, "python")
     elif isinstance(value, msgspec.Struct):
@@ -80,6 +94,41 @@ def _fields(record: Record, schema_of: SchemaOf | None) -> dict[str, Any]:
     elif dataclasses.is_dataclass(value) and not isinstance(value, type):
         value = dataclasses.asdict(value)
     return dict(value) if isinstance(value, Mapping) else {VALUE: value}
+
+
+def _stored_fields(value: bytes, schema: TopicSchema | None) -> dict[str, Any]:
+    """Returns the fields of a value's bytes. A binary value, and a binary field of MessagePack, stay bytes."""
+    try:
+        found = decode(value, schema)
+    except ValueError:
+        return {VALUE: value if _is_binary(value) else escaped_text(value)}
+    if type(found) is not dict:
+        return {VALUE: found}
+    if value[:1] in MESSAGEPACK_MAPS:
+        packed = decode_leniently(value, schema=schema)
+        found |= {name: packed[name] for name in found if isinstance(packed.get(name), bytes)}
+    return found
+
+
+def _is_binary(value: bytes) -> bool:
+    """Returns whether a value is no text. A text may end with a NUL, as in C."""
+    try:
+        value.decode()
+    except UnicodeDecodeError:
+        return True
+    return _CONTROL.search(value.removesuffix(b"\0")) is not None
+
+
+def _keep_binary_topics(records: list[Record], rows: list[dict[str, Any]]) -> None:
+    """Puts all values of a mostly binary topic into `_value` as bytes, since some pictures happen to read as text."""
+    stored = [(record, row) for record, row in zip(records, rows, strict=True) if isinstance(record.value, bytes)]
+    binary = Counter(record.topic for record, row in stored if row.get(VALUE) is record.value)
+    if not binary:
+        return
+    totals = Counter(record.topic for record, _ in stored)
+    for record, row in stored:
+        if 2 * binary[record.topic] > totals[record.topic]:
+            row[VALUE] = record.value
 
 
 def _column(pandas: Any, cells: list[Any]) -> Any:

@@ -25,7 +25,7 @@ from zbroker.client.periods import ALWAYS
 from zbroker.errors import InvalidRequest, UnknownTopic, ZBrokerError
 from zbroker.formats.record_json import VALUE
 from zbroker.formats.zones import parse_zone
-from zbroker.queries import basis
+from zbroker.queries import basis, parts_column
 from zbroker.queries.catalog import Catalog, View
 from zbroker.queries.checked_files import CheckedFiles
 from zbroker.queries.corrections import has_column
@@ -44,12 +44,14 @@ from zbroker.queries.statement import (
     without_columns_of,
 )
 from zbroker.queries.topic_table import OnProgress, Selection, TableLoader, TopicTable, describe_outage, load_tables
-from zbroker.queries.views import select_records
+from zbroker.queries.views import needed_files, select_records
 from zbroker.queries.zone_names import set_time_zone
 from zbroker.topics import closest_names
 
 MEMORY_BYTES = 512 << 20
 NAMES_SHOWN = 50
+LARGE_PART_BYTES = 16 << 10
+"""Above this size of a message's further parts, a query has one thread, since each thread holds its own rows."""
 
 _SHOW_TABLES = re.compile(r"\s*show\s+(all\s+)?tables\s*;?\s*", re.IGNORECASE)
 _NAMES_TIMESTAMP = re.compile(r"\b_timestamp\b", re.IGNORECASE)
@@ -64,6 +66,9 @@ class QuerySession:
         archive: a location that `check_location` has passed, or None.
         memory: the bytes above which DuckDB spills.
         note: gets what the user has to know about the result.
+
+    Attributes:
+        part_bytes: about how large the further parts of a message get, as far as the query may use those parts.
     """
 
     def __init__(
@@ -77,6 +82,7 @@ class QuerySession:
         on_progress: OnProgress,
     ) -> None:
         self._store = None if archive is None else _open_archive(archive)
+        self.part_bytes = 0
         self._selection = selection
         self._on_note = note
         self._notes: list[str] = []
@@ -129,7 +135,7 @@ class QuerySession:
             }
             loaders = [self._loader(topic, client, live) for topic in names]
             self._tables = dict(zip(names, load_tables(client, loaders), strict=True))
-            rows = {name: self._select(name) for name in names}
+            rows = {name: self._select(name, sql) for name in names}
             unknown = [path for path, topic in paths.items() if topic is None]
             with self._explaining_names(unknown, topics, expressions):
                 result = self._bind(sql, parameters, {path: topic for path, topic in paths.items() if topic}, rows)
@@ -200,11 +206,25 @@ class QuerySession:
         scope = self._scopes[topic]
         return TableLoader(topic, client if is_live else None, files, self._selection, scope, folder, self._on_progress)
 
-    def _select(self, topic: str) -> str:
+    def _select(self, topic: str, sql: str) -> str:
+        """Returns the query for a topic's rows. They have `_frames` if records have further parts, or it is named."""
         columns = {column.name.casefold() for table in self._tables.values() for column in table.layout.columns}
         period = ALWAYS if columns & CLOCK_NAMES else self._scopes[topic].file_period  # a field may hide the clock
         files = self._files_of(topic)
-        return select_records(self.connection, self._checked_files, self._tables[topic], files, self._selection, period)
+        table = self._tables[topic]
+        rows = select_records(self.connection, self._checked_files, table, files, self._selection, period)
+        if not (may_use(sql, parts_column.column_name(table.layout)) or uses_positions(self._nodes)):
+            return rows  # which spares a look into each file
+        sizes = [table.part_bytes]
+        if files is not None:
+            sizes.append(parts_column.archived_part_bytes(files, needed_files(table, files, self._selection, period)))
+        found = [size for size in sizes if size is not None]
+        self.part_bytes = max([self.part_bytes, *found])
+        if self.part_bytes > LARGE_PART_BYTES:
+            self.connection.execute("set threads = 1")
+        if found or parts_column.is_named(sql, table.layout):
+            return parts_column.with_parts(rows, table.layout)
+        return rows
 
     def _queried_rows(self, topic: str) -> Rows:
         return self._scopes[topic].narrowed(self._views[topic].rows)

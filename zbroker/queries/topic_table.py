@@ -76,6 +76,7 @@ class TopicTable:
         archived: the files in the archive.
         live: the temporary files.
         misfits: by column, those in the temporary files.
+        part_bytes: the largest size of a record's further parts in the temporary files. None without such parts.
         declared: the types in the topic's present schema.
         retyped: those of the declared types that differ from their columns' types.
         corrections: the type to which each declared field with misfits is converted.
@@ -95,6 +96,7 @@ class TopicTable:
     archived: list[DataFile] = field(default_factory=list)
     live: list[str] = field(default_factory=list)
     misfits: Counter[str] = field(default_factory=Counter)
+    part_bytes: int | None = None
     declared: dict[str, ColumnType] = field(default_factory=dict)
     retyped: dict[str, ColumnType] = field(default_factory=dict)
     corrections: dict[str, ColumnType] = field(default_factory=dict)
@@ -348,6 +350,7 @@ class TableLoader:
         table.declared = declared
         table.live = live.paths
         table.misfits = converter.misfits
+        table.part_bytes = converter.part_bytes
         with_misfits = set(converter.misfits)
         if self._selection.since is not None or self._selection.until is not None:
             learner = Converter(table.layout, add_columns, declared, raw=False, schema=topic.schema)

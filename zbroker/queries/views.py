@@ -53,7 +53,7 @@ def select_records(
         if is_s3(archive.store.location):
             parts.append(_select_from_bucket(connection, table, archive, schema))
         else:
-            needed = _needed_files(table, archive, selection, period)
+            needed = needed_files(table, archive, selection, period)
             paths = [checked_files.add(archive, file.name) for file in needed] + paths
     if paths:
         parts.append(_select_from_files(paths, schema))
@@ -75,7 +75,8 @@ def create_view(connection: duckdb.DuckDBPyConnection, path: TablePath, rows: st
     connection.execute(f"create or replace view {'.'.join(names)} as {rows}")
 
 
-def _needed_files(table: TopicTable, archive: TopicFiles, selection: Selection, period: Period) -> list[DataFile]:
+def needed_files(table: TopicTable, archive: TopicFiles, selection: Selection, period: Period) -> list[DataFile]:
+    """Returns the archived files that can matter for a period."""
     if table.is_newest_only:  # a record of any time may replace a record of the period
         return table.archived
     period &= selection.period

@@ -16,6 +16,7 @@ from zbroker.bridge.endpoint import TICK_S, Away, BridgeError, BridgeRun, Sink
 from zbroker.bridge.mqtt.circles import Marker, size_of
 from zbroker.bridge.mqtt.connection import WINDOW, Connection
 from zbroker.bridge.settings import parse_mqtt
+from zbroker.formats.message_parts import USE_ARCHIVE, OmittedParts
 
 CIRCLE_WARNING_S = 3600.0
 TOPIC_BYTES_MAX = 65_535
@@ -38,6 +39,7 @@ class MqttSink(Sink):
         self._template = parse_mqtt(job.settings.sink.address).topic
         self._connection: Connection | None = None
         self._marker = Marker()
+        self._omitted = OmittedParts(job.warn, "MQTT", USE_ARCHIVE)
         self._sent: deque[int | str | None] = deque()
         """For each record in flight: the number of its message, why it has none, or None if it has come back."""
         self._answers: dict[int, ReasonCode] = {}
@@ -104,6 +106,7 @@ class MqttSink(Sink):
         )
 
     def _publish(self, connection: Connection, record: Record) -> int | str | None:
+        self._omitted.check([record])
         properties = self._marker.properties_for(record)
         if properties is None:
             return None

@@ -36,6 +36,7 @@ from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.admin.partition_history import find_topic
 from zbroker.client.topic_patterns import is_pattern
 from zbroker.errors import UnknownTopic
+from zbroker.formats.message_parts import USE_ARCHIVE, OmittedParts
 from zbroker.protocol.messages import TopicSchema
 from zbroker.schemas.fields import ColumnType, column_types
 
@@ -97,6 +98,7 @@ class SqlSink(Sink):
         self._refused: dict[Place, str] = {}
         self._last_schemas: dict[str, TopicSchema | None] = {}
         self._schema_of = cache(self._find_schema)
+        self._omitted = OmittedParts(job.warn, "an SQL table", USE_ARCHIVE)
 
     def open(self, _topics: Sequence[str]) -> None:
         errors_to = self._job.settings.errors_to
@@ -159,6 +161,7 @@ class SqlSink(Sink):
         if not self._try_to_commit(batch, done, columns):
             return 0
         self._note_commit(batch)
+        self._omitted.check(done)
         if len(done) == len(records):
             self._limit = None
         elif len(batch.rows) == self._limit:

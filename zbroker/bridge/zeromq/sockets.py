@@ -19,12 +19,12 @@ from zbroker._util.tcp_progress import TcpProgress
 from zbroker._util.zmq_calls import POLLIN, poll
 from zbroker.bridge.endpoint import TICK_S, BridgeError, BridgeRun
 from zbroker.bridge.settings import HWM, PEERS
+from zbroker.formats.message_parts import FRAME_HEADER, further_parts
 
 if TYPE_CHECKING:
     from zbroker import Record
     from zbroker.client.records import Headers
 
-FRAME_HEADER = "zmq.frame"
 KEEP_ALIVE = {zmq.TCP_KEEPALIVE: 1, zmq.TCP_KEEPALIVE_IDLE: 10, zmq.TCP_KEEPALIVE_INTVL: 5, zmq.TCP_KEEPALIVE_CNT: 3}
 """A silent peer that has lost its power is given up after 25 seconds."""
 OPENINGS = zmq.EVENT_CONNECTED | zmq.EVENT_ACCEPTED
@@ -52,9 +52,8 @@ def split_frames(frames: list[bytes]) -> tuple[bytes | None, bytes, Headers]:
 def frames_of(record: Record) -> list[bytes]:
     """The reverse of `split_frames`."""
     frames = [record.key or b"", record.value or b""]
-    for name, content in record.headers:
-        if name == FRAME_HEADER:
-            frames.append(content or b"")
+    if record.headers:
+        frames += further_parts(record.headers)
     return frames if record.key is not None or len(frames) > 2 else frames[1:]
 
 

@@ -39,6 +39,7 @@ from zbroker.cli.parsing import (
 from zbroker.cli.terminal import log_to_stderr, on_terminal, print_error, print_info
 from zbroker.cli.unreadable_records import UnreadableRecords
 from zbroker.errors import MemberFenced, RequestTimedOut, TopicChanged, ZBrokerError
+from zbroker.formats.message_parts import FRAMES, USE_EXPORT, OmittedParts
 from zbroker.formats.times import Start, now_ms, parse_past_time, parse_start
 
 if TYPE_CHECKING:
@@ -184,7 +185,8 @@ def consume(
     --until, it leaves unread partitions only to members that still send heartbeats.
 
     With --csv and --parquet, a row contains the record's key, time (in UTC), partition and offset, and then a column
-    for each field of its value.
+    for each field of its value. The parts of a ZeroMQ message after the second are in the column _frames of --parquet,
+    and among the headers of --json.
     """
     for other in ({"key_separator": separator}, {"null": null}):
         check_exclusive(json=as_json, format=form is not None, csv=as_csv, parquet=parquet, **other)
@@ -299,11 +301,26 @@ def _choose_format(separator: bytes | None, null: bool, as_json: bool, form: str
     if as_json:
         return record_format.as_json_lines(terminal=on_terminal())
     if form is None:
-        return record_format.as_lines(separator, b"\0" if null else b"\n", terminal=on_terminal())
+        lines = record_format.as_lines(separator, b"\0" if null else b"\n", terminal=on_terminal())
+        return _warning_of_parts(lines, "this output")
     try:
-        return record_format.with_format(form, terminal=on_terminal())
+        formatted = record_format.with_format(form, terminal=on_terminal())
     except ValueError as problem:
         raise click.BadParameter(str(problem), param_hint="'--format'") from None
+    has_headers = "%h" in form.replace("%%", "")
+    return formatted if has_headers else _warning_of_parts(formatted, "this format")
+
+
+def _warning_of_parts(format_records: FormatRecords, output: str, advice: str = USE_EXPORT) -> FormatRecords:
+    """Returns a format that also warns, once, that it leaves out the further parts of messages."""
+    omitted = OmittedParts(partial(print_error, kind="warning"), output, advice)
+
+    def checked(records: Iterable[Record]) -> bytes:
+        listed = list(records)
+        omitted.check(listed)
+        return format_records(listed)
+
+    return checked
 
 
 def _find_schema(servers: str, timeout: float, topic: str) -> TopicSchema | None:
@@ -334,7 +351,7 @@ def _to_csv(fields: Sequence[str], with_topic: bool, flatten: bool, schema_of: S
         flatten=flatten,
         schema_of=schema_of,
     )
-    yield writer
+    yield _warning_of_parts(writer, "CSV")
     terminal.write(writer.header(), [])  # if there was no record
 
 
@@ -364,7 +381,7 @@ def _to_parquet(
                 print_error(f"no record has a value in the field {name!r}", kind="warning")
 
         try:
-            yield writer
+            yield writer if writer.takes_parts else _warning_of_parts(writer, "this file", f"add --field {FRAMES}")
         except TooManyColumns as problem:
             raise click.ClickException(str(problem)) from None
         except KeyboardInterrupt:  # the usual end without --until-end

@@ -129,16 +129,16 @@ def query(
             result = session.run(client, sql, is_fetched_now=True)
         show_progress("running the query", 0, None)
         if parquet is not None:
-            write = partial(query_output.write_parquet, result, parquet)
+            write = partial(query_output.write_parquet, result, parquet, session.part_bytes)
         elif plot is not None:
             note = partial(terminal.print_error, kind="note")
             write = partial(query_plot.write_plot, result, plot, parse_zone(time_zone or "local"), note)
         elif as_csv:
-            write = partial(query_output.write_csv, result, bar.close)
+            write = partial(query_output.write_csv, result, bar.close, session.part_bytes)
         elif as_json:
-            write = partial(query_output.write_json, result, bar.close)
+            write = partial(query_output.write_json, result, bar.close, session.part_bytes)
         else:
-            write = partial(query_output.write_table, result, bar.close)
+            write = partial(query_output.write_table, result, bar.close, session.part_bytes)
         with explaining_errors():
             _run_interruptibly(write, session.connection.interrupt)
         if sys.stderr.isatty():

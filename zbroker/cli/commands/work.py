@@ -33,6 +33,7 @@ from zbroker.cli.parsing import (
 )
 from zbroker.cli.programs import cannot_start, check_program
 from zbroker.cli.terminal import ReaderGone, is_reader_gone, log_to_stderr, print_error, print_info
+from zbroker.formats.message_parts import OmittedParts
 
 if TYPE_CHECKING:
     from zbroker import Job, QueueWorker
@@ -172,9 +173,12 @@ class Commands:
         self._running: set[Job] = set()
         self._signalled = Latch()
         self._is_aborted = False
+        advice = "a QueueWorker in Python has them in job.headers"
+        self._omitted = OmittedParts(partial(print_error, kind="warning"), "the command's input", advice)
 
     def run(self, job: Job) -> None:
         """The worker's handler."""
+        self._omitted.check([job])
         self._running.add(job)
         try:
             self._run(job)
