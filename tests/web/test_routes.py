@@ -534,3 +534,12 @@ def test_static_files_stay_in_their_folder_and_have_no_keys(caller, static):
     names = [".env", "../outside.txt", "%2e%2e/outside.txt", "link.txt", "copy.txt", "saved.txt", "tls.pem", "a%00"]
     for name in [*names, "a" * 5000]:
         assert caller.get(f"/{name}").status == 404, name
+
+
+def test_csv_says_that_it_leaves_out_further_parts_and_json_has_them(caller, producer, topic):
+    path = f"/topics/{topic}/records"
+    producer.send(topic, b"1", headers={"unit": b"C"}).result()
+    assert "zbroker-warning" not in caller.get(path, format="csv").headers
+    producer.send(topic, b"2", headers={"zmq.frame": b"\xff"}).result()
+    assert caller.get(path, format="csv").headers["zbroker-warning"].endswith("CSV leaves out; format=json has them")
+    assert [["zmq.frame", {"base64": "/w=="}]] in [record["headers"] for record in caller.get(path).json["records"]]

@@ -19,6 +19,7 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 from zbroker._util.http_hosts import is_known_host
 from zbroker.client.topic_patterns import is_pattern
 from zbroker.errors import Forbidden, InvalidRequest, ServersUnreachable, ShuttingDown, ZBrokerError
+from zbroker.formats.message_parts import describe_omission
 from zbroker.formats.times import now_ms
 from zbroker.formats.values import depends_on_schema
 from zbroker.security.keys import KeyFile
@@ -316,6 +317,8 @@ def _preferred_type(accept: str) -> str:
 
 def _csv_headers(topic: str, page: Page, request: Request) -> dict[str, str]:
     headers = {"content-disposition": f'attachment; filename="{topic}.csv"', "zbroker-gaps": str(len(page.gaps))}
+    if omission := describe_omission((entry.record for entry in page.entries), "CSV", "format=json has them"):
+        headers["zbroker-warning"] = omission
     if page.has_more:
         kept = [pair for pair in request.scope["query_string"].split(b"&") if not pair.startswith(b"from=")]
         query = quote(b"&".join([*kept, b"from=" + page.bookmark.encode()]), safe="%&=+")

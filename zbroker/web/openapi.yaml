@@ -115,6 +115,7 @@ paths:
           headers:
             Link: {description: "With CSV: the next page, if there is one", schema: {type: string}}
             Zbroker-Gaps: {description: "With CSV: how many gaps the page has", schema: {type: integer}}
+            Zbroker-Warning: {description: "With CSV: says that parts of ZeroMQ messages are left out", schema: {type: string}}
           content:
             application/json:
               schema:

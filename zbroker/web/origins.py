@@ -62,5 +62,5 @@ def cors_headers(origin: str) -> list[tuple[bytes, bytes]]:
     return [
         (b"access-control-allow-origin", origin.encode()),
         (b"access-control-allow-credentials", b"true"),
-        (b"access-control-expose-headers", b"ETag, Link, Retry-After, Zbroker-Gaps"),
+        (b"access-control-expose-headers", b"ETag, Link, Retry-After, Zbroker-Gaps, Zbroker-Warning"),
     ]
