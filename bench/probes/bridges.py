@@ -4,6 +4,8 @@
 
 The clock runs from the end of a warm-up to the last message. The node and the program at the other end are not counted.
 The status is 1 if a median misses its target. It needs Linux.
+
+The case "recording" has no target. It compares a `sub:` bridge and its node with a SUB socket that writes to a file.
 """
 
 from __future__ import annotations
@@ -21,7 +23,7 @@ import tempfile
 import time
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import zmq
 
@@ -60,6 +62,19 @@ LATE_MS_MAX = 10
 LAB_LATE_MS_MAX = 20
 """The same for a camera and slow control, which two bridges of one file replay from several partitions."""
 FRAME_BYTES, FRAME_MS, VALUE_MS = 3_000_000, 200, 2
+RECORDING, RECORDED_BYTES, RECORDED_FRAMES = "recording", 5_000_000, 400
+FILE_RECORDER = """
+import os, sys, zmq
+socket = zmq.Context().socket(zmq.SUB)
+socket.rcvhwm = 8
+socket.subscribe(b"")
+socket.connect(sys.argv[1])
+while True:
+    sys.stdout.buffer.write(socket.recv_multipart(copy=False)[-1])
+    sys.stdout.buffer.flush()
+    if sys.argv[2] == "True":
+        os.fsync(1)
+"""
 PEERS = {"pull": zmq.PUSH, "sub": zmq.XPUB, "rep": zmq.REQ, "push": zmq.PULL, "pub": zmq.SUB, "topic": zmq.PULL}
 
 _numbers = itertools.count()
@@ -74,9 +89,12 @@ def cpu_seconds(pid: int) -> float:
 
 
 @contextlib.contextmanager
-def bridged(servers: str, admin: Admin, kind: str, *options: str) -> Iterator[tuple[str, zmq.Socket[bytes], int]]:
+def bridged(
+    servers: str, admin: Admin, kind: str, *options: str, **settings: Any
+) -> Iterator[tuple[str, zmq.Socket[bytes], int]]:
     """A new topic, the program's socket, and the process id of a bridge between them."""
-    topic, address = admin.create_topic(f"bridged{next(_numbers)}").name, f"tcp://127.0.0.1:{free_ports(1)}"
+    topic = admin.create_topic(f"bridged{next(_numbers)}", **settings).name
+    address = f"tcp://127.0.0.1:{free_ports(1)}"
     ends = [f"topic:{topic}", f"{kind}:{address}"]
     if kind == "topic":
         ends = [ends[0], "topic:{topic}.copy", "--group", topic]
@@ -191,6 +209,58 @@ def lab_lateness(servers: str, admin: Admin, seconds: float) -> float:
     return delays[int(0.99 * (len(delays) - 1))] - delays[0]
 
 
+def publish_frames(socket: zmq.Socket[bytes], frames: int, wait_until_stored: Callable[[int], object]) -> float:
+    """Publishes frames as fast as their recorder takes them. Returns the MB/s from a warm-up until all are stored."""
+    message = [b"camera", b"{}", os.urandom(RECORDED_BYTES)]
+    socket.send_multipart(message)
+    wait_until_stored(1)
+    began_at = time.monotonic()
+    for _ in range(frames):
+        socket.send_multipart(message, copy=False)
+    wait_until_stored(1 + frames)
+    return frames * RECORDED_BYTES / 1e6 / (time.monotonic() - began_at)
+
+
+def record_to_topic(servers: str, admin: Admin, frames: int) -> float:
+    """Returns the MB/s of a `sub:` bridge, whose node flushes each frame to disk."""
+    with bridged(servers, admin, "sub", "--hwm", "8", max_batch="8MiB") as (topic, socket, _):
+        return publish_frames(socket, frames, lambda end: wait_for(lambda: admin.offsets(topic)[0] == end, PATIENCE_S))
+
+
+def record_to_file(frames: int, *, fsync: bool) -> float:
+    """Returns the MB/s of a process that writes the frames of a SUB socket to a file."""
+    with tempfile.TemporaryDirectory() as folder, zmq.Context() as context, context.socket(zmq.XPUB) as socket:
+        socket.linger, socket.rcvtimeo, socket.sndtimeo = 0, PATIENCE_S * 1000, PATIENCE_S * 1000
+        socket.set(zmq.XPUB_NODROP, 1)
+        address, file = f"tcp://127.0.0.1:{socket.bind_to_random_port('tcp://127.0.0.1')}", Path(folder) / "frames"
+
+        def wait_until_written(count: int) -> None:
+            wait_for(lambda: file.stat().st_size == count * RECORDED_BYTES, PATIENCE_S)
+
+        command = [sys.executable, "-c", FILE_RECORDER, address, str(fsync)]
+        with file.open("wb") as output, subprocess.Popen(command, stdout=output) as process:
+            try:
+                socket.recv()
+                return publish_frames(socket, frames, wait_until_written)
+            finally:
+                process.kill()
+
+
+def report_recording(servers: str, admin: Admin, frames: int, runs: int) -> None:
+    """Prints each recorder's median, and the bridge's share of it. The recorders take turns."""
+    recorders = {
+        "sub: to a topic": lambda: record_to_topic(servers, admin, frames),
+        "SUB to a file": lambda: record_to_file(frames, fsync=False),
+        "SUB to a file, fsync": lambda: record_to_file(frames, fsync=True),
+    }
+    rounds = [[record() for record in recorders.values()] for _ in range(runs)]
+    medians = [statistics.median(rates) for rates in zip(*rounds, strict=True)]
+    for name, median in zip(recorders, medians, strict=True):
+        print(
+            f"{f'{RECORDING} 5 MB, {name}':42} {median:8.1f} MB/s   bridge/this {medians[0] / median:.2f}", flush=True
+        )
+
+
 def main(argv: Sequence[str] | None = None) -> int:
     parser = argparse.ArgumentParser(
         prog="python -m bench bridges", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
@@ -212,7 +282,9 @@ def main(argv: Sequence[str] | None = None) -> int:
             report(case.name, "µs", case.target_us, measure, case, max(1, int(case.messages * args.scale)))
         report("--speed 1, error of 99 % of the messages", "ms", LATE_MS_MAX, lateness, max(2, int(1000 * args.scale)))
         report("--speed 1, a run on two sockets, 99 %", "ms", LAB_LATE_MS_MAX, lab_lateness, max(0.2, 10 * args.scale))
-    if not holds:
+        if args.case in RECORDING:
+            report_recording(node.servers, admin, max(1, int(RECORDED_FRAMES * args.scale)), args.runs)
+    if not holds and args.case not in RECORDING:
         parser.error(f"no case has {args.case!r} in its name")
     return 0 if all(holds) else 1
 
