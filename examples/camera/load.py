@@ -15,6 +15,8 @@ def to_image(record):
     return np.frombuffer(dict(record.headers)["zmq.frame"], metadata["dtype"]).reshape(metadata["shape"])
 
 
+if len(sys.argv) != 3:
+    sys.exit(__doc__)
 start, until = map(datetime.fromisoformat, sys.argv[1:])
 with Consumer(None, "camera", start=start, until=until) as consumer:
     run = np.array([to_image(record) for record in consumer])
