@@ -9,7 +9,7 @@ nodes:
   store: 192.168.1.23:5550
 
 services:
-  # In an outage, the recorder keeps twice --hwm frames in memory: 1 GB, or 20 seconds.
+  # With --hwm 100, the recorder outlasts an outage of 16 seconds, in about 1.5 GB of memory.
   record-camera:
     zbroker: bridge sub:tcp://127.0.0.1:5556 topic:camera --hwm 100
     key: keys/recorder.key
