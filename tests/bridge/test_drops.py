@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from time import monotonic
 
+import psutil
 import pytest
 import zmq
 from support.bridges import count, fill, stored, tcp
@@ -86,6 +87,8 @@ def test_an_outage_keeps_the_times_of_arrival_until_the_buffer_is_full(bridge, p
             camera = program(zmq.XPUB, bind=(address := tcp()), sndhwm=0)
             recorder = bridge(f"sub:{address}", "topic:camera", "--servers", node.servers, "--hwm", "30").ready()
             camera.recv()
+            memory = psutil.Process(recorder.process.pid).memory_info
+            usual_rss = memory().rss
             node.freeze()
             for _ in range(120):  # the producer's buffer takes 64 frames
                 camera.send(bytes(1 << 20))
@@ -98,6 +101,7 @@ def test_an_outage_keeps_the_times_of_arrival_until_the_buffer_is_full(bridge, p
             assert 90 <= len(in_time) < 100
             (finding,) = wait_for(lambda: findings(admin, "camera"), PATIENCE)
             assert "has not kept up with its publisher" in finding.sentence
+            wait_for(lambda: memory().rss < usual_rss + 25e6, PATIENCE, "the return of the buffer")
             assert recorder.stop() == 0
     finally:
         node.kill()

@@ -299,6 +299,7 @@ def read_settings(ctx: click.Context, config: Path | None, options: dict[str, An
 
 def run_all(bridges: Mapping[str, BridgeSettings], *, retry: bool = False) -> int:
     """Runs bridges until all have ended, one has failed, or a signal comes. Returns the exit status."""
+    from zbroker._util.heap import HeapKeeper
     from zbroker.bridge.endpoint import BridgeRun
     from zbroker.bridge.pacing import paces_of
     from zbroker.bridge.run import retry_bridge, run_bridge
@@ -313,6 +314,7 @@ def run_all(bridges: Mapping[str, BridgeSettings], *, retry: bool = False) -> in
     ended = {name: threading.Event() for name in jobs}
     failures: dict[str, Exception] = {}
     over = threading.Event()
+    heap = HeapKeeper()  # an outage can fill gigabytes with a camera's frames
 
     def run(name: str) -> None:
         try:
@@ -329,6 +331,7 @@ def run_all(bridges: Mapping[str, BridgeSettings], *, retry: bool = False) -> in
             threading.Thread(target=run, args=(name,), name=f"zbroker-bridge {name}", daemon=True).start()
         while not over.wait(1.0):  # on Windows, Ctrl-C does not end a wait
             _report_to_node(jobs, reported)
+            heap.on_tick()
     for job in jobs.values():
         job.stop()
     for name, job in jobs.items():
