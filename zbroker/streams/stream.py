@@ -19,6 +19,7 @@ from zbroker.streams.codec import forget_classes
 from zbroker.streams.functions import Function
 from zbroker.streams.notebook import CellRun, current_run
 from zbroker.streams.operators.aggregation import RunningAggregation
+from zbroker.streams.operators.alarm import AlarmRule, StampHeldAlarms
 from zbroker.streams.operators.asof_join import AsOfJoin
 from zbroker.streams.operators.base import Operator
 from zbroker.streams.operators.combine import Combine
@@ -426,6 +427,45 @@ class Stream:
             functions=(function, on_timer),
         )
         return Stream(self._builder, step, rekeyed=True)
+
+    def alarm(
+        self,
+        field: Field,
+        *,
+        above: float | None = None,
+        below: float | None = None,
+        after: Duration = "0s",
+        clear: float | None = None,
+        max_gap: Duration = "1h",
+        hold: bool = False,
+    ) -> Stream:
+        """Emits one record when a key's value has been beyond a limit for a while, and one when the value is back.
+
+            freezers.alarm("celsius", above=-15, after="20m").to("alarms")
+
+        The records are `{"alarm": text, "since": ms, "worst": value}` and `{"cleared": text, "since": ms, "until": ms,
+        "worst": value}`. Only the timestamps of the key's own readings count, so a device may upload them at any time.
+
+        Args:
+            field: a field's name, or a function of the value. None and NaN are ignored.
+            above: the highest value that is allowed.
+            below: the lowest value that is allowed.
+            after: for how long the limit must be exceeded.
+            clear: the value that ends an alarm, in place of the limit. Use it for a value that hovers at the limit.
+            max_gap: a longer gap between two readings starts the count for `after` again.
+            hold: whether a value holds until the next, as for a door contact that reports only changes. The alarm then
+                needs no further reading, and `max_gap` does not apply.
+        """
+        wait = milliseconds("after", after)
+        gap = milliseconds("max_gap", max_gap, least=1)
+        rule = AlarmRule(field, above, below, clear, after=wait, max_gap=gap, hold=hold)
+        node = self._builder.use(self, by_key=True)
+        self._builder.caution(lineage.correction_cautions, node, "an alarm", "raise the alarm on the readings")
+        functions = (field,) if callable(field) else ()
+        numbers = Step((node,), partial(Map, Function(rule.read)), functions=functions)
+        state = f"{'held alarm' if hold else 'alarm'}({field_name(field)})"
+        step = Step((numbers,), rule.operator, state=state, timed=hold, updates=False, call=f"alarm({rule})")
+        return Stream(self._builder, Step((step,), partial(StampHeldAlarms, wait)) if hold else step)
 
     def to(
         self, topic: str, *, name: str | None = None, serializer: Serializer = "json", on_error: str | None = None

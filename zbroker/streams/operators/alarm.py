@@ -1,0 +1,215 @@
+"""`Stream.alarm`: one record when a key's value has been beyond a limit for a while, and one when it is back.
+
+The rule is a function with `State`, which `operators.process` runs. It compares the timestamps of one key, so neither
+the time of an upload nor the clock of another device matters. Only a value that holds needs a `Timer`. A key has state
+only during an excursion.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator
+from decimal import Decimal
+from numbers import Real
+from typing import Any, Literal, TypedDict
+
+import msgspec
+
+from zbroker.client.records import Record
+from zbroker.errors import InvalidApp
+from zbroker.streams.aggregates import Field, getter
+from zbroker.streams.events import Events
+from zbroker.streams.functions import Function, State, Timer
+from zbroker.streams.operators.base import Operator
+from zbroker.streams.operators.process import ProcessFunction, ProcessWithTimer
+from zbroker.streams.values import from_numpy
+from zbroker.units import format_duration
+
+Side = Literal["above", "below"]
+_FILL_IN = ".map(lambda row: {{{field!r}: None, **row}}) before the alarm"
+
+
+class Excursion(TypedDict):
+    """The state of a key whose value is beyond a limit. Times are the timestamps of its first and last reading.
+
+    `text` is None until the alarm is raised. It is stored, since the program's limits may change before the all-clear.
+    """
+
+    side: Side
+    since: int
+    last: int
+    worst: float
+    text: str | None
+
+
+class AlarmRule:
+    """The arguments of one `Stream.alarm`, and the functions that apply them. Durations are in ms."""
+
+    def __init__(
+        self, field: Field, above: Any, below: Any, clear: Any, *, after: int, max_gap: int, hold: bool
+    ) -> None:
+        self._get = getter(field, _FILL_IN)
+        self._name = _name_of(field)
+        self._limits = _check_limits(above, below)
+        self._clear = None if clear is None else _check_clear(clear, self._limits)
+        self._after = after
+        self._max_gap = math.inf if hold else max_gap
+        self._hold = hold
+
+    def __str__(self) -> str:
+        return f"{' or '.join(map(self._text, self._limits))}, clear={self._clear}, max_gap={self._max_gap}"
+
+    def operator(self) -> Operator:
+        """Returns a new operator that takes the results of `read`."""
+        if self._hold:
+            return ProcessWithTimer(Function(self._on_held_reading), Function(self._on_timer), None)
+        return ProcessFunction(Function(self._on_reading), None)
+
+    def read(self, value: Any) -> float | None:
+        """Returns the number in a record's value, or None for None and NaN. Raises `TypeError` for anything else."""
+        found = self._get(value)
+        if found is None:
+            return None
+        number = _as_number(found)
+        if number is None:
+            raise TypeError(
+                f"the alarm on {self._name} cannot take the {type(found).__name__} {found!r:.80}; give it a function "
+                "that returns a number, such as lambda row: float(row['x']), or lambda row: row['door'] == 'open'"
+            )
+        return None if number != number else number
+
+    def _on_reading(self, reading: Record, state: State[Excursion]) -> Iterator[dict[str, Any]]:
+        """Yields the records that a reading causes, and updates its key's excursion."""
+        number, time = reading.value, reading.timestamp
+        if number is None:
+            return
+        if state.value is not None:
+            if self._hold:  # the earlier value has lasted until now, whether or not its timer has fired
+                yield from self._raise_if_due(state.value, time)
+            if self._goes_on(state.value, number, time):
+                pick = max if state.value["side"] == "above" else min
+                state.value["worst"] = pick(state.value["worst"], number)
+                state.value["last"] = time
+            else:
+                yield from _all_clear(state.value, time)
+                state.value = None
+        if state.value is None:
+            state.value = self._begin(number, time)
+        if state.value is not None:
+            yield from self._raise_if_due(state.value, time)
+
+    def _on_held_reading(self, reading: Record, state: State[Excursion], timer: Timer) -> Iterator[dict[str, Any]]:
+        """Yields what `_on_reading` yields, and sets the timer for an alarm that is yet to be raised."""
+        yield from self._on_reading(reading, state)
+        if state.value is None or state.value["text"] is not None:
+            timer.cancel()
+        elif reading.value is not None:
+            # Counted from `now`, which may be ahead of the reading: the rest of an upload must get its turn first.
+            remaining = state.value["since"] + self._after - reading.timestamp
+            timer.due = timer.now + remaining
+
+    def _on_timer(self, state: State[Excursion]) -> Iterator[dict[str, Any]]:
+        """Yields the alarm for a value that has held for long enough."""
+        if state.value is not None:
+            yield from self._raise_if_due(state.value, state.value["since"] + self._after)
+
+    def _begin(self, number: float, time: int) -> Excursion | None:
+        """Returns the excursion that a reading begins, or None if the reading is within the limits."""
+        for side, limit in self._limits.items():
+            if _is_beyond(number, side, limit):
+                return {"side": side, "since": time, "last": time, "worst": number, "text": None}
+        return None
+
+    def _goes_on(self, excursion: Excursion, number: float, time: int) -> bool:
+        """Returns whether a reading belongs to an excursion."""
+        side = excursion["side"]
+        if side not in self._limits:  # the program has changed
+            return False
+        if excursion["text"] is not None:
+            return _is_beyond(number, side, self._limits[side] if self._clear is None else self._clear)
+        return _is_beyond(number, side, self._limits[side]) and 0 <= time - excursion["last"] <= self._max_gap
+
+    def _raise_if_due(self, excursion: Excursion, time: int) -> Iterator[dict[str, Any]]:
+        """Yields an excursion's alarm, if it is due by a time and has not been raised."""
+        is_due = time - excursion["since"] >= self._after
+        if is_due and excursion["text"] is None and excursion["side"] in self._limits:
+            excursion["text"] = self._text(excursion["side"])
+            yield {"alarm": excursion["text"], "since": excursion["since"], "worst": excursion["worst"]}
+
+    def _text(self, side: Side) -> str:
+        duration = f" for {format_duration(self._after)}" if self._after else ""
+        return f"{self._name} {side} {self._limits[side]}{duration}"
+
+
+class StampHeldAlarms(Operator):
+    """Gives each alarm of a value that holds the timestamp `since + after`, whether a timer or a reading raised it."""
+
+    def __init__(self, after: int) -> None:
+        self._after = after
+
+    def process(self, events: Events, _side: int) -> None:
+        rows = zip(events.values, events.timestamps(), strict=True)
+        stamps = [value["since"] + self._after if "alarm" in value else own for value, own in rows]
+        if self.follows_window:  # a result's timestamp may be its window's start, which is too early for an event time
+            pairs = zip(events.origins, stamps, strict=True)
+            origins = [msgspec.structs.replace(origin, stamp=stamp) for origin, stamp in pairs]
+            self.emit(msgspec.structs.replace(events, origins=origins))
+        else:
+            self.emit(msgspec.structs.replace(events, times=stamps))
+
+
+def _all_clear(excursion: Excursion, time: int) -> Iterator[dict[str, Any]]:
+    """Yields the record for the end of an excursion, if its alarm was raised."""
+    if excursion["text"] is not None:
+        yield {"cleared": excursion["text"], "since": excursion["since"], "until": time, "worst": excursion["worst"]}
+
+
+def _is_beyond(number: float, side: Side, limit: float) -> bool:
+    return number > limit if side == "above" else number < limit
+
+
+def _as_number(value: Any) -> float | None:
+    """Returns a value as Python's own float, int or bool, or None if it is no number."""
+    if type(value) not in (float, int, bool):
+        value = from_numpy(value)
+    if type(value) in (float, int, bool):
+        number: float = value
+        return number
+    return float(value) if isinstance(value, Real | Decimal) else None
+
+
+def _name_of(field: Field) -> str:
+    """Returns what an alarm's text calls a field."""
+    name = field if isinstance(field, str) else getattr(field, "__name__", "<lambda>")
+    return "value" if name == "<lambda>" else name
+
+
+def _check_number(name: str, value: Any) -> float:
+    number = _as_number(value)
+    if number is None or not math.isfinite(number):
+        raise InvalidApp(f"alarm: found {name}={value!r}, expected a number")
+    return number
+
+
+def _check_limits(above: Any, below: Any) -> dict[Side, float]:
+    given: dict[Side, Any] = {"above": above, "below": below}
+    limits = {side: _check_number(side, limit) for side, limit in given.items() if limit is not None}
+    if not limits:
+        raise InvalidApp("alarm needs a limit: above=, below= or both, as in .alarm('celsius', above=-15)")
+    if limits.get("below", -math.inf) > limits.get("above", math.inf):
+        raise InvalidApp(
+            f"alarm: every value is above {above} or below {below}; to allow the values between them, swap the limits"
+        )
+    return limits
+
+
+def _check_clear(clear: Any, limits: dict[Side, float]) -> float:
+    if len(limits) > 1:
+        raise InvalidApp("alarm: clear= belongs to one limit; make an alarm for each limit, and .merge() them")
+    ((side, limit),) = limits.items()
+    number = _check_number("clear", clear)
+    if _is_beyond(number, side, limit):
+        raise InvalidApp(
+            f"alarm: clear={clear} is itself {side} {limit}; choose a value within the limit, or leave clear= out"
+        )
+    return number
