@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from zbroker._util.text import command_line, escape_text, format_count
 from zbroker.formats.values import is_messagepack, plain_text
+from zbroker.notify.alarm_sentences import Cleared, Raised, describe_alarm, local_time, parse_alarm
 from zbroker.protocol.messages import TopicSchema
 
 if TYPE_CHECKING:
@@ -27,6 +28,8 @@ VALUE_BYTES_MAX = 500
 KEY_BYTES_MAX = 100
 LATE_S = 300
 """The age from which a record is listed with its time, so that it is not taken for a new alarm."""
+TIMES_MAX = 20
+"""How many of equal records keep their times."""
 
 
 class Message(NamedTuple):
@@ -72,9 +75,10 @@ class Line(NamedTuple):
         first: how many records the digest had got before the first of these records.
         last: the same for the last of these records.
         offset: the offset of the first record, in `partition`.
-        timestamp: the timestamp of the last record.
+        timestamps: the timestamps of the last records, up to `TIMES_MAX`.
         first_back: how many records from the end the first record is, as of `next_lines`.
         is_return: whether the key has returned to this value after another value.
+        alarm: the value, if it is a record of `Stream.alarm`.
     """
 
     topic: str
@@ -84,10 +88,11 @@ class Line(NamedTuple):
     offset: int
     first: int
     last: int
-    timestamp: int
+    timestamps: tuple[int, ...]
     times: int = 1
     first_back: int = 0
     is_return: bool = False
+    alarm: Raised | Cleared | None = None
 
     @property
     def text(self) -> str:
@@ -131,7 +136,8 @@ class RecordDigest:
             is_return = (value, False) in lines and next(reversed(lines)) != (value, False)
             slot = (value, is_return)
             if line := lines.pop(slot, None):
-                lines[slot] = line._replace(last=self.added, timestamp=record.timestamp, times=line.times + 1)
+                timestamps = (*line.timestamps, record.timestamp)[-TIMES_MAX:]
+                lines[slot] = line._replace(last=self.added, timestamps=timestamps, times=line.times + 1)
             else:
                 lines[slot] = Line(
                     record.topic,
@@ -141,8 +147,9 @@ class RecordDigest:
                     record.offset,
                     self.added,
                     self.added,
-                    record.timestamp,
+                    (record.timestamp,),
                     is_return=is_return,
+                    alarm=None if value is None else _alarm_in(record),
                 )
                 self._kept += 1
             self.added += 1
@@ -177,7 +184,8 @@ class RecordDigest:
             slot = (sent.value, sent.is_return)
             line = lines[slot]
             if line.times > sent.times:
-                lines[slot] = line._replace(first=sent.last + 1, times=line.times - sent.times)
+                left = line.times - sent.times
+                lines[slot] = line._replace(first=sent.last + 1, times=left, timestamps=line.timestamps[-left:])
             else:
                 del lines[slot]
                 self._kept -= 1
@@ -185,21 +193,38 @@ class RecordDigest:
                 self._lines[sent.source] = lines
 
 
+def _alarm_in(record: Record) -> Raised | Cleared | None:
+    return parse_alarm(record.value) if record.value and len(record.value) <= VALUE_BYTES_MAX else None
+
+
 def list_records(cluster: str, lines: Sequence[Line], now: datetime | None = None) -> Message:
-    """Returns a message with all the lines. Records that are late at `now` get their time, in the same zone."""
+    """Returns a message with all the lines. Records that are late at `now` get their times.
+
+    Times are in the zone of `now`, or in this machine's zone if `now` has none.
+    """
     count = format_count(sum(line.times for line in lines), "record")
     topics = ", ".join(sorted({line.topic for line in lines}))
     first = lines[0]
     stand_in = f"{first.topic}/{first.partition} offset {first.offset}: a record whose text was refused"
-    items = [line.text + _time_if_late(line, now) for line in lines]
+    items = [_describe(line, now) for line in lines]
     return Message(make_title(cluster, f"{count} in {topics}"), "warning", items, stand_in)
 
 
-def _time_if_late(line: Line, now: datetime | None) -> str:
-    seconds = line.timestamp / 1000
-    if now is None or not 0 < seconds <= now.timestamp() - LATE_S:
+def _describe(line: Line, now: datetime | None) -> str:
+    if line.alarm is None:
+        return line.text + _times_if_late(line, now)
+    return line._replace(value=describe_alarm(line.alarm, now.tzinfo if now else None)).text
+
+
+def _times_if_late(line: Line, now: datetime | None) -> str:
+    """Returns a further line with the times of equal records if any of them is late, and else empty text."""
+    if now is None or not any(0 < timestamp / 1000 <= now.timestamp() - LATE_S for timestamp in line.timestamps):
         return ""
-    return f"\n  timestamp: {datetime.fromtimestamp(seconds, now.tzinfo):%Y-%m-%d %H:%M:%S %Z}"
+    if line.times == 1 or line.value is None:  # records that are only counted have nothing in common
+        return f"\n  timestamp: {local_time(line.timestamps[-1], now.tzinfo)}"
+    times = ", ".join(dict.fromkeys(local_time(timestamp, now.tzinfo) for timestamp in line.timestamps))
+    which = f" of the last {len(line.timestamps)}" if line.times > len(line.timestamps) else ""
+    return f"\n  timestamps{which}: {times}"
 
 
 def make_title(cluster: str, summary: str) -> str:

@@ -122,7 +122,7 @@ class Sender:
             digest = self._digest
             lines = digest.next_lines()
             waiting = len(digest)
-        compose = partial(list_records, self._context.cluster_name, now=datetime.now().astimezone())
+        compose = partial(list_records, self._context.cluster_name, now=datetime.now())
         if named := self._deliver(lines, compose, self._record_pacer):
             self._record_pacer.on_delivered(monotonic(), is_complete=len(named) == waiting)
             with self._mutex:
