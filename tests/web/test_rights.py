@@ -1,6 +1,7 @@
 """Logins at a cluster with keys, and the options that an address needs."""
 
 import asyncio
+import contextlib
 import ssl
 import time
 
@@ -9,12 +10,13 @@ import trustme
 from click.testing import CliRunner
 from web.callers import Caller, basic
 
-from zbroker import Admin
+from zbroker import Admin, ConfigError
 from zbroker.cli.commands.web import web as command
 from zbroker.security.keys import cluster_key, read_key
 from zbroker.testing.nodes import wait_for
 from zbroker.testing.web import WebProcess
 from zbroker.web.availability import status_fields
+from zbroker.web.login import Login
 from zbroker.web.users import Users
 
 pytestmark = pytest.mark.keyless("it has keys of its own")
@@ -122,6 +124,7 @@ def test_anonymous_requests_act_as_that_user_while_it_is_no_administrator(lab):
         assert anonymous.ask("POST", f"/topics/{topic}", b"1").status == 403
         Caller(web.port, basic(lab.user(write=topic))).post(topic, b"2")
         assert anonymous.values(topic) == [2]
+        assert f"user {user.stem} sent describe_users" not in lab.node.said()
         lab.admin.allow(user.stem, admin=True)
         wait_for(lambda: "administrator" in anonymous.get("/topics").json.get("detail", ""), 30)
     web.spawn()
@@ -130,6 +133,26 @@ def test_anonymous_requests_act_as_that_user_while_it_is_no_administrator(lab):
     finally:
         web.kill()
     assert f"--anonymous: {user.stem} is an administrator" in web.said()
+
+
+@pytest.mark.parametrize("is_admin", [False, True])
+def test_an_administrator_is_also_recognised_at_a_node_that_does_not_name_the_right(lab, monkeypatch, is_admin):
+    refresh = Login.refresh
+
+    async def as_of_an_older_node(login):
+        await refresh(login)
+        login.metadata.is_admin = None
+
+    async def check():
+        users = Users(lab.servers, 30, None, read_key(lab.user(admin=is_admin)), takes_passwords=False)
+        try:
+            await users.check_keys()
+        finally:
+            await users.close()
+
+    monkeypatch.setattr(Login, "refresh", as_of_an_older_node)
+    with pytest.raises(ConfigError, match="is an administrator") if is_admin else contextlib.nullcontext():
+        asyncio.run(check())
 
 
 def test_an_anonymous_caller_is_not_told_the_path_of_a_refused_key(lab):

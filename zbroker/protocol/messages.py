@@ -281,6 +281,9 @@ class MetadataReply(Message, tag_field="op", tag="metadata"):
     deleted_ids: Annotated[
         list[str], Meta(description="if asked for: the ids of the last 1,000 topics and queues that were deleted")
     ] = []
+    is_admin: Annotated[
+        bool | None, Meta(description="with keys: whether the user is an administrator; nil from older nodes")
+    ] = None
 
 
 # Producing ---

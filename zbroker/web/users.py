@@ -168,12 +168,10 @@ class Users:
             return
         await login.refresh()
         metadata = login.metadata
-        try:
-            await login.client.user_list()
-        except Forbidden:
-            self._anonymous_checked = metadata
-        else:
+        is_admin = await _may_list_users(login) if metadata.is_admin is None else metadata.is_admin
+        if is_admin:
             raise administrator_refused(self._anonymous_key)
+        self._anonymous_checked = metadata
 
     def on_tick(self, now: float) -> None:
         """Has the logins checked, and closes those that have ended or are not used."""
@@ -203,6 +201,15 @@ class Users:
             login.end(ClientClosed("zbroker web is stopping"))
             login.close()
         await asyncio.gather(*closing)
+
+
+async def _may_list_users(login: Login) -> bool:
+    """Returns whether a user is an administrator, for an older node that does not say so. The node logs a refusal."""
+    try:
+        await login.client.user_list()
+    except Forbidden:
+        return False
+    return True
 
 
 def _parse_basic(authorization: str) -> tuple[str, str]:

@@ -259,6 +259,7 @@ class AdminHandler:
         )  # fmt: skip
         if self._settings.cluster_keys:
             reply.user, reply.cluster_keys = user.name, list(self._settings.cluster_keys)
+            reply.is_admin = user.admin
         if request.topics is None and not request.include_findings:
             reply.settings = {f"topics.{name}": value for name, value in (state.topic_defaults or {}).items()}
         findings = self._health.findings() if request.include_findings else []
