@@ -62,7 +62,13 @@ def plant(tmp_path, database, nodes, kinds):
 
 def assert_no_false_alarm(plant):
     codes = {finding.code for finding in plant.admin.cluster().findings}
-    assert not codes & {"clocks_differ", "app_drops_late", "service_waiting", "mqtt_not_serving"}
+    assert not codes & {
+        "clocks_differ",
+        "outbox_clock_differs",
+        "app_drops_late",
+        "service_waiting",
+        "mqtt_not_serving",
+    }
 
 
 def has_members(plant):

@@ -1477,18 +1477,28 @@ class BridgeDrops(msgspec.Struct, omit_defaults=True, frozen=True):
 
 
 class ReportOutcomes(Message, tag_field="op", tag="report_outcomes"):
-    """Tells a node how pipelines or a bridge fare, for its findings. Each node is told, at least every 10 seconds."""
+    """Tells a node how pipelines, a bridge or an outbox fare, for its findings.
 
-    topic: Annotated[TopicName, Meta(description="where they set records aside; for `drops`, the bridge's")] = ""
+    Pipelines and bridges tell each node, at least every 10 seconds. An outbox tells only of a wrong clock.
+    """
+
+    topic: Annotated[
+        TopicName, Meta(description="where they set records aside; else, the bridge's or the outbox's")
+    ] = ""
     app: Annotated[str, Meta(description="needs the right on its group; empty for a bridge", max_length=255)] = ""
     program: Annotated[Id, Meta(description="a hash of the app's source files")] = ""
     is_first: Annotated[bool, Meta(description="a worker has started: the app's other programs are past")] = False
     parts: Annotated[list[PartOutcomes], Meta(description="their counts", max_length=OUTCOME_PARTS_MAX)] = []
     drops: Annotated[BridgeDrops | None, Meta(description="of a bridge; alone, it may come from a reader")] = None
+    clock_lead: Annotated[
+        int | None, Meta(description="ms by which an outbox's clock is ahead of this node's clock; 0: no longer")
+    ] = None
 
 
 class ReportOutcomesReply(Message, tag_field="op", tag="report_outcomes"):
     """The node has the counts, in its memory."""
+
+    wall_time: Annotated[int | None, Meta(description="the node's clock, ms since the epoch")] = None
 
 
 class DescribeServices(Message, tag_field="op", tag="describe_services"):

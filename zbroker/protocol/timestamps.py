@@ -26,6 +26,8 @@ LIKELY_SECONDS = range(1_420_000_000, 2_520_000_000)
 """Timestamps that are probably in seconds."""
 CLOCK_SET_MS = 978_307_200_000
 """The year 2001. Earlier timestamps say nothing, since most clocks that were never set begin in 1970, 1980 or 2000."""
+CLOCK_DIFFERENCE_MAX_MS = 60_000
+"""Two clocks that differ by more are worth a warning."""
 
 _YEAR_2015_MS = 1_420_000_000_000
 _CLOCK_AHEAD_MS = 60_000
@@ -63,3 +65,14 @@ def check_timestamp(timestamp: int, now: int) -> None:
             f"{timestamp * 1000} would be the same in milliseconds",
             timestamp=timestamp,
         )
+
+
+def describe_clock_lead(lead_ms: int) -> str:
+    """Returns how a clock differs from another, as the words between their names.
+
+    >>> describe_clock_lead(61_000), describe_clock_lead(-10_800_000)
+    ('61 seconds ahead of', '3 hours behind')
+    """
+    units = (("days", 86_400_000), ("hours", 3_600_000), ("minutes", 60_000))
+    unit, size = next((pair for pair in units if abs(lead_ms) >= 2 * pair[1]), ("seconds", 1000))
+    return f"{round(abs(lead_ms) / size):,} {unit} {'ahead of' if lead_ms > 0 else 'behind'}"

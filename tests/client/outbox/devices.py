@@ -46,22 +46,29 @@ class Device(SimulatedClient):
 
     Attributes:
         reply_loss: the probability that it throws an acknowledgement away.
+        clock_lead: the seconds by which its wall clock is ahead.
         saved: the values whose delivery has succeeded.
     """
 
     def __init__(self, cluster, path, *, limit=1 << 30, batch_bytes=1 << 19, codec=0):
         super().__init__(f"device{len(cluster.clients)}", cluster)
         self.reply_loss = 0.0
+        self.clock_lead = 0
         self.saved = []
         self.lost_replies = self.duplicates = 0
         self.store = Store(path, limit)
         self.accumulator = Accumulator(
             batch_bytes=batch_bytes, buffer_bytes=1 << 26, linger=0.005, delivery_timeout=120, record_max=1 << 30,
-            clock=lambda: self.now, wall_clock=lambda: WALL_START_MS / 1000 + self.now,
+            clock=lambda: self.now, wall_clock=self.wall_clock,
         )  # fmt: skip
         self.accumulator.wake = lambda _by: self.wake_soon()
         settings = SenderSettings("all", codec, REQUEST_TIMEOUT)
-        self.loop = OutboxLoop(self.store, settings, self.accumulator, self.network, self.metadata, self.rng.random)
+        self.loop = OutboxLoop(
+            self.store, settings, self.accumulator, self.network, self.metadata, self.rng.random, self.wall_clock
+        )
+
+    def wall_clock(self):
+        return WALL_START_MS / 1000 + self.now + self.clock_lead
 
     def put(self, value, key=None, *, topic="t", partition=None, timestamp=None, headers=()):
         def on_delivery(_metadata, error):

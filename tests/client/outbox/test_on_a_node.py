@@ -19,6 +19,7 @@ from support.patience import PATIENCE
 
 from zbroker import Admin, AsyncProducer, BufferFull, Producer, WaitTimedOut
 from zbroker.backup import backup, restore
+from zbroker.client.outbox.clock_check import ClockCheck
 from zbroker.security.keys import cluster_key
 from zbroker.testing.nodes import ClusterProcesses, free_ports, running_node, wait_for
 
@@ -250,3 +251,32 @@ def test_power_cuts_on_a_real_file_system_lose_and_double_nothing(tmp_path, cuts
     for key in numbers(0, 8):
         of_key = [record.value for record in records if record.key == key]
         assert of_key == sorted(of_key)
+
+
+def finding_after_one_upload(node, admin, folder, monkeypatch, **options):
+    """Returns the finding about a program with a fast clock that sends one record, and ends at once."""
+
+    def findings():
+        return [finding for finding in admin.cluster().findings if finding.code == "outbox_clock_differs"]
+
+    monkeypatch.setattr(ClockCheck, "_wall", lambda _check: int((time.time() + 3 * 3600) * 1000))
+    admin.create_topic("fast")
+    with Producer(node.servers, outbox=folder / "outbox.db", **options) as producer:
+        producer.send("fast", b"1")
+        producer.drain(PATIENCE)
+    wait_for(findings, PATIENCE)
+    (finding,) = findings()
+    return finding
+
+
+def test_the_finding_of_a_wrong_clock_names_the_user(plant, tmp_path, monkeypatch):
+    plant._admin.add_user("van8", tmp_path / "van8.key", write="fast")
+    finding = finding_after_one_upload(plant, plant._admin, tmp_path, monkeypatch, key=tmp_path / "van8.key")
+    assert finding.subject == "van8"
+    assert "user van8 at 127.0.0.1" in finding.sentence
+
+
+@pytest.mark.keyless("it is about a cluster without users")
+def test_without_keys_the_finding_of_a_wrong_clock_names_the_address(tmp_path, monkeypatch):
+    with running_node(tmp_path / "node") as node, Admin(node.servers, PATIENCE) as admin:
+        assert finding_after_one_upload(node, admin, tmp_path, monkeypatch).subject == "127.0.0.1"

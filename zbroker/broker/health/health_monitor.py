@@ -17,6 +17,7 @@ from zbroker.broker.health.disk_stalls import DiskStallDetector
 from zbroker.broker.health.dropping_bridges import DroppingBridges
 from zbroker.broker.health.failing_parts import FailingParts
 from zbroker.broker.health.limit_usage import LimitUsage
+from zbroker.broker.health.outbox_clocks import OutboxClocks
 from zbroker.broker.health.peer_clocks import PeerClocks
 from zbroker.broker.health.readiness import Readiness
 from zbroker.broker.health.schema_violations import SchemaViolations
@@ -88,6 +89,7 @@ class HealthMonitor:
         self.limit_usage = LimitUsage(settings.session_timeout)
         self.schema_violations = SchemaViolations()
         self.peer_clocks = PeerClocks()
+        self.outbox_clocks = OutboxClocks()
         self.failing_parts = FailingParts()
         self.dropping_bridges = DroppingBridges()
         self._settings = settings
@@ -257,6 +259,7 @@ class HealthMonitor:
         self.facts.transactions = list(self._unfinished_transactions(now))
         self.facts.used_limits = self.limit_usage.nearly_used_up(self._quorum.cluster_state, now)
         self.facts.schema_violations = self.schema_violations.reports(self._quorum.cluster_state, now)
+        self.facts.outbox_clocks = self.outbox_clocks.differing(now)
         present = {(finding.code, finding.subject): finding for finding in self.findings()}
         present.pop(("waiting", self.facts.node), None)  # that is told already, more often
         for key in [key for key in self._active if key not in present and not is_stopping]:

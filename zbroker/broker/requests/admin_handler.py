@@ -148,13 +148,20 @@ class AdminHandler:
         )  # fmt: skip
         self._reply(to, reply)
 
-    def report_outcomes(self, to: RequestContext, request: messages.ReportOutcomes, now: int, _wall: int) -> None:
-        """Takes the counts of pipelines or of a bridge. A topic that does not exist has no records to tell of."""
+    def report_outcomes(self, to: RequestContext, request: messages.ReportOutcomes, now: int, wall: int) -> None:
+        """Takes the report of pipelines, a bridge or an outbox. A missing topic has no records to tell of."""
         if request.topic in self._quorum.cluster_state.topic_ids:
             self._health.failing_parts.add(request, now)
             if request.drops is not None:
                 self._health.dropping_bridges.add(request.topic, request.drops, now)
-        self._reply(to, messages.ReportOutcomesReply())
+            if request.clock_lead is not None:
+                self._add_outbox_clock(to, request.clock_lead, now)
+        self._reply(to, messages.ReportOutcomesReply(wall_time=wall))
+
+    def _add_outbox_clock(self, to: RequestContext, lead: int, now: int) -> None:
+        user = to.principal.name
+        owner = user if self._settings.cluster_keys else self.clients.addresses().get(to.client, user)
+        self._health.outbox_clocks.add(owner, self.clients.describe_one(to.client, user), lead, now)
 
     def status(self, to: RequestContext, request: messages.Status, now: int, _wall: int) -> None:
         """Says how this node is."""

@@ -197,7 +197,7 @@ class Authorizer:
         if isinstance(request, messages.ReportOutcomes) and request.app and not may(user, "group", request.app):
             raise forbidden(user.name, "group", request.app)
         is_of_drops = isinstance(request, messages.ReportOutcomes) and request.drops and not request.parts
-        if is_of_drops and may(user, "read", request.topic):
+        if is_of_drops and request.clock_lead is None and may(user, "read", request.topic):
             return  # a bridge out of a topic may have no right to write
         if need == "known" or hasattr(request, "transactional_id"):
             return

@@ -46,7 +46,11 @@ class Outbox:
         """Gives the upload a few seconds, unless the device is offline."""
         is_settled = self.loop.settled_condition()
         timeout = min(CLOSE_UPLOAD, deadline - monotonic())
-        await self._wait(waiter, lambda: is_settled() or self.loop.is_offline, timeout)
+
+        def is_over() -> bool:
+            return (is_settled() and not self.loop.clock_check.is_reporting) or self.loop.is_offline
+
+        await self._wait(waiter, is_over, timeout)
 
     async def _wait(self, waiter: Waiter, condition: Callable[[], bool], timeout: float | None) -> None:
         def is_over() -> bool:

@@ -13,6 +13,7 @@ import contextlib
 from collections import defaultdict, deque
 from collections.abc import Callable
 from math import inf
+from time import time
 
 from zbroker._util.text import format_count
 from zbroker.client.lasting_warning import LastingWarning
@@ -20,6 +21,7 @@ from zbroker.client.logger import log
 from zbroker.client.network.loop_handler import LoopHandler
 from zbroker.client.network.metadata import MetadataCache
 from zbroker.client.network.network_client import NetworkClient
+from zbroker.client.outbox.clock_check import ClockCheck
 from zbroker.client.outbox.contents import Backlog, BatchEncoder, Change, Chunk
 from zbroker.client.outbox.identity import identify
 from zbroker.client.outbox.reports import RefusalReporter, warn_of_copy
@@ -72,6 +74,7 @@ class OutboxLoop(LoopHandler):
         network: NetworkClient,
         metadata: MetadataCache,
         random: Callable[[], float],
+        wall_clock: Callable[[], float] = time,
     ) -> None:
         super().__init__(network, metadata)
         metadata.outage_warning = LastingWarning(REMIND_S)
@@ -82,7 +85,10 @@ class OutboxLoop(LoopHandler):
         self.is_offline = False
         self.has_ended = False
         round_bytes = min(accumulator.batch_bytes, WRITE_BYTES)
-        self._context = UploadContext(network, metadata, self.encoder, random, settings.request_timeout, round_bytes)
+        self.clock_check = ClockCheck(network, wall_clock, LastingWarning(REMIND_S), settings.request_timeout)
+        self._context = UploadContext(
+            network, metadata, self.encoder, random, settings.request_timeout, round_bytes, self.clock_check
+        )
         self._accumulator = accumulator
         self._identity: ProducerIdentity | None = None
         self._topics: dict[str, TopicUpload] = {}
@@ -215,7 +221,8 @@ class OutboxLoop(LoopHandler):
         if now >= self._end_at:
             self._end_at = now + DISK_PAUSE  # it is also a time to wake up, which must not stay in the past
             return not self._accumulator.incomplete
-        return not self._accumulator.incomplete and (self.is_offline or not self.count)
+        is_uploaded = not self.count and not self.clock_check.is_reporting
+        return not self._accumulator.incomplete and (self.is_offline or is_uploaded)
 
     def on_failure(self, error: ZBrokerError) -> None:
         """Saves what the buffer still has, and closes the file, because the thread ends."""

@@ -32,6 +32,7 @@ from zbroker.client.logger import log
 from zbroker.client.network.backoff import RetryBackoff, is_leadership_change
 from zbroker.client.network.metadata import MetadataCache, TopicView
 from zbroker.client.network.network_client import Body, InFlightRequest, NetworkClient, ReplyOrError
+from zbroker.client.outbox.clock_check import ClockCheck
 from zbroker.client.outbox.contents import Backlog, Batch, BatchEncoder, Change, Chunk, SavedRecord
 from zbroker.client.producer.sender import REPLY_MARGIN
 from zbroker.client.producer.stalled_partitions import WARN_AFTER
@@ -72,6 +73,7 @@ class UploadContext(msgspec.Struct):
     random: Callable[[], float]
     request_timeout: float
     round_bytes_max: int
+    clock_check: ClockCheck
 
 
 class _Partition(msgspec.Struct):
@@ -269,11 +271,14 @@ class TopicUpload:
     def _request(self, partition: _Partition, address: Address, now: float) -> None:
         batch, timeout = partition.batches[0], self._context.request_timeout
         self._round_sent_at = min(self._round_sent_at, now)
+        departure = self._context.clock_check.depart(address, self.name, now)
 
         def answered(_request: InFlightRequest, outcome: ReplyOrError, _body: Body, at: float) -> None:
             partition.request = None
             if isinstance(outcome, ProduceReply):
                 self._check_offsets(batch, outcome)
+                if outcome.append_time >= 0 and not outcome.duplicate:
+                    self._context.clock_check.on_node_time(departure, outcome.append_time, at)
             if isinstance(outcome, ZBrokerError) and not isinstance(outcome, ProducerFenced):
                 self._on_error(partition, outcome, at)
             else:

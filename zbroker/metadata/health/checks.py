@@ -69,7 +69,7 @@ from zbroker.metadata.health.service_checks import (
     services_differ,
     services_not_reloaded,
 )
-from zbroker.metadata.health.time_checks import app_drops_late, clocks_differ
+from zbroker.metadata.health.time_checks import app_drops_late, clocks_differ, outbox_clock_differs
 from zbroker.metadata.health.transaction_checks import long_transaction
 from zbroker.protocol.messages import Finding
 
@@ -147,6 +147,12 @@ NODE_CHECKS = (
     Check("queue_lost_jobs", False, "in the last day, a queue found records of its jobs gone", queue_lost_jobs),
     Check("limit_used_up", False, "users have nearly or wholly used up a limit that they share", limit_used_up),
     Check("clocks_differ", False, "two nodes' clocks differ by more than a minute", clocks_differ),
+    Check(
+        "outbox_clock_differs",
+        False,
+        "in the last hour, an outbox's clock differed from a node's by more than a minute",
+        outbox_clock_differs,
+    ),
     Check(
         "app_failing",
         True,

@@ -114,6 +114,15 @@ class DroppingBridge(NamedTuple):
     cause: str
 
 
+class OutboxClock(NamedTuple):
+    """A device whose clock is `lead_ms` ahead of this node's. `owner` is its user, or without keys its address."""
+
+    owner: str
+    writer: str
+    lead_ms: int
+    has_others: bool
+
+
 class NodeFacts(msgspec.Struct, kw_only=True):
     """What a node knows about itself. The parts of the broker that learn these facts keep them up to date.
 
@@ -146,6 +155,7 @@ class NodeFacts(msgspec.Struct, kw_only=True):
         schema_violations: the topics for which it has recently been sent records that do not fit their schema.
         services: what is wrong with services.
         clock_leads: by how many ms each other node's clock is at least ahead of this node's clock.
+        outbox_clocks: the devices that have found in the last hour that their clocks differ from this node's clock.
         dropping_apps: the apps that keep reporting to this node that they drop late records.
         failing_parts: the pipelines and bridges that do not do their job, sorted.
         dropping_bridges: the bridges that have dropped messages in the last hour, the most recent drop first.
@@ -181,6 +191,7 @@ class NodeFacts(msgspec.Struct, kw_only=True):
     schema_violations: list[TopicViolations] = []
     services: ServiceFacts = ServiceFacts()
     clock_leads: dict[str, int] = {}
+    outbox_clocks: list[OutboxClock] = []
     dropping_apps: list[str] = []
     failing_parts: list[FailingPart] = []
     dropping_bridges: list[DroppingBridge] = []

@@ -8,8 +8,7 @@ from zbroker._util.text import command_line
 from zbroker.metadata.health.node_checks import NodeFacts
 from zbroker.metadata.health.problem import Problem
 from zbroker.metadata.health.queue_checks import NAMED_MAX
-
-CLOCK_DIFFERENCE_MAX_MS = 60_000
+from zbroker.protocol.timestamps import CLOCK_DIFFERENCE_MAX_MS, describe_clock_lead
 
 
 def clocks_differ(facts: NodeFacts) -> Iterator[Problem]:
@@ -18,7 +17,7 @@ def clocks_differ(facts: NodeFacts) -> Iterator[Problem]:
     A delayed handshake makes its sender's clock seem behind, but never ahead. So only the node that is behind reports.
     """
     ahead = [
-        f"{_describe(lead)} behind that of {node}"
+        f"{describe_clock_lead(-lead)} that of {node}"
         for node, lead in sorted(facts.clock_leads.items())
         if lead > CLOCK_DIFFERENCE_MAX_MS
     ]
@@ -31,11 +30,18 @@ def clocks_differ(facts: NodeFacts) -> Iterator[Problem]:
         )
 
 
-def _describe(ms: int) -> str:
-    for unit, size in (("days", 86_400_000), ("hours", 3_600_000), ("minutes", 60_000)):
-        if ms >= 2 * size:
-            return f"{round(ms / size):,} {unit}"
-    return f"{round(ms / 1000)} seconds"
+def outbox_clock_differs(facts: NodeFacts) -> Iterator[Problem]:
+    """Yields the users, or without keys the addresses, whose outboxes have reported a clock that differs."""
+    for device in facts.outbox_clocks[:NAMED_MAX]:
+        others = " Further devices of that user or address have such a clock." if device.has_others else ""
+        yield Problem(
+            device.owner,
+            f"the outbox of {device.writer} has a clock that is {describe_clock_lead(device.lead_ms)} that of "
+            f"{facts.node}, and its records keep the timestamps that the device gives them.{others} Set the clock "
+            "that is wrong, and give its machine a time server",
+        )
+    if len(facts.outbox_clocks) > NAMED_MAX:
+        yield Problem("", f"the clocks of further outboxes differ from that of {facts.node}, so check its clock first")
 
 
 def app_drops_late(facts: NodeFacts) -> Iterator[Problem]:
