@@ -101,16 +101,15 @@ def test_the_records_of_an_alarm_become_sentences_with_local_times():
             test.send("vans", {"celsius": celsius}, key="van")
             test.advance("10m")
         records = van(*((9, json.dumps(record.value).encode()) for record in test.read("alarms")))
-    assert items_for(records, NOW.astimezone(timezone(timedelta(hours=1), "CET"))) == [
-        (
-            "alarms van: Alarm: celsius above -15 for 20m. It began at 2026-01-01 01:10:00 CET. The worst value so far is "
-            "-9.3."
-        ),
-        (
-            "alarms van: Cleared: celsius above -15 for 20m. It lasted from 2026-01-01 01:10:00 CET to 2026-01-01 01:50:00 "
-            "CET. The worst value was -8."
-        ),
-    ]
+    raised, cleared = items_for(records, NOW.astimezone(timezone(timedelta(hours=1), "CET")))
+    assert raised == (
+        "alarms van: Alarm: celsius above -15 for 20m. It began at 2026-01-01 01:10:00 CET. "
+        "The worst value so far is -9.3."
+    )
+    assert cleared == (
+        "alarms van: Cleared: celsius above -15 for 20m. It lasted from 2026-01-01 01:10:00 CET "
+        "to 2026-01-01 01:50:00 CET. The worst value was -8."
+    )
 
 
 @pytest.mark.parametrize(
