@@ -21,7 +21,12 @@ from zbroker.streams.task.progress import FORMAT
 from zbroker.streams.worker.sqlite_store import SqliteStore
 
 SENT_ONLY_TO_NODES_THAT_KNOW_IT = {"RaiseFeatureLevel", "RaiseFeatureLevel.level"}
-NOT_STORED_AND_SAFE_TO_IGNORE = {"Handshake.wall_time", "Handshake.late_drops", "Handshake.frame_max"}
+NOT_STORED_AND_SAFE_TO_IGNORE = {
+    "Handshake.wall_time",
+    "Handshake.late_drops",
+    "Handshake.late_causes",
+    "Handshake.frame_max",
+}
 
 
 def test_all_that_nodes_share_is_known_to_the_second_release_or_has_a_feature_level():

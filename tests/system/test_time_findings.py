@@ -5,6 +5,7 @@ from simulation.scenario import Scenario
 
 from zbroker.broker.health.late_drops import LateDrops
 from zbroker.broker.health.peer_clocks import PeerClocks
+from zbroker.metadata.health.checks import without_data
 from zbroker.metadata.health.node_checks import NodeFacts
 from zbroker.metadata.health.time_checks import app_drops_late
 from zbroker.protocol import messages as m
@@ -39,9 +40,9 @@ def test_a_pause_or_an_older_version_makes_no_clock_seem_ahead():
 
 @pytest.mark.parametrize(
     ("drops", "expected"),
-    [(range(0, 55, 5), []), (range(0, 125, 5), range(60, 420, 5)), ([0, 900, 1800], range(1800, 3600, 5))],
+    [([0], range(0, 7200, 5)), (range(0, 125, 5), range(0, 420, 5)), ([0, 900, 1800], range(0, 3600, 5))],
 )
-def test_only_repeated_drops_count_and_rare_drops_count_for_longer(drops, expected):
+def test_the_first_drop_counts_and_rare_drops_count_for_longer(drops, expected):
     late_drops = LateDrops()
     seen = []
     for second in range(0, 9000, 5):
@@ -52,14 +53,37 @@ def test_only_repeated_drops_count_and_rare_drops_count_for_longer(drops, expect
     assert seen == list(expected)
 
 
-def test_the_drops_that_an_app_reports_become_a_warning():
+def test_the_first_drop_of_an_older_worker_is_a_warning():
     site = Scenario(nodes=1)
     site.admin.call(m.FindCoordinator(group="ovens"))
-    for _ in range(3):
-        assert not found(site, "app_drops_late")
-        site.admin.call(m.CommitOffsets(group="ovens", dropped_late=True))
-        site.cluster.run(31)
+    assert not found(site, "app_drops_late")
+    site.admin.call(m.CommitOffsets(group="ovens", dropped_late=True))
+    site.cluster.run(2)
     assert [(one.subject, one.unhealthy) for one in found(site, "app_drops_late")] == [("ovens", False)]
+
+
+def test_each_node_names_the_dropped_record_and_no_http_port_can_show_it():
+    site = Scenario(nodes=3)
+    coordinator = site.admin.call(m.FindCoordinator(group="ovens")).node
+    site.admin.call(m.CommitOffsets(group="ovens", dropped_late=True, late_cause="key 'secret'\n"), node=coordinator)
+    site.cluster.run(7)
+    for machine in site.cluster.machines.values():
+        (finding,) = [one for one in machine.broker.health.findings() if one.code == "app_drops_late"]
+        assert r"One is key 'secret'\n." in finding.sentence
+        assert "secret" not in without_data(finding).sentence
+        # An older node would show the findings of a handshake as they are.
+        assert "secret" not in str([peer.handshake.findings for peer in machine.broker.peers.by_name.values()])
+
+
+def test_a_later_drop_replaces_the_cause_at_all_nodes():
+    coordinator = LateDrops()
+    peer = LateDrops()
+    for second, cause, expected in [(0, "a", "a"), (5, "b", "a"), (60, "c", "c")]:
+        now = second * 1000
+        coordinator.add("ovens", now, cause)
+        coordinator.on_handshake(peer.ages(now), now, peer.causes())
+        peer.on_handshake(coordinator.ages(now), now, coordinator.causes())
+        assert coordinator.causes() == peer.causes() == {"ovens": expected}
 
 
 def test_clocks_that_are_set_while_a_node_is_down_do_not_differ():
@@ -87,18 +111,32 @@ def test_the_warning_of_drops_outlasts_a_restart_of_each_node():
         assert found(site, "app_drops_late")
 
 
-@pytest.mark.parametrize(("drops", "delay", "last"), [((0, 40), 60, None), ((0, 40, 80), 2, 379)])
-def test_drops_that_nodes_tell_each_other_neither_multiply_nor_last_for_ever(drops, delay, last):
+def tell_each_other(coordinator, peer, now, delay):
+    peer.on_handshake(coordinator.ages(now - delay * 1000), now)
+    coordinator.on_handshake(peer.ages(now), now)
+
+
+def test_drops_that_nodes_tell_each_other_do_not_multiply():
+    coordinator = LateDrops()
+    peer = LateDrops()
+    for second in (0, 40):
+        coordinator.add("ovens", second * 1000)
+    for second in range(200, 900):
+        tell_each_other(coordinator, peer, second * 1000, delay=60)
+        assert len(coordinator.ages(0)["ovens"]) == 2
+
+
+@pytest.mark.parametrize(("drops", "last"), [((0,), 7199), ((0, 40, 80), 379)])
+def test_drops_that_nodes_tell_each_other_do_not_last_for_ever(drops, last):
     coordinator = LateDrops()
     peer = LateDrops()
     for second in drops:
         coordinator.add("ovens", second * 1000)
     seen = None
-    for second in range(200, 900):
-        now = second * 1000
-        peer.on_handshake(coordinator.ages(now - delay * 1000), now)
-        coordinator.on_handshake(peer.ages(now), now)
-        if coordinator.dropping_apps(now):
+    for second in range(200, 9000):
+        tell_each_other(coordinator, peer, second * 1000, delay=2)
+        peer.dropping_apps(second * 1000)
+        if coordinator.dropping_apps(second * 1000):
             seen = second
     assert seen == last
 

@@ -674,6 +674,9 @@ class GroupOffset(msgspec.Struct, omit_defaults=True, kw_only=True):
     ] = 0
 
 
+LATE_CAUSE_MAX = 1000
+
+
 class CommitOffsets(Message, tag_field="op", tag="commit_offsets"):
     """Commits offsets of a group. A member commits those of its partitions, anyone those of a group without members."""
 
@@ -699,6 +702,9 @@ class CommitOffsets(Message, tag_field="op", tag="commit_offsets"):
     dropped_late: Annotated[
         bool, Meta(description="the group's stream app has dropped late records since its last commit; for a finding")
     ] = False
+    late_cause: Annotated[
+        str, Meta(description="names one of those records, and why it was late", max_length=LATE_CAUSE_MAX)
+    ] = ""
 
 
 class CommitOffsetsReply(Message, tag_field="op", tag="commit_offsets"):

@@ -114,6 +114,7 @@ class Handshake(PeerMessage, tag="handshake"):
         topic_count: number of topics in the sender's cluster, internal ones excluded; -1 where it does not know.
         wall_time: the sender's clock, in ms since the epoch. Older versions neither send nor read it.
         late_drops: by app, how many ms ago it dropped late records, oldest first. Older versions ignore it.
+        late_causes: by app, a record that it has dropped, and why. Older versions ignore it.
         frame_max: the sender's `limits: frame`, in bytes. Older versions neither send nor read it.
     """
 
@@ -134,6 +135,7 @@ class Handshake(PeerMessage, tag="handshake"):
     topic_count: Annotated[int, Meta(ge=-1)] = -1
     wall_time: int | None = None
     late_drops: dict[str, list[int]] = {}
+    late_causes: dict[str, str] = {}
     frame_max: Number = 0
 
 

@@ -114,6 +114,7 @@ class PeerConnections:
         dropped: what was dropped, by reason.
         findings: what this node finds wrong with itself, for the others to know.
         late_drops: see `Handshake`.
+        late_causes: see `Handshake`.
         topic_count: how many the cluster has, -1 before that is known; for nodes of other clusters to know.
         identity_conflicts: nodes with a duplicate name, a wrong address or another cluster.
     """
@@ -141,6 +142,7 @@ class PeerConnections:
         self.dropped: Counter[str] = Counter()
         self.findings: list[Finding] = []
         self.late_drops: dict[str, list[int]] = {}
+        self.late_causes: dict[str, str] = {}
         self.topic_count = -1
         self.by_name: dict[str, PeerConnection] = {name: PeerConnection() for name in settings.peers}
         self._settings = settings
@@ -201,7 +203,7 @@ class PeerConnections:
             peer_votes_alone=identity.is_only_voter(node), voters=list(settings.voters),
             disk_is_empty=self.lacks_first_voters, host=settings.host, port=settings.port,
             software=settings.software, feature_level=settings.feature_level, findings=self.findings,
-            late_drops=self.late_drops, frame_max=settings.frame_max,
+            late_drops=self.late_drops, late_causes=self.late_causes, frame_max=settings.frame_max,
             expected_node=node, topic_count=self.topic_count, wall_time=self._wall(self._now),
         )  # fmt: skip
         self._peer_transport.send(node, "control", [self._envelope(node, peer), peer_messages.encode(handshake)])

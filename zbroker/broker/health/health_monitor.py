@@ -27,7 +27,7 @@ from zbroker.errors import DiskFull, LimitReached
 from zbroker.log.damage import merge_ranges, subtract_ranges
 from zbroker.log.journal import frames
 from zbroker.log.lost_offsets import recent_losses
-from zbroker.metadata.health.checks import CLUSTER_CHECKS, NODE_CHECKS, run_checks
+from zbroker.metadata.health.checks import CLUSTER_CHECKS, NODE_CHECKS, for_other_nodes, run_checks
 from zbroker.metadata.health.cluster_checks import ClusterFacts
 from zbroker.metadata.health.fault_tolerance import FaultTolerance, fault_tolerance
 from zbroker.metadata.health.node_checks import (
@@ -140,8 +140,8 @@ class HealthMonitor:
     def _check_node(self) -> list[Finding]:
         """What this node finds wrong by itself; the others hear at once of what is new or over."""
         before, found = self._peers.findings, run_checks(NODE_CHECKS, self.facts)
-        self._peers.findings = found
-        if [(each.code, each.subject) for each in found] != [(each.code, each.subject) for each in before]:
+        sent = self._peers.findings = for_other_nodes(found)
+        if [(each.code, each.subject) for each in sent] != [(each.code, each.subject) for each in before]:
             self._peers.handshake_all()
         return found
 

@@ -1,15 +1,18 @@
-"""Decides from the reports of their workers which apps keep dropping late records. Times are monotonic ms."""
+"""Decides from the reports of their workers which apps drop late records. Times are monotonic ms."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 from itertools import pairwise
 
+from zbroker._util.text import escape_text
+
 DROPS = 3
+"""So many drops show how often an app drops records, and thus how long its finding has to last."""
 APART_MS = 30_000
-"""Reports that are closer count as one drop: a single late upload is no lasting problem."""
+"""Reports that are closer count as one drop, such as those of one upload."""
 GAP_MAX_MS = 2 * 3_600_000
-"""Drops that are further apart are unrelated. A device that uploads every hour is still noticed."""
+"""The longest that a finding outlasts its last drop. A device that uploads every hour keeps it going."""
 QUIET_MIN_MS = 300_000
 APPS_MAX = 1000
 SHARED_MAX = 100
@@ -17,16 +20,18 @@ SHARED_MAX = 100
 
 
 class LateDrops:
-    """The times of each app's latest drops. All nodes keep them, since any node may be the app's next coordinator."""
+    """The times of each app's latest drops, and a cause. All nodes keep them, since any may be the next coordinator."""
 
     def __init__(self) -> None:
         self._times: dict[str, list[int]] = {}
+        self._causes: dict[str, str] = {}
 
-    def add(self, app: str, now: int) -> None:
-        """Notes that an app has dropped records."""
+    def add(self, app: str, now: int, cause: str = "") -> None:
+        """Notes that an app has dropped records. An older worker names no cause."""
         times = self._times.get(app, [])
         if not times or now >= times[-1] + APART_MS:
             times.append(now)
+            self._causes[app] = escape_text(cause)
         self._keep(app, times[-DROPS:])
 
     def ages(self, now: int) -> dict[str, list[int]]:
@@ -34,7 +39,11 @@ class LateDrops:
         latest = list(self._times.items())[-SHARED_MAX:]
         return {app: [now - time for time in times] for app, times in latest}
 
-    def on_handshake(self, ages: Mapping[str, list[int]], now: int) -> None:
+    def causes(self) -> dict[str, str]:
+        """Returns the causes that are known of the latest apps' drops."""
+        return {app: cause for app in list(self._times)[-SHARED_MAX:] if (cause := self._causes.get(app))}
+
+    def on_handshake(self, ages: Mapping[str, list[int]], now: int, causes: Mapping[str, str] | None = None) -> None:
         """Takes a peer's longer or newer series. Series are not merged, or a delayed handshake would add drops."""
         for app, series in ages.items():
             times = [now - age for age in series[-DROPS:]]
@@ -46,6 +55,9 @@ class LateDrops:
             is_newer = len(times) == len(known) and times[-1] >= known[-1] + APART_MS // 2
             if is_newer or len(times) > len(known):
                 self._keep(app, times)
+                self._causes.pop(app, None)
+            if causes and app in causes and not self._causes.get(app):
+                self._causes[app] = causes[app]
 
     def _keep(self, app: str, times: list[int]) -> None:
         self._times.pop(app, None)
@@ -54,9 +66,10 @@ class LateDrops:
             del self._times[next(iter(self._times))]
 
     def dropping_apps(self, now: int) -> list[str]:
-        """Returns the apps that keep dropping records, and forgets those that have stopped. Call it regularly."""
+        """Returns the apps that drop records, and forgets those that have stopped. Call it regularly."""
         self._times = {app: times for app, times in self._times.items() if _lasts(times, now)}
-        return sorted(app for app, times in self._times.items() if len(times) == DROPS)
+        self._causes = {app: cause for app, cause in self._causes.items() if app in self._times}
+        return sorted(self._times)
 
 
 def _lasts(times: list[int], now: int) -> bool:

@@ -83,6 +83,8 @@ class Check(NamedTuple):
         meaning: what the finding means, for the manual.
         find: yields the problems that it finds.
         quotes_data: whether a sentence may have a record's key or value, or a program's output.
+        is_sent: whether a node sends its findings to the others. False if each node has the facts, and older nodes
+            would take the sentence for one without data, and show it on their HTTP port.
     """
 
     code: str
@@ -90,6 +92,7 @@ class Check(NamedTuple):
     meaning: str
     find: Callable[[Any], Iterator[Problem]]
     quotes_data: bool = False
+    is_sent: bool = True
 
 
 CLUSTER_CHECKS = (
@@ -169,7 +172,14 @@ NODE_CHECKS = (
         bridge_dropping,
         quotes_data=True,
     ),
-    Check("app_drops_late", False, "a stream app keeps dropping records as late", app_drops_late),
+    Check(
+        "app_drops_late",
+        False,
+        "a stream app has dropped records as late",
+        app_drops_late,
+        quotes_data=True,
+        is_sent=False,
+    ),
     Check("long_transaction", False, "a transaction has held readers back for 10 s or more", long_transaction),
     Check(
         "schema_violations",
@@ -197,6 +207,11 @@ def run_checks(checks: Sequence[Check], facts: ClusterFacts | NodeFacts) -> list
         for check in checks
         for problem in check.find(facts)
     ]
+
+
+def for_other_nodes(findings: Sequence[Finding]) -> list[Finding]:
+    """Returns those of a node's own findings that it sends to the other nodes."""
+    return [finding for finding in findings if _BY_CODE[finding.code].is_sent]
 
 
 def without_data(finding: Finding) -> Finding:

@@ -156,7 +156,8 @@ class NodeFacts(msgspec.Struct, kw_only=True):
         services: what is wrong with services.
         clock_leads: by how many ms each other node's clock is at least ahead of this node's clock.
         outbox_clocks: the devices that have found in the last hour that their clocks differ from this node's clock.
-        dropping_apps: the apps that keep reporting to this node that they drop late records.
+        dropping_apps: the apps that have lately reported to any node that they drop late records.
+        late_causes: for such apps, a dropped record and why it was late.
         failing_parts: the pipelines and bridges that do not do their job, sorted.
         dropping_bridges: the bridges that have dropped messages in the last hour, the most recent drop first.
         is_deployed: `zbroker cluster deploy` has installed the node, so its files are not edited on its machine.
@@ -193,6 +194,7 @@ class NodeFacts(msgspec.Struct, kw_only=True):
     clock_leads: dict[str, int] = {}
     outbox_clocks: list[OutboxClock] = []
     dropping_apps: list[str] = []
+    late_causes: dict[str, str] = {}
     failing_parts: list[FailingPart] = []
     dropping_bridges: list[DroppingBridge] = []
     is_deployed: bool = False

@@ -45,13 +45,16 @@ def outbox_clock_differs(facts: NodeFacts) -> Iterator[Problem]:
 
 
 def app_drops_late(facts: NodeFacts) -> Iterator[Problem]:
-    """Yields the apps that keep dropping late records."""
+    """Yields the apps that have lately dropped late records."""
     for app in facts.dropping_apps[:NAMED_MAX]:
+        advice = "Its log names them. Check the senders' clocks, or wait longer with grace= or allowed_lateness="
+        if cause := facts.late_causes.get(app):
+            advice = f"One is {cause}"
         yield Problem(
             app,
-            f"the app {app} keeps dropping records as late, so its results lack them. Its log names the records. Check "
-            "the senders' clocks, wait longer with grace= or allowed_lateness=, or keep the records with late=",
+            f"the app {app} has dropped records as late, so its results lack them. {advice}. To keep such records in a "
+            "topic, set late=",
             command_line("app show", app),
         )
     if unnamed := facts.dropping_apps[NAMED_MAX:]:
-        yield Problem("", f"further apps keep dropping records as late, such as {unnamed[-1]}")
+        yield Problem("", f"further apps have dropped records as late, such as {unnamed[-1]}")

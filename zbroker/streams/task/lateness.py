@@ -1,17 +1,18 @@
-"""What the warning about late records says: the worst record, the cause, and the ways out."""
+"""What the warning and the finding about late records say: a record, the cause, and the ways out."""
 
 from __future__ import annotations
 
 from datetime import UTC, datetime, timedelta
 
 from zbroker._util.text import command_line
-from zbroker.protocol.timestamps import TIMESTAMP_MAX
-from zbroker.streams.events import END_OF_TIME, NO_TIME, Events
+from zbroker.protocol.timestamps import CLOCK_DIFFERENCE_MAX_MS, TIMESTAMP_MAX
+from zbroker.streams.events import END_OF_TIME, NO_TIME, Events, Origin
 from zbroker.topics import DAY, HOUR
 from zbroker.units import format_duration
 
 UNSET_CLOCK_MAX = 365 * DAY
 """A clock that was never set counts from 1970."""
+KEY_BYTES_SHOWN = 100
 
 
 class LateRecords:
@@ -22,6 +23,23 @@ class LateRecords:
         self._lateness = -1
         self._worst = ""
         self._wrong_clock = ""
+        self._dropped = ""
+
+    def add_dropped(self, events: Events, watermark: int, why: str | None) -> None:
+        """Notes late events that no topic keeps, besides `add`."""
+        if self._dropped:
+            return
+        mark = events.watermarks[0] if events.watermarks else NO_TIME
+        if fault := _clock_fault(events.times[0], mark, watermark):
+            self._dropped = f"{_name(events, 0)} {fault}; check the clock of its producer"
+        else:
+            cause = _why_late(events.times[0], max(events.times[0], mark), watermark, why)
+            self._dropped = f"{_name(events, 0)} {cause}{_fast_clock(max(mark, watermark), events.origins[0])}"
+
+    def take_dropped(self) -> str:
+        """Returns the first dropped record since the last call and its cause, for the finding, or empty text."""
+        dropped, self._dropped = self._dropped, ""
+        return dropped
 
     def add(self, events: Events, watermark: int, why: str | None) -> None:
         """Notes late events. `why` is the cause, if the operator knows it."""
@@ -29,10 +47,8 @@ class LateRecords:
         worst = wrong_clock = None
         for index, (time, mark) in enumerate(zip(events.times, marks, strict=True)):
             lateness = max(time, mark, watermark) - time
-            if mark == END_OF_TIME:
-                wrong_clock = index, "is too far in the future"
-            elif time < UNSET_CLOCK_MAX < lateness:
-                wrong_clock = index, "is from a clock that was never set"
+            if fault := _clock_fault(time, mark, watermark):
+                wrong_clock = index, fault
             elif lateness > self._lateness:
                 self._lateness = lateness
                 worst = index
@@ -70,9 +86,26 @@ def rounded_up(milliseconds: int) -> str:
     return format_duration(-(-milliseconds // unit) * unit)
 
 
+def _clock_fault(time: int, mark: int, watermark: int) -> str:
+    """Returns what is wrong with a late record's own clock, or empty text. `mark` is from `Events.watermarks`."""
+    if mark == END_OF_TIME:
+        return "is too far in the future"
+    if time < UNSET_CLOCK_MAX < max(mark, watermark) - time:
+        return "is from a clock that was never set"
+    return ""
+
+
+def _fast_clock(event_time: int, origin: Origin) -> str:
+    """Returns a further sentence if event time was in the future when a record arrived, and else empty text."""
+    lead = event_time - origin.append_time
+    if not origin.append_time or lead <= CLOCK_DIFFERENCE_MAX_MS:
+        return ""
+    return f". Event time was {rounded_up(lead)} ahead of the broker's clock, so a producer's clock is fast"
+
+
 def _name(events: Events, index: int) -> str:
     key = events.keys[index]
-    shown = "no key" if key is None else f"key {key.decode(errors='backslashreplace')!r}"
+    shown = "no key" if key is None else f"key {key[:KEY_BYTES_SHOWN].decode(errors='backslashreplace')!r}"
     return f"{events.origins[index]}, {shown}, whose time {_format_time(events.times[index])}"
 
 

@@ -4,7 +4,7 @@ The commit logs remain the truth: no task reads these offsets. They are committe
 idle app writes nothing. A group has one offset for a partition. Where several tasks read a partition, the slowest task
 counts, and the positions of other workers' tasks are read from their commit logs.
 
-A commit also says whether late records were dropped, for the finding `app_drops_late`.
+A commit also says whether late records were dropped, and why, for the finding `app_drops_late`.
 """
 
 from __future__ import annotations
@@ -68,6 +68,7 @@ class LagReporter:
         self._compared_at = -inf
         self._has_warned = False
         self._has_dropped_late = False
+        self._late_cause = ""
         self._scheduler = Scheduler(host, patient=False)
         self._scheduler.spawn(self._run())
         self._scheduler.spawn(self._give_up_later())
@@ -122,6 +123,8 @@ class LagReporter:
             processor = self._tasks[task_id].processor
             self._has_dropped_late |= processor.has_dropped_late
             processor.has_dropped_late = False
+            cause = processor.late.take_dropped()
+            self._late_cause = self._late_cause or cause[: messages.LATE_CAUSE_MAX]
         if self._host.clock() >= self._compared_at + COMPARE_INTERVAL:
             await self._compare()
         slowest = _lowest(place for places in own.values() for place in places)
@@ -173,9 +176,12 @@ class LagReporter:
         if self._has_dropped_late and not parts:  # a slower task keeps the offsets where they are
             parts.append([])
         for part in parts:
-            request = messages.CommitOffsets(group=self._app, offsets=part, dropped_late=self._has_dropped_late)
+            request = messages.CommitOffsets(
+                group=self._app, offsets=part, dropped_late=self._has_dropped_late, late_cause=self._late_cause
+            )
             await self._scheduler.request(request)
             self._has_dropped_late = False
+            self._late_cause = ""
         self._reported |= offsets
 
 
