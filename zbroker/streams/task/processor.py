@@ -498,6 +498,7 @@ class Processor:
             self.has_dropped_late |= len(records) < len(events)
         else:
             self.has_dropped_late = True
+            self.late.add_dropped(events, self._progress.watermark, why)
 
     def join_tally(self, prefix: bytes) -> JoinTally:
         # Versions before 0.8.0 kept no tally, and a task that has written results may have had matches.
