@@ -149,12 +149,16 @@ def test_uploads_renew_the_finding_and_it_ends_without_them(site, monkeypatch):
 
 
 def test_a_producer_that_ends_waits_for_its_report(site):
-    device = site.start_device()
-    device.clock_lead = 600
+    device, held = site.start_device(), []
+    device.clock_lead = -600
+    on_reply = device.on_reply
+    device.on_reply = lambda *reply: held.append(reply) if type(reply[1]) is ReportOutcomesReply else on_reply(*reply)
     device.put(b"1")
-    site.cluster.run_until(lambda: device.loop.wind_down(device.now), 4, "the end")
-    device.close()
-    assert findings(site)
+    device.drain()
+    site.cluster.run_until(lambda: held, 1, "the report")
+    assert not device.loop.wind_down(device.now)
+    on_reply(*held.pop())
+    assert device.loop.wind_down(device.now)
 
 
 def test_one_users_devices_are_one_finding_and_displace_no_other_user():

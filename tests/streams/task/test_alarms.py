@@ -233,3 +233,28 @@ def test_each_device_gets_the_alarms_of_its_own_readings_through_crashes(seed):
     for key, readings in sent.items():
         assert plain_python(readings)
         assert in_minutes([record for record in records if record.key == key], start) == plain_python(readings)
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_the_doors_of_vans_that_upload_in_turn_get_an_alarm_for_each_long_opening(seed):
+    rng = random.Random(seed)
+    with alarm_app("open", above=0, after="3m", hold=True).simulate(partitions=2) as test:
+        start = test.now
+        test.advance("1d")
+        minutes = dict.fromkeys("abc", 0)
+        expected = {key: [] for key in minutes}
+        for _ in range(30):
+            key = rng.choice(sorted(minutes))
+            test.send("readings", {"open": False}, key="hall")
+            opened = minutes[key] + rng.randint(1, 9)
+            closed = minutes[key] = opened + rng.randint(1, 6)
+            for minute, is_open in [(opened, True), (closed, False)]:
+                test.send("readings", {"open": is_open}, key=key, timestamp=start + minute * MINUTE)
+            if closed - opened >= 3:
+                expected[key] += [("alarm", opened + 3, opened, True), ("cleared", closed, opened, True)]
+            test.advance(rng.choice(["1s", "10m"]))
+            if rng.random() < 0.1:
+                test.crash()
+        test.advance("1h")
+        records = test.read("alarms")
+    assert {key: in_minutes([one for one in records if one.key == key], start) for key in expected} == expected
