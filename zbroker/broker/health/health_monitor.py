@@ -17,6 +17,7 @@ from zbroker.broker.health.disk_stalls import DiskStallDetector
 from zbroker.broker.health.dropping_bridges import DroppingBridges
 from zbroker.broker.health.failing_parts import FailingParts
 from zbroker.broker.health.limit_usage import LimitUsage
+from zbroker.broker.health.outbox_clocks import OutboxClocks
 from zbroker.broker.health.peer_clocks import PeerClocks
 from zbroker.broker.health.readiness import Readiness
 from zbroker.broker.health.schema_violations import SchemaViolations
@@ -26,7 +27,7 @@ from zbroker.errors import DiskFull, LimitReached
 from zbroker.log.damage import merge_ranges, subtract_ranges
 from zbroker.log.journal import frames
 from zbroker.log.lost_offsets import recent_losses
-from zbroker.metadata.health.checks import CLUSTER_CHECKS, NODE_CHECKS, run_checks
+from zbroker.metadata.health.checks import CLUSTER_CHECKS, NODE_CHECKS, for_other_nodes, run_checks
 from zbroker.metadata.health.cluster_checks import ClusterFacts
 from zbroker.metadata.health.fault_tolerance import FaultTolerance, fault_tolerance
 from zbroker.metadata.health.node_checks import (
@@ -88,6 +89,7 @@ class HealthMonitor:
         self.limit_usage = LimitUsage(settings.session_timeout)
         self.schema_violations = SchemaViolations()
         self.peer_clocks = PeerClocks()
+        self.outbox_clocks = OutboxClocks()
         self.failing_parts = FailingParts()
         self.dropping_bridges = DroppingBridges()
         self._settings = settings
@@ -138,8 +140,8 @@ class HealthMonitor:
     def _check_node(self) -> list[Finding]:
         """What this node finds wrong by itself; the others hear at once of what is new or over."""
         before, found = self._peers.findings, run_checks(NODE_CHECKS, self.facts)
-        self._peers.findings = found
-        if [(each.code, each.subject) for each in found] != [(each.code, each.subject) for each in before]:
+        sent = self._peers.findings = for_other_nodes(found)
+        if [(each.code, each.subject) for each in sent] != [(each.code, each.subject) for each in before]:
             self._peers.handshake_all()
         return found
 
@@ -257,6 +259,7 @@ class HealthMonitor:
         self.facts.transactions = list(self._unfinished_transactions(now))
         self.facts.used_limits = self.limit_usage.nearly_used_up(self._quorum.cluster_state, now)
         self.facts.schema_violations = self.schema_violations.reports(self._quorum.cluster_state, now)
+        self.facts.outbox_clocks = self.outbox_clocks.differing(now)
         present = {(finding.code, finding.subject): finding for finding in self.findings()}
         present.pop(("waiting", self.facts.node), None)  # that is told already, more often
         for key in [key for key in self._active if key not in present and not is_stopping]:
