@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from zbroker.client.records import Record
+from zbroker.client.records import Record, with_arrival
 from zbroker.protocol.batch import APPEND_TIME, BatchHeader, PayloadRecord
 from zbroker.protocol.chunks import Batch
 
@@ -23,11 +23,13 @@ def to_records(
     """Converts decoded rows of a batch to records."""
     base = header.timestamp_of(0)
     if header.stamp_attributes & APPEND_TIME:
-        return [
+        records = [
             Record(topic, partition, offset, base, row.key, row.value, row.headers)
             for offset, row in zip(offsets, rows, strict=True)
         ]
-    return [
-        Record(topic, partition, offset, base + row.timestamp_delta, row.key, row.value, row.headers)
-        for offset, row in zip(offsets, rows, strict=True)
-    ]
+    else:
+        records = [
+            Record(topic, partition, offset, base + row.timestamp_delta, row.key, row.value, row.headers)
+            for offset, row in zip(offsets, rows, strict=True)
+        ]
+    return with_arrival(records, header.append_time)

@@ -5,6 +5,8 @@ All of them can be pickled and compared. Timestamps are milliseconds since the e
 
 from __future__ import annotations
 
+from itertools import repeat
+from operator import attrgetter
 from typing import Any, NamedTuple
 
 import msgspec
@@ -24,7 +26,13 @@ class TopicPartition(NamedTuple):
     partition: int
 
 
-class Record(msgspec.Struct, frozen=True, gc=False):
+class _Arrived:
+    """Holds a record's arrival outside its fields, which programs compare, unpack and encode."""
+
+    __slots__ = ("_arrival",)
+
+
+class Record(msgspec.Struct, _Arrived, frozen=True, gc=False):
     """A record that a consumer has read.
 
     `key` and `value` are bytes or None, or the results of the deserializers. A `value` of None is a tombstone.
@@ -38,6 +46,39 @@ class Record(msgspec.Struct, frozen=True, gc=False):
     key: Any
     value: Any
     headers: Headers
+
+    @property
+    def arrival(self) -> int | None:
+        """When the partition's leader got the record, by the leader's clock, in ms since the epoch.
+
+        It is None for a record that was not read from a topic, and has no part in comparisons.
+        """
+        return getattr(self, "_arrival", None)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return _restore_record, (msgspec.structs.astuple(self), self.arrival)
+
+    def __copy__(self) -> Record:
+        return self
+
+
+_set_arrival = vars(_Arrived)["_arrival"].__set__
+
+
+def with_arrival(records: list[Record], arrival: int | None) -> list[Record]:
+    """Gives new records their time of arrival, and returns them."""
+    any(map(_set_arrival, records, repeat(arrival)))  # the fastest loop; each call returns None
+    return records
+
+
+def with_arrivals_of(records: list[Record], originals: list[Record]) -> list[Record]:
+    """Gives new records the times of arrival of the fetched records that they were made of, and returns them."""
+    any(map(_set_arrival, records, map(attrgetter("_arrival"), originals)))
+    return records
+
+
+def _restore_record(fields: tuple[Any, ...], arrival: int | None) -> Record:
+    return with_arrival([Record(*fields)], arrival)[0]
 
 
 class RecordMetadata(msgspec.Struct, frozen=True, gc=False):

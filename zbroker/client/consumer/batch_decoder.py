@@ -6,7 +6,7 @@ from typing import Any
 
 from zbroker.client.consumer.fetch_merger import BatchSlice
 from zbroker.client.consumer.prefetch_buffer import CompletedFetch
-from zbroker.client.records import Record, TopicPartition
+from zbroker.client.records import Record, TopicPartition, with_arrival
 from zbroker.errors import ZBrokerError
 from zbroker.protocol.batch import APPEND_TIME, decode_payload_records
 from zbroker.protocol.unreadable import describe_unreadable, unreadable_offsets
@@ -21,6 +21,10 @@ def with_way_past(error: ZBrokerError, tp: TopicPartition) -> ZBrokerError:
 
 def decode_batch(fetch: CompletedFetch, batch: BatchSlice) -> list[Record]:
     """The records of a batch that count: from its first offset that does to the position behind it."""
+    return with_arrival(_decode(fetch, batch), batch.header.append_time)
+
+
+def _decode(fetch: CompletedFetch, batch: BatchSlice) -> list[Record]:
     header = batch.header
     topic, partition = fetch.tp
     base = header.base_offset
