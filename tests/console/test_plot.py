@@ -106,3 +106,40 @@ def test_without_a_choice_a_measurement_is_plotted_for_a_period_that_has_records
 def test_a_malformed_period_is_refused(period):
     with pytest.raises(InvalidRequest, match="period: "):
         Plot(PlotQuery("c", period=period), NOW)
+
+
+def result(offset, row, time, value):
+    return Record("t", 0, offset, time, b"ab"[row % 2 :], b'{"c": %r}' % value, (("zbroker.row", b"%d" % row),))
+
+
+@pytest.mark.parametrize("period", ["all", "1h"])
+def test_a_plot_with_corrections_equals_the_plot_of_the_newest_versions(period):
+    def matching(records):
+        return [one for one in records if json.loads(one.value)["c"] < 9]
+
+    chance, page = random.Random(7), Page(Plot(PlotQuery("c", period=period), NOW))
+    newest = {}
+    for first in range(0, 3000, 100):
+        records = [record(NOW - chance.randrange(1000 * first + 1), {"c": chance.gauss(0, 9)}, b"b")]
+        newest[-first - 1] = records[0]
+        for offset in range(first, first + 100):
+            row = chance.randrange(1 + offset // 3)
+            newest[row] = result(offset, row, NOW - 3000 * row, chance.gauss(0, 9))
+            records.append(newest[row])
+        page.plot.add(records, matching=matching)
+        shown = page.look()
+    plain = Page(Plot(PlotQuery("c", period=period), NOW))
+    plain.plot.add([record(one.timestamp, one.value, one.key) for one in matching(newest.values())])
+    assert shown == plain.look()
+    assert page.update["counts"] == plain.update["counts"]
+    for field in ("mean", "last"):
+        found, wanted = ({line["label"]: line[field] for line in one.update["lines"]} for one in (page, plain))
+        assert [found[label] for label in wanted] == [pytest.approx(value) for value in wanted.values()]
+
+
+def test_results_beyond_the_limit_stay_in_the_plot(monkeypatch):
+    monkeypatch.setattr("zbroker.console.plot.ROWS_MAX", 2)
+    page = Page(Plot(PlotQuery("c", period="1h"), NOW))
+    for offset, row in enumerate((0, 2, 4, 6, 6)):
+        page.plot.add([result(offset, row, NOW - 60_000 * row, offset)])
+    assert sorted(value for _, value in page.look()["ab"]) == [0, 1, 2, 4]

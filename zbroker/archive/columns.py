@@ -13,6 +13,7 @@ import msgspec
 import pyarrow as pa
 
 from zbroker._util.text import escape_text
+from zbroker.formats.message_parts import own_column
 from zbroker.formats.record_json import VALUE
 from zbroker.formats.record_table import EXACT_IN_FLOAT, OWN_COLUMNS, kind_of, schema_types, text_of
 from zbroker.protocol.messages import TopicSchema
@@ -43,6 +44,7 @@ LAST_COLUMNS = {
     "_generation": pa.int32(),
 }
 RAW_COLUMNS = {"_raw_key": pa.binary(), "_raw": pa.binary()}
+ARRIVAL = "_arrival"
 
 _ADDED_BY_PYARROW = ("__filename", "__fragment_index", "__batch_index", "__last_in_fragment")
 _RESERVED = frozenset((*OWN_COLUMNS, *LAST_COLUMNS, *RAW_COLUMNS, *_ADDED_BY_PYARROW, VALUE, ""))
@@ -79,31 +81,45 @@ class Layout(msgspec.Struct, frozen=True):
     Attributes:
         version: grows by one with each change.
         raw: whether any file has the records' exact bytes.
+        arrival: the name of the column for the records' arrival. Empty if no file has that column.
+        has_rows: whether any file has a window's result, which a later record may replace.
     """
 
     topic: str
     version: int = 0
     columns: tuple[Column, ...] = ()
     raw: bool = False
+    arrival: str = ""
+    has_rows: bool = False
 
-    def extended(self, types: Mapping[str, ColumnType], *, raw: bool = False) -> Layout:
+    def extended(
+        self, types: Mapping[str, ColumnType], *, raw: bool = False, arrival: bool = False, has_rows: bool = False
+    ) -> Layout:
         """Returns the next version, with columns for the new fields; or this layout if nothing changes."""
         columns = {column.field: column for column in self.columns}
-        taken = {column.name.casefold() for column in self.columns}
+        taken = {column.name.casefold() for column in self.columns} | {self.arrival}
         for field, kind in types.items():
             if field not in columns and len(columns) < COLUMNS_MAX:
                 columns[field] = Column(field, _free_name(field, taken), kind)
                 taken.add(columns[field].name.casefold())
-        if len(columns) == len(self.columns) and (self.raw or not raw):
-            return self
-        return Layout(self.topic, self.version + 1, tuple(columns.values()), self.raw or raw)
+        arrival_name = self.arrival or (own_column(ARRIVAL, taken) if arrival else "")
+        changed = Layout(
+            self.topic, self.version, tuple(columns.values()), self.raw or raw, arrival_name, self.has_rows or has_rows
+        )
+        return self if changed == self else msgspec.structs.replace(changed, version=self.version + 1)
 
     def schema(self, *, raw: bool) -> pa.Schema:
         """Returns all columns, in their order."""
         types = FIRST_COLUMNS | {column.name: ARROW_TYPES[column.type] for column in self.columns} | LAST_COLUMNS
         if raw:
             types |= RAW_COLUMNS
+        if self.arrival:
+            types[self.arrival] = FIRST_COLUMNS["_timestamp"]
         return pa.schema(types)
+
+    def star_names(self) -> list[str]:
+        """Returns the columns of a query's `select *`."""
+        return [name for name in self.schema(raw=True).names if name != self.arrival]
 
 
 def _free_name(field: str, taken: set[str]) -> str:

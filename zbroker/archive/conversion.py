@@ -32,6 +32,7 @@ from zbroker.client.records import Record
 from zbroker.formats.message_parts import further_parts
 from zbroker.formats.record_json import VALUE
 from zbroker.formats.record_table import EXACT_IN_FLOAT, OWN_COLUMNS, as_text, fields_of
+from zbroker.formats.row_versions import has_rows
 from zbroker.formats.values import UNREADABLE, plain_text
 from zbroker.protocol.messages import TopicSchema
 
@@ -71,6 +72,7 @@ class Converter:
         misfits: by column, how many values did not fit.
         has_ambiguous_keys: whether a table has `_raw_key` without `raw`, since `_key` does not identify a key.
         part_bytes: the largest size of a record's further parts. None if no record has had such parts.
+        has_rows: whether a record was a window's result.
     """
 
     def __init__(
@@ -86,6 +88,7 @@ class Converter:
         self.misfits: Counter[str] = Counter()
         self.has_ambiguous_keys = False
         self.part_bytes: int | None = None
+        self.has_rows = False
         self._add_columns = add_columns
         self._declared = declared
         self._raw = raw
@@ -101,6 +104,8 @@ class Converter:
         rows, slow = self._decode(records)
         decoded_with = self._attributes
         self._learn_fields(slow)
+        if not self.layout.arrival:  # it is named after the first fields, which may have its usual name
+            self.layout = self._add_columns({})
         step = max(1, CELLS_MAX // (len(self.layout.columns) + len(FIRST_COLUMNS)))
         for first in range(0, len(records), step):
             part = slice(first, first + step)
@@ -217,7 +222,11 @@ class Converter:
             "_tombstone": values.is_null(),
             "_generation": pa.repeat(pa.scalar(generation, pa.int32()), len(records)),
         }
+        if self.layout.arrival:
+            arrivals = pa.array([record.arrival for record in records], pa.int64())
+            columns[self.layout.arrival] = arrivals.cast(FIRST_COLUMNS["_timestamp"])
         if any(map(attrgetter("headers"), records)):
+            self.has_rows = self.has_rows or has_rows(records)
             headers = [list(record.headers) or None for record in records]
             columns["_headers"] = pa.array(headers, LAST_COLUMNS["_headers"])
             for record in records:

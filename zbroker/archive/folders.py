@@ -302,14 +302,16 @@ class TopicArchive(TopicFiles):
         """Returns the ancestors of purged topics. No remaining file may show that these were restored."""
         return set(self.store.names(f"{self._own}/restored"))
 
-    def add_columns(self, types: Mapping[str, ColumnType], *, raw: bool = False) -> Layout:
+    def add_columns(
+        self, types: Mapping[str, ColumnType], *, raw: bool = False, arrival: bool = False, has_rows: bool = False
+    ) -> Layout:
         """Gives fields columns unless they have columns, and returns the layout."""
         layout = self.newest_layout() or Layout(self._topic)
         if layout.topic != self._topic and layout.topic.casefold() == self._topic.casefold():
             raise ArchiveError(
                 f"{self.store.location} cannot tell {self._topic!r} from {layout.topic!r}; give each its own archive"
             )
-        while (extended := layout.extended(types, raw=raw)) is not layout:
+        while (extended := layout.extended(types, raw=raw, arrival=arrival, has_rows=has_rows)) is not layout:
             path = f"{self._own}/columns/{extended.version}"
             layout = files.decode(self.store.set_once(path, files.encode(extended)), Layout, path)
         return layout

@@ -8,6 +8,7 @@ module        owns
 `access`      who is signed in, and with which key
 `feed`        the one stream of server-sent events that an open page has
 `actions`     everything that changes the cluster
+`plot_line`   one line of a plot
 `reading`     the fetches of searches, tails and exports
 `plot_reader` the fetches of a plot
 `client`      the connections to the cluster

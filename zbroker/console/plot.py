@@ -2,14 +2,15 @@
 
 Time is cut into buckets, about one for each pixel. Of a bucket only the lowest and the highest record are kept, with
 their exact times, so a line looks as it would with all records. Buckets are merged as an open period grows.
+The latest results of windows are also kept one by one, so that a correction can replace its earlier version.
 """
 
 from __future__ import annotations
 
 import math
 import re
-from collections import Counter
-from collections.abc import Iterable
+from collections import Counter, OrderedDict
+from collections.abc import Callable, Iterable
 from typing import Annotated, Any
 
 import msgspec
@@ -17,14 +18,18 @@ import msgspec
 from zbroker.client.periods import ALWAYS, Period
 from zbroker.client.records import Record
 from zbroker.console.forms import preview, visible
+from zbroker.console.plot_line import Line
 from zbroker.errors import InvalidRequest
 from zbroker.formats import fields
+from zbroker.formats.row_versions import has_rows, is_newer, newest_versions, row_in
 from zbroker.protocol.messages import TopicSchema
 from zbroker.serving.parameters import parse_number
 
 BUCKETS = 800
 LINES_MAX = 50
 """Further keys share one more line, so that their peaks are seen too."""
+ROWS_MAX = 50_000
+"""So many of the results that were read last can be replaced."""
 CHOICES_MAX = 100
 LABEL_BYTES = 100
 TIME_MAX = 253_370_764_800_000
@@ -93,44 +98,13 @@ def with_defaults(query: PlotQuery, choices: Choices, newest: int, now: float) -
     return msgspec.structs.replace(query, field=query.field or next(iter(choices.numbers), ""), period=period)
 
 
-class _Line:
-    """A bucket is the time and the value of its lowest record, and those of its highest.
+class _Version(msgspec.Struct, gc=False):
+    """The newest version of a window's result, and its line if it is plotted."""
 
-    For the mean, `totals` has the sum and the number of each bucket's values.
-    """
-
-    __slots__ = ("buckets", "changed", "label", "last_time", "last_value", "number", "totals")
-
-    def __init__(self, number: int, label: str | None) -> None:
-        self.number, self.label = number, label
-        self.buckets: dict[int, list[float]] = {}
-        self.totals: dict[int, list[float]] = {}
-        self.changed: set[int] = set()
-        self.last_time = self.last_value = -1.0
-
-    @property
-    def mean(self) -> float:
-        return sum(total for total, _ in self.totals.values()) / sum(count for _, count in self.totals.values())
-
-    def count(self, index: int, total: float, count: float = 1) -> None:
-        if (totals := self.totals.get(index)) is None:
-            self.totals[index] = [total, count]
-        else:
-            totals[0] += total
-            totals[1] += count
-
-    def add(self, index: int, time: float, value: float) -> None:
-        if time >= self.last_time:
-            self.last_time, self.last_value = time, value
-        if (bucket := self.buckets.get(index)) is None:
-            self.buckets[index] = [time, value, time, value]
-        elif value < bucket[1]:
-            bucket[:2] = time, value
-        elif value > bucket[3]:
-            bucket[2:] = time, value
-        else:
-            return
-        self.changed.add(index)
+    partition: int
+    offset: int
+    arrival: int | None
+    line: Line | None = None
 
 
 class Plot:
@@ -144,7 +118,8 @@ class Plot:
         """Raises `InvalidRequest` if the period is malformed."""
         self._query, self._span, self._is_open = query, 0, query.period == "all"
         self._reader = fields.FieldReader(filter(None, (query.field, query.by, query.time)))
-        self._lines: dict[Any, _Line] = {}
+        self._lines: dict[Any, Line] = {}
+        self._versions: OrderedDict[bytes, _Version] = OrderedDict()
         self._counts: Counter[str] = Counter()
         self._lines_made = 0
         self._is_fresh = True
@@ -185,14 +160,44 @@ class Plot:
             return
         last = (now + self._span * AHEAD) // self._width  # the clock may have been set back
         for key, line in list(self._lines.items()):
-            line.buckets = {index: bucket for index, bucket in line.buckets.items() if first <= index <= last}
-            line.totals = {index: line.totals[index] for index in line.buckets}
-            line.changed &= line.buckets.keys()
+            line.keep(first, last)
             if not line.buckets:
                 del self._lines[key]
 
-    def add(self, records: list[Record], schema: TopicSchema | None = None) -> None:
-        """Takes records, in any order."""
+    def add(
+        self,
+        records: list[Record],
+        schema: TopicSchema | None = None,
+        matching: Callable[[list[Record]], list[Record]] = list,
+    ) -> None:
+        """Takes records, in any order. A correction replaces its earlier version even if `matching` leaves it out."""
+        if has_rows(records):
+            records = [record for record in newest_versions(records) if self._take_version(record)]
+        self._add_points(matching(records), schema)
+        while len(self._versions) > ROWS_MAX:
+            row, version = self._versions.popitem(last=False)
+            if version.line is not None:
+                time, value = version.line.rows.pop(row)
+                if (index := int(time // self._width)) in version.line.buckets:
+                    version.line.add_final(index, time, value)
+
+    def _take_version(self, record: Record) -> bool:
+        """Removes the result that a record replaces. Returns False if the record is itself replaced."""
+        row = row_in(record.headers)
+        if row is None:
+            return True
+        known = self._versions.get(row)
+        if known is not None and not is_newer(record, known.partition, known.offset, known.arrival):
+            return False
+        if known is not None and known.line is not None:
+            del known.line.rows[row]
+            known.line.is_stale = True
+            self._counts["plotted"] -= 1
+        self._versions[row] = _Version(record.partition, record.offset, record.arrival)
+        self._versions.move_to_end(row)
+        return True
+
+    def _add_points(self, records: list[Record], schema: TopicSchema | None) -> None:
         query, lines, counts, read, look_up = self._query, self._lines, self._counts, self._reader.read, fields.look_up
         name, by, time_name, is_open = query.field, query.by, query.time, self._is_open
         earliest, latest = (0, TIME_MAX) if is_open else (self.start, self.end + self._span * AHEAD)
@@ -221,12 +226,18 @@ class Plot:
             key = _as_key(look_up(found, by)) if by else record.key
             line = lines.get(key) or self._line_of(key)
             index = int(time // self._width)
+            if record.headers and (row := row_in(record.headers)):
+                line.allow_rows(self._width)
+                line.rows[row] = (time, value)
+                self._versions[row].line = line
+            elif line.final is not None:
+                line.add_final(index, time, value)
             line.add(index, time, value)
             line.count(index, value)
             plotted += 1
         counts["plotted"] += plotted
 
-    def _line_of(self, key: bytes | None) -> _Line:
+    def _line_of(self, key: bytes | None) -> Line:
         # Keys are kept, and can have megabytes.
         kept: Any = key if key is None or len(key) <= LABEL_BYTES else hash(key)
         lines_max = LINES_MAX + 1 if _OTHERS in self._lines else LINES_MAX
@@ -234,7 +245,7 @@ class Plot:
             kept = _OTHERS
         if kept not in self._lines:
             shown = None if kept is _OTHERS else preview(key, LABEL_BYTES)
-            self._lines[kept] = _Line(self._lines_made, shown.text + "…" * shown.cut if shown else None)
+            self._lines[kept] = Line(self._lines_made, shown.text + "…" * shown.cut if shown else None)
             self._lines_made += 1
         return self._lines[kept]
 
@@ -246,17 +257,22 @@ class Plot:
             self._width *= 2
         self._is_fresh = True
         for line in self._lines.values():
-            buckets, line.buckets, line.changed, last = line.buckets, {}, set(), (line.last_time, line.last_value)
-            totals = line.totals
-            line.totals = {}
-            for index, (low_time, low, high_time, high) in buckets.items():
-                line.count(int(low_time // self._width), *totals[index])
-                line.add(int(low_time // self._width), low_time, low)
-                line.add(int(low_time // self._width), high_time, high)
-            line.last_time, line.last_value = last
+            line.widen(self._width)
+
+    def _redraw(self) -> None:
+        """Takes the replaced results out of the lines."""
+        for key, line in list(self._lines.items()):
+            if line.is_stale and line.redraw(self._width):
+                self._is_fresh = True  # nothing else removes a bucket from the page
+            if not line.buckets:
+                del self._lines[key]
+        if self._is_fresh:
+            for line in self._lines.values():
+                line.changed = set(line.buckets)
 
     def take(self) -> dict[str, Any]:
         """All lines, with the buckets that have changed since the last call. With `fresh`, earlier ones are void."""
+        self._redraw()
         lines = [
             {
                 "id": line.number,

@@ -111,7 +111,8 @@ class PlotReader:
         def take() -> tuple[int, int, str]:
             chunk = fetched.decode()
             plot.move_to(_now())
-            plot.add(self._query.matching(chunk.records, self._topic.schema), self._topic.schema)
+            schema = self._topic.schema
+            plot.add(chunk.records, schema, lambda records: self._query.matching(records, schema))
             return chunk.next_offset, chunk.high_watermark, chunk.problem
 
         following, self._ends[number], problem = await aside(take)

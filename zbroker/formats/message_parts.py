@@ -43,8 +43,12 @@ def frames_column(fields: Iterable[object]) -> str:
     >>> frames_column(["width"]), frames_column(["_Frames"])
     ('_frames', '__frames')
     """
+    return own_column(FRAMES, fields)
+
+
+def own_column(name: str, fields: Iterable[object]) -> str:
+    """Returns a column's name, with further underscores in front while a field has that name."""
     taken = {str(field).casefold() for field in fields}
-    name = FRAMES
     while name in taken:
         name = f"_{name}"
     return name

@@ -122,7 +122,7 @@ def find_surprise(first: bytes) -> str | None:
 
 
 class JsonRecord(msgspec.Struct, forbid_unknown_fields=True):
-    """A line that `produce --json` reads. It ignores `topic` and `offset`, which `consume --json` writes."""
+    """A line that `produce --json` reads. It ignores `topic`, `offset` and `arrival`, which `consume --json` writes."""
 
     value: Text
     key: Text = None
@@ -131,6 +131,7 @@ class JsonRecord(msgspec.Struct, forbid_unknown_fields=True):
     partition: int | None = None
     topic: str | None = None
     offset: int | None = None
+    arrival: int | None = None
 
 
 class PageRecord(JsonRecord):
@@ -215,7 +216,7 @@ def _decode_with_whole_numbers(line: bytes, schema: TopicSchema | None) -> tuple
         if "got `float`" not in str(problem) or not line.lstrip().startswith(b"{"):
             raise
     fields = _decode_fields(line)
-    for name in fields.keys() & {"timestamp", "partition", "offset"}:
+    for name in fields.keys() & {"timestamp", "partition", "offset", "arrival"}:
         number = msgspec.json.decode(fields[name])
         if isinstance(number, float) and number.is_integer():
             fields[name] = msgspec.Raw(b"%d" % number)
@@ -355,11 +356,11 @@ def _as_terminal_lines(separator: bytes | None, terminator: bytes) -> FormatReco
     return escaped
 
 
-def as_json_lines(*, terminal: bool) -> FormatRecords:
+def as_json_lines(*, terminal: bool, with_arrival: bool = False) -> FormatRecords:
     """Each record as a JSON object on a line of its own."""
 
     def written(records: Iterable[Record]) -> bytes:
-        parts = [_encode(record_to_json(record)) for record in records]
+        parts = [_encode(record_to_json(record, with_arrival=with_arrival)) for record in records]
         if terminal:
             parts = [escape_json(part) for part in parts]
         parts.append(b"")

@@ -40,7 +40,7 @@ class Base64Bytes(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
 Text = str | Base64Bytes | None
 
 
-class OutputRecord(msgspec.Struct):
+class OutputRecord(msgspec.Struct, omit_defaults=True):
     """A line that `consume --json` writes."""
 
     topic: str
@@ -50,10 +50,11 @@ class OutputRecord(msgspec.Struct):
     key: Text
     value: Text
     headers: list[tuple[str, Text]]
+    arrival: int | None = None
 
 
-def record_to_json(record: Record) -> OutputRecord:
-    """A record as `consume --json` writes it."""
+def record_to_json(record: Record, *, with_arrival: bool = False) -> OutputRecord:
+    """Returns a record as `consume --json` writes it. Up to 0.9.5, `produce --json` refuses a line with `arrival`."""
     return OutputRecord(
         record.topic,
         record.partition,
@@ -62,6 +63,7 @@ def record_to_json(record: Record) -> OutputRecord:
         to_text(record.key),
         to_text(record.value),
         [(name, to_text(value)) for name, value in record.headers],
+        record.arrival if with_arrival else None,
     )
 
 

@@ -18,6 +18,7 @@ from zbroker.errors import InvalidRequest
 from zbroker.formats.message_parts import frames_column, further_parts
 from zbroker.formats.record_json import VALUE, rename_reserved
 from zbroker.formats.record_table import EXACT_IN_FLOAT, OWN_COLUMNS, SchemaOf, as_text, schema_for
+from zbroker.formats.row_versions import newest_versions
 from zbroker.formats.values import MESSAGEPACK_MAPS, decode, decode_leniently, escaped_text
 from zbroker.protocol.messages import TopicSchema
 
@@ -35,7 +36,8 @@ def to_pandas(records: Iterable[Record]) -> Any:
     The columns are `_key`, `_timestamp` (in UTC), `_partition`, `_offset`, and one for each field of the values. A
     value without fields is in `_value`. If the records come from several topics, `_topic` comes first. Values that no
     deserializer has decoded are read as JSON or MessagePack, or else as text. Binary values stay bytes. If records
-    have the further parts of a ZeroMQ message, the last column is `_frames`, with a list of bytes or None.
+    have the further parts of a ZeroMQ message, the last column is `_frames`, with a list of bytes or None. If
+    a window's result was corrected, only its newest version gets a row.
 
     Args:
         records: a `Consumer` with `until_end` or `until`, or records such as the result of `poll`.
@@ -51,7 +53,7 @@ def to_pandas(records: Iterable[Record]) -> Any:
     if isinstance(records, BaseConsumer):
         _check_consumer(records)
         schema_of = schema_lookup(records)
-    listed = list(records)
+    listed = newest_versions(list(records))
     own = pandas.DataFrame(
         {
             "_topic": [record.topic for record in listed],

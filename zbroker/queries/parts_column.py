@@ -44,17 +44,17 @@ def archived_part_bytes(archive: TopicFiles, files: Iterable[DataFile]) -> int |
     for file in files:
         # Damage is an error only for a query that needs the damaged rows, and that query reports it.
         with contextlib.suppress(ArchiveError), archive.reading(file.name) as opened:
-            if _has_parts(opened):
+            if has_header(opened, FRAME_HEADER):
                 sizes += _header_sizes(opened.metadata)
     return max(sizes, default=None)
 
 
-def _has_parts(file: pq.ParquetFile) -> bool:
-    """Returns whether a file has further parts. Reads only the names of its headers."""
+def has_header(file: pq.ParquetFile, name: str) -> bool:
+    """Returns whether a record of a file has a header. Reads only the names of its headers."""
     for group in range(file.num_row_groups):
         for headers in file.read_row_group(group, columns=[_NAMES], use_threads=False).columns:
             names = pc.struct_field(pc.list_flatten(headers), "name")
-            if pc.any(pc.equal(names, FRAME_HEADER)).as_py():
+            if pc.any(pc.equal(names, name)).as_py():
                 return True
     return False
 

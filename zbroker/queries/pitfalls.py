@@ -301,7 +301,7 @@ def _sort_keys(order: Node, selected: list[Node]) -> list[Node]:
 
 
 def _without_stars(selected: Sequence[Node], layout: Layout) -> list[Node]:
-    names = layout.schema(raw=True).names
+    names = layout.star_names()
     columns = list(map(_column, names))
     return [column for one in selected for column in (columns if one["class"] == "STAR" else [one])]
 

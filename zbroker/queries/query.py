@@ -59,7 +59,8 @@ def query(
             ago), or a string in the format of the `--from` flag, such as `"-1h"` or `"2026-03-03"`. A string is
             interpreted in `time_zone`.
         until: include only records before this time, given in the same way.
-        all_versions: include all records of a compacted topic, instead of the newest record of each key.
+        all_versions: include replaced records. By default, a query sees the newest record of each key of a compacted
+            topic, and the newest version of each window's result.
         verify: before the query runs, check all of the topics' files in the archive. By default, only the parts that
             the query reads are checked.
         time_zone: the zone in which times are read and shown, such as `"Europe/Berlin"`. Defaults to the local zone.

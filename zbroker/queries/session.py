@@ -44,7 +44,7 @@ from zbroker.queries.statement import (
     without_columns_of,
 )
 from zbroker.queries.topic_table import OnProgress, Selection, TableLoader, TopicTable, describe_outage, load_tables
-from zbroker.queries.views import needed_files, select_records
+from zbroker.queries.views import needed_files, select_records, with_arrival_if_named
 from zbroker.queries.zone_names import set_time_zone
 from zbroker.topics import closest_names
 
@@ -213,6 +213,7 @@ class QuerySession:
         files = self._files_of(topic)
         table = self._tables[topic]
         rows = select_records(self.connection, self._checked_files, table, files, self._selection, period)
+        rows = with_arrival_if_named(rows, table.layout, sql)
         if not (may_use(sql, parts_column.column_name(table.layout)) or uses_positions(self._nodes)):
             return rows  # which spares a look into each file
         sizes = [table.part_bytes]
@@ -275,7 +276,7 @@ class QuerySession:
                 mismatch = TypeMismatch(error, expressions, self._catalog.view_names())
                 raise InvalidRequest(mismatch.message(self._nodes)) from None
             columns = [
-                f"; {topic} has the columns {_listed(table.layout.schema(raw=True).names)}"
+                f"; {topic} has the columns {_listed(table.layout.star_names())}"
                 for topic, table in self._tables.items()
             ]
             raise InvalidRequest(first_line(error).rstrip("!.") + "".join(columns)) from None

@@ -39,6 +39,8 @@ from zbroker.queries.scope import Scope
 SAMPLE_RECORDS = 100
 ATTEMPTS = 3
 """How often a topic is read if its log changes under the query."""
+LIVE_ARRIVAL = "zbroker: arrival of live records"
+"""The column in temporary files if the archive has none. `_arrival` may yet turn out to be a field's name."""
 
 _LOG_CHANGES = (OffsetOutOfRange, Diverged, TopicChanged)
 
@@ -52,7 +54,7 @@ class Selection:
 
     Attributes:
         since, until: timestamps in ms; `until` is not included.
-        all_versions: whether a compacted topic has all its records, or the newest of each key.
+        all_versions: whether a query also sees replaced records: a compacted key's, and a window's results.
         verify: whether all of the archive's files are checked first, and not only the parts that the query reads.
     """
 
@@ -77,6 +79,7 @@ class TopicTable:
         live: the temporary files.
         misfits: by column, those in the temporary files.
         part_bytes: the largest size of a record's further parts in the temporary files. None without such parts.
+        has_rows: whether the temporary files have a window's result.
         declared: the types in the topic's present schema.
         retyped: those of the declared types that differ from their columns' types.
         corrections: the type to which each declared field with misfits is converted.
@@ -97,6 +100,7 @@ class TopicTable:
     live: list[str] = field(default_factory=list)
     misfits: Counter[str] = field(default_factory=Counter)
     part_bytes: int | None = None
+    has_rows: bool = False
     declared: dict[str, ColumnType] = field(default_factory=dict)
     retyped: dict[str, ColumnType] = field(default_factory=dict)
     corrections: dict[str, ColumnType] = field(default_factory=dict)
@@ -241,7 +245,8 @@ class TableLoader:
         layout = None if self._archive is None else self._archive.newest_layout()
         if layout is None and has_files:
             raise ArchiveError(f"the folder of {self._name} lacks its file 0_columns_….parquet; restore it")
-        return msgspec.structs.replace(layout or Layout(self._name), topic=self._name)
+        layout = layout or Layout(self._name)
+        return msgspec.structs.replace(layout, topic=self._name, arrival=layout.arrival or LIVE_ARRIVAL)
 
     def _is_whole_in_log(self, topic: messages.Topic) -> bool:
         """Returns whether the log alone has each key's newest value, and so the files can add only deleted keys."""
@@ -351,6 +356,7 @@ class TableLoader:
         table.live = live.paths
         table.misfits = converter.misfits
         table.part_bytes = converter.part_bytes
+        table.has_rows = converter.has_rows
         with_misfits = set(converter.misfits)
         if self._selection.since is not None or self._selection.until is not None:
             learner = Converter(table.layout, add_columns, declared, raw=False, schema=topic.schema)

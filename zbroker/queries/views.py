@@ -3,19 +3,22 @@
 from __future__ import annotations
 
 import glob
+import re
 
 import duckdb
 import pyarrow as pa
 
-from zbroker.archive.columns import FIRST_COLUMNS, LAST_COLUMNS
+from zbroker.archive.columns import ARRIVAL, FIRST_COLUMNS, LAST_COLUMNS, Layout
 from zbroker.archive.files import DataFile
 from zbroker.archive.folders import TopicFiles
 from zbroker.archive.locations import is_s3
 from zbroker.client.newest_value import newest_partition
-from zbroker.client.periods import ALWAYS, Period
+from zbroker.client.periods import ALWAYS, EARLIEST, LATEST, Period
+from zbroker.formats.message_parts import own_column
 from zbroker.formats.times import now_ms
 from zbroker.protocol.timestamps import believable_times
 from zbroker.queries.checked_files import CheckedFiles
+from zbroker.queries.replaced_rows import newest_files_have_rows, without_replaced
 from zbroker.queries.statement import TablePath, identifier, literal
 from zbroker.queries.topic_table import Selection, TopicTable
 
@@ -58,6 +61,8 @@ def select_records(
     if paths:
         parts.append(_select_from_files(paths, schema))
     rows = " union all ".join(parts) or _select_nothing(schema)
+    if _hides_versions(table, archive, selection, period):
+        rows = without_replaced(connection, rows, _of_period(rows, period & selection.period), table.layout)
     if selection.until is not None:
         rows = f"select * from ({rows}) where _timestamp < {_time(selection.until)}"
     if table.is_newest_only:
@@ -65,6 +70,31 @@ def select_records(
     if selection.since is not None:
         rows = f"select * from ({rows}) where _timestamp >= {_time(selection.since)}"
     return rows
+
+
+def _hides_versions(table: TopicTable, archive: TopicFiles | None, selection: Selection, period: Period) -> bool:
+    """Returns whether the records may have replaced results of windows, which the query is not to see."""
+    if selection.all_versions or table.is_newest_only:
+        return False
+    if table.has_rows or table.layout.has_rows:
+        return True
+    return archive is not None and newest_files_have_rows(archive, needed_files(table, archive, selection, period))
+
+
+def _of_period(rows: str, period: Period) -> str:
+    if period.since > EARLIEST:
+        rows = f"select * from ({rows}) where _timestamp >= {_time(period.since)}"
+    if period.until < LATEST:
+        rows = f"select * from ({rows}) where _timestamp < {_time(period.until)}"
+    return rows
+
+
+def with_arrival_if_named(rows: str, layout: Layout, sql: str) -> str:
+    """Returns rows that have the column `_arrival` only if a query names it, so that `select *` does not change."""
+    name = own_column(ARRIVAL, (column.name for column in layout.columns))
+    stored = identifier(layout.arrival)
+    shown = f", {stored} as {identifier(name)}" if re.search(rf"\b{name}\b", sql, re.IGNORECASE) else ""
+    return f"select * exclude ({stored}){shown} from ({rows})"
 
 
 def create_view(connection: duckdb.DuckDBPyConnection, path: TablePath, rows: str) -> None:

@@ -280,7 +280,8 @@ class PartitionArchiver:
         positions = planned.continuation.positions
         layout = self._archive.add_columns({}, raw=raw)
         schema = planned.history.topic.schema
-        converter = Converter(layout, self._archive.add_columns, declared_types(schema), raw=raw, schema=schema)
+        add_columns = partial(self._archive.add_columns, arrival=True)
+        converter = Converter(layout, add_columns, declared_types(schema), raw=raw, schema=schema)
         first_record = None
         newest = 0
         count = 0
@@ -311,6 +312,8 @@ class PartitionArchiver:
         if converter.has_ambiguous_keys:
             schema = schema.append(pa.field("_raw_key", RAW_COLUMNS["_raw_key"]))
             file_layout = self._archive.add_columns({}, raw=True)
+        if converter.has_rows:
+            file_layout = self._archive.add_columns({}, has_rows=True)
         write = partial(spool.write_to, schema=schema, footer=footer, on_progress=self._job.note_call_progress)
         if not self._archive.add_file(file, file_layout, write):
             return False

@@ -1,4 +1,4 @@
-"""Remembers which columns of a table the records fill, for `--upsert`.
+"""Remembers which columns of a table the records fill, for `--upsert` and for windows' results.
 
 An update resets such a column if a record lacks its field. All other columns belong to the table's owner. A table
 itself does not show the difference, so the names are stored next to it, in the same transaction as the rows.
@@ -13,7 +13,7 @@ from sqlalchemy import exc
 
 from zbroker.bridge.endpoint import BridgeRun
 from zbroker.bridge.sql.database import lacks_right
-from zbroker.bridge.sql.rows import OWN_COLUMNS, TOPIC, Row, fold
+from zbroker.bridge.sql.rows import OWN_COLUMNS, ROW, TOPIC, Row, fold
 from zbroker.bridge.sql.table import FILLED_NAME, Table
 
 # It has no primary key, so that two bridges can add the same name without a conflict.
@@ -27,6 +27,7 @@ class FilledColumns:
         self._job = job
         self._table = table
         self._is_stored = True
+        self._updater = "--upsert" if job.settings.upsert_key else "a window's corrected result"
 
     def prepare(self, connection: sa.Connection) -> None:
         """Creates the list, and begins it for a table that has been filled without one."""
@@ -42,8 +43,8 @@ class FilledColumns:
             self._is_stored = False
             self._job.warn_seldom(
                 FILLED.name,
-                "--upsert resets every column for which a record has no field, including columns that you have "
-                f"added; to keep your columns, run `CREATE TABLE IF NOT EXISTS {FILLED.name} (table_name TEXT, "
+                f"{self._updater} resets every column for which a record has no field, including columns that you "
+                f"have added; to keep your columns, run `CREATE TABLE IF NOT EXISTS {FILLED.name} (table_name TEXT, "
                 "column_name TEXT)`, and grant the bridge's user SELECT and INSERT on it, and SELECT on "
                 f"{self._table.name!r}",
             )
@@ -66,9 +67,9 @@ class FilledColumns:
         if self._read(connection):  # another bridge has just written the first rows
             return
         self._insert(connection, used)
-        if fields := [name for name in used if fold(name) not in (*OWN_COLUMNS, TOPIC)]:
+        if fields := [name for name in used if fold(name) not in (*OWN_COLUMNS, TOPIC, ROW)]:
             self._job.say(
-                f"--upsert resets these columns of {self._table.name!r} if a record lacks their fields: "
+                f"{self._updater} resets these columns of {self._table.name!r} if a record lacks their fields: "
                 f"{', '.join(map(repr, fields))}; to keep a column of your own, delete its row in {FILLED.name}"
             )
 

@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 from zbroker.formats.datetimes import parse_datetime
 from zbroker.formats.record_json import NAME_MAX, VALUE, fields_of, flatten, rename_reserved
 from zbroker.formats.record_table import SchemaOf
+from zbroker.formats.row_versions import row_in
 from zbroker.formats.values import depends_on_schema
 
 if TYPE_CHECKING:
@@ -33,6 +34,8 @@ TIMESTAMP = "_timestamp"
 PARTITION = "_partition"
 OFFSET = "_offset"
 TOPIC = "_topic"
+ROW = "zbroker_row"
+"""The id of a window's result, in a table that keeps only the newest version of such a result."""
 OWN_COLUMNS: dict[str, Kind] = {KEY: "text", TIMESTAMP: "time", PARTITION: "integer", OFFSET: "integer"}
 EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 MS_IN_1970 = range(365 * 86_400_000)
@@ -119,6 +122,7 @@ class Columns:
         with_topic: whether rows name their topic.
         flattens: whether the fields of nested objects get columns of their own.
         key: the fields that identify a row, for `--upsert`.
+        with_row: whether a window's result gets its id, in the column `ROW`.
         types_of: returns the types that a topic's schema has for its fields. It is asked only for a new column.
         schema_of: returns a topic's schema, which says how its values are encoded.
 
@@ -135,6 +139,7 @@ class Columns:
         with_topic: bool = False,
         flattens: bool = False,
         key: Sequence[str] = (),
+        with_row: bool = False,
         types_of: Callable[[str], Mapping[str, ColumnType]] = lambda _topic: {},
         schema_of: SchemaOf = lambda _topic: None,
     ) -> None:
@@ -149,11 +154,14 @@ class Columns:
         own = OWN_COLUMNS.copy()
         if with_topic:
             own[TOPIC] = "text"
+        self._with_row = with_row
         self.missing = {name: Column(kind) for name, kind in own.items() if name not in self._by_folded_name}
         self._columns |= self.missing
         self._by_folded_name |= {name: name for name in self.missing}
         self._own_names = [self._by_folded_name[name] for name in own]
         self._reserved = frozenset((*own, *self._own_names, *rules.system_columns))
+        if with_row:
+            self._reserved |= {ROW, self.name_of(ROW)}
 
     def name_of(self, field: str) -> str:
         """Returns the column that has the field's name, or else that name as the database folds it."""
@@ -177,6 +185,11 @@ class Columns:
         time = self._cell(record, TIMESTAMP, record.timestamp, self._columns[time_name])
         own_values = (key_text(record.key), time, record.partition, record.offset, record.topic)
         row = Row(record, dict(zip(self._own_names, own_values, strict=False)), {})
+        row_id = row_in(record.headers) if self._with_row else None
+        if row_id is not None:
+            row.values[self.name_of(ROW)] = key_text(row_id)
+            if ROW not in self._by_folded_name:
+                row.new_columns[ROW] = Column("text")
         fields = self._fields_of(record)
         folded_names: set[str] = set()
         for field, value in fields.items():
@@ -190,9 +203,10 @@ class Columns:
             if not column.is_writable:
                 raise Misfit(f"the bridge may not write the column of the field {field!r}")
             row.values[name] = self._cell(record, field, value, column)
-        if not self._key:
+        if self._key:
+            self._check_key(row)
+        elif row_id is None:
             return row
-        self._check_key(row)
         if None not in fields.values():
             return row
         nulls = self.names_of([field for field, value in fields.items() if value is None])

@@ -14,6 +14,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cache
+from itertools import groupby
 from math import inf
 from time import monotonic
 from typing import Literal
@@ -29,7 +30,8 @@ from zbroker.bridge.sql.errors import Place, SqlMisfits, describe, place_of
 from zbroker.bridge.sql.filled import FilledColumns
 from zbroker.bridge.sql.layout import rules_of
 from zbroker.bridge.sql.positions import POSITIONS, Positions
-from zbroker.bridge.sql.rows import KEY, OFFSET, PARTITION, TIMESTAMP, TOPIC, Column, Columns, Misfit, Row
+from zbroker.bridge.sql.row_versions import RowVersions
+from zbroker.bridge.sql.rows import KEY, OFFSET, PARTITION, ROW, TIMESTAMP, TOPIC, Column, Columns, Misfit, Row
 from zbroker.bridge.sql.stale_rows import StaleRows
 from zbroker.bridge.sql.table import Table
 from zbroker.client.admin.batch_client import BatchClient
@@ -37,6 +39,7 @@ from zbroker.client.admin.partition_history import find_topic
 from zbroker.client.topic_patterns import is_pattern
 from zbroker.errors import UnknownTopic
 from zbroker.formats.message_parts import USE_ARCHIVE, OmittedParts
+from zbroker.formats.row_versions import has_rows, row_in
 from zbroker.protocol.messages import TopicSchema
 from zbroker.schemas.fields import ColumnType, column_types
 
@@ -88,6 +91,8 @@ class SqlSink(Sink):
         self._stale_rows = StaleRows(job, admin, self._positions)
         self._is_retry = retried is not None
         self._filled = FilledColumns(job, self._table)
+        self._versions = RowVersions(job, self._table)
+        self._can_update = False
         self._errors: SqlMisfits | None = None
         self._columns: Columns | None = None
         """None if the database has to be asked."""
@@ -115,6 +120,7 @@ class SqlSink(Sink):
 
     def starts(self, partitions: Sequence[TopicPartition]) -> dict[TopicPartition, int | Literal["earliest"]]:
         self._refused.clear()
+        self._can_update = False
         if self._errors is not None:
             self._errors.forget_all()
         self._columns = None
@@ -143,6 +149,9 @@ class SqlSink(Sink):
             return 0
         if self._key and not self._is_retry:
             self._stale_rows.check_progress(records)
+        if not (self._key or self._versions.is_needed) and has_rows(records):
+            self._versions.is_needed = True
+            self._columns = None
         if monotonic() >= self._read_at + COLUMNS_KEPT_S:
             self._columns = None
         self._schema_of.cache_clear()  # these records may be the first of a new encoding
@@ -176,6 +185,9 @@ class SqlSink(Sink):
         self._columns = None
         with self._database.transaction() as connection:
             self._table.read(connection, for_updates=bool(self._key))
+            self._versions.read(connection)
+        if self._versions.keeps_newest:
+            self._prepare_updates()
         if self._table.name != name:  # it has been created under its folded name, which has positions of its own
             raise PositionsMoved
         self._read_at = monotonic()
@@ -186,10 +198,20 @@ class SqlSink(Sink):
             with_topic=is_pattern(settings.source.address),
             flattens=settings.flatten,
             key=self._key,
+            with_row=self._versions.keeps_newest,
             types_of=cache(self._schema_types),
             schema_of=self._schema_of,
         )
         return self._columns
+
+    def _prepare_updates(self) -> None:
+        """Reads what only an update has to know of the table."""
+        if not self._can_update:
+            with self._database.transaction(changes_table=True) as connection:
+                self._filled.prepare(connection)
+            self._can_update = True
+        with self._database.transaction() as connection:
+            self._table.read(connection, for_updates=True)
 
     def _schema_types(self, topic: str) -> dict[str, ColumnType]:
         return column_types(self._schema_of(topic))
@@ -275,9 +297,11 @@ class SqlSink(Sink):
         with self._database.transaction(written, changes_table=bool(batch.added)) as connection:
             if batch.added:
                 self._change_table(connection, batch.rows[0], columns)
+                if ROW in batch.added and self._versions.keeps_newest:
+                    self._table.index_rows(connection)
             # Positions come first if a row can collide with that of another bridge, or would be blamed for it. Else
             # they come last, and a bridge that freezes while it sends rows has locked nothing.
-            positions_first = bool(self._key) or self._is_on_trial(batch)
+            positions_first = bool(self._key) or self._versions.keeps_newest or self._is_on_trial(batch)
             if positions_first:
                 self._positions.move(connection, records)
             self._write_rows(connection, batch.rows, columns)
@@ -305,27 +329,48 @@ class SqlSink(Sink):
             raise Refused(f"the table cannot get {_listed(columns)}: {reason_of(error)}") from None
 
     def _write_rows(self, connection: sa.Connection, rows: list[Row], columns: Columns) -> None:
-        if not self._key:
+        if self._key:
+            # A tombstone has no fields, so it deletes all rows of its key.
+            tombstone_key = [KEY, *(name for name in self._key if name in (TOPIC, PARTITION))]
+            self._upsert(connection, rows, columns, self._key, tombstone_key)
+        elif self._versions.keeps_newest:
+            key = [ROW, TOPIC] if is_pattern(self._job.settings.source.address) else [ROW]
+            for are_results, run in groupby(rows, lambda row: row_in(row.record.headers) is not None):
+                if are_results:
+                    self._upsert(connection, list(run), columns, key, key)
+                else:
+                    self._table.insert(connection, list(run))
+        else:
             self._table.insert(connection, rows)
-            return
+
+    def _upsert(
+        self,
+        connection: sa.Connection,
+        rows: list[Row],
+        columns: Columns,
+        key: Sequence[str],
+        tombstone_key: Sequence[str],
+    ) -> None:
         if not self._table.exists:
             return  # only tombstones, which have nothing to delete
-        # A tombstone has no fields, so it deletes all rows of its key.
-        tombstone_key = [KEY, *(name for name in self._key if name in (TOPIC, PARTITION))]
         if self._is_retry:  # an upsert takes the record that it reads last for the newest of its partition
-            rows = [row for row in rows if not self._is_replaced(connection, row, columns, tombstone_key)]
+            rows = [row for row in rows if not self._is_replaced(connection, row, columns, key, tombstone_key)]
         filled = self._filled.add(connection, rows)
         conflicts = self._table.upsert(
-            connection, rows, columns.names_of(self._key), columns.names_of(tombstone_key), filled, columns.origin()
+            connection, rows, columns.names_of(key), columns.names_of(tombstone_key), filled, columns.origin()
         )
+        if not self._key:
+            return  # a result's versions have one timestamp, so no clock is to blame
         for age, row in conflicts.items():
             self._job.warn_seldom(age.name, describe_conflict(row.record, age, "row"), CONFLICT_WARNING_S)
 
-    def _is_replaced(self, connection: sa.Connection, row: Row, columns: Columns, tombstone_key: list[str]) -> bool:
+    def _is_replaced(
+        self, connection: sa.Connection, row: Row, columns: Columns, key: Sequence[str], tombstone_key: Sequence[str]
+    ) -> bool:
         """Returns whether the table has a row's key from a later record of the same partition."""
-        key = tombstone_key if row.record.value is None else self._key
+        names = tombstone_key if row.record.value is None else key
         (offset,) = columns.names_of([OFFSET])
-        return self._table.has_later(connection, row, columns.names_of([*key, PARTITION]), offset)
+        return self._table.has_later(connection, row, columns.names_of([*names, PARTITION]), offset)
 
     def _is_on_trial(self, batch: Batch) -> bool:
         """Returns whether a refusal of this transaction would be blamed on its only row."""

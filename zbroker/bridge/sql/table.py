@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 import itertools
 import secrets
+import warnings
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from datetime import UTC, datetime, timedelta
 from decimal import Decimal
@@ -15,6 +16,7 @@ from typing import Any
 
 import sqlalchemy as sa
 from msgspec.structs import replace
+from sqlalchemy import exc
 
 from zbroker import Record
 from zbroker.bridge.endpoint import BridgeError
@@ -22,7 +24,7 @@ from zbroker.bridge.newest import Age, Ages, older_and_newer_times
 from zbroker.bridge.sql.database import Refused
 from zbroker.bridge.sql.layout import Layout, read_layout
 from zbroker.bridge.sql.positions import POSITIONS
-from zbroker.bridge.sql.rows import EPOCH, OFFSET, Column, Kind, Row, fold
+from zbroker.bridge.sql.rows import EPOCH, OFFSET, ROW, Column, Kind, Row, fold
 
 TYPES: dict[Kind, sa.types.TypeEngine[Any]] = {
     "boolean": sa.Boolean(),
@@ -34,6 +36,8 @@ TYPES: dict[Kind, sa.types.TypeEngine[Any]] = {
     "time": sa.DateTime(timezone=True),
 }
 FILLED_NAME = "zbroker_columns"
+TIME_INDEX = "zbroker_times"
+"""Begins the name of a new table's index, and so marks a table that may get `ROW`. Up to 0.9.5, it lacked the `s`."""
 KEYS_AT_ONCE = 100
 _PLACEHOLDERS = {"qmark": "?", "format": "%s", "pyformat": "%s", "numeric_dollar": "${}"}
 
@@ -101,6 +105,14 @@ class Table:
         found = connection.exec_driver_sql(f"SELECT {counts} FROM {self._sql_name} WHERE {OFFSET} IS NOT NULL").one()
         return list(itertools.compress(names, found))
 
+    def may_get_rows(self, connection: sa.Connection) -> bool:
+        """Returns whether a bridge has created the table to keep only the newest version of a window's result."""
+        schema, name = _split(self.name)
+        with warnings.catch_warnings():
+            warnings.simplefilter("ignore", exc.SAWarning)  # about indexes that only the database knows
+            indexes = sa.inspect(connection).get_indexes(name, schema)
+        return any(str(index["name"]).startswith(TIME_INDEX) for index in indexes)
+
     # Changing ---
 
     def create(self, connection: sa.Connection, columns: Mapping[str, Column], key: Sequence[str], time: str) -> None:
@@ -109,16 +121,27 @@ class Table:
         if key:
             parts.append(f"PRIMARY KEY ({self._list(key)})")
         connection.exec_driver_sql(f"CREATE TABLE {self._sql_name} ({', '.join(parts)})")
+        connection.exec_driver_sql(self._index_statement(TIME_INDEX, time))
+        self.exists = True
+        self._layout = Layout(dict(columns))
+
+    def index_rows(self, connection: sa.Connection) -> None:
+        """Creates the index by which a window's result finds its earlier version."""
+        connection.exec_driver_sql(self._index_statement(ROW, ROW))
+
+    def statements_for_rows(self) -> list[str]:
+        """Returns the SQL with which a table's owner can add the column `ROW` and its index."""
+        return [f"ALTER TABLE {self._sql_name} ADD COLUMN {ROW} TEXT", self._index_statement(ROW, ROW)]
+
+    def _index_statement(self, prefix: str, column: str) -> str:
         # A renamed table keeps its index, so the table's name would not make the index's name unique.
-        index = self._quote(f"zbroker_time_{secrets.token_hex(4)}")
+        index = self._quote(f"{prefix}_{secrets.token_hex(4)}")
         table = self._sql_name
         schema, name = _split(self.name)
         if self._dialect.name == "sqlite" and schema is not None:
             index = f"{self._quote(schema)}.{index}"
             table = self._quote(name)
-        connection.exec_driver_sql(f"CREATE INDEX {index} ON {table} ({self._quote(time)})")
-        self.exists = True
-        self._layout = Layout(dict(columns))
+        return f"CREATE INDEX {index} ON {table} ({self._quote(column)})"
 
     def add_columns(self, connection: sa.Connection, columns: Mapping[str, Column]) -> None:
         additions = [f"ADD COLUMN {definition}" for definition in self._definitions(columns)]

@@ -130,6 +130,7 @@ def _read_start(text: str) -> Start:
 @separator_option("Write the key and SEP before each value.")
 @click.option("--null", is_flag=True, help="End each record with a NUL byte, not with a newline.")
 @click.option("--json", "as_json", is_flag=True, help="Write records as JSON objects, one per line.")
+@click.option("--arrival", is_flag=True, help="Add to --json when the node got each record, in ms since the epoch.")
 @click.option(
     "--format",
     "form",
@@ -163,6 +164,7 @@ def consume(
     separator: bytes | None,
     null: bool,
     as_json: bool,
+    arrival: bool,
     form: str | None,
     as_csv: bool,
     parquet: Path | None,
@@ -186,11 +188,14 @@ def consume(
 
     With --csv and --parquet, a row contains the record's key, time (in UTC), partition and offset, and then a column
     for each field of its value. The parts of a ZeroMQ message after the second are in the column _frames of --parquet,
-    and among the headers of --json.
+    and among the headers of --json. A window's result that was corrected has only its newest version in --parquet, and
+    in --csv with --until-end or --until and without --group.
     """
     for other in ({"key_separator": separator}, {"null": null}):
         check_exclusive(json=as_json, format=form is not None, csv=as_csv, parquet=parquet, **other)
     check_exclusive(parquet=parquet, group=group)  # it would commit records that are not in the file yet
+    if arrival and not as_json:
+        raise click.UsageError("--arrival needs --json")
     if fields and not (as_csv or parquet):
         raise click.UsageError("--field needs --csv or --parquet")
     if flatten and not (as_csv or parquet):
@@ -203,7 +208,7 @@ def consume(
     check_separator(separator, null)
     terminal.check_output()
     topics = tuple(dict.fromkeys(topics))
-    output: AbstractContextManager[FormatRecords] = nullcontext(_choose_format(separator, null, as_json, form))
+    output: AbstractContextManager[FormatRecords] = nullcontext(_choose_format(separator, null, as_json, form, arrival))
     log_to_stderr()
     with open_admin(servers, timeout) as admin:  # this also checks that a server answers and has the topics
         partitions = _find_partitions(admin, topics, start, partition)
@@ -216,6 +221,8 @@ def consume(
         elif as_csv:
             output = _to_csv(fields, _may_be_several(topics), flatten, schema_of)
     has_end = until_end or until is not None
+    if parquet or (as_csv and has_end and group is None):  # a group commits only what has been written
+        output = _newest_versions_only(output)
     if has_end and (cause := _why_empty(start, until, has_position=group is not None, has_topics=bool(partitions))):
         print_error(f"the output is empty, because {cause}", kind="warning")
     with UnreadableRecords(group, skips=skip_unreadable) as unreadable, output as format_records:
@@ -295,11 +302,13 @@ def _why_empty(start: Start | None, until: int | None, *, has_position: bool, ha
     return ""
 
 
-def _choose_format(separator: bytes | None, null: bool, as_json: bool, form: str | None) -> FormatRecords:
+def _choose_format(
+    separator: bytes | None, null: bool, as_json: bool, form: str | None, arrival: bool = False
+) -> FormatRecords:
     from zbroker.formats import record_format
 
     if as_json:
-        return record_format.as_json_lines(terminal=on_terminal())
+        return record_format.as_json_lines(terminal=on_terminal(), with_arrival=arrival)
     if form is None:
         lines = record_format.as_lines(separator, b"\0" if null else b"\n", terminal=on_terminal())
         return _warning_of_parts(lines, "this output")
@@ -385,6 +394,25 @@ def _to_parquet(
         except TooManyColumns as problem:
             raise click.ClickException(str(problem)) from None
         except KeyboardInterrupt:  # the usual end without --until-end
+            finish()
+            raise
+        finish()
+
+
+@contextmanager
+def _newest_versions_only(table: AbstractContextManager[FormatRecords]) -> Iterator[FormatRecords]:
+    """Yields a table's format that leaves out the replaced versions of windows' results."""
+    from zbroker.formats.row_versions import HeldRecords
+
+    with table as format_records, closing(HeldRecords()) as held:
+
+        def finish() -> None:
+            for records in held.release():
+                terminal.write(format_records(records), [])
+
+        try:
+            yield lambda records: format_records(held.add(list(records)))
+        except KeyboardInterrupt:
             finish()
             raise
         finish()

@@ -52,7 +52,11 @@ PLOT_SUFFIXES = (".png", ".svg", ".pdf")
     help="Read and show times in this zone: a name such as Europe/Berlin, or an offset such as +05:30.  "
     "[default: local]",
 )
-@click.option("--all-versions", is_flag=True, help="Show all records of a compacted topic, not each key's newest.")
+@click.option(
+    "--all-versions",
+    is_flag=True,
+    help="Also show replaced records: a compacted key's older values, and a window's results before a correction.",
+)
 @click.option("--verify", is_flag=True, help="First read all of the topics' files, and fail if one is damaged.")
 @click.option(
     "--memory",

@@ -1,0 +1,97 @@
+"""Gives a window's results the header by which readers know that a correction replaces a result.
+
+A result is a row only if nothing but `map`, `filter` and `merge` lies between its window and the topic. Any other step
+can make several records of one, or change the key, and a reader would then hide all but one of those records. The same
+holds for rows that an app reads from a topic.
+
+The header is added at the sink. An event's `Origin` has to stay as it is, because a failed event is known by it.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Sequence
+from functools import partial
+from hashlib import blake2b
+from operator import attrgetter
+
+import msgspec
+
+from zbroker.client.records import Headers
+from zbroker.formats.row_versions import ROW_HEADER, row_in, without_row
+from zbroker.streams.events import Events, Origin
+from zbroker.streams.operators.base import Operator
+from zbroker.streams.operators.stateless import Filter, Map
+from zbroker.streams.topology import SINK, PlannedStep, Stage
+
+Emit = Callable[[Events], None]
+
+ID_BYTES = 12
+_KEEP_ROWS = (Map, Filter, Operator)
+"""A plain `Operator` is a merge."""
+
+
+class RowHeaders:
+    """Sets `Events.headers` for a stage's output.
+
+    Args:
+        operators: one for each of the stage's steps.
+    """
+
+    def __init__(self, stage: Stage, operators: Sequence[Operator], sink: Emit) -> None:
+        self._stage = stage
+        self._operators = operators
+        self._sink = sink
+        self._results: dict[int, Headers] = {}
+        """By the id of their origins, the headers of the results that a window is emitting."""
+        reads = Counter(source.topic for source in stage.pipeline.sources)
+        self._passed_topics = {one.topic for one in stage.inputs if reads[one.topic] == 1 and self._keeps(one.target)}
+        """The inputs whose rows stay rows. A topic that is read twice can give two records for one."""
+
+    def _keeps(self, target: int) -> bool:
+        """Returns whether the events for a step reach the application's topic as rows."""
+        while target != SINK and type(self._operators[target]) in _KEEP_ROWS:
+            target = self._stage.steps[target].target
+        return target == SINK and not self._stage.repartitions
+
+    def emitter(self, planned: PlannedStep, emit: Emit) -> Emit:
+        """Returns the function with which a step emits. With `.changes()`, each change is a record of its own."""
+        is_row = planned.step.is_window and not planned.step.updates and self._keeps(planned.target)
+        return partial(self._emit_results, self._name_of(planned.prefix), emit) if is_row else emit
+
+    def _name_of(self, step: bytes) -> bytes:
+        """Returns a name that outlasts restarts, resets, and a change in the number of tasks."""
+        return b"%b %b %b " % (self._stage.pipeline.app.encode(), self._stage.name.encode(), step)
+
+    def _emit_results(self, step: bytes, emit: Emit, events: Events) -> None:
+        if events.values and not events.origins[0].withdraws:
+            self._results = {
+                id(origin): _header(b"%b%d %d %b" % (step, value["start"], value["end"], key))
+                for origin, key, value in zip(events.origins, events.keys, events.values, strict=True)
+            }
+        try:
+            emit(events)
+        finally:
+            self._results = {}
+
+    def write(self, events: Events) -> None:
+        """Passes a stage's output to the sink."""
+        if self._results:
+            events = msgspec.structs.replace(events, headers=[self._results[id(one)] for one in events.origins])
+        elif not self._stage.repartitions and any(map(attrgetter("headers"), events.origins)):
+            events = msgspec.structs.replace(events, headers=list(map(self._passed_on, events.origins)))
+        self._sink(events)
+
+    def _passed_on(self, origin: Origin) -> Headers:
+        """Returns the headers of an input record's result. A row gets a new id, since other apps may pass it on too."""
+        row = row_in(origin.headers)
+        if row is None:
+            return origin.headers
+        others = without_row(origin.headers)
+        if origin.topic not in self._passed_topics:
+            return others
+        return others + _header(self._name_of(origin.topic.encode()) + row)
+
+
+def _header(name: bytes) -> Headers:
+    return ((ROW_HEADER, blake2b(name, digest_size=ID_BYTES).hexdigest().encode()),)
