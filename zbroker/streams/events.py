@@ -66,6 +66,7 @@ class Events(msgspec.Struct):
             event is behind an earlier one.
         unchanged: whether the values are still those of `Origin.value`, so that these bytes can be sent on.
         isolated: whether each event is all that its origin has caused so far. If it fails, nothing has to be undone.
+        headers: only for the sink, if they differ from those of the origins (`task.row_headers`).
     """
 
     keys: list[Any] = []
@@ -75,6 +76,7 @@ class Events(msgspec.Struct):
     watermarks: list[int] | None = None
     unchanged: bool = False
     isolated: bool = False
+    headers: list[Headers] | None = None
 
     def __len__(self) -> int:
         return len(self.values)

@@ -18,6 +18,7 @@ from zbroker.client.producer.partitioner import partition_of
 from zbroker.client.records import Record
 from zbroker.client.serializers import checked_headers
 from zbroker.errors import InvalidApp, UnknownPartition, UnknownTopic
+from zbroker.formats.row_versions import without_row
 from zbroker.protocol import messages
 from zbroker.protocol.batch import Buffer, encode_batch
 from zbroker.streams.events import key_bytes
@@ -182,11 +183,8 @@ class AppSimulation:
             for batch in partition.batches[partition.index_of(self._read_to[place]) :]:
                 for offset, record in zip(*batch.records(0), strict=True):
                     at = batch.header.base_timestamp + record.timestamp_delta
-                    found.append(
-                        Record(
-                            topic, number, offset, at, key_text(record.key), _from_json(record.value), record.headers
-                        )
-                    )
+                    value, headers = _from_json(record.value), without_row(record.headers)
+                    found.append(Record(topic, number, offset, at, key_text(record.key), value, headers))
             self._read_to[place] = partition.end
         return found
 

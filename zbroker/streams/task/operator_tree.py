@@ -17,6 +17,7 @@ from zbroker.streams.task import routes
 from zbroker.streams.task.grace import added_grace
 from zbroker.streams.task.placement import Placement
 from zbroker.streams.task.progress import Progress
+from zbroker.streams.task.row_headers import RowHeaders
 from zbroker.streams.topology import SINK, Stage
 
 
@@ -41,8 +42,10 @@ class OperatorTree:
         self.is_behind = False
         self._stage = stage
         self._context = context
-        self._sink, self._placement = sink, placement
+        self._placement = placement
         self._operators = [planned.step.make() for planned in stage.steps]
+        rows = RowHeaders(stage, self._operators, sink)
+        self._sink = rows.write
         watermarks, added = progress.operator_watermarks, added_grace(stage, progress.fingerprint) or {}
         self._held_back = [added.get(planned.prefix, 0) for planned in stage.steps]
         for planned, operator in zip(stage.steps, self._operators, strict=True):
@@ -52,7 +55,8 @@ class OperatorTree:
             operator.follows_window = has_windows(*planned.step.inputs)
             operator.is_shown = shows_results(stage, planned.target, planned.side)
             operator.place = _place(stage, task, planned.prefix)
-            operator.open(context, planned.prefix, partial(self.process, planned.target, planned.side))
+            emit = rows.emitter(planned, partial(self.process, planned.target, planned.side))
+            operator.open(context, planned.prefix, emit)
         self._gets_results = any(
             planned.sender and has_windows(*last_steps(planned.sender)) for planned in stage.inputs
         )

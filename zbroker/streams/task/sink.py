@@ -98,7 +98,7 @@ class Sink:
             values = values or apply(serialize, events.values, events.origins)
             if self._has_windows:
                 events = msgspec.structs.replace(events, times=events.timestamps())
-            self._add(self._output, events, values, [origin.headers for origin in events.origins])
+            self._add(self._output, events, values, events.headers or [origin.headers for origin in events.origins])
 
     def _serializer_for(self, topic: str) -> ToBytes:
         """Returns the pipeline's serializer, with a check if its encoding contradicts the topic's schema."""
