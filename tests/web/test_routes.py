@@ -272,6 +272,14 @@ def test_csv_is_safe_and_says_when_it_is_not_complete(caller, producer, topic):
     assert "more records" in answer.json["detail"]
 
 
+def test_csv_has_the_newest_version_of_a_windows_result_and_json_has_all(caller, producer, topic):
+    for n in (1, 2):
+        producer.send(topic, b'{"n": %d}' % n, b"a", headers=[("zbroker.row", b"7")]).result()
+    rows = caller.get(f"/topics/{topic}/records", format="csv").body.splitlines()[1:]
+    assert [row.split(b",")[-1] for row in rows] == [b"2"]
+    assert len(caller.get(f"/topics/{topic}/records").json["records"]) == 2
+
+
 def test_a_slow_search_for_csv_goes_on_and_is_not_called_too_many_records(servers, producer, topic, monkeypatch):
     for _ in range(3):
         producer.send(topic, os.urandom(300_000)).result()  # each takes a fetch

@@ -14,7 +14,9 @@ from functools import cache
 from zbroker import Admin, Record
 from zbroker.client.admin.partition_history import find_topic
 from zbroker.client.newest_value import newest_partition
+from zbroker.client.producer.partitioner import partition_of
 from zbroker.errors import ZBrokerError
+from zbroker.formats.row_versions import row_in
 from zbroker.formats.times import now_ms
 from zbroker.protocol.timestamps import believable_times
 
@@ -79,6 +81,8 @@ class Ages:
             return Age.OLDER if known.timestamp in older else Age.NEWER
         if known.topic != record.topic or record.key is None or not (count := self._partition_count(record.topic)):
             return Age.UNKNOWN
+        if row_in(record.headers):  # a result's versions have one timestamp, and the newest went to the key's partition
+            return Age.NEWER if partition_of(record.key, count) == known.partition else Age.OLDER
         timestamps = {one.partition: one.timestamp for one in (known, record)}
         return Age.NEWER if newest_partition(record.key, timestamps, count, now_ms()) == known.partition else Age.OLDER
 

@@ -14,6 +14,7 @@ from zbroker.client.periods import ALWAYS
 from zbroker.errors import InvalidRequest
 from zbroker.formats.csv_output import CsvWriter
 from zbroker.formats.record_table import fields_of
+from zbroker.formats.row_versions import newest_versions
 from zbroker.protocol.messages import Topic
 from zbroker.serving.partitions import FETCH_BYTES, for_each
 from zbroker.serving.positions import NONE, Gap
@@ -57,7 +58,7 @@ class Page(NamedTuple):
 
     def to_csv(self) -> bytes:
         """Returns the records as `zbroker consume --csv` writes them to a file."""
-        records = [entry.record for entry in self.entries]
+        records = newest_versions([entry.record for entry in self.entries])
         schema = self.entries[0].schema if self.entries else None
         names = {name for record in records for name in fields_of(record, schema, flatten=False)}
         if len(names) > CSV_COLUMNS_MAX:
