@@ -29,8 +29,9 @@ def test_a_record_has_its_arrival_and_is_the_same_value_as_before(servers, archi
     assert before <= record.arrival <= now_ms()
     built = Record(topic, 0, 0, OLD, None, b"1", ())
     assert built.arrival is None
-    for view in (lambda one: one, hash, repr, msgspec.structs.astuple, msgspec.json.encode):
+    for view in (lambda one: one, hash, repr):
         assert view(record) == view(built)
+    assert (record != built, record != msgspec.structs.replace(built, offset=1)) == (False, True)
     [decoded] = stored(servers, topic, deserializer="json")
     copies = [decoded, pickle.loads(pickle.dumps(record)), copy.copy(record), copy.deepcopy(record)]
     assert [one.arrival for one in copies] == [record.arrival] * 4

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from zbroker.client.records import Record, with_arrival
+from zbroker.client.records import Record
 from zbroker.protocol.batch import APPEND_TIME, BatchHeader, PayloadRecord
 from zbroker.protocol.chunks import Batch
 
@@ -22,14 +22,13 @@ def to_records(
 ) -> list[Record]:
     """Converts decoded rows of a batch to records."""
     base = header.timestamp_of(0)
+    arrival = header.append_time
     if header.stamp_attributes & APPEND_TIME:
-        records = [
-            Record(topic, partition, offset, base, row.key, row.value, row.headers)
+        return [
+            Record(topic, partition, offset, base, row.key, row.value, row.headers, arrival)
             for offset, row in zip(offsets, rows, strict=True)
         ]
-    else:
-        records = [
-            Record(topic, partition, offset, base + row.timestamp_delta, row.key, row.value, row.headers)
-            for offset, row in zip(offsets, rows, strict=True)
-        ]
-    return with_arrival(records, header.append_time)
+    return [
+        Record(topic, partition, offset, base + row.timestamp_delta, row.key, row.value, row.headers, arrival)
+        for offset, row in zip(offsets, rows, strict=True)
+    ]

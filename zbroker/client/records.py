@@ -5,7 +5,6 @@ All of them can be pickled and compared. Timestamps are milliseconds since the e
 
 from __future__ import annotations
 
-from itertools import repeat
 from operator import attrgetter
 from typing import Any, NamedTuple
 
@@ -26,17 +25,13 @@ class TopicPartition(NamedTuple):
     partition: int
 
 
-class _Arrived:
-    """Holds a record's arrival outside its fields, which programs compare, unpack and encode."""
-
-    __slots__ = ("_arrival",)
-
-
-class Record(msgspec.Struct, _Arrived, frozen=True, gc=False):
+class Record(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     """A record that a consumer has read.
 
     `key` and `value` are bytes or None, or the results of the deserializers. A `value` of None is a tombstone.
-    `headers` is a tuple of (name, bytes or None) pairs, in order; names may repeat.
+    `headers` is a tuple of (name, bytes or None) pairs, in order; names may repeat. `arrival` is when the partition's
+    leader got the record, by the leader's clock. It has no part in comparisons, so a record that a test builds without
+    it equals the record that was read.
     """
 
     topic: str
@@ -46,39 +41,24 @@ class Record(msgspec.Struct, _Arrived, frozen=True, gc=False):
     key: Any
     value: Any
     headers: Headers
+    arrival: int | None = None
 
-    @property
-    def arrival(self) -> int | None:
-        """When the partition's leader got the record, by the leader's clock, in ms since the epoch.
+    def __eq__(self, other: object) -> bool:
+        return _compared(self) == _compared(other) if type(other) is type(self) else NotImplemented
 
-        It is None for a record that was not read from a topic, and has no part in comparisons.
-        """
-        return getattr(self, "_arrival", None)
+    def __ne__(self, other: object) -> bool:
+        return not self == other
 
-    def __reduce__(self) -> tuple[Any, ...]:
-        return _restore_record, (msgspec.structs.astuple(self), self.arrival)
+    def __hash__(self) -> int:
+        return hash(_compared(self))
 
-    def __copy__(self) -> Record:
-        return self
-
-
-_set_arrival = vars(_Arrived)["_arrival"].__set__
+    def __repr__(self) -> str:
+        fields = (f"{name}={value!r}" for name, value in zip(_COMPARED_FIELDS, _compared(self), strict=True))
+        return f"{type(self).__name__}({', '.join(fields)})"
 
 
-def with_arrival(records: list[Record], arrival: int | None) -> list[Record]:
-    """Gives new records their time of arrival, and returns them."""
-    any(map(_set_arrival, records, repeat(arrival)))  # the fastest loop; each call returns None
-    return records
-
-
-def with_arrivals_of(records: list[Record], originals: list[Record]) -> list[Record]:
-    """Gives new records the times of arrival of the fetched records that they were made of, and returns them."""
-    any(map(_set_arrival, records, map(attrgetter("_arrival"), originals)))
-    return records
-
-
-def _restore_record(fields: tuple[Any, ...], arrival: int | None) -> Record:
-    return with_arrival([Record(*fields)], arrival)[0]
+_COMPARED_FIELDS = tuple(name for name in Record.__struct_fields__ if name != "arrival")
+_compared = attrgetter(*_COMPARED_FIELDS)
 
 
 class RecordMetadata(msgspec.Struct, frozen=True, gc=False):

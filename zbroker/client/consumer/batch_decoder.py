@@ -6,7 +6,7 @@ from typing import Any
 
 from zbroker.client.consumer.fetch_merger import BatchSlice
 from zbroker.client.consumer.prefetch_buffer import CompletedFetch
-from zbroker.client.records import Record, TopicPartition, with_arrival
+from zbroker.client.records import Record, TopicPartition
 from zbroker.errors import ZBrokerError
 from zbroker.protocol.batch import APPEND_TIME, decode_payload_records
 from zbroker.protocol.unreadable import describe_unreadable, unreadable_offsets
@@ -21,10 +21,6 @@ def with_way_past(error: ZBrokerError, tp: TopicPartition) -> ZBrokerError:
 
 def decode_batch(fetch: CompletedFetch, batch: BatchSlice) -> list[Record]:
     """The records of a batch that count: from its first offset that does to the position behind it."""
-    return with_arrival(_decode(fetch, batch), batch.header.append_time)
-
-
-def _decode(fetch: CompletedFetch, batch: BatchSlice) -> list[Record]:
     header = batch.header
     topic, partition = fetch.tp
     base = header.base_offset
@@ -41,21 +37,22 @@ def _decode(fetch: CompletedFetch, batch: BatchSlice) -> list[Record]:
         base = batch.first_offset
     stamp = header.append_time if header.stamp_attributes & APPEND_TIME else None
     start = header.base_timestamp
+    arrival = header.append_time
     try:
         if stamp is None:
             return [
-                Record(topic, partition, offset, start + row.timestamp_delta, row.key, row.value, row.headers)
+                Record(topic, partition, offset, start + row.timestamp_delta, row.key, row.value, row.headers, arrival)
                 for offset, row in enumerate(rows, base)
             ]
         return [
-            Record(topic, partition, offset, stamp, row.key, row.value, row.headers)
+            Record(topic, partition, offset, stamp, row.key, row.value, row.headers, arrival)
             for offset, row in enumerate(rows, base)
         ]
     except AttributeError:  # records that compaction removed
         return [
             Record(
                 topic, partition, offset, start + row.timestamp_delta if stamp is None else stamp,
-                row.key, row.value, row.headers,
+                row.key, row.value, row.headers, arrival,
             )
             for offset, row in enumerate(rows, base)
             if row is not None

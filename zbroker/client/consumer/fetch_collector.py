@@ -18,7 +18,7 @@ from zbroker.client.consumer.fetch_merger import BatchSlice
 from zbroker.client.consumer.offset_committer import OffsetAndEpoch
 from zbroker.client.consumer.prefetch_buffer import CompletedFetch, PrefetchBuffer
 from zbroker.client.consumer.subscription import BatchInHand, SubscriptionState
-from zbroker.client.records import Record, TopicPartition, with_arrivals_of
+from zbroker.client.records import Record, TopicPartition
 from zbroker.client.serializers import Deserializer, deserializer
 from zbroker.errors import Diverged, OffsetOutOfRange, SerializationError, ZBrokerError, clone_error
 from zbroker.protocol.chunks import Batch
@@ -275,5 +275,5 @@ class FetchCollector:
                     f"{type(problem).__name__}: {problem}",
                     topic=topic, partition=partition, first=offset, next=offset + 1,
                 ) from problem  # fmt: skip
-            found.append(Record(topic, partition, offset, record.timestamp, key, value, record.headers))
-        return with_arrivals_of(found, records)
+            found.append(Record(topic, partition, offset, record.timestamp, key, value, record.headers, record.arrival))
+        return found
