@@ -114,7 +114,16 @@ class Events(msgspec.Struct):
     def records(self) -> list[Record]:
         """The events for a function whose parameter is typed `Record`."""
         return [
-            Record(origin.topic, origin.partition, origin.offset, time, key, value, origin.headers)
+            Record(
+                origin.topic,
+                origin.partition,
+                origin.offset,
+                time,
+                key,
+                value,
+                origin.headers,
+                origin.append_time or None,
+            )
             for origin, time, key, value in zip(self.origins, self.timestamps(), self.keys, self.values, strict=True)
         ]
 

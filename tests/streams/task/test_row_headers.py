@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from zbroker import Record
 from zbroker.client.batch_records import records_of
 from zbroker.formats.row_versions import newest_versions, row_in
 from zbroker.streams import App, count, session, tumbling
@@ -98,6 +99,17 @@ def test_a_row_from_a_topic_stays_a_row_of_each_pipeline_that_maps_it():
         test.send("in", 1, key="a", headers=ROW)
         test.send("in", 2, key="a", headers=ROW)
         assert sorted(record.value for record in newest_versions(written(test))) == [b"-2", b"2"]
+
+
+def test_a_function_gets_the_arrival_of_its_record():
+    def arrival_of(record: Record):
+        return record.arrival
+
+    app = App("rows")
+    app.stream("in").map(arrival_of).to("out")
+    with app.simulate() as test:
+        test.send("in", {}, timestamp=100)
+        assert [record.value for record in test.read("out")] == [written(test, "in")[0].arrival]
 
 
 def test_a_result_that_fails_in_a_later_step_is_set_aside():
