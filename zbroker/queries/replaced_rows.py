@@ -33,7 +33,7 @@ def newest_files_have_rows(archive: TopicFiles, files: Sequence[DataFile]) -> bo
 def without_replaced(connection: duckdb.DuckDBPyConnection, records: str, candidates: str, layout: Layout) -> str:
     """Returns the query for records without those `candidates` that another candidate replaces.
 
-    The replaced records are few, and are looked up once. So the query keeps its order, and still skips row groups.
+    The replaced records are looked up once, so that the query's own conditions still skip row groups.
     """
     replaced = f"temp.main.{identifier(f'replaced in {layout.topic}')}"
     arrival = identifier(layout.arrival)
@@ -54,4 +54,5 @@ def without_replaced(connection: duckdb.DuckDBPyConnection, records: str, candid
     """)
     if not connection.execute(f"select 1 from {replaced} limit 1").fetchall():
         return records
-    return f"select * from ({records}) where {_PLACE} not in (select place from {replaced})"
+    kept = f"select * from ({records}) where {_PLACE} not in (select place from {replaced})"
+    return f"{kept} order by _partition, _generation, _offset"  # the lookup is a join, which keeps no order

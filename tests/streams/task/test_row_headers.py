@@ -55,6 +55,18 @@ def test_other_apps_pipelines_and_steps_have_other_rows_for_the_same_key_and_win
     assert len(set(rows) - {None}) == len(rows) == 6
 
 
+def test_ids_are_short_and_stay_the_same_in_later_versions():
+    app = App("rows")
+    counts(app).to("out")
+    with app.simulate() as test:
+        for key in ("a", "x" * 5000 + "a", "x" * 5000 + "b"):
+            test.send("in", {}, key=key, timestamp=100)
+        test.finish()
+        rows = [row_in(record.headers) for record in written(test)]
+    assert (len(set(rows)), max(map(len, rows))) == (3, 50)
+    assert rows[0] == b"6238c5c5a55ce894a9e6c8c3-61"
+
+
 def test_a_sessions_result_is_a_row():
     app = App("rows")
     app.stream("in").window(session("1s")).aggregate(n=count()).to("out")

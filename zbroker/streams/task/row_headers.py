@@ -9,11 +9,12 @@ The header is added at the sink. An event's `Origin` has to stay as it is, becau
 
 from __future__ import annotations
 
+from binascii import hexlify
 from collections import Counter
 from collections.abc import Callable, Sequence
 from functools import partial
 from hashlib import blake2b
-from operator import attrgetter
+from operator import attrgetter, itemgetter
 
 import msgspec
 
@@ -26,7 +27,8 @@ from zbroker.streams.topology import SINK, PlannedStep, Stage
 
 Emit = Callable[[Events], None]
 
-ID_BYTES = 12
+DIGEST_BYTES = 12
+KEY_BYTES_MAX = 32
 _KEEP_ROWS = (Map, Filter, Operator)
 """A plain `Operator` is a merge."""
 
@@ -65,10 +67,7 @@ class RowHeaders:
 
     def _emit_results(self, step: bytes, emit: Emit, events: Events) -> None:
         if events.values and not events.origins[0].withdraws:
-            self._results = {
-                id(origin): _header(b"%b%d %d %b" % (step, value["start"], value["end"], key))
-                for origin, key, value in zip(events.origins, events.keys, events.values, strict=True)
-            }
+            self._results = dict(zip(map(id, events.origins), _result_headers(step, events), strict=True))
         try:
             emit(events)
         finally:
@@ -90,8 +89,18 @@ class RowHeaders:
         others = without_row(origin.headers)
         if origin.topic not in self._passed_topics:
             return others
-        return others + _header(self._name_of(origin.topic.encode()) + row)
+        return (*others, (ROW_HEADER, _digest(self._name_of(origin.topic.encode()) + row)))
 
 
-def _header(name: bytes) -> Headers:
-    return ((ROW_HEADER, blake2b(name, digest_size=ID_BYTES).hexdigest().encode()),)
+def _result_headers(step: bytes, results: Events) -> list[Headers]:
+    """Returns each result's header. Hashing is slow, so it is done once for a window, and only for long keys."""
+    windows = list(map(itemgetter("start", "end"), results.values))
+    names = {(start, end): _digest(b"%b%d %d" % (step, start, end)) + b"-" for start, end in set(windows)}
+    return [
+        ((ROW_HEADER, names[window] + (hexlify(key) if len(key) <= KEY_BYTES_MAX else b"-" + _digest(key))),)
+        for window, key in zip(windows, results.keys, strict=True)
+    ]
+
+
+def _digest(name: bytes) -> bytes:
+    return blake2b(name, digest_size=DIGEST_BYTES).hexdigest().encode()
