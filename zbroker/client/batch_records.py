@@ -22,12 +22,13 @@ def to_records(
 ) -> list[Record]:
     """Converts decoded rows of a batch to records."""
     base = header.timestamp_of(0)
+    arrival = header.append_time
     if header.stamp_attributes & APPEND_TIME:
         return [
-            Record(topic, partition, offset, base, row.key, row.value, row.headers)
+            Record(topic, partition, offset, base, row.key, row.value, row.headers, arrival)
             for offset, row in zip(offsets, rows, strict=True)
         ]
     return [
-        Record(topic, partition, offset, base + row.timestamp_delta, row.key, row.value, row.headers)
+        Record(topic, partition, offset, base + row.timestamp_delta, row.key, row.value, row.headers, arrival)
         for offset, row in zip(offsets, rows, strict=True)
     ]

@@ -5,6 +5,7 @@ All of them can be pickled and compared. Timestamps are milliseconds since the e
 
 from __future__ import annotations
 
+from operator import attrgetter
 from typing import Any, NamedTuple
 
 import msgspec
@@ -24,11 +25,13 @@ class TopicPartition(NamedTuple):
     partition: int
 
 
-class Record(msgspec.Struct, frozen=True, gc=False):
+class Record(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     """A record that a consumer has read.
 
     `key` and `value` are bytes or None, or the results of the deserializers. A `value` of None is a tombstone.
-    `headers` is a tuple of (name, bytes or None) pairs, in order; names may repeat.
+    `headers` is a tuple of (name, bytes or None) pairs, in order; names may repeat. `arrival` is when the partition's
+    leader got the record, by the leader's clock. It has no part in comparisons, so a record that a test builds without
+    it equals the record that was read.
     """
 
     topic: str
@@ -38,6 +41,24 @@ class Record(msgspec.Struct, frozen=True, gc=False):
     key: Any
     value: Any
     headers: Headers
+    arrival: int | None = None
+
+    def __eq__(self, other: object) -> bool:
+        return _compared(self) == _compared(other) if type(other) is type(self) else NotImplemented
+
+    def __ne__(self, other: object) -> bool:
+        return not self == other
+
+    def __hash__(self) -> int:
+        return hash(_compared(self))
+
+    def __repr__(self) -> str:
+        fields = (f"{name}={value!r}" for name, value in zip(_COMPARED_FIELDS, _compared(self), strict=True))
+        return f"{type(self).__name__}({', '.join(fields)})"
+
+
+_COMPARED_FIELDS = tuple(name for name in Record.__struct_fields__ if name != "arrival")
+_compared = attrgetter(*_COMPARED_FIELDS)
 
 
 class RecordMetadata(msgspec.Struct, frozen=True, gc=False):

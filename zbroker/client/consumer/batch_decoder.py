@@ -37,21 +37,22 @@ def decode_batch(fetch: CompletedFetch, batch: BatchSlice) -> list[Record]:
         base = batch.first_offset
     stamp = header.append_time if header.stamp_attributes & APPEND_TIME else None
     start = header.base_timestamp
+    arrival = header.append_time
     try:
         if stamp is None:
             return [
-                Record(topic, partition, offset, start + row.timestamp_delta, row.key, row.value, row.headers)
+                Record(topic, partition, offset, start + row.timestamp_delta, row.key, row.value, row.headers, arrival)
                 for offset, row in enumerate(rows, base)
             ]
         return [
-            Record(topic, partition, offset, stamp, row.key, row.value, row.headers)
+            Record(topic, partition, offset, stamp, row.key, row.value, row.headers, arrival)
             for offset, row in enumerate(rows, base)
         ]
     except AttributeError:  # records that compaction removed
         return [
             Record(
                 topic, partition, offset, start + row.timestamp_delta if stamp is None else stamp,
-                row.key, row.value, row.headers,
+                row.key, row.value, row.headers, arrival,
             )
             for offset, row in enumerate(rows, base)
             if row is not None

@@ -275,5 +275,5 @@ class FetchCollector:
                     f"{type(problem).__name__}: {problem}",
                     topic=topic, partition=partition, first=offset, next=offset + 1,
                 ) from problem  # fmt: skip
-            found.append(Record(topic, partition, offset, record.timestamp, key, value, record.headers))
+            found.append(Record(topic, partition, offset, record.timestamp, key, value, record.headers, record.arrival))
         return found
