@@ -59,6 +59,7 @@ class TaskDescription(msgspec.Struct, frozen=True):
         inputs: the topics that the task reads.
         late_topics, error_topics: those to which it writes late and failed records.
         rate: records a second, up to the last commit; 0 without a worker, and None if that is older than 0.5.0.
+        window_clocks: each window of the stage, with the clock that it follows: `"key"` or `"shared"`.
     """
 
     stage: str
@@ -79,6 +80,7 @@ class TaskDescription(msgspec.Struct, frozen=True):
     late_topics: tuple[str, ...] = ()
     error_topics: tuple[str, ...] = ()
     rate: int | None = None
+    window_clocks: tuple[tuple[str, str], ...] = ()
 
 
 class _MayBeUnreadable(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -155,11 +157,13 @@ class AppAdmin(StreamsClient):
             progress, lag = ProgressSummary(), None
             places: list[Place] = []
             late = failed = tuple[str, ...]()
+            clocks: tuple[tuple[str, str], ...] = ()
             try:
                 progress = await read_progress_as(log, ProgressSummary)
                 places = [*_decode(log, progress.positions, dict[str, Place], POSITIONS_BYTES_MAX).values()]
                 late = _decode(log, progress.late_topics, tuple[str, ...], TEXT_MAX)
                 failed = _decode(log, progress.error_topics, tuple[str, ...], TEXT_MAX)
+                clocks = _decode(log, progress.window_clocks, tuple[tuple[str, str], ...], TEXT_MAX)
                 lag = await _total_lag(scheduler, log, places, inputs) if places else None
             except ZBrokerError as error:
                 progress.waiting = str(error)
@@ -169,7 +173,7 @@ class AppAdmin(StreamsClient):
                 progress.watermark if progress.watermark >= 0 else None, **msgspec.structs.asdict(progress.counts),
                 waiting=progress.waiting[:TEXT_MAX], error=progress.error[:TEXT_MAX], stopped=progress.stopped,
                 inputs=tuple(sorted({place.topic for place in places})[:INPUTS_MAX]),
-                late_topics=late, error_topics=failed, rate=progress.rate if worker else 0,
+                late_topics=late, error_topics=failed, rate=progress.rate if worker else 0, window_clocks=clocks,
             )  # fmt: skip
 
         async def describe_tasks(scheduler: Scheduler) -> list[TaskDescription]:

@@ -25,7 +25,7 @@ from zbroker.streams.operators.batches import Batches, FrameFormat, load_library
 from zbroker.streams.simulation import AppSimulation
 from zbroker.streams.state_view import StateReader, StateView
 from zbroker.streams.stream import Builder, Stream, Table
-from zbroker.streams.task.progress import TaskSettings
+from zbroker.streams.task.progress import Clock, TaskSettings
 from zbroker.streams.topology import Pipeline, Source, Step, check_app_name
 from zbroker.streams.values import decoder, encoding_of
 from zbroker.streams.windows import Duration, milliseconds
@@ -68,6 +68,9 @@ class App:
         guarantee: `"at_least_once"` is faster than the default, but results may be written twice. A pipeline's last
             stage then writes its results before it commits. The setting has no effect if that stage has state.
 
+        clock: with `"key"`, each key has its own clock for windows and timers, so a device may upload late or have a
+            wrong clock. With `"shared"`, any record moves the time of all keys. Defaults to `"key"`, except for windows
+            that have a `late` topic.
         late: a topic for late records. Late records are counted and logged even without this topic.
         idle: if a partition has no new record for this long, event time advances without waiting for the partition.
         future: a record is treated as late if its time is ahead of the broker's clock by more than this duration.
@@ -100,6 +103,7 @@ class App:
         on_out_of_range: OutOfRange = "raise",
         on_error: str | None = None,
         guarantee: Guarantee = "exactly_once",
+        clock: Clock | None = None,
         late: str | None = None,
         idle: Duration = "5s",
         future: Duration = "1h",
@@ -116,6 +120,7 @@ class App:
         for option, given, choices in (
             ("guarantee", guarantee, Guarantee),
             ("on_out_of_range", on_out_of_range, OutOfRange),
+            ("clock", "key" if clock is None else clock, Clock),
         ):
             if given not in get_args(choices):
                 raise InvalidApp(f"{option}: found {given!r}, expected {' or '.join(map(repr, get_args(choices)))}")
@@ -128,7 +133,7 @@ class App:
         self.task_settings = TaskSettings(
             idle=_seconds("idle", idle), future=_seconds("future", future), exactly_once=guarantee == "exactly_once",
             skips_deleted=on_out_of_range == "earliest", concurrency=concurrency, memory=memory_bytes,
-            commit_interval=_seconds("commit_interval", commit_interval),
+            commit_interval=_seconds("commit_interval", commit_interval), clock=clock,
         )  # fmt: skip
         self.settings = WorkerSettings(
             servers=_servers(servers), key=None if key is None else os.fspath(key),

@@ -62,11 +62,12 @@ class MemoryBroker:
         version: grows with each change of a topic.
     """
 
-    def __init__(self, wall_clock: Callable[[], int], run_time: Callable[[], int]) -> None:
+    def __init__(self, arrival: Callable[[str, int, bytearray], int], run_time: Callable[[], int]) -> None:
+        """Takes the function that returns when a batch arrives at a topic's partition, and the ms since the start."""
         self.topics: dict[str, messages.Topic] = {}
         self.logs: dict[str, list[MemoryLog]] = {}
         self.version = 0
-        self._wall_clock, self._run_time = wall_clock, run_time
+        self.arrival, self._run_time = arrival, run_time
         self._ids = count()
 
     def create_topic(self, name: str, **settings: Any) -> None:
@@ -117,12 +118,13 @@ class MemoryBroker:
             return messages.DeleteRecordsReply(log_start_offset=log.start)
         return messages.ListOffsetsReply(offset=log.end, high_watermark=log.end, log_start_offset=log.start)
 
-    def append(self, topic: str, partition: int, batch: bytearray) -> int:
-        """Appends a batch, and returns its offset."""
+    def append(self, topic: str, partition: int, batch: bytearray, arrival: int | None = None) -> int:
+        """Appends a batch, and returns its offset. `arrival` overrides the broker's time."""
         log = self.logs[topic][partition]
         if duplicate := log.find_duplicate(validate_batch(batch, max_length=max_batch(self.topics[topic]))):
             return duplicate.base_offset
-        stamp(batch, base_offset=log.end, append_time=self._wall_clock(), run_time=self._run_time(), leader_epoch=0)
+        arrival = self.arrival(topic, partition, batch) if arrival is None else arrival
+        stamp(batch, base_offset=log.end, append_time=arrival, run_time=self._run_time(), leader_epoch=0)
         header = read_header(batch)
         log.batches.append(Batch(batch, 0, header))
         log.end = header.next_offset

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import secrets
-import time
 import weakref
 from collections import Counter, deque
 from collections.abc import Callable, Coroutine, Mapping, Sequence
@@ -20,6 +19,7 @@ from zbroker.client.serializers import checked_headers
 from zbroker.errors import InvalidApp, UnknownPartition, UnknownTopic
 from zbroker.protocol import messages
 from zbroker.protocol.batch import Buffer, encode_batch
+from zbroker.streams.arrivals import Arrivals
 from zbroker.streams.events import key_bytes
 from zbroker.streams.functions import event_time
 from zbroker.streams.memory_broker import MemoryBroker, MemoryLog
@@ -52,8 +52,8 @@ class MemoryHost:
 
     def __init__(self, concurrency: int) -> None:
         self.seconds = 0.0
-        # Records with today's real time must not count as records from the future.
-        self.broker = MemoryBroker(lambda: max(START, int(time.time() * 1000)) + self.elapsed_ms(), self.elapsed_ms)
+        self.arrivals = Arrivals(START, self.elapsed_ms)
+        self.broker = MemoryBroker(self.arrivals.time_of, self.elapsed_ms)
         self.requests: deque[tuple[messages.Request, Buffer | None, OnReply]] = deque()
         self.warnings: list[str] = []
         self.stores: dict[str, LocalStore] = {}
@@ -144,6 +144,7 @@ class AppSimulation:
     def send(
         self, topic: str, value: Any, key: Any = None, *, timestamp: int | datetime | None = None,
         partition: int | None = None, headers: Any = (), run: bool = True,
+        arrival: int | datetime | None = None,
     ) -> None:  # fmt: skip
         """Writes a record, and lets the app process it.
 
@@ -151,6 +152,8 @@ class AppSimulation:
             value: bytes and text are sent as they are, anything else as JSON. None is a tombstone.
             timestamp: the record's timestamp. Defaults to `now`.
             run: False only writes the record. Use False to build up a backlog, or to run the app one `step` at a time.
+            arrival: the broker's time when the record arrives. Defaults to `now`, or to the record's time if that is
+                later. Pass `arrival=test.now` with a later `timestamp` to simulate a device whose clock is fast.
         """
         count, key = len(self._logs(topic)), key_bytes(key)
         if partition is None:
@@ -165,7 +168,8 @@ class AppSimulation:
             )
         at = self.now if timestamp is None else event_time(timestamp)
         record = (0, key, value.encode() if isinstance(value, str) else to_json(value), checked_headers(headers))
-        self.broker.append(topic, partition, encode_batch([record], base_timestamp=at, max_timestamp=at))
+        batch = encode_batch([record], base_timestamp=at, max_timestamp=at)
+        self.broker.append(topic, partition, batch, None if arrival is None else event_time(arrival))
         if run:
             self.run()
 
@@ -266,6 +270,7 @@ class AppSimulation:
 
     def _start(self, settings: TaskSettings) -> None:
         self.close()
+        self.host.arrivals.expect(self.pipelines, settings.future)
         self.manager = TaskManager(self.pipelines, self.host, settings, {})
         self._resources.callback(self.host.jobs.close)
         self._resources.callback(self.manager.close)

@@ -309,6 +309,10 @@ def _print_app(found: AppDescription) -> None:
     ]  # fmt: skip
     click.echo()
     print_table(_COLUMNS, rows, numbers=_NUMBERS)
+    for stage, clocks in {task.stage: task.window_clocks for task in found.tasks if task.window_clocks}.items():
+        for window, clock in clocks:
+            rule = "has a clock for each key" if clock == "key" else "has one clock for all keys"
+            click.echo(escape_text(f"{stage}: {window} {rule}"))
     for task in found.tasks:
         if task.error:
             verb = "has stopped" if task.stopped else "had this error last"

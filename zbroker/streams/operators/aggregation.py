@@ -33,8 +33,11 @@ class Aggregation(KeyedOperator):
         self._members = Members(self.store, prefix, self._aggregates)
 
     def is_behind(self, until: int) -> bool:
-        members_expire = self._members.expiry.earliest + self.lateness <= self.watermark
-        return super().is_behind(until) or self._sets.has_garbage or members_expire
+        return super().is_behind(until) or self._sets.has_garbage
+
+    @property
+    def _has_expired_state(self) -> bool:
+        return super()._has_expired_state or self._members.expiry.earliest + self.lateness <= self.watermark
 
     def _add(self, keys: list[bytes], columns: list[Column], origins: list[Origin]) -> None:
         """Adds each event to the accumulators under its key of the store, which is loaded."""
@@ -86,6 +89,7 @@ class RunningAggregation(Aggregation):
     def __init__(self, aggregates: dict[str, Aggregate], ttl: int | None, lateness: int) -> None:
         super().__init__(aggregates)
         self._ttl = ttl
+        self.can_follow_keys = ttl is None
         self.lateness = lateness
         self._changed: dict[bytes, int] = {}
         """The time of each key's last record in this transaction."""
@@ -101,8 +105,12 @@ class RunningAggregation(Aggregation):
     def is_behind(self, until: int) -> bool:
         return super().is_behind(until) or self._lifetimes.is_behind(self.watermark) or self._waiting.is_behind(until)
 
+    @property
+    def _takes_corrections(self) -> bool:
+        return self.lateness > 0
+
     def process(self, events: Events, _side: int) -> None:
-        if self.lateness:
+        if self._takes_corrections:
             events, named = split_by_names(events)
             self._take_members(named)
         self._take(*self._waiting.enter(events))
@@ -246,7 +254,8 @@ class WindowAggregation(Aggregation):
         reported = self._report_former(limit)
         due = self.index.take_due(until, limit - reported)
         closing = self._windows_at(due)
-        results = self._results_of(self._windows_at(list(self._changed)) if self._changes else closing)
+        ready = self._to_emit(closing)
+        results = self._results_of(self._windows_at(list(self._changed)) if self._changes else ready)
         self._changed.clear()
         self.store.values.update(dict.fromkeys(due))
         self._close(closing)
@@ -255,6 +264,10 @@ class WindowAggregation(Aggregation):
         done = reported + len(due)
         done += self._clean_up(limit - done)
         return done + self._sets.clean_up(limit - done)
+
+    def _to_emit(self, windows: list[Window]) -> list[Window]:
+        """Returns those of the closing windows that give their results now."""
+        return windows
 
     def _results_of(self, windows: list[Window]) -> Events:
         results = Events(isolated=True)
@@ -272,9 +285,14 @@ class WindowAggregation(Aggregation):
         """The ms by which a result's time is before its window's end. The joins of older state have such times."""
         return 1 if self.feeds_window and self._began_before_corrections else 0
 
+    @property
+    def _may_correct(self) -> bool:
+        """Whether a later step may get a second version of a result."""
+        return self.lateness > 0
+
     def _names(self, windows: list[Window]) -> Iterable[bytes]:
         """`Origin.result` for each window's result."""
-        if self._changes or not self.lateness:
+        if self._changes or not self._may_correct:
             return repeat(b"")
         return [key + time_bytes(start) + self.place for key, start, _, _ in windows]
 

@@ -45,6 +45,22 @@ class Context(Protocol):
 
     halt: Halt
 
+    reads_sources: bool
+    """Whether all streams come straight from the application's topics. Only then does `listened` move."""
+
+    idle: int
+    """The app's `idle`, in ms."""
+
+    tick: int
+    """The ms between two moves of `listened`."""
+
+    keys_kept: int
+    """The task's share of `key_clocks.KEYS_KEPT`."""
+
+    @property
+    def listened(self) -> int:
+        """The ms for which the task has found its inputs read to their ends, since its first start."""
+
     def clock(self) -> float:
         """Monotonic seconds."""
 
@@ -86,12 +102,13 @@ class Operator:
         index: the operator's work that waits for the watermark, if it has such work.
         is_input_idle: whether no event comes here until the task gets further input, which is idle.
         may_cut: whether the records that come here have changed no state yet, so that they can be put back.
+        can_follow_keys: whether the operator can be in a chain of windows that have a clock for each key.
     """
 
     context: Context
     prefix: bytes
     emit: Callable[[Events], None]
-    feeds_window = follows_window = is_shown = is_input_idle = may_cut = False
+    feeds_window = follows_window = is_shown = is_input_idle = may_cut = can_follow_keys = False
     place = b""
     lateness = 0
     watermark = NO_TIME
@@ -258,7 +275,11 @@ class KeyedOperator(Operator):
         """State that goes without a result. It outlasts the end of the input, for the next run."""
 
     def is_behind(self, until: int) -> bool:
-        return super().is_behind(until) or self.expiry.earliest + self.lateness <= self.watermark
+        return super().is_behind(until) or self._has_expired_state
+
+    @property
+    def _has_expired_state(self) -> bool:
+        return self.expiry.earliest + self.lateness <= self.watermark
 
     def _clean_up(self, limit: int) -> int:
         """Deletes up to so much expired state, and returns how much."""

@@ -133,6 +133,23 @@ def _returned(value: Any) -> list[Any]:
     return [] if value is None else [snapshot(value)]
 
 
+class Calls(msgspec.Struct):
+    """The work of one `advance` of a function with a timer.
+
+    Attributes:
+        due: a heap of the index's keys that are still to be done. A timer that is due by `until` joins it.
+        count: the pieces of work that are done.
+        events, results, moments: for each call that has succeeded.
+    """
+
+    due: list[bytes]
+    until: int
+    count: int = 0
+    events: Events = msgspec.field(default_factory=Events)
+    results: list[list[Any]] = []
+    moments: list[int] = []
+
+
 class ProcessWithTimer(ProcessFunction):
     """Calls one function for each event and another for each timer, in the order of event time."""
 
@@ -146,59 +163,88 @@ class ProcessWithTimer(ProcessFunction):
         require_keys(events)
         packed, serials = apply(new_packer(), events.values, events.origins), self._serial_numbers(len(events))
         future = []
-        # A record waits for the highest time before it, so that the records of a partition keep their order.
-        for index, (time, watermark) in enumerate(zip(events.times, self._watermarks(events), strict=True)):
-            if watermark == END_OF_TIME:
+        for index, (time, place) in enumerate(zip(events.times, self._places(events), strict=True)):
+            if place == END_OF_TIME:
                 future.append(index)
                 continue
             origin = msgspec.structs.replace(
                 events.origins[index], value=packed[index], packed=True, number=crc32(events.keys[index])
             )
             waiting = [events.keys[index], time, msgspec.msgpack.encode(origin)]
-            self.store.insert(self.index.key(max(time, watermark), b"r" + serials[index]), waiting)
+            self.store.insert(self.index.key(place, b"r" + serials[index]), waiting)
         self.context.report_late(events.take(future), None)
 
+    def _places(self, events: Events) -> list[int]:
+        """Returns the time for which each event waits; `END_OF_TIME` for an event from the future.
+
+        A record waits for the highest time before it, so that the records of a partition keep their order.
+        """
+        return list(map(max, events.times, self._watermarks(events)))
+
     def advance(self, until: int, limit: int) -> int:
-        due, done = self.index.take_due(until, limit), 0
-        called, results, watermarks = Events(), [], []
+        due = self.index.take_due(until, limit)
+        calls = Calls(due, until)
         self._record_times = []
-        while due and done < limit and not (done and self.context.halt.is_set):
-            done += 1
+        while due and calls.count < limit and not (calls.count and self.context.halt.is_set):
             stored = heapq.heappop(due)
             waiting, self.store.values[stored] = self.store.values[stored], None
-            if waiting is None:  # a timer that an earlier record has changed
-                continue
             now, rest = self.index.split(stored)
-            if waiting is True:
-                function, key, time, value = self._on_timer, rest[1:], now, None
-                origin = Origin(function.name, -1, -1, time, key)
-                self.store.put(self.prefix + b"d" + key, None)
-            else:
-                function, (key, time, encoded) = self._function, waiting
-                origin = _decode_origin(encoded)
-                value = unpack(origin.value or b"")
-            if self._lifetimes.has_expired(key, now):
-                self.store.put(self.prefix + b"k" + key, None)
-            if waiting is not True:
-                self._lifetimes.renew([key], [now])
-            timer = Timer(key, now, self.store.get(self.prefix + b"d" + key))
-            event = Events([key], [value], [time], [origin], isolated=True)
-            if self.context.admit(origin, None) and (succeeded := self._run(function, event, timer)[1]):
-                called.append(key, value, time, origin)
-                results += succeeded
-                watermarks.append(now)
-                if waiting is True and time > self.watermark:
+            if waiting is None:  # a timer that an earlier record has changed
+                calls.count += 1
+            elif waiting is not True:
+                if timer := self._call_for_record(calls, waiting, now, now):
+                    self._schedule(timer, due, until)
+            elif timer := self._call_for_timer(calls, rest[1:], now, now):
+                if now > self.watermark:
                     timer.cancel()  # the input has ended, and a timer that repeats itself never would
-                elif waiting is True:
-                    self._skip_gap(timer)
+                self._skip_gap(timer)
                 self._schedule(timer, due, until)
         if due:
             self.index.earliest = min(self.index.earliest, self.index.split(due[0])[0])
-        called.watermarks = watermarks
-        self._emit_results(called, results)
+        self._emit_calls(calls)
         # Records that still wait may renew their keys.
-        cleanups_max = limit - done if self.index.earliest > until else 0
-        return done + self._lifetimes.clean_up(self.watermark, cleanups_max)
+        cleanups_max = limit - calls.count if self.index.earliest > until else 0
+        return calls.count + self._lifetimes.clean_up(self.watermark, cleanups_max)
+
+    def _call_for_record(self, calls: Calls, waiting: list[Any], now: int, moment: int) -> Timer | None:
+        """Calls the function for a record that has waited. Returns the key's timer, or None if the call has failed.
+
+        Args:
+            now: the time for `Timer.now`.
+            moment: how far the time of all keys has got, for `ttl=` and for later steps.
+        """
+        key, time, encoded = waiting
+        origin = _decode_origin(encoded)
+        self._expire_state(key, moment)
+        self._lifetimes.renew([key], [moment])
+        event = Events([key], [unpack(origin.value or b"")], [time], [origin], isolated=True)
+        return self._call(calls, self._function, event, now, moment)
+
+    def _call_for_timer(self, calls: Calls, key: bytes, due: int, moment: int) -> Timer | None:
+        """Unsets a key's timer, and calls `on_timer`. Returns the same as `_call_for_record`."""
+        self.store.put(self.prefix + b"d" + key, None)
+        self._expire_state(key, moment)
+        event = Events([key], [None], [due], [Origin(self._on_timer.name, -1, -1, due, key)], isolated=True)
+        return self._call(calls, self._on_timer, event, due, moment)
+
+    def _expire_state(self, key: bytes, moment: int) -> None:
+        if self._lifetimes.has_expired(key, moment):
+            self.store.put(self.prefix + b"k" + key, None)
+
+    def _call(self, calls: Calls, function: Function, event: Events, now: int, moment: int) -> Timer | None:
+        calls.count += 1
+        key, origin = event.keys[0], event.origins[0]
+        timer = Timer(key, now, self.store.get(self.prefix + b"d" + key))
+        if not (self.context.admit(origin, None) and (succeeded := self._run(function, event, timer)[1])):
+            return None
+        calls.events.append(key, event.values[0], event.times[0], origin)
+        calls.results += succeeded
+        calls.moments.append(moment)
+        return timer
+
+    def _emit_calls(self, calls: Calls) -> None:
+        calls.events.watermarks = calls.moments
+        self._emit_results(calls.events, calls.results)
 
     def _skip_gap(self, timer: Timer) -> None:
         """Moves a timer that has set itself again behind a gap in which it would repeat beyond all reason."""
@@ -207,7 +253,13 @@ class ProcessWithTimer(ProcessFunction):
         period = max(1, timer.due - timer.now)
         if self.watermark - timer.now < period * SKIPPED_REPEATS_MIN:
             return
-        gap = min(self.watermark, self._next_record_time(timer.now)) - timer.now
+        self._skip_repeats(timer, min(self.watermark, self._next_record_time(timer.now)) - timer.now)
+
+    def _skip_repeats(self, timer: Timer, gap: int) -> None:
+        """Does the work of `_skip_gap` for a gap of so many ms after `timer.now`."""
+        if timer.due is None:
+            return
+        period = max(1, timer.due - timer.now)
         repeats = gap // period
         if gap >= SKIPPED_GAP_MS and repeats >= SKIPPED_REPEATS_MIN:
             timer.due = timer.now + (repeats + 1) * period

@@ -40,6 +40,8 @@ class TimeWindowAggregation(WindowAggregation):
     `gets_corrections`: an earlier window has such a lateness, which is at most this one's.
     """
 
+    can_follow_keys = True
+
     def __init__(
         self,
         aggregates: dict[str, Aggregate],
@@ -90,10 +92,9 @@ class TimeWindowAggregation(WindowAggregation):
 
     def _take_members(self, events: Events) -> None:
         taken, expiries, late = [], [], []
-        rows = zip(events.keys, events.times, self._watermarks(events), strict=True)
-        for index, (key, time, watermark) in enumerate(rows):
+        for index, (time, watermark) in enumerate(zip(events.times, self._watermarks(events), strict=True)):
             pane = self._windows.pane(time)
-            scheduled = self._schedule(key, pane, watermark)
+            scheduled = self._schedule(events, index, pane, watermark)
             if scheduled:
                 taken.append(index)
                 expiries.append(pane.ends[-1] + self.grace)
@@ -104,13 +105,13 @@ class TimeWindowAggregation(WindowAggregation):
             self._members.add(events.take(taken), expiries)
 
     def withdraw(self, events: Events, _side: int) -> None:
-        for key, time, origin in zip(events.keys, events.times, events.origins, strict=True):
+        for index, (key, time, origin) in enumerate(zip(events.keys, events.times, events.origins, strict=True)):
             if self._members.remove(key, time, origin.result):
-                self._schedule(key, self._windows.pane(time), self.watermark)
+                self._schedule(events, index, self._windows.pane(time), self.watermark)
 
-    def _schedule(self, key: bytes, pane: Pane, watermark: int) -> int:
+    def _schedule(self, events: Events, index: int, pane: Pane, watermark: int) -> int:
         """Makes a result due for each window of a pane that has not gone. Returns their number."""
-        windows = self._remaining(key, pane, watermark)
+        windows = self._remaining(events, index, pane, watermark)
         for closes, rest in windows:
             stored = self.index.key(closes, rest)
             self.store.put(stored, self.store.get(stored) or [])
@@ -118,9 +119,12 @@ class TimeWindowAggregation(WindowAggregation):
                 self._changed[stored] = None
         return len(windows)
 
-    def _remaining(self, key: bytes, pane: Pane, watermark: int) -> list[tuple[int, bytes]]:
-        """The closing time, and the rest of the store's key, of those windows of a pane that still take a record."""
-        gone_until = max(self._gone_until, watermark - self.lateness)
+    def _remaining(self, events: Events, index: int, pane: Pane, watermark: int) -> list[tuple[int, bytes]]:
+        """Returns those windows of an event's pane that still take it, as `_closing_after` does."""
+        return self._closing_after(max(self._gone_until, watermark - self.lateness), events.keys[index], pane)
+
+    def _closing_after(self, gone_until: int, key: bytes, pane: Pane) -> list[tuple[int, bytes]]:
+        """Returns the closing time, and the rest of the store's key, of a pane's windows that close after a time."""
         return [
             (end + self.grace, time_bytes(start) + key)
             for start, end in zip(pane.starts, pane.ends, strict=True)
@@ -145,13 +149,18 @@ class TimeWindowAggregation(WindowAggregation):
             self._begin_panes({keys[at]: (at, pane) for at, pane in reversed(panes)}, events, columns)
         self._add(keys, columns, events.origins)
 
+    @property
+    def _closed_until(self) -> int:
+        """No window that closes after this time has been closed."""
+        return self.watermark
+
     def _route(self, events: Events) -> tuple[list[bytes], list[int], list[int], list[tuple[int, Pane]]]:
         """The store's keys to add to, their events (or none if in order), the late events, and the keys of panes."""
         times = sorted(events.times)
         pane = self._windows.pane(times[0])
         closes = pane.end + self.grace
         is_plain = not (self._overlap or self._gets_corrections)
-        if is_plain and times[-1] < pane.end and max(self.watermark, *(events.watermarks or [NO_TIME])) < closes:
+        if is_plain and times[-1] < pane.end and max([self._closed_until, *(events.watermarks or ())]) < closes:
             window = self.index.key(closes, time_bytes(pane.start))  # the usual case: one window, and nothing late
             return [window + key for key in events.keys], [], [], []
         keys: list[bytes] = []
@@ -173,17 +182,17 @@ class TimeWindowAggregation(WindowAggregation):
                 keys.append(self._panes.key(key, start))
                 indexes.append(index)
             else:
-                found = self._windows_for(key, pane, watermark)
+                found = self._windows_for(events, index, pane, watermark)
                 keys += found
                 indexes += [index] * len(found)
                 if len(found) < len(pane.starts):
                     late.append(index)
         return keys, indexes, late, panes
 
-    def _windows_for(self, key: bytes, pane: Pane, watermark: int) -> list[bytes]:
+    def _windows_for(self, events: Events, index: int, pane: Pane, watermark: int) -> list[bytes]:
         """The store's keys of the accumulators of those windows of a pane that still take a record."""
         found = []
-        for closes, rest in self._remaining(key, pane, watermark):
+        for closes, rest in self._remaining(events, index, pane, watermark):
             stored = self.index.key(closes, rest)
             may_be_closed = closes <= watermark or self._gets_corrections
             if may_be_closed and self.store.get(closed := self._closed_key(closes, rest)):
@@ -226,9 +235,14 @@ class TimeWindowAggregation(WindowAggregation):
 
     # Results ---
 
+    @property
+    def _remembers_results(self) -> bool:
+        """Whether a result depends on whether its window has given one before."""
+        return self.lateness > 0
+
     def _results_of(self, windows: list[Window]) -> Events:
         """Withdraws the results that windows have given before, and returns the new results."""
-        if not (self.lateness or self._members.exist):
+        if not (self._remembers_results or self._members.exist):
             return super()._results_of(windows)
         closed = [self._closed_key(end + self.grace, time_bytes(start) + key) for key, start, end, _ in windows]
         self.store.load(closed)
@@ -312,10 +326,7 @@ class TimeWindowAggregation(WindowAggregation):
         # window decides: the end of today must not use up the lateness of yesterday's last minutes.
         if not self._gets_corrections:
             self.watermark = max(self.watermark, windows[-1][2] + self.grace)
-        if self._has_panes:
-            for key, start in {key: start for key, start, _, _ in windows}.items():
-                for time, _ in self._panes.between(key, NO_TIME, self._windows.next_start(start)):
-                    self._panes.put(key, time, None)
+        self._delete_panes(windows)
         if self.lateness:
             closed = {
                 self.expiry.key(end + self.grace, time_bytes(start) + key): kept for key, start, end, kept in windows
@@ -326,6 +337,13 @@ class TimeWindowAggregation(WindowAggregation):
             for *_, kept in windows:
                 assert not isinstance(kept, Exception)  # sets have no panes
                 self._forget(kept or self._aggregates.initial())
+
+    def _delete_panes(self, windows: list[Window]) -> None:
+        """Deletes the panes that no window behind the closing windows has."""
+        if self._has_panes:
+            for key, start in {key: start for key, start, _, _ in windows}.items():
+                for time, _ in self._panes.between(key, NO_TIME, self._windows.next_start(start)):
+                    self._panes.put(key, time, None)
 
     def _clean_up(self, limit: int) -> int:
         due = self.expiry.take_due(self.watermark - self.lateness, limit)

@@ -7,11 +7,9 @@ from datetime import UTC, datetime, timedelta
 from zbroker._util.text import command_line
 from zbroker.protocol.timestamps import TIMESTAMP_MAX
 from zbroker.streams.events import END_OF_TIME, NO_TIME, Events
+from zbroker.streams.operators.key_clocks import UNSET_CLOCK_MAX
 from zbroker.topics import DAY, HOUR
 from zbroker.units import format_duration
-
-UNSET_CLOCK_MAX = 365 * DAY
-"""A clock that was never set counts from 1970."""
 
 
 class LateRecords:

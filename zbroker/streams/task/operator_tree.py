@@ -13,10 +13,12 @@ from zbroker.streams.events import END_OF_TIME, NO_TIME, Events
 from zbroker.streams.lineage import has_windows, last_steps, lateness_of, shows_results
 from zbroker.streams.operators.base import FLUSH, Context, Operator
 from zbroker.streams.operators.corrections import TOO_LATE
+from zbroker.streams.operators.key_clocks import KeyClocked
 from zbroker.streams.task import routes
+from zbroker.streams.task.chains import add_key_clocks
 from zbroker.streams.task.grace import added_grace
 from zbroker.streams.task.placement import Placement
-from zbroker.streams.task.progress import Progress
+from zbroker.streams.task.progress import Clock, Progress
 from zbroker.streams.topology import SINK, Stage
 
 
@@ -36,6 +38,7 @@ class OperatorTree:
         sink: Callable[[Events], None],
         progress: Progress,
         placement: Placement,
+        clock: Clock | None,
     ) -> None:
         self.output_watermark = NO_TIME
         self.is_behind = False
@@ -43,6 +46,7 @@ class OperatorTree:
         self._context = context
         self._sink, self._placement = sink, placement
         self._operators = [planned.step.make() for planned in stage.steps]
+        self._chains = add_key_clocks(stage, self._operators, context, clock)
         watermarks, added = progress.operator_watermarks, added_grace(stage, progress.fingerprint) or {}
         self._held_back = [added.get(planned.prefix, 0) for planned in stage.steps]
         for planned, operator in zip(stage.steps, self._operators, strict=True):
@@ -53,6 +57,9 @@ class OperatorTree:
             operator.is_shown = shows_results(stage, planned.target, planned.side)
             operator.place = _place(stage, task, planned.prefix)
             operator.open(context, planned.prefix, partial(self.process, planned.target, planned.side))
+        self._set_lags()
+        for chain in self._chains:
+            chain.capped = progress.capped
         self._gets_results = any(
             planned.sender and has_windows(*last_steps(planned.sender)) for planned in stage.inputs
         )
@@ -61,6 +68,24 @@ class OperatorTree:
             self._routes = routes.Routes(lateness_of(*last_steps(stage)))
             self._routes.place = _place(stage, task, routes.PREFIX)
             self._routes.open(context, routes.PREFIX, self._write)
+
+    def _set_lags(self) -> None:
+        lags = dict.fromkeys([SINK, *range(len(self._operators))], 0)
+        for index, operator in reversed(list(enumerate(self._operators))):
+            lag = lags[index] + self._held_back[index]
+            if isinstance(operator, KeyClocked):
+                operator.lag = lag
+            target = self._stage.steps[index].target
+            lags[target] = max(lags[target], lag + operator.delay)
+
+    def window_clocks(self) -> tuple[tuple[str, Clock], ...]:
+        """Returns each window, from the first to the last, with the clock that it follows."""
+        found: list[tuple[str, Clock]] = []
+        for planned, operator in zip(self._stage.steps, self._operators, strict=True):
+            if planned.step.is_window:
+                follows_keys = isinstance(operator, KeyClocked) and operator.clocks.is_on
+                found.append((planned.step.state.partition(")")[0] + ")", "key" if follows_keys else "shared"))
+        return tuple(reversed(found))
 
     def count_alike(self, events: Events) -> int:
         """Returns how many of an input's first events `process` can take at once: withdrawals, or other events."""
@@ -97,7 +122,8 @@ class OperatorTree:
         if target != SINK and planned.step.is_window:  # it reports a late correction, and keeps its members longer
             operator.withdraw(_inside_windows(events), side)
             return
-        if operator.lateness and min(events.times) + operator.lateness < operator.watermark:
+        is_bounded = operator.lateness and not isinstance(operator, KeyClocked)
+        if is_bounded and min(events.times) + operator.lateness < operator.watermark:
             self._context.warn(TOO_LATE)
         operator.withdraw(events, side)
 
@@ -109,18 +135,23 @@ class OperatorTree:
             return _inside_windows(events)
         return events
 
-    def advance(self, watermark: int, limit: int, *, flush: bool, is_idle: bool) -> int:
+    def advance(self, watermark: int, capped: int, limit: int, *, flush: bool, is_idle: bool) -> int:
         """Closes up to `limit` windows and timers that are due, or with `flush` any. Returns their number.
 
         Args:
+            capped: the watermark, or the broker's time if that is earlier.
             is_idle: whether all inputs have been idle since the task's last record.
         """
         reached = {planned.target: watermark for planned in self._stage.inputs if not planned.is_table}
         done, self.is_behind = 0, False
+        for chain in self._chains:
+            chain.capped = capped
         for index, operator in reversed(list(enumerate(self._operators))):
             operator.watermark = max(operator.watermark, reached[index] - self._held_back[index])
             until = FLUSH if flush and not self.is_behind else operator.watermark
             operator.is_input_idle = is_idle
+            if isinstance(operator, KeyClocked):
+                operator.is_waiting = self.is_behind
             done += operator.advance(until, limit - done)
             is_idle &= operator.index is None or operator.index.earliest >= END_OF_TIME  # else it has results to come
             passed_on = max(NO_TIME, operator.watermark - operator.delay)
@@ -128,6 +159,10 @@ class OperatorTree:
                 self.is_behind, passed_on = True, NO_TIME
             target = self._stage.steps[index].target
             reached[target] = min(passed_on, reached.get(target, END_OF_TIME))
+        for chain in self._chains:
+            if not self.is_behind:
+                done += chain.forget(max(0, limit - done))
+                self.is_behind = chain.is_behind
         self.output_watermark = reached[SINK]
         if self._routes is not None:
             self._routes.watermark = self.output_watermark
@@ -142,9 +177,15 @@ class OperatorTree:
         return min(times, default=END_OF_TIME)
 
     @property
+    def next_wake(self) -> int:
+        """The earliest time of `listened` at which the silence of a key may give a result."""
+        times = (operator.wakes.earliest for chain in self._chains for operator in chain.operators)
+        return min(times, default=END_OF_TIME)
+
+    @property
     def holds_results(self) -> bool:
         """Whether results may come without further input."""
-        return self.due < END_OF_TIME
+        return self.due < END_OF_TIME or (not self._stage.repartitions and self.next_wake < END_OF_TIME)
 
     @property
     def delay(self) -> int:

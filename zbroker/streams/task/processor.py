@@ -21,6 +21,7 @@ from typing import Any, NamedTuple
 from zbroker.errors import AppFailed, MessageTooLarge, SerializationError
 from zbroker.streams.codec import Partial
 from zbroker.streams.events import END_OF_TIME, NO_TIME, Events, EventsFailed, Origin
+from zbroker.streams.operators import key_clocks
 from zbroker.streams.operators.base import Halt, Job
 from zbroker.streams.operators.join_tally import JoinTally
 from zbroker.streams.state_store import Changes, StateStore
@@ -93,7 +94,7 @@ class Processor:
     def __init__(
         self, stage: Stage, task: int, host: Host, settings: TaskSettings, *, progress: Progress, inputs: list[Input],
         store: StateStore, sink: Sink, commit_bytes: int, placement: Placement, halt: Halt, outcomes: Outcomes,
-        senders_mix: bool,
+        senders_mix: bool, tasks: int,
     ) -> None:  # fmt: skip
         self.store, self.first_format = store, progress.first_format
         self._warned: set[str] = set()
@@ -124,7 +125,13 @@ class Processor:
         self.mixes_partitions |= senders_mix
         self._note_backfill()
         self.mixes_partitions |= bool(self.watermarks.backfilling)  # files in any order are like partitions
-        self.tree = OperatorTree(stage, task, self, sink.write, progress, placement)
+        self.reads_sources = all(planned.sender is None for planned in streams)
+        self.idle = round(settings.idle * 1000)
+        self.tick = round(settings.tick * 1000)
+        self.keys_kept = -(-key_clocks.KEYS_KEPT // tasks)
+        self._listened_to = {stream.name: progress.listened / 1000 for stream in self._streams}
+        """For each stream, the seconds for which it was found read to its end."""
+        self.tree = self._new_tree()
         self._is_async = any(planned.step.is_async for planned in stage.steps)
         least = settings.concurrency if self._is_async else 1
         most = min(SLICE_MAX, max(256, least * ASYNC_ROUNDS)) if self._is_async else SLICE_MAX
@@ -149,6 +156,10 @@ class Processor:
         self._idle_marker_at: dict[str, float] = {}
         self.sent_watermark, self._sent_at = NO_TIME, -inf
 
+    def _new_tree(self) -> OperatorTree:
+        clock = self._settings.clock
+        return OperatorTree(self._stage, self._task, self, self._sink.write, self._progress, self._placement, clock)
+
     def has_work(self) -> bool:
         """Whether `compute` would do something now."""
         return (
@@ -171,6 +182,7 @@ class Processor:
                 self.announced_at,
             )
             rest = progress.rest
+            capped = progress.capped
             joins = {prefix: copy.copy(tally) for prefix, tally in progress.joins.items()}
             try:
                 if transaction := self._attempt(reads=not was_behind):
@@ -179,6 +191,7 @@ class Processor:
                 self._learn(failed.errors)
             progress.clocks.update(clocks)
             progress.joins = joins
+            progress.capped = capped
             progress.counts, progress.watermark, self.sent_watermark, self._sent_at, self.announced_at = saved
             progress.rest, self._in_slice = rest, Events()
             self._given = None
@@ -202,7 +215,7 @@ class Processor:
         self._idle_marker_at.clear()
         for source in self._all_inputs():
             source.rewind()
-        self.tree = OperatorTree(self._stage, self._task, self, self._sink.write, self._progress, self._placement)
+        self.tree = self._new_tree()
 
     def _attempt(self, *, reads: bool) -> Transaction | None:
         self._ends_here = False
@@ -401,12 +414,20 @@ class Processor:
         flush = self._settings.until_end and len(ended) == len(progress.clocks)
         progress.watermark = max(progress.watermark, self.watermarks.least(ended))
         is_idle = self._has_been_idle(nextafter(self._taken_at, inf))
-        closed = self.tree.advance(progress.watermark, limit, flush=flush, is_idle=is_idle)
+        progress.capped = min(progress.watermark, self.watermarks.present(ended))
+        closed = self.tree.advance(progress.watermark, progress.capped, limit, flush=flush, is_idle=is_idle)
         self._due.measured(closed, self._host.clock() - now)
         finished = flush and not self.tree.is_behind
         if self._stage.repartitions:
             self._write_marker(finished, now)
         return closed, finished
+
+    def on_read_to_end(self, name: str, seconds: float) -> None:
+        """Notes that a stream has had no backlog for so much longer. The silence of keys counts while none has."""
+        if self.reads_sources and name in self._listened_to:
+            self._listened_to[name] += seconds
+            self._progress.listened = round(min(self._listened_to.values()) * 1000)
+            self.clock_moved |= self.tree.next_wake <= self._progress.listened
 
     def _note_backfill(self) -> None:
         """Finds the partitions with records left for a backfill. One that has lost its end falls idle before that."""
@@ -464,9 +485,9 @@ class Processor:
                 ends.add(PartitionEnd(topic.name, topic.topic_id, len(topic.partitions), number, stream.offset))
         due, delay = self.tree.due, self.tree.delay
         until = min([due - 1, *(rest.until for rest in self.rests.values())]) - delay
-        return Rest(
-            self._progress.serial, max(NO_TIME, self.watermarks.newest() - delay), until, due, sorted(ends), delay
-        )
+        # Receivers move this time on, so it must not be ahead of the present.
+        time = min(self.watermarks.newest(), self.watermarks.present(self._progress.clocks))
+        return Rest(self._progress.serial, max(NO_TIME, time - delay), until, due, sorted(ends), delay)
 
     def on_rest(self, name: str, rest: Rest, seconds: float, newest: int, asked: float) -> None:
         """A sender has kept to its promise for so much longer, as was found at the time `asked`."""
@@ -485,6 +506,10 @@ class Processor:
         return were_idle and all(stream.offset >= stream.end for stream in self._streams)
 
     # The operators' context ---
+
+    @property
+    def listened(self) -> int:
+        return self._progress.listened
 
     def report_late(self, events: Events, topic: str | None, why: str | None = None) -> None:
         if not events.values:

@@ -15,8 +15,10 @@ from zbroker.streams.operators.join_tally import JoinTally
 from zbroker.streams.task.rejected_keys import RejectedKeys
 from zbroker.version import written_by
 
-FORMAT = 3
+FORMAT = 4
 """The format of all that an app stores. A later one names the `software` that it needs, too."""
+
+Clock = Literal["key", "shared"]
 
 Offsets = Mapping[str, Mapping[int, int]]
 """Offsets by topic id and partition."""
@@ -30,6 +32,7 @@ class TaskSettings(msgspec.Struct, frozen=True):
             be an outage, during which producers have held records back.
         commit_interval: within this time, work is committed that no result waits for (`deferred`).
         cluster_id: the cluster in which the worker has started.
+        clock: None stands for `"key"`, except in windows with a topic for late records.
     """
 
     idle: float = 5.0
@@ -42,6 +45,7 @@ class TaskSettings(msgspec.Struct, frozen=True):
     trusts_clock: bool = False
     cluster_id: str = ""
     commit_interval: float = 5.0
+    clock: Clock | None = None
 
     @property
     def tick(self) -> float:
@@ -97,6 +101,7 @@ class InputClock(msgspec.Struct, array_like=True):
         ended: the goal that a sender has reached with `until_end`.
         gained: ms that an earlier silence has added to `highest`.
         rested: seconds since a sender's last marker for which it is known to have had no input.
+        present: the broker's time up to which the partition is read; `NO_TIME` if that is not known.
     """
 
     highest: int = NO_TIME
@@ -107,6 +112,7 @@ class InputClock(msgspec.Struct, array_like=True):
     ended: Goal = NO_GOAL
     gained: int = 0
     rested: float = 0.0
+    present: int = NO_TIME
 
 
 class PartitionEnd(NamedTuple):
@@ -243,6 +249,8 @@ class Progress(msgspec.Struct):
         is_behind: whether windows or timers are due that did not fit into the commit.
         from_tables: how many of the processed records were those of tables.
         joins: by the operator's prefix.
+        capped, listened: two of the clocks of `operators.key_clocks`.
+        window_clocks: each window of the stage and the clock that it follows, for people.
     """
 
     fingerprint: str = ""
@@ -274,6 +282,9 @@ class Progress(msgspec.Struct):
     is_behind: bool = False
     from_tables: int = 0
     joins: dict[bytes, JoinTally] = {}
+    capped: int = NO_TIME
+    listened: int = 0
+    window_clocks: tuple[tuple[str, Clock], ...] = ()
 
 
 class Place(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -296,6 +307,7 @@ class ProgressSummary(msgspec.Struct):
     stopped: bool = False
     late_topics: msgspec.Raw = msgspec.Raw(b"\x90")
     error_topics: msgspec.Raw = msgspec.Raw(b"\x90")
+    window_clocks: msgspec.Raw = msgspec.Raw(b"\x90")
     rate: int | None = None
 
 

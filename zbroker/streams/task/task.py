@@ -310,7 +310,8 @@ class Task:
         elif skip is not None and skip.kind == "sequences":
             progress.serial += 1 << 32  # beyond the lost commits, or the next stage would take new batches for repeats
         entries = (*progress.skipped, *progress.outputs, *progress.positions, *progress.clocks, *self.stage.outputs)
-        reserved = PROGRESS_BYTES + len(progress.fingerprint) + sum(ENTRY_BYTES + 2 * len(name) for name in entries)
+        reserved = PROGRESS_BYTES + 2 * len(progress.fingerprint)
+        reserved += sum(ENTRY_BYTES + 2 * len(name) for name in entries)
         reserved += sum(planned.step.is_keyed for planned in self.stage.steps) * ENTRY_BYTES
         reserved += sum(planned.step.is_join for planned in self.stage.steps) * ENTRY_BYTES
         self._pending = PendingStore(self._log.local)
@@ -323,7 +324,9 @@ class Task:
             store=StateStore(state, self.memory // 2), commit_bytes=commit_bytes,
             sink=Sink(self.stage, self.number, outputs, progress), placement=self._placement, halt=self._halt,
             outcomes=self._outcomes, senders_mix=_senders_mix(self.stage, earlier, self._backfill),
+            tasks=len(self._log.partition.topic.partitions),
         )  # fmt: skip
+        progress.window_clocks = self.processor.tree.window_clocks()
         if progress.stopped or not progress.counts.failed:
             progress.error = ""  # it comes again unless it is corrected
         progress.stopped, progress.skip, progress.waiting = False, None, ""
@@ -619,14 +622,16 @@ class Task:
         asked = clock()
         while True:
             before, newest = asked, processor.watermarks.newest()
+            present = processor.watermarks.latest_present()
             await self.scheduler.sleep_until(before + settings.tick)
             asked = clock()
             end = (await one.partition.offsets()).offset
             await self.scheduler.until(partial(one.has_reached, end))
             one.known_time = newest
+            processor.on_read_to_end(one.name, settings.silence_of(asked - before))
             if one.planned.sender is None and one.active_at < asked:
                 processor.watermarks.on_silence(
-                    one.name, settings.silence_of(asked - max(before, one.active_at)), newest
+                    one.name, settings.silence_of(asked - max(before, one.active_at)), newest, present
                 )
                 if self.progress.clocks[one.name].idle:
                     processor.clock_moved, processor.idle_at[one.name] = True, asked
@@ -703,7 +708,8 @@ class _Stopped(Exception):
 
 def _summary(progress: Progress) -> bytes:
     """The progress without the clocks, which move all the time in silence."""
-    return msgspec.msgpack.encode(msgspec.structs.replace(progress, clocks={}, watermark=0, operator_watermarks={}))
+    still = msgspec.structs.replace(progress, clocks={}, watermark=0, operator_watermarks={}, capped=0, listened=0)
+    return msgspec.msgpack.encode(still)
 
 
 async def _describe_earlier_inputs(scheduler: Scheduler, stage: Stage) -> dict[str, messages.Topic]:

@@ -19,6 +19,9 @@ no leader, no marker                             stands still
 
 So an idle input only lets time pass that other inputs had reached *before* it was last seen empty. A burst on all
 partitions of an idle app makes no record late, and neither does a sender that dies while it is idle.
+
+A partition's clock also knows the *present*: the broker's time at its last record, plus the silence since. Silence
+moves no clock beyond the present, so the lead of a fast device does not last.
 """
 
 from __future__ import annotations
@@ -74,18 +77,24 @@ class Watermarks:
                     events.watermarks.append(highest)
             if min(events.watermarks) == END_OF_TIME:
                 return False
-        self.clocks[name] = InputClock(
-            highest, gained=self._own_time(clock) - highest if highest == clock.highest else 0
-        )
+        gained = self._own_time(clock) - highest if highest == clock.highest else 0
+        self.clocks[name] = InputClock(highest, gained=gained, present=origins[-1].append_time)
         return True
 
-    def on_silence(self, name: str, seconds: float, newest: int) -> None:
-        """A partition has had no record for so much longer. `newest` is that time from before its leader was asked."""
+    def on_silence(self, name: str, seconds: float, newest: int, present: int) -> None:
+        """Notes that a partition has had no record for so much longer.
+
+        Args:
+            newest, present: the results of `newest` and `latest_present` from before the leader was asked.
+        """
         clock = self.clocks[name]
+        if clock.present != NO_TIME:
+            clock.present += round((clock.silence + seconds) * 1000) - round(clock.silence * 1000)
         clock.silence += seconds
         clock.idle = clock.silence >= self._settings.idle
         if clock.idle:
             clock.floor = newest
+            clock.present = max(clock.present, present)
 
     def on_marker(self, source: str, marker: Marker, known: int) -> None:
         """Moves the clock of a sender to an input.
@@ -109,10 +118,30 @@ class Watermarks:
         clock.floor = max(clock.floor, min(rest.until, newest))
 
     def _own_time(self, clock: InputClock) -> int:
+        time = clock.highest + clock.gained
         if clock.idle and clock.silence and clock.highest != NO_TIME:
-            # One tick behind, for the record that is just on its way from a producer.
-            return clock.highest + clock.gained + max(0, int((clock.silence - self._settings.tick) * 1000))
-        return clock.highest + clock.gained
+            return max(time, min(time + self._settled(clock.silence), self._present(clock)))
+        return time
+
+    def _settled(self, silence: float) -> int:
+        """Returns the ms of a silence but for one tick, in which a record may be on its way from a producer."""
+        return max(0, int((silence - self._settings.tick) * 1000))
+
+    def _present(self, clock: InputClock) -> int:
+        """Returns the time by which no record of a right clock is missing; `END_OF_TIME` if it sets no limit."""
+        if clock.present == NO_TIME or self._settings.clock == "shared":
+            return END_OF_TIME
+        return clock.present - int(clock.silence * 1000) + self._settled(clock.silence)
+
+    def latest_present(self) -> int:
+        """Returns the latest time of the broker that an input knows."""
+        return max((clock.present for clock in self.clocks.values()), default=NO_TIME)
+
+    def present(self, ended: Collection[str]) -> int:
+        """Returns the broker's time up to which all inputs are read. Inputs that have ended hold no others back."""
+        times = [self._present(clock) for name, clock in self.clocks.items() if name not in ended]
+        known = [time for time in map(self._present, self.clocks.values()) if time < END_OF_TIME]
+        return min([*times, max(known, default=END_OF_TIME)])
 
     def _time(self, name: str) -> int:
         if name in self.backfilling:

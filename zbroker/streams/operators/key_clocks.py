@@ -1,0 +1,183 @@
+"""A clock for each key, so that one device's uploads and timestamps do not concern the others.
+
+A *chain* is a function with a timer, or a time window with the windows and aggregates that take its results. The
+operators of a chain share one entry for each key. They use four clocks:
+
+=========== ===========================================================================================
+clock       meaning
+=========== ===========================================================================================
+watermark   the event time that all keys share
+capped      the watermark, but no later than the broker's time
+highest     a key's highest timestamp
+listened    ms for which the task has found its inputs read to their ends. It measures a key's silence
+=========== ===========================================================================================
+
+======================== ==============================================================================================
+key in the store         value
+======================== ==============================================================================================
+`Ck` key                 the key's entry: `highest`, `listened` at its last record, and a slot for each operator
+`Cq` listened, key       True: the key's place in the queue for being forgotten. A key that was heard since is put back
+`Cp` capped, key         True: the key cannot be forgotten before this time, and does not count meanwhile
+`Cn`                     how many keys are in the queue
+======================== ==============================================================================================
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any, Self
+
+from zbroker.streams.events import END_OF_TIME, NO_TIME
+from zbroker.streams.operators.base import Context, KeyedOperator, Operator
+from zbroker.streams.state_store import TimeIndex
+from zbroker.topics import DAY
+
+KEYS_KEPT = 100_000
+"""How many keys the tasks of a stage remember together, besides the keys that have a result to come."""
+UNSET_CLOCK_MAX = 365 * DAY
+"""A clock that was never set counts from 1970."""
+
+Entry = list[Any]
+HIGHEST, HEARD, FIRST_SLOT = range(3)
+
+
+def is_unset(time: int, capped: int) -> bool:
+    """Returns whether a timestamp is from a clock that was never set."""
+    return time < UNSET_CLOCK_MAX < capped - time
+
+
+class KeyClocks:
+    """The entries of one chain.
+
+    Attributes:
+        operators: the chain's operators, each behind the operators that feed it.
+        is_on: False if the program has gone back to the shared clock. The operators then follow the watermark, and
+            still give the results that they have held back.
+        capped: the capped clock of the task's inputs.
+    """
+
+    def __init__(self, context: Context, prefix: bytes, *, is_on: bool) -> None:
+        self.operators: list[KeyClocked] = []
+        self.is_on = is_on
+        self.capped = NO_TIME
+        self._context = context
+        self._store = context.store
+        self._entries = prefix + b"Ck"
+        self._count = prefix + b"Cn"
+        self._queue = TimeIndex(self._store, prefix + b"Cq")
+        self._parked = TimeIndex(self._store, prefix + b"Cp")
+
+    @staticmethod
+    def exist(context: Context, prefix: bytes) -> bool:
+        """Returns whether a chain has run with key clocks."""
+        return context.store.get(prefix + b"Cn") is not None
+
+    def load(self, keys: Iterable[bytes]) -> list[Entry]:
+        """Returns the entries of keys. A key that is new or was forgotten gets a new entry."""
+        start = self._entries
+        names = [start + key for key in keys]
+        self._store.load(names)
+        values = self._store.values
+        return [values[name] or self._begin(name) for name in names]
+
+    def entry(self, key: bytes) -> Entry:
+        """Returns the entry of one key, as `load` does."""
+        name = self._entries + key
+        return self._store.get(name) or self._begin(name)
+
+    def _begin(self, name: bytes) -> Entry:
+        entry = [NO_TIME, self._context.listened, *[operator.new_slot() for operator in self.operators]]
+        self._store.values[name] = entry
+        self._enqueue(name[len(self._entries) :], entry)
+        return entry
+
+    def _enqueue(self, key: bytes, entry: Entry) -> None:
+        self._store.insert(self._queue.key(entry[HEARD], key), True)
+        queued = self._queued
+        self._store.values[self._count] = queued + 1
+
+    @property
+    def _queued(self) -> int:
+        return self._store.get(self._count) or 0
+
+    @property
+    def is_behind(self) -> bool:
+        """Whether `forget` has work."""
+        return self._parked.earliest <= self.capped or self._queued > self._context.keys_kept
+
+    def forget(self, limit: int) -> int:
+        """Forgets the keys that are too many, the longest silent first. Returns at how many keys it has looked."""
+        if not self.is_behind:
+            return 0
+        parked = self._take(self._parked, self.capped, limit)
+        for _, key, entry in parked:
+            self._enqueue(key, entry)
+        surplus = min(limit - len(parked), self._queued - self._context.keys_kept)
+        oldest = self._take(self._queue, END_OF_TIME - 1, surplus) if surplus > 0 else []
+        self._store.put(self._count, self._queued - len(oldest))
+        unused = []
+        for heard, key, entry in oldest:
+            if entry[HEARD] > heard:
+                self._enqueue(key, entry)
+            elif (busy_until := self._busy_until(key, entry)) > self.capped:
+                self._store.insert(self._parked.key(busy_until, key), True)
+            else:
+                unused.append((key, entry))
+        for operator in self.operators:
+            operator.forget(unused)
+        self._store.values.update(dict.fromkeys([self._entries + key for key, _ in unused]))
+        return len(parked) + len(oldest)
+
+    def _take(self, index: TimeIndex, until: int, limit: int) -> list[tuple[int, bytes, Entry]]:
+        due = index.take_due(until, limit)
+        self._store.values.update(dict.fromkeys(due))
+        rows = list(map(index.split, due))
+        entries = self.load(key for _, key in rows)
+        return [(time, key, entry) for (time, key), entry in zip(rows, entries, strict=True)]
+
+    def _busy_until(self, key: bytes, entry: Entry) -> int:
+        return max(operator.busy_until(key, entry) for operator in self.operators)
+
+
+class KeyClocked(KeyedOperator):
+    """What the operators of a chain share.
+
+    Attributes:
+        lag: the ms by which the times of the operator's input may be behind those of the task's input.
+        is_waiting: whether an earlier operator has left work that is due.
+        wakes: the keys to look at when `listened` reaches a time.
+    """
+
+    clocks: KeyClocks
+    slot: int
+    lag = 0
+    is_waiting = False
+
+    @classmethod
+    def in_place_of(cls, operator: Operator, clocks: KeyClocks) -> Self:
+        """Returns an operator of this class with the settings of another, which is not open, and adds it to a chain."""
+        made = cls.__new__(cls)
+        vars(made).update(vars(operator))
+        made.clocks = clocks
+        made.slot = FIRST_SLOT + len(clocks.operators)
+        clocks.operators.append(made)
+        return made
+
+    def _open_wakes(self) -> None:
+        self.wakes = TimeIndex(self.store, self.prefix + b"Cw")
+
+    @property
+    def capped(self) -> int:
+        """The capped clock of the operator's input."""
+        return min(self.watermark, self.clocks.capped - self.lag) if self.clocks.is_on else self.watermark
+
+    def new_slot(self) -> Any:
+        """Returns what the operator keeps in the entry of a new key."""
+        raise NotImplementedError
+
+    def busy_until(self, key: bytes, entry: Entry) -> int:
+        """Returns the time of the task's capped clock before which a key must not be forgotten."""
+        raise NotImplementedError
+
+    def forget(self, keys: list[tuple[bytes, Entry]]) -> None:
+        """Deletes what the operator keeps for the clocks of keys."""

@@ -1,0 +1,219 @@
+"""Timers that follow the clocks of their keys (`key_clocks`).
+
+Records wait for the watermark as with the shared clock, but a fast clock cannot make them wait for long. `timer.now` is
+the key's highest time. A timer fires at the first of these moments:
+
+- before the key's next record that is not earlier than the timer;
+- when the key has been silent for `idle`, and its clock has run on to the timer;
+- when the capped clock reaches the timer, if the key was not behind that clock by more than `idle` at its last record.
+  The timer then waits for as much longer as the key was behind.
+
+A slot has these items:
+
+============ ======================================================================================
+`QUEUED`     the time for which the key's last record waits, or has waited
+`BEHIND`     the ms by which the key's last record was behind the capped clock
+`INDEXED`    the time of the timer's key in the index. None: `Timer.due`, as with the shared clock
+`WAKE`       the time of the key's entry in `wakes`, or None
+============ ======================================================================================
+"""
+
+from __future__ import annotations
+
+import heapq
+from collections.abc import Callable
+from typing import Any
+
+from zbroker.streams.events import END_OF_TIME, NO_TIME, Events
+from zbroker.streams.functions import Timer
+from zbroker.streams.operators.base import FLUSH, Context
+from zbroker.streams.operators.key_clocks import HEARD, HIGHEST, Entry, KeyClocked, is_unset
+from zbroker.streams.operators.process import Calls, ProcessWithTimer
+from zbroker.streams.state_store import time_bytes
+
+QUEUED, BEHIND, INDEXED, WAKE = range(4)
+ASIDE = END_OF_TIME // 2
+"""Added to the time of a timer that does not follow the capped clock. Only the end of the input reaches it then."""
+
+
+class KeyTimers(KeyClocked, ProcessWithTimer):
+    """A function with a timer, and a clock for each key."""
+
+    def open(self, context: Context, prefix: bytes, emit: Callable[[Events], None]) -> None:
+        super().open(context, prefix, emit)
+        self._open_wakes()
+        self._has_work_left = False
+        self._knows_arrivals = self.clocks.is_on and context.reads_sources
+
+    def new_slot(self) -> Any:
+        return [NO_TIME, 0, None, None]
+
+    def busy_until(self, key: bytes, entry: Entry) -> int:
+        waits_until: int = entry[self.slot][QUEUED] + self.lag
+        due: int | None = self.store.get(self.prefix + b"d" + key)
+        if due is None:
+            return waits_until
+        ahead: int = due - entry[HIGHEST] if entry[HIGHEST] > NO_TIME else 0
+        return max(waits_until, self.clocks.capped + max(ahead, self.context.idle))
+
+    def is_behind(self, _until: int) -> bool:
+        return self._has_work_left or self._lifetimes.is_behind(self._released_until)
+
+    @property
+    def _released_until(self) -> int:
+        if not self._knows_arrivals:
+            return self.watermark
+        return min(self.watermark, self.capped + self.context.idle)
+
+    def _places(self, events: Events) -> list[int]:
+        places = []
+        listened = self.context.listened
+        rows = zip(events.times, self._watermarks(events), events.origins, self.clocks.load(events.keys), strict=True)
+        for time, mark, origin, entry in rows:
+            if mark == END_OF_TIME:
+                places.append(mark)
+                continue
+            place = max(time, mark)
+            if self._knows_arrivals and 0 < (arrival := origin.append_time) < place:
+                # The usual differences between clocks do not change the order of a key's records from two topics.
+                place = max(arrival, min(time, arrival + self.context.idle))
+            slot = entry[self.slot]
+            slot[QUEUED] = max(place, slot[QUEUED])
+            entry[HEARD] = listened
+            places.append(slot[QUEUED])
+        return places
+
+    def advance(self, until: int, limit: int) -> int:
+        released = until if until == FLUSH else self._released_until
+        timers_until = until if until == FLUSH else self.capped
+        due = self.index.take_due(released, limit)
+        calls = Calls(due, timers_until)
+        self._record_times = []
+        early = END_OF_TIME
+        while due and calls.count < limit and not (calls.count and self.context.halt.is_set):
+            stored = heapq.heappop(due)
+            waiting = self.store.values[stored]
+            place, rest = self.index.split(stored)
+            if waiting is True and place > timers_until:  # only a fast clock has reached it
+                early = min(early, place)
+            elif waiting is True:
+                self._fire(calls, rest[1:], place)
+            elif waiting is None:  # a timer that an earlier record has changed
+                calls.count += 1
+            elif not self._take_record(calls, stored, waiting, place):
+                heapq.heappush(due, stored)
+        self._has_work_left = bool(due) or (self.index.earliest <= released and (calls.count > 0 or early > released))
+        if due:
+            early = min(early, self.index.split(due[0])[0])
+        self.index.earliest = min(self.index.earliest, early)
+        if not self._has_work_left:
+            calls.until = NO_TIME  # the heap is done with
+            self._wake(calls, released, limit)
+            has_timers = self.index.earliest <= timers_until
+            self._has_work_left = has_timers or self.wakes.earliest <= self.context.listened
+        self._emit_calls(calls)
+        # Records that still wait may renew their keys.
+        cleanups_max = 0 if self._has_work_left else limit - calls.count
+        return calls.count + self._lifetimes.clean_up(self._released_until, cleanups_max)
+
+    def _take_record(self, calls: Calls, stored: bytes, waiting: list[Any], place: int) -> bool:
+        """Calls the function for a record. Returns False if it has fired the key's timer instead, which comes first."""
+        key, time, _ = waiting
+        entry = self.clocks.entry(key)
+        follows_shared = not self.clocks.is_on or is_unset(time, place)
+        now = place if follows_shared else max(time, entry[HIGHEST])
+        due = self.store.get(self.prefix + b"d" + key)
+        if due is not None and due <= now:
+            self._fire(calls, key, min(place, due + entry[self.slot][BEHIND]), next_record=now)
+            return False
+        self.store.values[stored] = None
+        if not follows_shared:
+            entry[HIGHEST] = now
+        entry[self.slot][BEHIND] = max(0, place - now)
+        timer = self._call_for_record(calls, waiting, now, place)
+        self._plan(calls, entry, timer or Timer(key, now, due), due)
+        return True
+
+    def _fire(self, calls: Calls, key: bytes, place: int, next_record: int | None = None) -> None:
+        """Calls the function for a key's timer. `next_record` is the time of the record that has made it due."""
+        entry = self.clocks.entry(key)
+        due = self.store.get(self.prefix + b"d" + key)
+        self._unindex(key, entry, due)
+        is_aside = place > ASIDE // 2
+        timer = self._call_for_timer(calls, key, due, self.watermark if is_aside else place)
+        if timer is None:
+            return
+        if next_record is not None:
+            self._skip_repeats(timer, next_record - due)
+        elif place > self.watermark and calls.until == FLUSH:
+            timer.cancel()  # the input has ended, and a timer that repeats itself never would
+        elif calls.until != NO_TIME:
+            self._skip_gap(timer)
+        self._plan(calls, entry, timer, None)
+
+    def _unindex(self, key: bytes, entry: Entry, due: int) -> None:
+        slot = entry[self.slot]
+        indexed = due if slot[INDEXED] is None else slot[INDEXED]
+        self.store.put(self.prefix + b"t" + time_bytes(indexed) + b"a" + key, None)
+        slot[INDEXED] = None
+
+    def _plan(self, calls: Calls, entry: Entry, timer: Timer, former: int | None) -> None:
+        """Stores a timer, in place of the timer that was due at the time `former`."""
+        slot = entry[self.slot]
+        if former is not None:
+            self._unindex(timer.key, entry, former)
+        self.store.put(self.prefix + b"d" + timer.key, timer.due)
+        if timer.due is None:
+            return
+        # Behind `.key()`, the task cannot tell silence from a backlog. Only the watermark moves a key's clock there.
+        follows = slot[BEHIND] <= self.context.idle or not self._knows_arrivals
+        slot[INDEXED] = timer.due + (slot[BEHIND] if follows else ASIDE)
+        stored = self.index.key(slot[INDEXED], b"a" + timer.key)
+        self.store.put(stored, True)
+        if slot[INDEXED] <= calls.until:
+            heapq.heappush(calls.due, stored)
+        if self._knows_arrivals and entry[HIGHEST] > NO_TIME:
+            self._plan_wake(timer.key, entry, timer.due)
+
+    def _runs_out_at(self, entry: Entry, due: int) -> int:
+        """Returns the time of `listened` at which a silent key's clock reaches a time."""
+        silence: int = max(self.context.idle, due - entry[HIGHEST])
+        heard: int = entry[HEARD]
+        return heard + silence + self.context.tick  # `listened` was up to a tick old at the key's last record
+
+    def _plan_wake(self, key: bytes, entry: Entry, due: int) -> None:
+        """Has the key looked at when its clock reaches a time, or before. Most timers are put off before that."""
+        slot = entry[self.slot]
+        wake = self._runs_out_at(entry, due)
+        if slot[WAKE] is None or wake < slot[WAKE]:
+            self._cancel_wake(key, entry)
+            slot[WAKE] = wake
+            self.store.put(self.wakes.key(wake, key), True)
+
+    def _cancel_wake(self, key: bytes, entry: Entry) -> None:
+        slot = entry[self.slot]
+        if slot[WAKE] is not None:
+            self.store.put(self.wakes.key(slot[WAKE], key), None)
+            slot[WAKE] = None
+
+    def _wake(self, calls: Calls, released: int, limit: int) -> None:
+        """Fires the timers that the clocks of silent keys have reached."""
+        listened = self.context.listened
+        woken = self.wakes.take_due(listened, max(0, limit - calls.count))
+        self.store.values.update(dict.fromkeys(woken))
+        keys = [self.wakes.split(stored)[1] for stored in woken]
+        self.store.load(self.prefix + b"d" + key for key in keys)
+        for key, entry in zip(keys, self.clocks.load(keys), strict=True):
+            slot = entry[self.slot]
+            slot[WAKE] = None
+            due = self.store.values[self.prefix + b"d" + key]
+            if due is not None and slot[QUEUED] <= released:  # else a record waits, and plans the timer again
+                if self._runs_out_at(entry, due) <= listened:
+                    self._fire(calls, key, min(due + slot[BEHIND], released))
+                    continue
+                self._plan_wake(key, entry, due)
+            calls.count += 1
+
+    def forget(self, keys: list[tuple[bytes, Entry]]) -> None:
+        for key, entry in keys:
+            self._cancel_wake(key, entry)

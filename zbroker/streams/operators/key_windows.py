@@ -1,0 +1,481 @@
+"""Time windows that follow the clocks of their keys (`key_clocks`), and the aggregates that take their results.
+
+The watermark closes a window, as with the shared clock. The key's clock decides on the rest:
+
+- A closed window stays in the store, and takes records, until it is *gone*. It is gone once its key has passed it, and
+  the capped clock has passed it by `allowed_lateness`.
+- Its result is *held* until the key passes it, in two cases. If only a fast clock has closed the window, the result
+  waits at most for the capped clock. If the window is being uploaded, the result waits at most for a silence of `idle`.
+- A later step keeps a result as a member until the result's window is gone, and then adds it to its accumulators.
+
+A *visit* does what is due for one key. A slot has these items:
+
+=========== ==========================================================================================================
+`NEXT`      the key needs a visit when its `highest` reaches this time
+`GONE`      the key's windows that close by this time are gone, or may have been forgotten
+`REOPENED`  the latest closing time of a window that has taken a record only because of the key's clock
+`KEPT`      the closed windows that the key has not passed, in order: closing time, start, whether the result is held
+=========== ==========================================================================================================
+
+==================== ==================================================================================================
+key in the store     value
+==================== ==================================================================================================
+`Cv` capped, key     True: the key needs a visit at this time of the capped clock
+`Cw` listened, key   True: the same for `listened`. Each key with a held result has such an entry
+`Cf`                 `GONE` for new keys, the latest closing time that the end of the input has closed, and where the
+                     search for gone windows begins. Absent before the first run with key clocks
+`Co`                 True: the last run had the shared clock
+==================== ==================================================================================================
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Callable, Iterable
+from itertools import repeat
+from typing import Any
+
+from zbroker.streams.events import END_OF_TIME, NO_TIME, Events, EventsFailed, Origin
+from zbroker.streams.operators.aggregation import Aggregation, RunningAggregation, Window
+from zbroker.streams.operators.base import FLUSH, Context
+from zbroker.streams.operators.columns import Accumulators
+from zbroker.streams.operators.key_clocks import HEARD, HIGHEST, Entry, KeyClocked, is_unset
+from zbroker.streams.operators.time_windows import TimeWindowAggregation
+from zbroker.streams.state_store import TimeIndex, time_at, time_bytes
+from zbroker.streams.windows import Pane
+
+NEXT, GONE, REOPENED, KEPT = range(4)
+
+
+class KeyAggregation(KeyClocked, Aggregation):
+    """What windows and the aggregates behind them share: visits, and members that become final."""
+
+    def open(self, context: Context, prefix: bytes, emit: Callable[[Events], None]) -> None:
+        super().open(context, prefix, emit)
+        self._open_wakes()
+        self._visits = TimeIndex(self.store, prefix + b"Cv")
+        self.to_visit: dict[bytes, None] = {}
+        """The keys for which this transaction's records call for a visit."""
+        self._ends_input = False
+
+    def is_behind(self, until: int) -> bool:
+        if self.is_waiting:
+            return True
+        wakes_until = FLUSH if until == FLUSH else self.context.listened
+        has_visits = self._visits.earliest <= self.capped or self.wakes.earliest <= wakes_until
+        return has_visits or super().is_behind(until)
+
+    @property
+    def _has_expired_state(self) -> bool:
+        return False  # the watermark alone lets nothing expire
+
+    def _passed(self, entry: Entry) -> int:
+        """Returns the time that a key has passed, at this operator's input."""
+        return entry[HIGHEST] - self.lag if self.clocks.is_on else END_OF_TIME
+
+    def withdraw(self, events: Events, side: int) -> None:
+        super().withdraw(events, side)
+        for key, time, origin in zip(events.keys, events.times, events.origins, strict=True):
+            self._members.discard(key, time, origin.result, self._expiry_of(time))
+
+    def _visit_due(self, until: int, limit: int) -> int:
+        """Visits the keys of this transaction, and up to `limit` others. Returns the number of the others."""
+        self._ends_input = until == FLUSH
+        keys, self.to_visit = self.to_visit, {}
+        if self.is_waiting or not limit:
+            self.store.values.update(dict.fromkeys([self._visits.key(NO_TIME, key) for key in keys], True))
+            return 0
+        done = 0
+        for index, time in (
+            (self._visits, self.capped),
+            (self.wakes, FLUSH if self._ends_input else self.context.listened),
+        ):
+            due = index.take_due(time, limit - done)
+            self.store.values.update(dict.fromkeys(due))
+            keys.update(dict.fromkeys([index.split(stored)[1] for stored in due]))
+            done += len(due)
+        if keys:
+            self._visit(list(zip(keys, self.clocks.load(keys), strict=True)))
+        return done
+
+    def _visit(self, keys: list[tuple[bytes, Entry]]) -> None:
+        for key, entry in keys:
+            entry[self.slot][NEXT] = END_OF_TIME
+            if self._members.exist:
+                self._add_final(key, entry)
+
+    def _add_final(self, key: bytes, entry: Entry) -> None:
+        """Adds the members of a key that are final to the accumulators, and plans the visit for the next member."""
+        passed = self._passed(entry)
+        following = self._add_members(key, min(passed, self.capped - self.lateness))
+        if following >= passed:
+            entry[self.slot][NEXT] = min(END_OF_TIME, following + 1 + self.lag)
+        elif following < END_OF_TIME:
+            self.store.put(self._visits.key(following + 1 + self.lateness, key), True)
+
+    def _add_members(self, key: bytes, end: int) -> int:
+        """Moves a key's members before a time into the accumulators. Returns the time of its next member."""
+        rows, following = self._members.take_before(key, end, self._expiry_of)
+        for time, members in rows:
+            origin = Origin("aggregate", -1, -1, time, key, number=-1)
+            targets = self._accumulators_for(key, time)
+            if self.context.admit(origin, None):
+                try:
+                    for kept in targets:
+                        self._members.add_to(kept, members)
+                except Exception as error:
+                    raise EventsFailed({origin: error}) from error
+                self._touch(targets)
+        return following
+
+    def _expiry_of(self, time: int) -> int:
+        """Returns the time with which a member was stored."""
+        raise NotImplementedError
+
+    def _accumulators_for(self, key: bytes, time: int) -> list[Accumulators]:
+        """Returns the accumulators to which a member belongs."""
+        raise NotImplementedError
+
+    def forget(self, keys: list[tuple[bytes, Entry]]) -> None:
+        if self._members.exist:
+            for key, _ in keys:
+                self._add_members(key, END_OF_TIME)
+            self._settle()
+
+
+class KeyRunningAggregation(KeyAggregation, RunningAggregation):
+    """An aggregate without a window, behind windows with key clocks."""
+
+    @property
+    def _takes_corrections(self) -> bool:
+        return True
+
+    def new_slot(self) -> Any:
+        return [END_OF_TIME]
+
+    def busy_until(self, _key: bytes, _entry: Entry) -> int:
+        return NO_TIME
+
+    def _take_members(self, events: Events) -> None:
+        super()._take_members(events)
+        self.to_visit.update(dict.fromkeys(events.keys))
+
+    def advance(self, until: int, limit: int) -> int:
+        done = self._visit_due(until, limit)
+        return done + super().advance(until, limit - done)
+
+    def _add_final_members(self, _limit: int) -> int:
+        return 0  # visits do that
+
+    def _expiry_of(self, time: int) -> int:
+        return time + 1
+
+    def _accumulators_for(self, key: bytes, _time: int) -> list[Accumulators]:
+        kept = self.store.get(self.prefix + b"k" + key)
+        return [] if kept is None else [kept]
+
+
+class KeyWindowAggregation(KeyAggregation, TimeWindowAggregation):
+    """Tumbling, hopping and calendar windows with a clock for each key."""
+
+    def open(self, context: Context, prefix: bytes, emit: Callable[[Events], None]) -> None:
+        if self.follows_window:
+            self._gets_corrections = True
+            self._fills_panes = False
+        super().open(context, prefix, emit)
+        self._newest: dict[bytes, int] = {}
+        """The highest time of each key in this transaction, which its entry does not have yet."""
+        self._newest_time = NO_TIME
+        self._noted = 0
+        """How many of the events in `_route` are in `_newest`."""
+        stored = self.store.get(prefix + b"Cf")
+        self._forgotten: int
+        self._flushed: int
+        self._sweep_from: bytes | None
+        self._forgotten, self._flushed, self._sweep_from = stored or (NO_TIME, NO_TIME, prefix + b"x")
+        if stored is None or self.store.get(prefix + b"Co"):  # the shared clock has deleted windows of all keys
+            self._gone_until = max(self._gone_until, self.watermark - self.lateness)
+            self.store.put(prefix + b"h", [self.lateness, self._gone_until])
+        self.store.put(prefix + b"Co", None if self.clocks.is_on else True)
+        self._sweep_at = NO_TIME if self._sweep_from else END_OF_TIME
+        """No window from `_sweep_from` on closes before this time."""
+
+    def new_slot(self) -> Any:
+        return [END_OF_TIME, self._forgotten, NO_TIME, []]
+
+    # Records ---
+
+    @property
+    def _closed_until(self) -> int:
+        return max(self.watermark, self._flushed)
+
+    def _watermarks(self, events: Events) -> list[int]:
+        marks = super()._watermarks(events)
+        return marks if self._flushed <= self.watermark else [max(mark, self._flushed) for mark in marks]
+
+    def _route(self, events: Events) -> tuple[list[bytes], list[int], list[int], list[tuple[int, Pane]]]:
+        self._noted = 0
+        routed = super()._route(events)
+        if self.follows_window:
+            return routed
+        times = events.times
+        if events.watermarks is None and self._newest_time <= times[0] and times == sorted(times):
+            self._newest.update(zip(events.keys, times, strict=True))
+            self._newest_time = times[-1]
+        else:
+            self._note(events, len(events))
+        return routed
+
+    def _note(self, events: Events, end: int) -> None:
+        """Moves the clocks of keys by the events before an index."""
+        newest = self._newest
+        first, self._noted = self._noted, end
+        times = events.times[first:end]
+        marks = events.watermarks[first:end] if events.watermarks else repeat(NO_TIME)
+        for key, time, mark in zip(events.keys[first:end], times, marks, strict=False):
+            if time > newest.get(key, NO_TIME) and mark != END_OF_TIME:
+                newest[key] = time
+        self._newest_time = max([self._newest_time, *times])
+
+    def _remaining(self, events: Events, index: int, pane: Pane, watermark: int) -> list[tuple[int, bytes]]:
+        if watermark == END_OF_TIME:
+            return []
+        key = events.keys[index]
+        entry = self.clocks.entry(key)
+        slot = entry[self.slot]
+        capped = self._capped_at(events, index)
+        gone = max(self._gone_until, slot[GONE])
+        if not self.clocks.is_on:
+            gone = max(gone, capped - self.lateness)
+        elif not self.follows_window:  # else the key's clock is ahead of the results that are on their way here
+            if is_unset(events.times[index], capped):
+                return []
+            self._note(events, index + 1)
+            passed = max(entry[HIGHEST], self._newest[key]) - self.lag
+            gone = max(gone, min(capped - self.lateness, passed))
+        windows = self._closing_after(gone, key, pane)
+        for closes, _ in windows:
+            if slot[REOPENED] < closes <= capped - self.lateness:
+                slot[REOPENED] = closes
+        return windows
+
+    def _capped_at(self, events: Events, index: int) -> int:
+        """Returns the capped clock at the arrival of an event."""
+        shared = max(self.watermark, events.watermarks[index]) if events.watermarks else self.watermark
+        return max(self.capped, min(shared, events.origins[index].append_time)) if self.clocks.is_on else shared
+
+    def _take_members(self, events: Events) -> None:
+        super()._take_members(events)
+        self.to_visit.update(dict.fromkeys(events.keys))
+
+    # Time ---
+
+    def advance(self, until: int, limit: int) -> int:
+        self._move_clocks()
+        done = self._visit_due(until, limit)
+        done += super().advance(NO_TIME if self.is_waiting else until, limit - done)
+        self._save()
+        return done
+
+    def _save(self) -> None:
+        self.store.put(self.prefix + b"Cf", [self._forgotten, self._flushed, self._sweep_from])
+
+    def _move_clocks(self) -> None:
+        newest, self._newest = self._newest, {}
+        self._newest_time = NO_TIME
+        listened = self.context.listened
+        entries = self.clocks.load(newest)
+        for entry, time in zip(entries, newest.values(), strict=True):
+            entry[HEARD] = listened
+            if time > entry[HIGHEST]:
+                entry[HIGHEST] = time
+        for operator in self.clocks.operators:
+            assert isinstance(operator, KeyAggregation)
+            slot = operator.slot
+            rows = zip(newest, entries, strict=True)
+            operator.to_visit.update({key: None for key, entry in rows if entry[slot][NEXT] <= entry[HIGHEST]})
+
+    def _visit(self, keys: list[tuple[bytes, Entry]]) -> None:
+        super()._visit(keys)
+        released = []
+        for key, entry in keys:
+            slot = entry[self.slot]
+            passed = self._passed(entry)
+            for window in slot[KEPT]:
+                closes, start, is_held = window
+                if is_held and not self._holds(key, entry, closes):
+                    window[2] = False
+                    stored = self.index.key(closes, time_bytes(start) + key)
+                    self.store.put(stored, self.store.get(stored) or [])
+                elif closes <= passed:
+                    released.append((key, slot, closes, start))
+            del slot[KEPT][: bisect_left(slot[KEPT], [passed + 1])]
+            if slot[KEPT]:
+                slot[NEXT] = min(slot[NEXT], slot[KEPT][0][0] + self.lag)
+        gone_until = self.capped - self.lateness
+        for key, _, closes, start in released:
+            if closes > gone_until:
+                self._sweep_later(closes, self._closed_key(closes, time_bytes(start) + key))
+        self._delete([window for window in released if window[2] <= gone_until])
+
+    def _holds(self, key: bytes, entry: Entry, closes: int) -> bool:
+        """Returns whether the result of a closed window has to wait, and if so plans the next visit."""
+        if closes <= self._passed(entry) or self._ends_input:
+            return False
+        if closes > self.capped:
+            self.store.put(self._visits.key(closes, key), True)
+            wake = self.context.listened + closes - self.capped + self.context.idle
+        else:
+            wake = entry[HEARD] + self.context.idle
+            if closes > entry[self.slot][REOPENED] or wake <= self.context.listened:
+                return False
+        self.store.put(self.wakes.key(wake, key), True)
+        return True
+
+    def _to_emit(self, windows: list[Window]) -> list[Window]:
+        ready = []
+        for window, entry in zip(windows, self.clocks.load(window[0] for window in windows), strict=True):
+            key, start, end, kept = window
+            closes = end + self.grace
+            if closes > self._passed(entry):
+                is_held = not (self._changes or isinstance(kept, Exception)) and self._holds(key, entry, closes)
+                self._keep(entry, closes, start)[2] = is_held
+                if is_held:
+                    continue
+            ready.append(window)
+        return ready
+
+    def _keep(self, entry: Entry, closes: int, start: int) -> list[Any]:
+        """Lists a closed window that its key has not passed. Returns the window's item of `KEPT`."""
+        slot = entry[self.slot]
+        kept: list[list[Any]] = slot[KEPT]
+        at = bisect_left(kept, [closes, start])
+        if at == len(kept) or kept[at][:2] != [closes, start]:
+            kept.insert(at, [closes, start, False])
+            slot[NEXT] = min(slot[NEXT], closes + self.lag)
+        return kept[at]
+
+    @property
+    def _may_correct(self) -> bool:
+        return self.clocks.operators[-1] is not self or self.lateness > 0
+
+    @property
+    def _remembers_results(self) -> bool:
+        return self._may_correct or self.follows_window
+
+    def _close(self, windows: list[Window]) -> None:
+        if not windows:
+            return
+        if self._ends_input:
+            self._flushed = max(self._flushed, windows[-1][2] + self.grace)
+        self._delete_panes(windows)
+        gone_until = self.capped - self.lateness
+        kept_from = self.expiry.earliest
+        changes: dict[bytes, Any] = {}
+        entries = self.clocks.load(window[0] for window in windows)
+        for (key, start, end, kept), entry in zip(windows, entries, strict=True):
+            closes = end + self.grace
+            is_passed = closes <= self._passed(entry)
+            if isinstance(kept, Exception) or (is_passed and closes <= gone_until):
+                entry[self.slot][GONE] = max(entry[self.slot][GONE], min(closes, gone_until))
+                if kept and self._set_slots and not isinstance(kept, Exception):
+                    self._forget(kept)
+                if kept_from <= closes:
+                    changes[self._closed_key(closes, time_bytes(start) + key)] = None
+                continue
+            stored = self.expiry.key(closes, time_bytes(start) + key)
+            changes[stored] = kept
+            if is_passed:
+                self._sweep_later(closes, stored)
+        self.store.load(changes)
+        self.store.values.update(changes)
+
+    # Windows that are gone ---
+
+    def _sweep_later(self, closes: int, stored: bytes) -> None:
+        """Has a window that its key has passed deleted once the capped clock allows it."""
+        self._sweep_at = min(self._sweep_at, closes)
+        self._sweep_from = min(self._sweep_from or stored, stored)
+
+    @property
+    def _has_expired_state(self) -> bool:
+        return self._sweep_from is not None and self._sweep_at <= max(NO_TIME, self.capped - self.lateness)
+
+    def _clean_up(self, limit: int) -> int:
+        if self.is_waiting or not self._has_expired_state:
+            return 0
+        assert self._sweep_from is not None
+        at = len(self.prefix) + 1
+        border = self._closed_key(max(NO_TIME, self.capped - self.lateness) + 1, b"")
+        found = self.store.scan(self._sweep_from, border, limit + 1) if self._sweep_from < border else []
+        following = found[limit:] or self.store.scan(max(border, self._sweep_from), self.prefix + b"y", 1)
+        self._sweep_from = following[0] if following else None
+        self._sweep_at = time_at(following[0], at) if following else END_OF_TIME
+        due = [(stored[at + 16 :], time_at(stored, at), time_at(stored, at + 8)) for stored in found[:limit]]
+        gone = []
+        for (key, closes, start), entry in zip(due, self.clocks.load(key for key, _, _ in due), strict=True):
+            is_listed = any(held for *window, held in entry[self.slot][KEPT] if window == [closes, start])
+            if closes > self._passed(entry) or is_listed:
+                self._keep(entry, closes, start)
+            else:
+                gone.append((key, entry[self.slot], closes, start))
+        self._delete(gone)
+        return len(due)
+
+    def _delete(self, windows: Iterable[tuple[bytes, list[Any], int, int]]) -> None:
+        """Deletes closed windows, given by key, slot, closing time and start. `_close` deletes those that are due."""
+        closed = []
+        for key, slot, closes, start in windows:
+            rest = time_bytes(closes) + time_bytes(start) + key
+            if self.index.earliest > closes or self.store.get(self.prefix + b"t" + rest) is None:
+                closed.append(self.prefix + b"x" + rest)
+                slot[GONE] = max(slot[GONE], closes)
+        self.store.load(closed)
+        if self._set_slots:
+            for kept in filter(None, map(self.store.values.get, closed)):
+                self._forget(kept)
+        self.store.values.update(dict.fromkeys(closed))
+
+    def busy_until(self, _key: bytes, entry: Entry) -> int:
+        if any(is_held for _, _, is_held in entry[self.slot][KEPT]):
+            return self.clocks.capped + self.context.idle
+        return self._last_closing(entry) + self.lateness + self.lag
+
+    def _last_closing(self, entry: Entry) -> int:
+        """Returns a time by which all windows of a key close."""
+        slot = entry[self.slot]
+        last: int = max(slot[GONE], slot[KEPT][-1][0]) if slot[KEPT] else slot[GONE]
+        time = entry[HIGHEST]
+        if time == NO_TIME:
+            return last
+        for operator in self.clocks.operators:  # a result counts at the end of its window
+            if isinstance(operator, KeyWindowAggregation):
+                time = operator._windows.pane(time if operator.follows_window else entry[HIGHEST]).ends[-1] - 1
+            if operator is self:
+                break
+        return max(last, time + 1 + self.grace)
+
+    def forget(self, keys: list[tuple[bytes, Entry]]) -> None:
+        super().forget(keys)
+        self._forgotten = max([self._forgotten, *(self._last_closing(entry) for _, entry in keys)])
+        slots = [(key, entry[self.slot]) for key, entry in keys]
+        self._delete((key, slot, closes, start) for key, slot in slots for closes, start, _ in slot[KEPT])
+        self._save()
+
+    # Members ---
+
+    def _expiry_of(self, time: int) -> int:
+        return self._windows.pane(time).ends[-1] + self.grace
+
+    def _accumulators_for(self, key: bytes, time: int) -> list[Accumulators]:
+        store = self.store
+        found = []
+        for closes, rest in self._closing_after(NO_TIME, key, self._windows.pane(time)):
+            stored = self.prefix + b"t" + time_bytes(closes) + rest
+            closed = self._closed_key(closes, rest)
+            if not store.get(stored) and self.expiry.earliest <= closes and store.get(closed) is not None:
+                stored = closed
+            if store.values[stored] is not None:
+                store.values[stored] = store.values[stored] or self._aggregates.initial()
+                found.append(store.values[stored])
+        return found

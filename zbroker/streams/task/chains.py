@@ -1,0 +1,59 @@
+"""Decides which operators of a stage have a clock for each key (`operators.key_clocks`)."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from zbroker.streams.lineage import has_windows
+from zbroker.streams.operators.base import Context, Operator
+from zbroker.streams.operators.key_clocks import KeyClocked, KeyClocks
+from zbroker.streams.operators.key_timers import KeyTimers
+from zbroker.streams.operators.key_windows import KeyRunningAggregation, KeyWindowAggregation
+from zbroker.streams.operators.process import ProcessWithTimer
+from zbroker.streams.task.progress import Clock
+from zbroker.streams.topology import SINK, Stage, Step
+
+
+def add_key_clocks(stage: Stage, operators: list[Operator], context: Context, clock: Clock | None) -> list[KeyClocks]:
+    """Replaces the operators that are to follow the clocks of their keys, and returns the clocks of each chain."""
+    found = []
+    for chain in _chains(stage, operators):
+        prefix = stage.steps[chain[0]].prefix
+        steps = [stage.steps[index].step for index in chain]
+        has_late_topic = any(step.is_window and (step.late or stage.pipeline.late) for step in steps)
+        is_on = clock == "key" or (clock is None and not has_late_topic)
+        if is_on or KeyClocks.exist(context, prefix):
+            found.append(KeyClocks(context, prefix, is_on=is_on))
+            for index in reversed(chain):
+                operators[index] = _kind(stage.steps[index].step).in_place_of(operators[index], found[-1])
+    return found
+
+
+def _kind(step: Step) -> type[KeyClocked]:
+    if step.is_window:
+        return KeyWindowAggregation
+    return KeyRunningAggregation if step.is_running else KeyTimers
+
+
+def _chains(stage: Stage, operators: list[Operator]) -> Iterator[list[int]]:
+    """Yields the indexes of the steps of each chain that can have key clocks, the last step first."""
+    by_last: dict[int, list[int]] = {}
+    for index, planned in enumerate(stage.steps):
+        if planned.step.state and has_windows(planned.step):
+            last = [later for later in _path(stage, index) if stage.steps[later].step.state][-1]
+            by_last.setdefault(last, []).append(index)
+        # A later stage would find a timer's results late, since they have the time of their key.
+        elif isinstance(operators[index], ProcessWithTimer) and not stage.sends_watermarks:
+            yield [index]
+    for last, chain in by_last.items():
+        is_behind_key = any(planned.sender and last in _path(stage, planned.target) for planned in stage.inputs)
+        takes_corrections = all(operators[index].can_follow_keys for index in chain)
+        if takes_corrections and not is_behind_key and not stage.repartitions:
+            yield chain
+
+
+def _path(stage: Stage, index: int) -> Iterator[int]:
+    """Yields the index of a step, and those of the steps behind it."""
+    while index != SINK:
+        yield index
+        index = stage.steps[index].target
