@@ -18,14 +18,21 @@ def ms(local):
 
 
 def results(windows, moments, aggregate, *, rekey=False):
-    app = App("app")
+    found = results_with("shared", windows, moments, aggregate, rekey)
+    assert results_with("key", windows, moments, aggregate, rekey) == found
+    return found
+
+
+def results_with(clock, windows, moments, aggregate, rekey):
+    app = App("app", clock=clock)
     stream = app.stream("in")
     (stream.key(lambda _: "k") if rekey else stream).window(windows).aggregate(n=aggregate).to("out")
     test = app.simulate()
     for number, moment in enumerate(moments):
         test.send("in", number, "k", timestamp=moment, run=number % 25 == 0)
     test.finish()
-    assert (committed(test).counts.state_keys, test.warnings) == (0, [])
+    assert test.warnings == []
+    assert committed(test).counts.state_keys == 0 or (clock, rekey) == ("key", False)  # a later run may add to them
     return [(one["start"], one["end"], one["n"]) for one in values(test)]
 
 

@@ -11,7 +11,7 @@ from zbroker.topics import DAY
 KINDS = ["aggregate", "function", "timer"]
 
 
-def counting(kind, ttl):
+def counting(kind, ttl, clock=None):
     def number(_value, seen: State[int]):
         seen.value = (seen.value or 0) + 1
         return {"n": seen.value}
@@ -19,7 +19,7 @@ def counting(kind, ttl):
     def timed(value, seen: State[int], _timer: Timer):
         return number(value, seen)
 
-    app = App("app")
+    app = App("app", clock=clock)
     stream = app.stream("in", str).key(str)
     if kind == "aggregate":
         stream.aggregate(n=count(), ttl=ttl).to("out")
@@ -32,8 +32,9 @@ def counting(kind, ttl):
 
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("live", [True, False])
-def test_a_key_starts_anew_after_a_pause_live_and_in_a_replay(kind, live):
-    test = counting(kind, "1m").simulate()
+@pytest.mark.parametrize("clock", ["shared", "key"])
+def test_a_key_starts_anew_after_a_pause_live_and_in_a_replay(kind, live, clock):
+    test = counting(kind, "1m", clock).simulate()
     send_at(test, 0, 59_999, 119_998, 179_998, 179_999, run=live)
     assert [one["n"] for one in values(test)] == ([3, 2] if kind == "aggregate" and not live else [1, 2, 3, 1, 2])
     test.crash()
@@ -41,7 +42,8 @@ def test_a_key_starts_anew_after_a_pause_live_and_in_a_replay(kind, live):
     assert len(test.state("out")) == 1
     test.advance("20s")
     assert len(test.state("out")) == 0
-    assert committed(test).counts.state_keys <= 2  # the setting, and a serial number
+    for_clock = 3 if (kind, clock) == ("timer", "key") else 0  # the key's entry, its place in the queue, and the count
+    assert committed(test).counts.state_keys <= 2 + for_clock  # the setting, and a serial number
 
 
 @pytest.mark.parametrize("kind", KINDS)

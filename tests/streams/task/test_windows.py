@@ -13,8 +13,8 @@ from zbroker.streams import App, InvalidApp, count, distinct, first, greatest, h
 from zbroker.streams.simulation import START
 
 
-def counting(windows, *, rekey=False, late=None, **options):
-    app = App("app", late=late)
+def counting(windows, *, rekey=False, late=None, clock=None, **options):
+    app = App("app", late=late, clock=clock)
     stream = app.stream("in", str)
     (stream.key(str) if rekey else stream).window(windows, **options).aggregate(n=count()).to("out")
     return app
@@ -37,7 +37,7 @@ def calls_of(action):
 
 @pytest.mark.parametrize("rekey", [False, True])
 def test_a_device_that_was_offline_gets_corrected_results(rekey):
-    test = counting(tumbling("1s", grace="0"), rekey=rekey, allowed_lateness="1h").simulate()
+    test = counting(tumbling("1s", grace="0"), rekey=rekey, clock="shared", allowed_lateness="1h").simulate()
     send_at(test, 0)
     test.advance("30m")
     assert (counts(test), dict(test.state("out"))) == ([("k", 0, 1000, 1)], {})
@@ -70,7 +70,7 @@ def test_sessions_take_no_lateness():
     ("pause", "moments", "cause"), [("1m", (1,), "idle="), ("0", (9000, 1), "grace="), ("0", (10**13,), "future")]
 )
 def test_the_warning_names_the_cause_of_a_late_record(pause, moments, cause, rekey):
-    test = counting(tumbling("1s"), rekey=rekey).simulate()
+    test = counting(tumbling("1s"), rekey=rekey, clock="shared").simulate()
     send_at(test, 0)
     test.advance(pause)
     send_at(test, *moments)
@@ -78,18 +78,21 @@ def test_the_warning_names_the_cause_of_a_late_record(pause, moments, cause, rek
 
 
 @pytest.mark.parametrize("seed", range(40))
-def test_windows_equal_a_plain_model(seed):
+@pytest.mark.parametrize("clock", ["shared", "key"])
+def test_windows_equal_a_plain_model(seed, clock):
+    has_key_clocks = clock == "key" and not seed % 2
     rng = random.Random(seed)
     every, grace, lateness = rng.choice((7, 10)), rng.choice((0, 15)), rng.choice((0, 0, 30))
     size = rng.choice((every, 3 * every, 25, 70))
     aggregates = {"n": count(), "sum": total("x"), "peak": greatest("x"), "first": first("x"), "last": last("x")}
     aggregates |= {"kinds": distinct("x")} if seed % 5 == 0 else {}
-    app = App("app")
+    app = App("app", clock=clock)
     stream = app.stream("in").key("k") if seed % 2 else app.stream("in")
     windows = hopping(f"{size}ms", f"{every}ms", grace=f"{grace}ms")
     results = stream.window(windows, allowed_lateness=f"{lateness}ms").aggregate(**aggregates)
     (results.changes() if seed % 7 == 0 else results).to("out")
     test, model, highest, late = app.simulate(), defaultdict(list), 0, 0
+    own = Counter()
     for number in range(60):
         time, key = START + number * 4 + 100 * (number > 40) - rng.choice((0, 0, 3, 20, 60)), rng.choice("ab")
         test.send("in", {"k": key, "x": number % 9}, key, timestamp=time, run=rng.random() < 0.15)
@@ -97,7 +100,9 @@ def test_windows_equal_a_plain_model(seed):
             test.crash()
         highest = max(highest, time)
         starts = [start for start in range(time - size + 1, time + 1) if start % every == 0]
-        taken = [start for start in starts if start + size + grace + lateness > highest]
+        own[key] = max(own[key], time)
+        gone_until = min(highest - lateness, own[key]) if has_key_clocks else highest - lateness
+        taken = [start for start in starts if start + size + grace > gone_until]
         late += taken != starts
         for start in taken:
             model[key, start].append((time, number))
@@ -114,8 +119,11 @@ def test_windows_equal_a_plain_model(seed):
     test.advance("1m")
     written = test.read("out")
     assert {(record.key, record.value["start"]): record.value for record in written} == expected
-    assert len(written) == len(expected) or lateness or seed % 7 == 0
-    assert (committed(test).counts.late, committed(test).counts.state_keys) == (late, bool(lateness))
+    assert len(written) == len(expected) or lateness or seed % 7 == 0 or has_key_clocks
+    assert committed(test).counts.late == late
+    not_passed = sum(start + size + grace > own[key] for key, start in model)
+    for_clocks = not_passed + 2 * len(own) + 3 if has_key_clocks else 0  # and two entries a key, and three notes
+    assert committed(test).counts.state_keys == bool(lateness) + for_clocks
 
 
 def test_one_partial_aggregate_crosses_the_shuffle_for_many_records():

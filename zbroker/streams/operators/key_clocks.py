@@ -19,6 +19,7 @@ key in the store         value
 `Cq` listened, key       True: the key's place in the queue for being forgotten. A key that was heard since is put back
 `Cp` capped, key         True: the key cannot be forgotten before this time, and does not count meanwhile
 `Cn`                     how many keys are in the queue
+`Cb`                     `bulk_times`
 ======================== ==============================================================================================
 """
 
@@ -29,6 +30,7 @@ from typing import Any, Self
 
 from zbroker.streams.events import END_OF_TIME, NO_TIME
 from zbroker.streams.operators.base import Context, KeyedOperator, Operator
+from zbroker.streams.operators.bulk_times import BulkTimes
 from zbroker.streams.state_store import TimeIndex
 from zbroker.topics import DAY
 
@@ -66,6 +68,8 @@ class KeyClocks:
         self._count = prefix + b"Cn"
         self._queue = TimeIndex(self._store, prefix + b"Cq")
         self._parked = TimeIndex(self._store, prefix + b"Cp")
+        self.bulk = BulkTimes(self._store, prefix + b"Cb")
+        self._store.put(self._count, self._queued)  # for `exist`
 
     @staticmethod
     def exist(context: Context, prefix: bytes) -> bool:
@@ -75,15 +79,29 @@ class KeyClocks:
     def load(self, keys: Iterable[bytes]) -> list[Entry]:
         """Returns the entries of keys. A key that is new or was forgotten gets a new entry."""
         start = self._entries
+        keys = list(keys)
         names = [start + key for key in keys]
         self._store.load(names)
         values = self._store.values
-        return [values[name] or self._begin(name) for name in names]
+        entries = [values[name] or self._begin(name) for name in names]
+        if times := self.bulk.times:
+            self.bulk.plain.difference_update(keys)
+            for key, entry in zip(keys, entries, strict=True):
+                if times.get(key, NO_TIME) > entry[HIGHEST]:
+                    entry[HIGHEST] = times[key]
+                    entry[HEARD] = self._context.listened
+        return entries
 
     def entry(self, key: bytes) -> Entry:
         """Returns the entry of one key, as `load` does."""
-        name = self._entries + key
-        return self._store.get(name) or self._begin(name)
+        return (key not in self.bulk.times and self._store.get(self._entries + key)) or self.load((key,))[0]
+
+    def peek(self, keys: Iterable[bytes]) -> dict[bytes, Entry | None]:
+        """Returns the stored entries of those keys that this transaction has not used, for reading. None: no entry."""
+        values = self._store.values
+        names = {key: name for key in keys if (name := self._entries + key) not in values}
+        self._store.load(names.values())
+        return {key: values[name] for key, name in names.items()}
 
     def _begin(self, name: bytes) -> Entry:
         entry = [NO_TIME, self._context.listened, *[operator.new_slot() for operator in self.operators]]

@@ -11,7 +11,7 @@ the key's highest time. A timer fires at the first of these moments:
 A slot has these items:
 
 ============ ======================================================================================
-`QUEUED`     the time for which the key's last record waits, or has waited
+`QUEUED`     the latest time for which a record of the key waits, or has waited
 `BEHIND`     the ms by which the key's last record was behind the capped clock
 `INDEXED`    the time of the timer's key in the index. None: `Timer.due`, as with the shared clock
 `WAKE`       the time of the key's entry in `wakes`, or None
@@ -73,14 +73,16 @@ class KeyTimers(KeyClocked, ProcessWithTimer):
             if mark == END_OF_TIME:
                 places.append(mark)
                 continue
+            slot = entry[self.slot]
             place = max(time, mark)
             if self._knows_arrivals and 0 < (arrival := origin.append_time) < place:
-                # The usual differences between clocks do not change the order of a key's records from two topics.
-                place = max(arrival, min(time, arrival + self.context.idle))
-            slot = entry[self.slot]
+                # Up to `idle`, a key's own lead counts. So the usual differences between clocks do not change the order
+                # of its records from two topics.
+                lead = min(max(time, slot[QUEUED]), place, arrival + self.context.idle)
+                place = max(arrival, lead)
             slot[QUEUED] = max(place, slot[QUEUED])
             entry[HEARD] = listened
-            places.append(slot[QUEUED])
+            places.append(place)
         return places
 
     def advance(self, until: int, limit: int) -> int:

@@ -23,8 +23,8 @@ key in the store     value
 `Cv` capped, key     True: the key needs a visit at this time of the capped clock
 `Cw` listened, key   True: the same for `listened`. Each key with a held result has such an entry
 `Cf`                 `GONE` for new keys, the latest closing time that the end of the input has closed, and where the
-                     search for gone windows begins. Absent before the first run with key clocks
-`Co`                 True: the last run had the shared clock
+                     search for gone windows begins
+`Co`                 `is_on` and `lag` in the last run
 ==================== ==================================================================================================
 """
 
@@ -64,10 +64,6 @@ class KeyAggregation(KeyClocked, Aggregation):
         wakes_until = FLUSH if until == FLUSH else self.context.listened
         has_visits = self._visits.earliest <= self.capped or self.wakes.earliest <= wakes_until
         return has_visits or super().is_behind(until)
-
-    @property
-    def _has_expired_state(self) -> bool:
-        return False  # the watermark alone lets nothing expire
 
     def _passed(self, entry: Entry) -> int:
         """Returns the time that a key has passed, at this operator's input."""
@@ -150,6 +146,10 @@ class KeyRunningAggregation(KeyAggregation, RunningAggregation):
     def _takes_corrections(self) -> bool:
         return True
 
+    @property
+    def _has_expired_state(self) -> bool:
+        return False  # the watermark alone makes no member final
+
     def new_slot(self) -> Any:
         return [END_OF_TIME]
 
@@ -188,15 +188,19 @@ class KeyWindowAggregation(KeyAggregation, TimeWindowAggregation):
         self._newest_time = NO_TIME
         self._noted = 0
         """How many of the events in `_route` are in `_newest`."""
-        stored = self.store.get(prefix + b"Cf")
+        self._closing: list[tuple[Window, Entry]] = []
+        """From `_to_emit` to `_close`: the closing windows that concern the entries of their keys."""
+        first = NO_TIME, NO_TIME, prefix + b"x"
         self._forgotten: int
         self._flushed: int
         self._sweep_from: bytes | None
-        self._forgotten, self._flushed, self._sweep_from = stored or (NO_TIME, NO_TIME, prefix + b"x")
-        if stored is None or self.store.get(prefix + b"Co"):  # the shared clock has deleted windows of all keys
+        self._forgotten, self._flushed, self._sweep_from = self.store.get(prefix + b"Cf") or first
+        # Under another rule, windows may have gone that this rule would open again.
+        rule = [self.clocks.is_on, self.lag]
+        if self.store.get(prefix + b"Co") != rule and self.watermark > NO_TIME:
             self._gone_until = max(self._gone_until, self.watermark - self.lateness)
             self.store.put(prefix + b"h", [self.lateness, self._gone_until])
-        self.store.put(prefix + b"Co", None if self.clocks.is_on else True)
+        self.store.put(prefix + b"Co", rule)
         self._sweep_at = NO_TIME if self._sweep_from else END_OF_TIME
         """No window from `_sweep_from` on closes before this time."""
 
@@ -283,6 +287,11 @@ class KeyWindowAggregation(KeyAggregation, TimeWindowAggregation):
     def _move_clocks(self) -> None:
         newest, self._newest = self._newest, {}
         self._newest_time = NO_TIME
+        bulk = self.clocks.bulk
+        if bulk.pays_for(len(newest)) and not self._remembers_results:
+            if unknown := self.clocks.peek(newest.keys() - bulk.plain):
+                bulk.admit(sorted(key for key, entry in unknown.items() if not (entry and entry[self.slot][KEPT])))
+            newest = bulk.update(newest)
         listened = self.context.listened
         entries = self.clocks.load(newest)
         for entry, time in zip(entries, newest.values(), strict=True):
@@ -333,17 +342,27 @@ class KeyWindowAggregation(KeyAggregation, TimeWindowAggregation):
         return True
 
     def _to_emit(self, windows: list[Window]) -> list[Window]:
-        ready = []
-        for window, entry in zip(windows, self.clocks.load(window[0] for window in windows), strict=True):
+        held = set()
+        closing = self._needing_entries(windows)
+        self._closing = list(zip(closing, self.clocks.load(window[0] for window in closing), strict=True))
+        for window, entry in self._closing:
             key, start, end, kept = window
             closes = end + self.grace
             if closes > self._passed(entry):
                 is_held = not (self._changes or isinstance(kept, Exception)) and self._holds(key, entry, closes)
                 self._keep(entry, closes, start)[2] = is_held
                 if is_held:
-                    continue
-            ready.append(window)
-        return ready
+                    held.add(id(window))
+        return [window for window in windows if id(window) not in held] if held else windows
+
+    def _needing_entries(self, windows: list[Window]) -> list[Window]:
+        """Returns the closing windows without those that `bulk_times` shows to be gone."""
+        plain, times = self.clocks.bulk.plain, self.clocks.bulk.times
+        if not plain or self._set_slots:
+            return windows
+        gone_until = self.capped - self.grace
+        wait = self.grace + self.lag
+        return [one for one in windows if one[0] not in plain or one[2] > gone_until or one[2] + wait > times[one[0]]]
 
     def _keep(self, entry: Entry, closes: int, start: int) -> list[Any]:
         """Lists a closed window that its key has not passed. Returns the window's item of `KEPT`."""
@@ -370,18 +389,17 @@ class KeyWindowAggregation(KeyAggregation, TimeWindowAggregation):
             self._flushed = max(self._flushed, windows[-1][2] + self.grace)
         self._delete_panes(windows)
         gone_until = self.capped - self.lateness
-        kept_from = self.expiry.earliest
         changes: dict[bytes, Any] = {}
-        entries = self.clocks.load(window[0] for window in windows)
-        for (key, start, end, kept), entry in zip(windows, entries, strict=True):
+        for (key, start, end, kept), entry in self._closing:
             closes = end + self.grace
             is_passed = closes <= self._passed(entry)
             if isinstance(kept, Exception) or (is_passed and closes <= gone_until):
                 entry[self.slot][GONE] = max(entry[self.slot][GONE], min(closes, gone_until))
                 if kept and self._set_slots and not isinstance(kept, Exception):
                     self._forget(kept)
-                if kept_from <= closes:
-                    changes[self._closed_key(closes, time_bytes(start) + key)] = None
+                stored = self._closed_key(closes, time_bytes(start) + key)
+                if stored in self.store.values:  # if the window has closed before, its result has loaded it
+                    changes[stored] = None
                 continue
             stored = self.expiry.key(closes, time_bytes(start) + key)
             changes[stored] = kept
@@ -389,6 +407,14 @@ class KeyWindowAggregation(KeyAggregation, TimeWindowAggregation):
                 self._sweep_later(closes, stored)
         self.store.load(changes)
         self.store.values.update(changes)
+        self._closing = []
+        self.clocks.bulk.drop_before(self._earliest_open_start())
+
+    def _earliest_open_start(self) -> int:
+        """Returns a time before which no open window starts."""
+        if self.index.earliest >= END_OF_TIME:
+            return END_OF_TIME
+        return self._windows.pane(self.index.earliest - self.grace - 1).starts[0]
 
     # Windows that are gone ---
 

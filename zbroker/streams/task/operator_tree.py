@@ -51,13 +51,14 @@ class OperatorTree:
         self._held_back = [added.get(planned.prefix, 0) for planned in stage.steps]
         for planned, operator in zip(stage.steps, self._operators, strict=True):
             operator.grace -= added.get(planned.prefix, 0)
+        self._set_lags()
+        for planned, operator in zip(stage.steps, self._operators, strict=True):
             operator.feeds_window, operator.watermark = planned.feeds_window, watermarks.get(planned.prefix, NO_TIME)
             operator.may_cut = planned.step.follows_no_state
             operator.follows_window = has_windows(*planned.step.inputs)
             operator.is_shown = shows_results(stage, planned.target, planned.side)
             operator.place = _place(stage, task, planned.prefix)
             operator.open(context, planned.prefix, partial(self.process, planned.target, planned.side))
-        self._set_lags()
         for chain in self._chains:
             chain.capped = progress.capped
         self._gets_results = any(

@@ -414,7 +414,7 @@ class Processor:
         flush = self._settings.until_end and len(ended) == len(progress.clocks)
         progress.watermark = max(progress.watermark, self.watermarks.least(ended))
         is_idle = self._has_been_idle(nextafter(self._taken_at, inf))
-        progress.capped = min(progress.watermark, self.watermarks.present(ended))
+        progress.capped = max(progress.capped, min(progress.watermark, self.watermarks.present(ended)))
         closed = self.tree.advance(progress.watermark, progress.capped, limit, flush=flush, is_idle=is_idle)
         self._due.measured(closed, self._host.clock() - now)
         finished = flush and not self.tree.is_behind
