@@ -69,7 +69,7 @@ from zbroker.metadata.health.service_checks import (
     services_differ,
     services_not_reloaded,
 )
-from zbroker.metadata.health.time_checks import app_drops_late, clocks_differ
+from zbroker.metadata.health.time_checks import app_drops_late, clocks_differ, outbox_clock_differs
 from zbroker.metadata.health.transaction_checks import long_transaction
 from zbroker.protocol.messages import Finding
 
@@ -83,6 +83,8 @@ class Check(NamedTuple):
         meaning: what the finding means, for the manual.
         find: yields the problems that it finds.
         quotes_data: whether a sentence may have a record's key or value, or a program's output.
+        is_sent: whether a node sends its findings to the others. False if each node has the facts, and older nodes
+            would take the sentence for one without data, and show it on their HTTP port.
     """
 
     code: str
@@ -90,6 +92,7 @@ class Check(NamedTuple):
     meaning: str
     find: Callable[[Any], Iterator[Problem]]
     quotes_data: bool = False
+    is_sent: bool = True
 
 
 CLUSTER_CHECKS = (
@@ -148,6 +151,12 @@ NODE_CHECKS = (
     Check("limit_used_up", False, "users have nearly or wholly used up a limit that they share", limit_used_up),
     Check("clocks_differ", False, "two nodes' clocks differ by more than a minute", clocks_differ),
     Check(
+        "outbox_clock_differs",
+        False,
+        "in the last hour, an outbox's clock differed from a node's by more than a minute",
+        outbox_clock_differs,
+    ),
+    Check(
         "app_failing",
         True,
         "a pipeline of a stream app sets most records aside, or its functions keep raising",
@@ -163,7 +172,14 @@ NODE_CHECKS = (
         bridge_dropping,
         quotes_data=True,
     ),
-    Check("app_drops_late", False, "a stream app keeps dropping records as late", app_drops_late),
+    Check(
+        "app_drops_late",
+        False,
+        "a stream app has dropped records as late",
+        app_drops_late,
+        quotes_data=True,
+        is_sent=False,
+    ),
     Check("long_transaction", False, "a transaction has held readers back for 10 s or more", long_transaction),
     Check(
         "schema_violations",
@@ -191,6 +207,11 @@ def run_checks(checks: Sequence[Check], facts: ClusterFacts | NodeFacts) -> list
         for check in checks
         for problem in check.find(facts)
     ]
+
+
+def for_other_nodes(findings: Sequence[Finding]) -> list[Finding]:
+    """Returns those of a node's own findings that it sends to the other nodes."""
+    return [finding for finding in findings if _BY_CODE[finding.code].is_sent]
 
 
 def without_data(finding: Finding) -> Finding:

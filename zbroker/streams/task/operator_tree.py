@@ -19,6 +19,7 @@ from zbroker.streams.task.chains import add_key_clocks
 from zbroker.streams.task.grace import added_grace
 from zbroker.streams.task.placement import Placement
 from zbroker.streams.task.progress import Clock, Progress
+from zbroker.streams.task.row_headers import RowHeaders
 from zbroker.streams.topology import SINK, Stage
 
 
@@ -44,9 +45,11 @@ class OperatorTree:
         self.is_behind = False
         self._stage = stage
         self._context = context
-        self._sink, self._placement = sink, placement
+        self._placement = placement
         self._operators = [planned.step.make() for planned in stage.steps]
         self._chains = add_key_clocks(stage, self._operators, context, clock)
+        rows = RowHeaders(stage, self._operators, sink)
+        self._sink = rows.write
         watermarks, added = progress.operator_watermarks, added_grace(stage, progress.fingerprint) or {}
         self._held_back = [added.get(planned.prefix, 0) for planned in stage.steps]
         for planned, operator in zip(stage.steps, self._operators, strict=True):
@@ -58,7 +61,8 @@ class OperatorTree:
             operator.follows_window = has_windows(*planned.step.inputs)
             operator.is_shown = shows_results(stage, planned.target, planned.side)
             operator.place = _place(stage, task, planned.prefix)
-            operator.open(context, planned.prefix, partial(self.process, planned.target, planned.side))
+            emit = rows.emitter(planned, partial(self.process, planned.target, planned.side))
+            operator.open(context, planned.prefix, emit)
         for chain in self._chains:
             chain.capped = progress.capped
         self._gets_results = any(
