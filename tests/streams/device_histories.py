@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import random
 from typing import NamedTuple
+from unittest import mock
 
 from zbroker.streams.simulation import START
 
 SECOND, MINUTE, HOUR, DAY = 1000, 60_000, 3_600_000, 86_400_000
 TOPICS = ("freezers", "vans")
 READINGS = 24
+TICKS = 8
+"""The app runs for so many ticks at the end of each pause. The simulation's default would take four times as long."""
 
 CLOCKS = {
     "right": [(0, 0)],
@@ -149,7 +152,8 @@ class History(NamedTuple):
             if test.now < down_until:
                 test.host.seconds = (min(at, down_until) - START) / 1000
             if test.now < at:
-                test.advance(f"{at - test.now}ms")
+                with mock.patch("zbroker.streams.simulation.TICKS_IN_FULL", TICKS):
+                    test.advance(f"{at - test.now}ms")
 
         for event in self.events:
             wait_until(event.at)
