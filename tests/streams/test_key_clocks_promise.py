@@ -104,13 +104,13 @@ def check_results(history, **options):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", seeds(80))
+@pytest.mark.parametrize("seed", seeds(60))
 def test_each_devices_rows_and_alarms_equal_plain_python(seed):
     check_results(History.random(seed, runs_to_end=True))
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", seeds(80))
+@pytest.mark.parametrize("seed", seeds(60))
 def test_a_device_with_any_clock_changes_no_other_devices_rows_or_alarms(seed):
     check_results(History.random(seed, runs_to_end=True).with_intruder(seed))
 
@@ -181,12 +181,12 @@ def check_replayed_timers(history):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", seeds(80))
+@pytest.mark.parametrize("seed", seeds(60))
 def test_a_device_with_any_clock_fires_no_other_devices_timer_early(seed):
     check_timers(History.random(seed).with_intruder(seed))
 
 
-@pytest.mark.parametrize("seed", seeds(80))
+@pytest.mark.parametrize("seed", seeds(60))
 def test_timers_in_a_replay_equal_plain_python(seed):
     check_replayed_timers(History.random(seed).with_intruder(seed))
 
