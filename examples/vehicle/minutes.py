@@ -1,11 +1,8 @@
-"""Each vehicle's speed and battery for each minute. An upload that is up to 30 days late corrects its minutes."""
-
-from datetime import UTC, datetime
+"""Each vehicle's speed and battery for each minute, and an alarm for a low battery, whenever the vehicle uploads."""
 
 from msgspec import Struct
 
-from zbroker import Record
-from zbroker.streams import App, State, count, least, mean, tumbling
+from zbroker.streams import App, count, least, mean, tumbling
 
 
 class Reading(Struct):
@@ -15,14 +12,6 @@ class Reading(Struct):
 
 app = App("vehicle-minutes", on_error="vehicles-rejected")
 readings = app.stream("vehicles", Reading)
-windows = readings.window(tumbling("1m"), timestamp="start", allowed_lateness="30d", late="vehicles-too-late")
-windows.aggregate(readings=count(), speed=mean("speed"), battery=least("battery")).to("vehicle-minutes")
-
-
-@app.each(app.stream("vehicles-too-late"), to="vehicle-alarms")
-def report_late(reading: Record, reported_day: State[str]):
-    """Raises one alarm for each day of a vehicle's readings, since a drive has thousands of readings."""
-    day = datetime.fromtimestamp(reading.timestamp // 1000, UTC).date().isoformat()
-    if day != reported_day.value:
-        reported_day.value = day
-        yield {"alarm": f"the minutes lack readings of {day}, which came too late or from a wrong clock"}
+readings.alarm("battery", below=20, after="5m").to("vehicle-alarms")
+minutes = readings.window(tumbling("1m"), timestamp="start")
+minutes.aggregate(readings=count(), speed=mean("speed"), battery=least("battery")).to("vehicle-minutes")

@@ -4,5 +4,4 @@ topics:
   vehicles: {partitions: 4, retention: 90d}
   vehicle-minutes: {retention: 365d}
   vehicle-alarms:
-  vehicles-too-late:
   vehicles-rejected: {retention: 90d}

@@ -59,7 +59,7 @@ def test_the_lab_runs_as_its_readme_says(tmp_path):
         "python loggers.py",
         "zbroker dev --services cluster.yaml",
         "sh load.sh",
-        "zbroker app run daily.py --backfill",
+        "zbroker app run daily.py",
     )
     assert all(f"\n{command}\n" in (LAB / "README.md").read_text(encoding="utf-8") for command in commands)
     write_files, start_node, load, run_app = commands

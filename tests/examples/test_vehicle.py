@@ -65,30 +65,25 @@ def simulate(program=VEHICLE / "minutes.py"):
     return runpy.run_path(str(program))["app"].simulate(partitions=1)
 
 
-def test_an_upload_after_a_holiday_corrects_its_minute_and_a_later_one_raises_one_alarm():
+def test_an_upload_after_a_holiday_corrects_its_minute_and_raises_its_alarm():
     test = simulate()
     start = test.now
-
-    def let_four_weeks_pass():
-        test.advance("28d")
-        test.send("vehicles", {"speed": 0, "battery": 100}, key="agv-8")
-        test.advance("2m")
-
-    test.send("vehicles", {"speed": 1, "battery": 80}, key="agv-7")
-    let_four_weeks_pass()
-    test.send("vehicles", {"speed": 3, "battery": 79}, key="agv-7", timestamp=start + 1000)
-    let_four_weeks_pass()
-    assert not test.read("vehicle-alarms")
-    for delay in (2000, 3000):
-        test.send("vehicles", {"speed": 9, "battery": 78}, key="agv-7", timestamp=start + delay)
+    test.send("vehicles", {"speed": 1, "battery": 20}, key="agv-7")
+    test.advance("60d")
+    test.send("vehicles", {"speed": 0, "battery": 100}, key="agv-8")
+    test.advance("2m")
+    for delay, battery in ((1000, 19), (301_000, 18)):
+        test.send("vehicles", {"speed": 3, "battery": battery}, key="agv-7", timestamp=start + delay)
     test.advance("1m")
     minute = {"start": start, "end": start + 60_000}
     assert [record.value for record in test.read("vehicle-minutes") if record.key == "agv-7"] == [
-        {"readings": 1, "speed": 1, "battery": 80} | minute,
-        {"readings": 2, "speed": 2, "battery": 79} | minute,
+        {"readings": 1, "speed": 1, "battery": 20} | minute,
+        {"readings": 2, "speed": 2, "battery": 19} | minute,
+        {"readings": 1, "speed": 3, "battery": 18, "start": start + 300_000, "end": start + 360_000},
     ]
-    assert len(test.read("vehicles-too-late")) == 2
-    assert [record.key for record in test.read("vehicle-alarms")] == ["agv-7"]
+    assert [(record.key, record.value) for record in test.read("vehicle-alarms")] == [
+        ("agv-7", {"alarm": "battery below 20 for 5m", "since": start + 1000, "worst": 18})
+    ]
 
 
 def test_a_reading_without_speed_counts_and_a_malformed_one_stops_nothing():
@@ -98,7 +93,7 @@ def test_a_reading_without_speed_counts_and_a_malformed_one_stops_nothing():
     test.advance("2m")
     (minute,) = test.read("vehicle-minutes")
     assert (minute.value["readings"], minute.value["speed"], minute.value["battery"]) == (2, 30, 80)
-    assert [record.value for record in test.read("vehicles-rejected")] == [{"speed": "fast"}]
+    assert [record.value for record in test.read("vehicles-rejected")] == 2 * [{"speed": "fast"}]  # by each pipeline
 
 
 def test_a_misspelt_field_is_an_error(tmp_path):
