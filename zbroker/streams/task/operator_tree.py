@@ -54,6 +54,8 @@ class OperatorTree:
         self._held_back = [added.get(planned.prefix, 0) for planned in stage.steps]
         for planned, operator in zip(stage.steps, self._operators, strict=True):
             operator.grace -= added.get(planned.prefix, 0)
+        self._set_lags()
+        for planned, operator in zip(stage.steps, self._operators, strict=True):
             operator.feeds_window, operator.watermark = planned.feeds_window, watermarks.get(planned.prefix, NO_TIME)
             operator.may_cut = planned.step.follows_no_state
             operator.follows_window = has_windows(*planned.step.inputs)
@@ -61,7 +63,6 @@ class OperatorTree:
             operator.place = _place(stage, task, planned.prefix)
             emit = rows.emitter(planned, partial(self.process, planned.target, planned.side))
             operator.open(context, planned.prefix, emit)
-        self._set_lags()
         for chain in self._chains:
             chain.capped = progress.capped
         self._gets_results = any(
