@@ -104,8 +104,6 @@ class Converter:
         rows, slow = self._decode(records)
         decoded_with = self._attributes
         self._learn_fields(slow)
-        if not self.layout.arrival:  # it is named after the first fields, which may have its usual name
-            self.layout = self._add_columns({})
         step = max(1, CELLS_MAX // (len(self.layout.columns) + len(FIRST_COLUMNS)))
         for first in range(0, len(records), step):
             part = slice(first, first + step)
@@ -162,7 +160,8 @@ class Converter:
             for field, raw in fields.items():
                 if field not in known:
                     samples[field].append(raw)
-        if samples and len(known) < COLUMNS_MAX:
+        # The arrival gets its column together with the first fields, since a field may have its usual name.
+        if (samples and len(known) < COLUMNS_MAX) or not self.layout.arrival:
             types = {field: choose_type(values, self._declared.get(field)) for field, values in samples.items()}
             self.layout = self._add_columns(types)
         if samples or not self._null_fields <= self._attributes.keys():
