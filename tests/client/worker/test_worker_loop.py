@@ -527,7 +527,8 @@ def test_a_refusal_for_good_reaches_everybody_who_waits(error):
 
 def test_a_job_has_the_fields_of_a_record_and_stays_with_its_worker():
     (job,) = Script().take(1)
-    assert [getattr(job, name) for name in Record.__struct_fields__] == ["a", 0, 0, 1, None, None, ()]
+    fields = [name for name in Record.__struct_fields__ if name != "arrival"]  # a lease does not carry it
+    assert [getattr(job, name) for name in fields] == ["a", 0, 0, 1, None, None, ()]
     with pytest.raises(TypeError, match="pass its value"):
         pickle.dumps(job)
     with pytest.raises(InvalidRequest, match="delay"):

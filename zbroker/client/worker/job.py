@@ -33,7 +33,7 @@ class Leases(Protocol):
 class Job:
     """A record that is leased to this worker.
 
-    A job has the fields of `Record`, and the field `attempt`, which starts at 1.
+    A job has the fields of `Record` except `arrival`, and the field `attempt`, which starts at 1.
 
     Report its outcome with `ack`, `retry`, `reject` or `release`. These methods never wait, and any thread may call
     them. Only the first outcome that you report for a job counts. The outcome is sent with the next `take`, or after 5
