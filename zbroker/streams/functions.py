@@ -51,8 +51,8 @@ class Timer(msgspec.Struct):
     Each key has one timer. When it is due, `on_timer` is called.
 
     Attributes:
-        now: the current event time, in ms since the epoch. This is the record's time or, in `on_timer`, the time for
-            which the timer was set. `now` never decreases, even for a record that is out of order.
+        now: the key's event time, in ms since the epoch. This is the key's highest timestamp or, in `on_timer`, the
+            time for which the timer was set. After a timer has fired in a silence, the next record may be earlier.
         due: when the timer fires, or None if it is not set.
     """
 

@@ -1,6 +1,6 @@
 """Kinds of windows, and which windows contain a time.
 
-A window contains its start and not its end. It closes when the watermark reaches its end plus its grace period. All
+A window contains its start and not its end. It closes when event time reaches its end plus its grace period. All
 times are milliseconds.
 """
 

@@ -61,6 +61,10 @@ class Context(Protocol):
     def listened(self) -> int:
         """The ms for which the task has found its inputs read to their ends, since its first start."""
 
+    @property
+    def processed(self) -> int:
+        """The number of records that the task has processed before this transaction."""
+
     def clock(self) -> float:
         """Monotonic seconds."""
 

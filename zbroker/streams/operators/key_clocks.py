@@ -15,8 +15,9 @@ listened    ms for which the task has found its inputs read to their ends. It me
 ======================== ==============================================================================================
 key in the store         value
 ======================== ==============================================================================================
-`Ck` key                 the key's entry: `highest`, `listened` at its last record, and a slot for each operator
-`Cq` listened, key       True: the key's place in the queue for being forgotten. A key that was heard since is put back
+`Ck` key                 the key's entry: `highest`; `listened` and `Context.processed` at its last record; and a slot
+                         for each operator
+`Cq` processed, key      True: the key's place in the queue for being forgotten. A key that was seen since is put back
 `Cp` capped, key         True: the key cannot be forgotten before this time, and does not count meanwhile
 `Cn`                     how many keys are in the queue
 `Cb`                     `bulk_times`
@@ -40,7 +41,7 @@ UNSET_CLOCK_MAX = 365 * DAY
 """A clock that was never set counts from 1970."""
 
 Entry = list[Any]
-HIGHEST, HEARD, FIRST_SLOT = range(3)
+HIGHEST, HEARD, SEEN, FIRST_SLOT = range(4)
 
 
 def is_unset(time: int, capped: int) -> bool:
@@ -89,8 +90,15 @@ class KeyClocks:
             for key, entry in zip(keys, entries, strict=True):
                 if times.get(key, NO_TIME) > entry[HIGHEST]:
                     entry[HIGHEST] = times[key]
-                    entry[HEARD] = self._context.listened
+                    self.hear((entry,))
         return entries
+
+    def hear(self, entries: Iterable[Entry]) -> None:
+        """Notes that the keys of entries have had a record."""
+        listened, processed = self._context.listened, self._context.processed
+        for entry in entries:
+            entry[HEARD] = listened
+            entry[SEEN] = processed
 
     def entry(self, key: bytes) -> Entry:
         """Returns the entry of one key, as `load` does."""
@@ -104,15 +112,15 @@ class KeyClocks:
         return {key: values[name] for key, name in names.items()}
 
     def _begin(self, name: bytes) -> Entry:
-        entry = [NO_TIME, self._context.listened, *[operator.new_slot() for operator in self.operators]]
+        slots = [operator.new_slot() for operator in self.operators]
+        entry = [NO_TIME, self._context.listened, self._context.processed, *slots]
         self._store.values[name] = entry
         self._enqueue(name[len(self._entries) :], entry)
         return entry
 
     def _enqueue(self, key: bytes, entry: Entry) -> None:
-        self._store.insert(self._queue.key(entry[HEARD], key), True)
-        queued = self._queued
-        self._store.values[self._count] = queued + 1
+        self._store.insert(self._queue.key(entry[SEEN], key), True)
+        self._store.values[self._count] = self._queued + 1
 
     @property
     def _queued(self) -> int:
@@ -134,8 +142,8 @@ class KeyClocks:
         oldest = self._take(self._queue, END_OF_TIME - 1, surplus) if surplus > 0 else []
         self._store.put(self._count, self._queued - len(oldest))
         unused = []
-        for heard, key, entry in oldest:
-            if entry[HEARD] > heard:
+        for seen, key, entry in oldest:
+            if entry[SEEN] > seen:
                 self._enqueue(key, entry)
             elif (busy_until := self._busy_until(key, entry)) > self.capped:
                 self._store.insert(self._parked.key(busy_until, key), True)

@@ -67,7 +67,7 @@ class KeyTimers(KeyClocked, ProcessWithTimer):
 
     def _places(self, events: Events) -> list[int]:
         places = []
-        listened = self.context.listened
+        heard = []
         rows = zip(events.times, self._watermarks(events), events.origins, self.clocks.load(events.keys), strict=True)
         for time, mark, origin, entry in rows:
             if mark == END_OF_TIME:
@@ -81,8 +81,9 @@ class KeyTimers(KeyClocked, ProcessWithTimer):
                 lead = min(max(time, slot[QUEUED]), place, arrival + self.context.idle)
                 place = max(arrival, lead)
             slot[QUEUED] = max(place, slot[QUEUED])
-            entry[HEARD] = listened
+            heard.append(entry)
             places.append(place)
+        self.clocks.hear(heard)
         return places
 
     def advance(self, until: int, limit: int) -> int:
@@ -149,8 +150,10 @@ class KeyTimers(KeyClocked, ProcessWithTimer):
             self._skip_repeats(timer, next_record - due)
         elif place > self.watermark and calls.until == FLUSH:
             timer.cancel()  # the input has ended, and a timer that repeats itself never would
-        elif calls.until != NO_TIME:
-            self._skip_gap(timer)
+        elif calls.until != NO_TIME and timer.due is not None:
+            by_watermark = Timer(key, place, timer.due + place - due)
+            self._skip_gap(by_watermark)
+            timer.due = (by_watermark.due or 0) - place + due
         self._plan(calls, entry, timer, None)
 
     def _unindex(self, key: bytes, entry: Entry, due: int) -> None:
@@ -200,21 +203,26 @@ class KeyTimers(KeyClocked, ProcessWithTimer):
 
     def _wake(self, calls: Calls, released: int, limit: int) -> None:
         """Fires the timers that the clocks of silent keys have reached."""
-        listened = self.context.listened
-        woken = self.wakes.take_due(listened, max(0, limit - calls.count))
+        woken = self.wakes.take_due(self.context.listened, max(0, limit - calls.count))
         self.store.values.update(dict.fromkeys(woken))
         keys = [self.wakes.split(stored)[1] for stored in woken]
         self.store.load(self.prefix + b"d" + key for key in keys)
         for key, entry in zip(keys, self.clocks.load(keys), strict=True):
             slot = entry[self.slot]
             slot[WAKE] = None
-            due = self.store.values[self.prefix + b"d" + key]
-            if due is not None and slot[QUEUED] <= released:  # else a record waits, and plans the timer again
-                if self._runs_out_at(entry, due) <= listened:
-                    self._fire(calls, key, min(due + slot[BEHIND], released))
-                    continue
+            count = calls.count
+            if slot[QUEUED] <= released:  # else a record waits, and plans the timer again
+                self._run_on(calls, key, entry, released, max(limit, count + 1))
+            calls.count = max(calls.count, count + 1)
+
+    def _run_on(self, calls: Calls, key: bytes, entry: Entry, released: int, limit: int) -> None:
+        """Fires a silent key's timer as often as the key's clock has reached it, and plans the next look."""
+        while (due := self.store.get(self.prefix + b"d" + key)) is not None:
+            is_halted = calls.count and self.context.halt.is_set
+            if self._runs_out_at(entry, due) > self.context.listened or calls.count >= limit or is_halted:
                 self._plan_wake(key, entry, due)
-            calls.count += 1
+                return
+            self._fire(calls, key, min(due + entry[self.slot][BEHIND], released))
 
     def forget(self, keys: list[tuple[bytes, Entry]]) -> None:
         for key, entry in keys:

@@ -24,7 +24,7 @@ key in the store     value
 `Cw` listened, key   True: the same for `listened`. Each key with a held result has such an entry
 `Cf`                 `GONE` for new keys, the latest closing time that the end of the input has closed, and where the
                      search for gone windows begins
-`Co`                 `is_on` and `lag` in the last run
+`Co`                 `lag` in the last run. Absent before the first run with key clocks
 ==================== ==================================================================================================
 """
 
@@ -45,6 +45,15 @@ from zbroker.streams.state_store import TimeIndex, time_at, time_bytes
 from zbroker.streams.windows import Pane
 
 NEXT, GONE, REOPENED, KEPT = range(4)
+
+PASSED = (
+    "a later record of the same key came before it; check its producer's clock, raise grace=, or have windows "
+    "corrected with allowed_lateness="
+)
+FORGOTTEN = (
+    "the app no longer knows whether its window has had a result: the window closed under the shared clock, or the app "
+    "has since forgotten keys, as it has too many; keep windows for longer with allowed_lateness="
+)
 
 
 class KeyAggregation(KeyClocked, Aggregation):
@@ -182,6 +191,7 @@ class KeyWindowAggregation(KeyAggregation, TimeWindowAggregation):
         if self.follows_window:
             self._gets_corrections = True
             self._fills_panes = False
+            self._why_late = FORGOTTEN if self.clocks.is_on else None
         super().open(context, prefix, emit)
         self._newest: dict[bytes, int] = {}
         """The highest time of each key in this transaction, which its entry does not have yet."""
@@ -195,12 +205,11 @@ class KeyWindowAggregation(KeyAggregation, TimeWindowAggregation):
         self._flushed: int
         self._sweep_from: bytes | None
         self._forgotten, self._flushed, self._sweep_from = self.store.get(prefix + b"Cf") or first
-        # Under another rule, windows may have gone that this rule would open again.
-        rule = [self.clocks.is_on, self.lag]
-        if self.store.get(prefix + b"Co") != rule and self.watermark > NO_TIME:
+        # Windows may have gone that no entry tells of: under the shared clock, or with a shorter grace.
+        if self.store.get(prefix + b"Co") != self.lag and self.watermark > NO_TIME:
             self._gone_until = max(self._gone_until, self.watermark - self.lateness)
             self.store.put(prefix + b"h", [self.lateness, self._gone_until])
-        self.store.put(prefix + b"Co", rule)
+        self.store.put(prefix + b"Co", self.lag)
         self._sweep_at = NO_TIME if self._sweep_from else END_OF_TIME
         """No window from `_sweep_from` on closes before this time."""
 
@@ -249,14 +258,18 @@ class KeyWindowAggregation(KeyAggregation, TimeWindowAggregation):
         slot = entry[self.slot]
         capped = self._capped_at(events, index)
         gone = max(self._gone_until, slot[GONE])
-        if not self.clocks.is_on:
+        # Behind another window, the clocks may be ahead of the results that are on their way here.
+        if not (self.follows_window or self.clocks.is_on):
             gone = max(gone, capped - self.lateness)
-        elif not self.follows_window:  # else the key's clock is ahead of the results that are on their way here
+        elif not self.follows_window:
             if is_unset(events.times[index], capped):
                 return []
             self._note(events, index + 1)
             passed = max(entry[HIGHEST], self._newest[key]) - self.lag
-            gone = max(gone, min(capped - self.lateness, passed))
+            by_clocks = min(capped - self.lateness, passed)
+            if pane.ends[0] + self.grace <= max(gone, by_clocks):
+                self._why_late = PASSED if pane.ends[0] + self.grace <= by_clocks else FORGOTTEN
+            gone = max(gone, by_clocks)
         windows = self._closing_after(gone, key, pane)
         for closes, _ in windows:
             if slot[REOPENED] < closes <= capped - self.lateness:
@@ -292,10 +305,9 @@ class KeyWindowAggregation(KeyAggregation, TimeWindowAggregation):
             if unknown := self.clocks.peek(newest.keys() - bulk.plain):
                 bulk.admit(sorted(key for key, entry in unknown.items() if not (entry and entry[self.slot][KEPT])))
             newest = bulk.update(newest)
-        listened = self.context.listened
         entries = self.clocks.load(newest)
+        self.clocks.hear(entries)
         for entry, time in zip(entries, newest.values(), strict=True):
-            entry[HEARD] = listened
             if time > entry[HIGHEST]:
                 entry[HIGHEST] = time
         for operator in self.clocks.operators:
@@ -312,7 +324,9 @@ class KeyWindowAggregation(KeyAggregation, TimeWindowAggregation):
             passed = self._passed(entry)
             for window in slot[KEPT]:
                 closes, start, is_held = window
-                if is_held and not self._holds(key, entry, closes):
+                if is_held and self._holds(key, entry, closes):
+                    break  # the later windows wait for its next visit
+                if is_held:
                     window[2] = False
                     stored = self.index.key(closes, time_bytes(start) + key)
                     self.store.put(stored, self.store.get(stored) or [])

@@ -41,6 +41,8 @@ class TimeWindowAggregation(WindowAggregation):
     """
 
     can_follow_keys = True
+    _why_late: str | None = None
+    """The cause of the last late record, if that is not the watermark."""
 
     def __init__(
         self,
@@ -100,7 +102,7 @@ class TimeWindowAggregation(WindowAggregation):
                 expiries.append(pane.ends[-1] + self.grace)
             if scheduled < len(pane.starts):
                 late.append(index)
-        self.context.report_late(events.take(late), self._late)
+        self.context.report_late(events.take(late), self._late, self._why_late)
         if taken:
             self._members.add(events.take(taken), expiries)
 
@@ -138,7 +140,7 @@ class TimeWindowAggregation(WindowAggregation):
             self._changed.update(dict.fromkeys([self.prefix + b"t" + key[at:] for key in keys]))
         if late:
             repeated = [index for index in late for _ in range(events.values[index].records if are_partial else 1)]
-            self.context.report_late(events.take(repeated), self._late)
+            self.context.report_late(events.take(repeated), self._late, self._why_late)
         if late or len(keys) > len(events):
             events = events.take(indexes)
         if not keys:

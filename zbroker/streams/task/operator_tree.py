@@ -190,7 +190,7 @@ class OperatorTree:
     @property
     def holds_results(self) -> bool:
         """Whether results may come without further input."""
-        return self.due < END_OF_TIME or (not self._stage.repartitions and self.next_wake < END_OF_TIME)
+        return min(self.due, self.next_wake) < END_OF_TIME
 
     @property
     def delay(self) -> int:

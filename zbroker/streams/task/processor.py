@@ -511,6 +511,10 @@ class Processor:
     def listened(self) -> int:
         return self._progress.listened
 
+    @property
+    def processed(self) -> int:
+        return self._progress.counts.processed
+
     def report_late(self, events: Events, topic: str | None, why: str | None = None) -> None:
         if not events.values:
             return
