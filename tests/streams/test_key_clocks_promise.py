@@ -158,10 +158,10 @@ def silences(readings):
 
 def reached_at(readings, time):
     """Returns the broker's time at which a device's clock first shows a time, by a record or by running on."""
-    for one, later in itertools.zip_longest(readings, readings[1:]):
-        at = one.at + max(0, time - one.time)
-        if later is None or at <= later.at:
+    for one, later in itertools.pairwise(readings):
+        if (at := one.at + max(0, time - one.time)) <= later.at:
             return at
+    return readings[-1].at + max(0, time - readings[-1].time)
 
 
 def check_timers(history, **options):
