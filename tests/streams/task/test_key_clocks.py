@@ -379,7 +379,7 @@ def test_timers_fire_within_an_upload_and_then_by_silence(run, rekey):
     assert values(test) == [["van", 19 * MINUTE]]
     test.crash()
     test.advance("70s")
-    assert values(test) == [["van", 40 * MINUTE]]
+    assert sorted(values(test)) == [["live", 200 * MINUTE], ["van", 40 * MINUTE]]
 
 
 def test_a_fast_clock_neither_fires_nor_hides_the_timer_of_another_key():
