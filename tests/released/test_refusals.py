@@ -13,6 +13,7 @@ from zbroker.backup import backup
 from zbroker.log.journal import frames
 from zbroker.node.disk.files import RealFiles
 from zbroker.protocol.features import FEATURE_LEVEL
+from zbroker.streams.task.progress import FORMAT
 from zbroker.streams.admin import AppAdmin
 from zbroker.testing.nodes import running_node, wait_for
 
@@ -20,8 +21,8 @@ pytestmark = [pytest.mark.tools, pytest.mark.keyless(reason="about stored state"
 BEGIN = 1_767_225_600_000
 REGISTRY = "_streams.parts.pipelines"
 REFUSALS = {
-    SECOND: r"its state would be misread: .* as \[format 3: ",
-    THIRD: "has format 3, and this zbroker knows up to 2",
+    SECOND: rf"its state would be misread: .* as \[format {FORMAT}: ",
+    THIRD: f"has format {FORMAT}, and this zbroker knows up to 2",
 }
 
 

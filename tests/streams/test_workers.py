@@ -25,7 +25,7 @@ from support.patience import PATIENCE
 from support.processes import gone
 
 from zbroker import Consumer, InvalidApp, UnknownTopic
-from zbroker.streams import App, tumbling
+from zbroker.streams import App, total, tumbling
 from zbroker.streams.task.partition import RemotePartition
 from zbroker.streams.worker.metrics import METRICS
 from zbroker.testing.nodes import ClusterProcesses, free_ports, wait_for
@@ -225,6 +225,17 @@ def test_an_app_that_does_not_fit_the_cluster_does_not_start(
     deployment.admin.reset_app("app")
     counter().run(until_end=True)
     assert deployment.values() == numbered(1)
+
+
+def test_show_says_which_clock_each_window_has(deployment: Deployment) -> None:
+    deployment.create("in", "own", "moved")
+    app = App("app")
+    app.stream("in").window(tumbling("1m")).aggregate(n=total()).to("own")
+    app.stream("in").key(str).window(tumbling("1h")).aggregate(n=total()).to("moved")
+    app.run(until_end=True)
+    said = deployment.command("show", "app")
+    assert "own: window(size=1m, every=1m, grace=1s) has a clock for each key" in said
+    assert "moved: window(size=1h, every=1h, grace=1s) has one clock for all keys" in said
 
 
 def test_the_commands_show_an_error_and_the_ways_past_it(deployment: Deployment) -> None:

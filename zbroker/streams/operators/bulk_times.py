@@ -49,10 +49,13 @@ class BulkTimes:
     def update(self, newest: dict[bytes, int]) -> dict[bytes, int]:
         """Stores the times of the plain keys, and returns those of the other keys."""
         plain = self.plain
-        known = self.times.get
-        self.times.update({key: time for key, time in newest.items() if key in plain and time > known(key, NO_TIME)})
+        others = {key: newest[key] for key in sorted(newest.keys() - plain)}
+        if others or min(newest.values()) < max(self.times.values(), default=NO_TIME):
+            known = self.times.get
+            newest = {key: time for key, time in newest.items() if key in plain and time > known(key, NO_TIME)}
+        self.times.update(newest)
         self._save()
-        return {} if plain.issuperset(newest) else {key: time for key, time in newest.items() if key not in plain}
+        return others
 
     def drop_before(self, earliest: int) -> None:
         """Drops the times before a time. Their windows have closed, and that has moved them to the entries."""

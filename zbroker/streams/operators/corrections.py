@@ -102,7 +102,7 @@ class Rows:
         Args:
             expiry_of: returns the time at which a row expires, from the row's own time.
         """
-        taken = []
+        taken: list[tuple[int, list[Any]]] = []
         for time, name, items in self.between(key, NO_TIME, END_OF_TIME):
             if time >= end:
                 return taken, time
