@@ -51,6 +51,10 @@ class Aggregation(KeyedOperator):
         self._aggregates.add(targets, columns, origins)
         self._touch(targets)
 
+    def _split(self, events: Events) -> tuple[Events, Events]:
+        """Returns the events that are final, and the events that are to be members."""
+        return split_by_names(events)
+
     def _touch(self, targets: list[Accumulators]) -> None:
         if self._set_slots:
             self._unsettled.update(zip(map(id, targets), targets, strict=True))
@@ -111,7 +115,7 @@ class RunningAggregation(Aggregation):
 
     def process(self, events: Events, _side: int) -> None:
         if self._takes_corrections:
-            events, named = split_by_names(events)
+            events, named = self._split(events)
             self._take_members(named)
         self._take(*self._waiting.enter(events))
 

@@ -174,7 +174,7 @@ class KeyTimers(KeyClocked, ProcessWithTimer):
         follows = slot[BEHIND] <= self.context.idle or not self._knows_arrivals
         slot[INDEXED] = timer.due + (slot[BEHIND] if follows else ASIDE)
         stored = self.index.key(slot[INDEXED], b"a" + timer.key)
-        self.store.put(stored, True)
+        self.store.insert(stored, True)
         if slot[INDEXED] <= calls.until:
             heapq.heappush(calls.due, stored)
         if self._knows_arrivals and entry[HIGHEST] > NO_TIME:
@@ -193,7 +193,7 @@ class KeyTimers(KeyClocked, ProcessWithTimer):
         if slot[WAKE] is None or wake < slot[WAKE]:
             self._cancel_wake(key, entry)
             slot[WAKE] = wake
-            self.store.put(self.wakes.key(wake, key), True)
+            self.store.insert(self.wakes.key(wake, key), True)
 
     def _cancel_wake(self, key: bytes, entry: Entry) -> None:
         slot = entry[self.slot]

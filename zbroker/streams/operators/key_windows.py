@@ -12,6 +12,7 @@ A *visit* does what is due for one key. A slot has these items:
 
 =========== ==========================================================================================================
 `NEXT`      the key needs a visit when its `highest` reaches this time
+`MEMBERS`   whether the key may have members
 `GONE`      the key's windows that close by this time are gone, or may have been forgotten
 `REOPENED`  the latest closing time of a window that has taken a record only because of the key's clock
 `KEPT`      the closed windows that the key has not passed, in order: closing time, start, whether the result is held
@@ -37,14 +38,14 @@ from typing import Any
 
 from zbroker.streams.events import END_OF_TIME, NO_TIME, Events, EventsFailed, Origin
 from zbroker.streams.operators.aggregation import Aggregation, RunningAggregation, Window
-from zbroker.streams.operators.base import FLUSH, Context
+from zbroker.streams.operators.base import FLUSH, Context, require_keys
 from zbroker.streams.operators.columns import Accumulators
 from zbroker.streams.operators.key_clocks import HEARD, HIGHEST, Entry, KeyClocked, is_unset
 from zbroker.streams.operators.time_windows import TimeWindowAggregation
 from zbroker.streams.state_store import TimeIndex, time_at, time_bytes
 from zbroker.streams.windows import Pane
 
-NEXT, GONE, REOPENED, KEPT = range(4)
+NEXT, MEMBERS, GONE, REOPENED, KEPT = range(5)
 
 PASSED = (
     "a later record of the same key came before it; check its producer's clock, raise grace=, or have windows "
@@ -66,6 +67,7 @@ class KeyAggregation(KeyClocked, Aggregation):
         self.to_visit: dict[bytes, None] = {}
         """The keys for which this transaction's records call for a visit."""
         self._ends_input = False
+        self._had_members = self._members.exist  # those of the shared clock have no entries
 
     def is_behind(self, until: int) -> bool:
         if self.is_waiting:
@@ -77,6 +79,23 @@ class KeyAggregation(KeyClocked, Aggregation):
     def _passed(self, entry: Entry) -> int:
         """Returns the time that a key has passed, at this operator's input."""
         return entry[HIGHEST] - self.lag if self.clocks.is_on else END_OF_TIME
+
+    def _split(self, events: Events) -> tuple[Events, Events]:
+        """Takes a result for final if its window is gone already, unless earlier members are to be added first."""
+        require_keys(events)
+        gone_until = self.clocks.capped - self.lag - self.lateness
+        final: list[int] = []
+        named: list[int] = []
+        rows = zip(events.times, events.origins, self.clocks.load(events.keys), strict=True)
+        for index, (time, origin, entry) in enumerate(rows):
+            slot = entry[self.slot]
+            if origin.result and (slot[MEMBERS] or time >= gone_until or time >= self._passed(entry)):
+                slot[MEMBERS] = True
+                self.to_visit[events.keys[index]] = None
+                named.append(index)
+            else:
+                final.append(index)
+        return (events.take(final), events.take(named)) if named else (events, Events())
 
     def withdraw(self, events: Events, side: int) -> None:
         super().withdraw(events, side)
@@ -106,13 +125,14 @@ class KeyAggregation(KeyClocked, Aggregation):
     def _visit(self, keys: list[tuple[bytes, Entry]]) -> None:
         for key, entry in keys:
             entry[self.slot][NEXT] = END_OF_TIME
-            if self._members.exist:
+            if entry[self.slot][MEMBERS]:
                 self._add_final(key, entry)
 
     def _add_final(self, key: bytes, entry: Entry) -> None:
         """Adds the members of a key that are final to the accumulators, and plans the visit for the next member."""
         passed = self._passed(entry)
         following = self._add_members(key, min(passed, self.capped - self.lateness))
+        entry[self.slot][MEMBERS] = following < END_OF_TIME
         if following >= passed:
             entry[self.slot][NEXT] = min(END_OF_TIME, following + 1 + self.lag)
         elif following < END_OF_TIME:
@@ -142,10 +162,10 @@ class KeyAggregation(KeyClocked, Aggregation):
         raise NotImplementedError
 
     def forget(self, keys: list[tuple[bytes, Entry]]) -> None:
-        if self._members.exist:
-            for key, _ in keys:
+        for key, entry in keys:
+            if entry[self.slot][MEMBERS]:
                 self._add_members(key, END_OF_TIME)
-            self._settle()
+        self._settle()
 
 
 class KeyRunningAggregation(KeyAggregation, RunningAggregation):
@@ -160,14 +180,10 @@ class KeyRunningAggregation(KeyAggregation, RunningAggregation):
         return False  # the watermark alone makes no member final
 
     def new_slot(self) -> Any:
-        return [END_OF_TIME]
+        return [END_OF_TIME, self._had_members]
 
     def busy_until(self, _key: bytes, _entry: Entry) -> int:
         return NO_TIME
-
-    def _take_members(self, events: Events) -> None:
-        super()._take_members(events)
-        self.to_visit.update(dict.fromkeys(events.keys))
 
     def advance(self, until: int, limit: int) -> int:
         done = self._visit_due(until, limit)
@@ -214,7 +230,7 @@ class KeyWindowAggregation(KeyAggregation, TimeWindowAggregation):
         """No window from `_sweep_from` on closes before this time."""
 
     def new_slot(self) -> Any:
-        return [END_OF_TIME, self._forgotten, NO_TIME, []]
+        return [END_OF_TIME, self._had_members, self._forgotten, NO_TIME, []]
 
     # Records ---
 
@@ -281,11 +297,12 @@ class KeyWindowAggregation(KeyAggregation, TimeWindowAggregation):
         shared = max(self.watermark, events.watermarks[index]) if events.watermarks else self.watermark
         return max(self.capped, min(shared, events.origins[index].append_time)) if self.clocks.is_on else shared
 
-    def _take_members(self, events: Events) -> None:
-        super()._take_members(events)
-        self.to_visit.update(dict.fromkeys(events.keys))
-
     # Time ---
+
+    @property
+    def passed_by_all(self) -> int:
+        """The time that all keys of this transaction have reached."""
+        return min(self._newest.values(), default=END_OF_TIME)
 
     def advance(self, until: int, limit: int) -> int:
         self._move_clocks()

@@ -29,7 +29,7 @@ from zbroker.streams.operators.aggregation import Window, WindowAggregation
 from zbroker.streams.operators.base import Context, require_keys
 from zbroker.streams.operators.columns import NUMBERS, Accumulators, Column
 from zbroker.streams.operators.corrections import append_withdrawal
-from zbroker.streams.operators.members import Members, split_by_names
+from zbroker.streams.operators.members import Members
 from zbroker.streams.state_store import LocalStore, Series, StateStore, TimeIndex, time_at, time_bytes
 from zbroker.streams.windows import CalendarWindows, FixedWindows, Pane
 
@@ -81,7 +81,7 @@ class TimeWindowAggregation(WindowAggregation):
     def process(self, events: Events, _side: int) -> None:
         require_keys(events)
         if self.follows_window:
-            events, named = split_by_names(events)
+            events, named = self._split(events)
             self._take_members(named)
             if not events.values:
                 return
@@ -196,7 +196,7 @@ class TimeWindowAggregation(WindowAggregation):
         found = []
         for closes, rest in self._remaining(events, index, pane, watermark):
             stored = self.index.key(closes, rest)
-            may_be_closed = closes <= watermark or self._gets_corrections
+            may_be_closed = (closes <= watermark or self._gets_corrections) and self.expiry.earliest <= closes
             if may_be_closed and self.store.get(closed := self._closed_key(closes, rest)):
                 self.store.put(stored, [])  # its result is due again
                 stored = closed

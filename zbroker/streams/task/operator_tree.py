@@ -14,6 +14,7 @@ from zbroker.streams.lineage import has_windows, last_steps, lateness_of, shows_
 from zbroker.streams.operators.base import FLUSH, Context, Operator
 from zbroker.streams.operators.corrections import TOO_LATE
 from zbroker.streams.operators.key_clocks import KeyClocked
+from zbroker.streams.operators.key_windows import KeyWindowAggregation
 from zbroker.streams.task import routes
 from zbroker.streams.task.chains import add_key_clocks
 from zbroker.streams.task.grace import added_grace
@@ -82,6 +83,12 @@ class OperatorTree:
                 operator.lag = lag
             target = self._stage.steps[index].target
             lags[target] = max(lags[target], lag + operator.delay)
+
+    @property
+    def passed_by_all(self) -> int:
+        """The time that all keys of this transaction have reached, in windows with key clocks."""
+        windows = (one for one in self._operators if isinstance(one, KeyWindowAggregation) and one.clocks.is_on)
+        return min((one.passed_by_all for one in windows), default=END_OF_TIME)
 
     def window_clocks(self) -> tuple[tuple[str, Clock], ...]:
         """Returns each window, from the first to the last, with the clock that it follows."""

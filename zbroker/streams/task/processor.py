@@ -132,6 +132,8 @@ class Processor:
         self._listened_to = {stream.name: progress.listened / 1000 for stream in self._streams}
         """For each stream, the seconds for which it was found read to its end."""
         self.tree = self._new_tree()
+        self._applied = progress.watermark, progress.capped
+        """The clocks that the operators have got."""
         self._is_async = any(planned.step.is_async for planned in stage.steps)
         least = settings.concurrency if self._is_async else 1
         most = min(SLICE_MAX, max(256, least * ASYNC_ROUNDS)) if self._is_async else SLICE_MAX
@@ -165,6 +167,7 @@ class Processor:
         return (
             self.clock_moved
             or self.tree.is_behind
+            or self._applied != (self._progress.watermark, self._progress.capped)
             or bool(self._readable())
             or any(source.has_moved for source in self._inputs)
         )
@@ -412,15 +415,31 @@ class Processor:
         self._note_backfill()
         ended = self._ended()
         flush = self._settings.until_end and len(ended) == len(progress.clocks)
+        before = self._applied if self.tree.is_behind else (progress.watermark, progress.capped)
         progress.watermark = max(progress.watermark, self.watermarks.least(ended))
         is_idle = self._has_been_idle(nextafter(self._taken_at, inf))
         progress.capped = max(progress.capped, min(progress.watermark, self.watermarks.present(ended)))
-        closed = self.tree.advance(progress.watermark, progress.capped, limit, flush=flush, is_idle=is_idle)
+        self._applied = self._clocks_to_apply(before)
+        closed = self.tree.advance(*self._applied, limit, flush=flush, is_idle=is_idle)
         self._due.measured(closed, self._host.clock() - now)
         finished = flush and not self.tree.is_behind
         if self._stage.repartitions:
             self._write_marker(finished, now)
         return closed, finished
+
+    def _clocks_to_apply(self, before: tuple[int, int]) -> tuple[int, int]:
+        """Returns the watermark and the capped clock for the operators, given those before this transaction.
+
+        A window that closes before its key has passed it is stored for corrections. In a backlog, the key's next record
+        is near, so a window may wait for one transaction.
+        """
+        watermark, capped = self._progress.watermark, self._progress.capped
+        if self.error is not None or not any(stream.has_backlog for stream in self._streams):
+            return watermark, capped
+        if self.tree.is_behind and before != (watermark, capped):
+            return before
+        passed = self.tree.passed_by_all
+        return max(before[0], min(watermark, passed)), max(before[1], min(capped, passed))
 
     def on_read_to_end(self, name: str, seconds: float) -> None:
         """Notes that a stream has had no backlog for so much longer. The silence of keys counts while none has."""
