@@ -6,6 +6,7 @@ import random
 from typing import NamedTuple
 from unittest import mock
 
+from zbroker.client.producer.partitioner import partition_of
 from zbroker.streams.simulation import START
 
 SECOND, MINUTE, HOUR, DAY = 1000, 60_000, 3_600_000, 86_400_000
@@ -55,7 +56,7 @@ def device(chance, key):
     before, after = chance.choice(CLOCKS[chance.choice(list(CLOCKS))])
     corrected = chance.choice(moments)
     # A clock that is set back breaks the device's order. Its records then count only if they arrive at once.
-    link = "live" if before > after else chance.choice(["live", "delayed", "uploads", "uploads"])
+    link = "live" if before > after else chance.choice(["live", "delayed", "uploads", "uploads", "one upload"])
     arrivals = _arrivals(chance, moments, link)
     return [
         Reading(at, topic, key, moment + (before if moment < corrected else after), celsius)
@@ -87,7 +88,7 @@ def _moments(chance):
 
 
 def _arrivals(chance, moments, link):
-    arrivals, back_at = [], 0
+    arrivals, back_at = [], moments[-1] + HOUR if link == "one upload" else 0
     for moment in moments:
         if link == "delayed":
             back_at = max(back_at, moment + chance.choice([0, 300, 4 * SECOND, 20 * SECOND, 12 * MINUTE]))
@@ -131,13 +132,21 @@ class History(NamedTuple):
     def with_intruder(self, seed):
         return self.with_events(intruder(random.Random(f"intruder {seed}")))
 
+    def with_right_clocks(self):
+        """Returns the history after one reading with the right time in each partition."""
+        readings = []
+        for topic, count in self.partitions.items():
+            keys = {partition_of(f"clock-{n}".encode(), count): f"clock-{n}" for n in range(30)}
+            readings += [Reading(START, topic, key, START, None) for key in keys.values()]
+        return self._replace(events=[*readings, *self.events])
+
     def as_replay(self):
         """Returns the history for an app that first starts when all records have arrived."""
         readings = [event for event in self.events if isinstance(event, Reading)]
         return self._replace(events=[Kill(START, 0, readings[-1].at + MINUTE - START), *readings])
 
     def by_key(self):
-        """Returns each device's readings in the order of sending, without the intruder's."""
+        """Returns each device's readings in the order of sending, for the devices that `device` has made."""
         found = {}
         for event in self.events:
             if isinstance(event, Reading) and event.key.startswith("unit"):
