@@ -12,6 +12,7 @@ A *visit* does what is due for one key. A slot has these items:
 
 =========== ==========================================================================================================
 `NEXT`      the key needs a visit when its `highest` reaches this time
+`MEMBERS`   whether the key may have members
 `GONE`      the key's windows that close by this time are gone, or may have been forgotten
 `REOPENED`  the latest closing time of a window that has taken a record only because of the key's clock
 `KEPT`      the closed windows that the key has not passed, in order: closing time, start, whether the result is held
@@ -24,7 +25,7 @@ key in the store     value
 `Cw` listened, key   True: the same for `listened`. Each key with a held result has such an entry
 `Cf`                 `GONE` for new keys, the latest closing time that the end of the input has closed, and where the
                      search for gone windows begins
-`Co`                 `is_on` and `lag` in the last run
+`Co`                 `lag` in the last run. Absent before the first run with key clocks
 ==================== ==================================================================================================
 """
 
@@ -37,14 +38,23 @@ from typing import Any
 
 from zbroker.streams.events import END_OF_TIME, NO_TIME, Events, EventsFailed, Origin
 from zbroker.streams.operators.aggregation import Aggregation, RunningAggregation, Window
-from zbroker.streams.operators.base import FLUSH, Context
+from zbroker.streams.operators.base import FLUSH, Context, require_keys
 from zbroker.streams.operators.columns import Accumulators
 from zbroker.streams.operators.key_clocks import HEARD, HIGHEST, Entry, KeyClocked, is_unset
 from zbroker.streams.operators.time_windows import TimeWindowAggregation
 from zbroker.streams.state_store import TimeIndex, time_at, time_bytes
 from zbroker.streams.windows import Pane
 
-NEXT, GONE, REOPENED, KEPT = range(4)
+NEXT, MEMBERS, GONE, REOPENED, KEPT = range(5)
+
+PASSED = (
+    "a later record of the same key came before it; check its producer's clock, raise grace=, or have windows "
+    "corrected with allowed_lateness="
+)
+FORGOTTEN = (
+    "the app no longer knows whether its window has had a result: the window closed under the shared clock, or the app "
+    "has since forgotten keys, as it has too many; keep windows for longer with allowed_lateness="
+)
 
 
 class KeyAggregation(KeyClocked, Aggregation):
@@ -57,6 +67,7 @@ class KeyAggregation(KeyClocked, Aggregation):
         self.to_visit: dict[bytes, None] = {}
         """The keys for which this transaction's records call for a visit."""
         self._ends_input = False
+        self._had_members = self._members.exist  # those of the shared clock have no entries
 
     def is_behind(self, until: int) -> bool:
         if self.is_waiting:
@@ -68,6 +79,23 @@ class KeyAggregation(KeyClocked, Aggregation):
     def _passed(self, entry: Entry) -> int:
         """Returns the time that a key has passed, at this operator's input."""
         return entry[HIGHEST] - self.lag if self.clocks.is_on else END_OF_TIME
+
+    def _split(self, events: Events) -> tuple[Events, Events]:
+        """Takes a result for final if its window is gone already, unless earlier members are to be added first."""
+        require_keys(events)
+        gone_until = self.clocks.capped - self.lag - self.lateness
+        final: list[int] = []
+        named: list[int] = []
+        rows = zip(events.times, events.origins, self.clocks.load(events.keys), strict=True)
+        for index, (time, origin, entry) in enumerate(rows):
+            slot = entry[self.slot]
+            if origin.result and (slot[MEMBERS] or time >= gone_until or time >= self._passed(entry)):
+                slot[MEMBERS] = True
+                self.to_visit[events.keys[index]] = None
+                named.append(index)
+            else:
+                final.append(index)
+        return (events.take(final), events.take(named)) if named else (events, Events())
 
     def withdraw(self, events: Events, side: int) -> None:
         super().withdraw(events, side)
@@ -97,13 +125,14 @@ class KeyAggregation(KeyClocked, Aggregation):
     def _visit(self, keys: list[tuple[bytes, Entry]]) -> None:
         for key, entry in keys:
             entry[self.slot][NEXT] = END_OF_TIME
-            if self._members.exist:
+            if entry[self.slot][MEMBERS]:
                 self._add_final(key, entry)
 
     def _add_final(self, key: bytes, entry: Entry) -> None:
         """Adds the members of a key that are final to the accumulators, and plans the visit for the next member."""
         passed = self._passed(entry)
         following = self._add_members(key, min(passed, self.capped - self.lateness))
+        entry[self.slot][MEMBERS] = following < END_OF_TIME
         if following >= passed:
             entry[self.slot][NEXT] = min(END_OF_TIME, following + 1 + self.lag)
         elif following < END_OF_TIME:
@@ -133,10 +162,10 @@ class KeyAggregation(KeyClocked, Aggregation):
         raise NotImplementedError
 
     def forget(self, keys: list[tuple[bytes, Entry]]) -> None:
-        if self._members.exist:
-            for key, _ in keys:
+        for key, entry in keys:
+            if entry[self.slot][MEMBERS]:
                 self._add_members(key, END_OF_TIME)
-            self._settle()
+        self._settle()
 
 
 class KeyRunningAggregation(KeyAggregation, RunningAggregation):
@@ -151,14 +180,10 @@ class KeyRunningAggregation(KeyAggregation, RunningAggregation):
         return False  # the watermark alone makes no member final
 
     def new_slot(self) -> Any:
-        return [END_OF_TIME]
+        return [END_OF_TIME, self._had_members]
 
     def busy_until(self, _key: bytes, _entry: Entry) -> int:
         return NO_TIME
-
-    def _take_members(self, events: Events) -> None:
-        super()._take_members(events)
-        self.to_visit.update(dict.fromkeys(events.keys))
 
     def advance(self, until: int, limit: int) -> int:
         done = self._visit_due(until, limit)
@@ -182,6 +207,7 @@ class KeyWindowAggregation(KeyAggregation, TimeWindowAggregation):
         if self.follows_window:
             self._gets_corrections = True
             self._fills_panes = False
+            self._why_late = FORGOTTEN if self.clocks.is_on else None
         super().open(context, prefix, emit)
         self._newest: dict[bytes, int] = {}
         """The highest time of each key in this transaction, which its entry does not have yet."""
@@ -195,17 +221,16 @@ class KeyWindowAggregation(KeyAggregation, TimeWindowAggregation):
         self._flushed: int
         self._sweep_from: bytes | None
         self._forgotten, self._flushed, self._sweep_from = self.store.get(prefix + b"Cf") or first
-        # Under another rule, windows may have gone that this rule would open again.
-        rule = [self.clocks.is_on, self.lag]
-        if self.store.get(prefix + b"Co") != rule and self.watermark > NO_TIME:
+        # Windows may have gone that no entry tells of: under the shared clock, or with a shorter grace.
+        if self.store.get(prefix + b"Co") != self.lag and self.watermark > NO_TIME:
             self._gone_until = max(self._gone_until, self.watermark - self.lateness)
             self.store.put(prefix + b"h", [self.lateness, self._gone_until])
-        self.store.put(prefix + b"Co", rule)
+        self.store.put(prefix + b"Co", self.lag)
         self._sweep_at = NO_TIME if self._sweep_from else END_OF_TIME
         """No window from `_sweep_from` on closes before this time."""
 
     def new_slot(self) -> Any:
-        return [END_OF_TIME, self._forgotten, NO_TIME, []]
+        return [END_OF_TIME, self._had_members, self._forgotten, NO_TIME, []]
 
     # Records ---
 
@@ -249,14 +274,18 @@ class KeyWindowAggregation(KeyAggregation, TimeWindowAggregation):
         slot = entry[self.slot]
         capped = self._capped_at(events, index)
         gone = max(self._gone_until, slot[GONE])
-        if not self.clocks.is_on:
+        # Behind another window, the clocks may be ahead of the results that are on their way here.
+        if not (self.follows_window or self.clocks.is_on):
             gone = max(gone, capped - self.lateness)
-        elif not self.follows_window:  # else the key's clock is ahead of the results that are on their way here
+        elif not self.follows_window:
             if is_unset(events.times[index], capped):
                 return []
             self._note(events, index + 1)
             passed = max(entry[HIGHEST], self._newest[key]) - self.lag
-            gone = max(gone, min(capped - self.lateness, passed))
+            by_clocks = min(capped - self.lateness, passed)
+            if pane.ends[0] + self.grace <= max(gone, by_clocks):
+                self._why_late = PASSED if pane.ends[0] + self.grace <= by_clocks else FORGOTTEN
+            gone = max(gone, by_clocks)
         windows = self._closing_after(gone, key, pane)
         for closes, _ in windows:
             if slot[REOPENED] < closes <= capped - self.lateness:
@@ -268,11 +297,12 @@ class KeyWindowAggregation(KeyAggregation, TimeWindowAggregation):
         shared = max(self.watermark, events.watermarks[index]) if events.watermarks else self.watermark
         return max(self.capped, min(shared, events.origins[index].append_time)) if self.clocks.is_on else shared
 
-    def _take_members(self, events: Events) -> None:
-        super()._take_members(events)
-        self.to_visit.update(dict.fromkeys(events.keys))
-
     # Time ---
+
+    @property
+    def passed_by_all(self) -> int:
+        """The time that all keys of this transaction have reached."""
+        return min(self._newest.values(), default=END_OF_TIME)
 
     def advance(self, until: int, limit: int) -> int:
         self._move_clocks()
@@ -292,10 +322,9 @@ class KeyWindowAggregation(KeyAggregation, TimeWindowAggregation):
             if unknown := self.clocks.peek(newest.keys() - bulk.plain):
                 bulk.admit(sorted(key for key, entry in unknown.items() if not (entry and entry[self.slot][KEPT])))
             newest = bulk.update(newest)
-        listened = self.context.listened
         entries = self.clocks.load(newest)
+        self.clocks.hear(entries)
         for entry, time in zip(entries, newest.values(), strict=True):
-            entry[HEARD] = listened
             if time > entry[HIGHEST]:
                 entry[HIGHEST] = time
         for operator in self.clocks.operators:
@@ -312,7 +341,9 @@ class KeyWindowAggregation(KeyAggregation, TimeWindowAggregation):
             passed = self._passed(entry)
             for window in slot[KEPT]:
                 closes, start, is_held = window
-                if is_held and not self._holds(key, entry, closes):
+                if is_held and self._holds(key, entry, closes):
+                    break  # the later windows wait for its next visit
+                if is_held:
                     window[2] = False
                     stored = self.index.key(closes, time_bytes(start) + key)
                     self.store.put(stored, self.store.get(stored) or [])

@@ -29,7 +29,7 @@ from zbroker.streams.operators.aggregation import Window, WindowAggregation
 from zbroker.streams.operators.base import Context, require_keys
 from zbroker.streams.operators.columns import NUMBERS, Accumulators, Column
 from zbroker.streams.operators.corrections import append_withdrawal
-from zbroker.streams.operators.members import Members, split_by_names
+from zbroker.streams.operators.members import Members
 from zbroker.streams.state_store import LocalStore, Series, StateStore, TimeIndex, time_at, time_bytes
 from zbroker.streams.windows import CalendarWindows, FixedWindows, Pane
 
@@ -41,6 +41,8 @@ class TimeWindowAggregation(WindowAggregation):
     """
 
     can_follow_keys = True
+    _why_late: str | None = None
+    """The cause of the last late record, if that is not the watermark."""
 
     def __init__(
         self,
@@ -79,7 +81,7 @@ class TimeWindowAggregation(WindowAggregation):
     def process(self, events: Events, _side: int) -> None:
         require_keys(events)
         if self.follows_window:
-            events, named = split_by_names(events)
+            events, named = self._split(events)
             self._take_members(named)
             if not events.values:
                 return
@@ -100,7 +102,7 @@ class TimeWindowAggregation(WindowAggregation):
                 expiries.append(pane.ends[-1] + self.grace)
             if scheduled < len(pane.starts):
                 late.append(index)
-        self.context.report_late(events.take(late), self._late)
+        self.context.report_late(events.take(late), self._late, self._why_late)
         if taken:
             self._members.add(events.take(taken), expiries)
 
@@ -138,7 +140,7 @@ class TimeWindowAggregation(WindowAggregation):
             self._changed.update(dict.fromkeys([self.prefix + b"t" + key[at:] for key in keys]))
         if late:
             repeated = [index for index in late for _ in range(events.values[index].records if are_partial else 1)]
-            self.context.report_late(events.take(repeated), self._late)
+            self.context.report_late(events.take(repeated), self._late, self._why_late)
         if late or len(keys) > len(events):
             events = events.take(indexes)
         if not keys:
@@ -194,7 +196,7 @@ class TimeWindowAggregation(WindowAggregation):
         found = []
         for closes, rest in self._remaining(events, index, pane, watermark):
             stored = self.index.key(closes, rest)
-            may_be_closed = closes <= watermark or self._gets_corrections
+            may_be_closed = (closes <= watermark or self._gets_corrections) and self.expiry.earliest <= closes
             if may_be_closed and self.store.get(closed := self._closed_key(closes, rest)):
                 self.store.put(stored, [])  # its result is due again
                 stored = closed
