@@ -141,7 +141,7 @@ def test_a_full_outbox_raises_and_keeps_all_that_it_took(nowhere, file):
         with pytest.raises(BufferFull, match="outbox_bytes"):
             await producer.send("t", b"1")
         with pytest.raises(WaitTimedOut, match=f"still has {len(taken)} records"):
-            await producer.drain(0.01)
+            await producer.drain(0)
         await producer.close(0)
 
     asyncio.run(send_one_more())

@@ -360,8 +360,9 @@ class AsyncProducer:
             if self._order.has_calls():
                 await asyncio.wait_for(self._order.wait(), timeout)
             batches = self._producer._accumulator.expedite_all()
-            remaining = None if deadline is None else deadline - monotonic()
-            await asyncio.wait_for(_wait_settled(self._bridge, batches), remaining)
+            if any(unsettled(batches)):  # without time left, `wait_for` would fail even if nothing is pending
+                remaining = None if deadline is None else deadline - monotonic()
+                await asyncio.wait_for(_wait_settled(self._bridge, batches), remaining)
         except TimeoutError:
             raise self._producer._timed_out(timeout) from None
         if self._transactions is not None:
