@@ -6,6 +6,7 @@ from itertools import groupby
 
 import numpy
 import pytest
+from streams.task.test_retries import retry
 
 from zbroker.streams import App, AppFailed, InvalidApp, mean, tumbling
 
@@ -139,6 +140,23 @@ def test_a_record_that_is_set_aside_leaves_the_count_as_it_is(hold):
         start = upload(test, [(0, -5), (1, "broken"), (3, -5)])
         assert in_minutes(test.read("alarms"), start) == [("alarm", 3, 0, -5)]
         assert [record.value for record in test.read("errors")] == [{"celsius": "broken"}]
+
+
+@pytest.mark.parametrize("hold", [False, True])
+def test_retried_readings_of_a_renamed_field_do_not_clear_a_later_alarm(hold):
+    names = ["celsius"]
+    app = App("app", on_error="bad")
+    readings = app.stream("readings").map(lambda row: {"celsius": row[names[0]]})
+    readings.alarm("celsius", above=-15, after="3m", hold=hold).to("alarms")
+    with app.simulate() as test:
+        start = test.now
+        for minute, celsius in enumerate([-20, -20, -5, -5, -5, -5, -5]):
+            names[0] = "temp" if minute >= 2 else "celsius"
+            test.send("readings", {"temp": celsius}, key="tank")
+            test.advance("1m")
+        assert sum(retry(test)[0].values()) == 2
+        test.advance("1m")
+        assert in_minutes(test.read("alarms"), start) == [("alarm", 5, 2, -5)]
 
 
 @pytest.mark.parametrize(

@@ -26,18 +26,23 @@ from zbroker.streams.values import from_numpy
 from zbroker.units import format_duration
 
 Side = Literal["above", "below"]
-_FILL_IN = ".map(lambda row: {{{field!r}: None, **row}}) before the alarm"
+_FILL_IN = (
+    ".map(lambda row: {{{field!r}: row.get('OTHER_NAME'), **row}}) before the alarm (with the name that such records "
+    "use; the alarm ignores a record that has neither field)"
+)
 
 
 class Excursion(TypedDict):
     """The state of a key whose value is beyond a limit. Times are the timestamps of its first and last reading.
 
     `text` is None until the alarm is raised. It is stored, since the program's limits may change before the all-clear.
+    `arrival` is that of the last reading, or 0 if it has none.
     """
 
     side: Side
     since: int
     last: int
+    arrival: int
     worst: float
     text: str | None
 
@@ -81,7 +86,7 @@ class AlarmRule:
     def _on_reading(self, reading: Record, state: State[Excursion]) -> Iterator[dict[str, Any]]:
         """Yields the records that a reading causes, and updates its key's excursion."""
         number, time = reading.value, reading.timestamp
-        if number is None:
+        if number is None or _is_outdated(reading, state.value):
             return
         if state.value is not None:
             if self._hold:  # the earlier value has lasted until now, whether or not its timer has fired
@@ -96,6 +101,7 @@ class AlarmRule:
         if state.value is None:
             state.value = self._begin(number, time)
         if state.value is not None:
+            state.value["arrival"] = reading.arrival or 0
             yield from self._raise_if_due(state.value, time)
 
     def _on_held_reading(self, reading: Record, state: State[Excursion], timer: Timer) -> Iterator[dict[str, Any]]:
@@ -103,7 +109,7 @@ class AlarmRule:
         yield from self._on_reading(reading, state)
         if state.value is None or state.value["text"] is not None:
             timer.cancel()
-        elif reading.value is not None:
+        elif reading.value is not None and not _is_outdated(reading, state.value):
             # Counted from `now`, which may be ahead of the reading: the rest of an upload must get its turn first.
             remaining = state.value["since"] + self._after - reading.timestamp
             timer.due = timer.now + remaining
@@ -117,7 +123,7 @@ class AlarmRule:
         """Returns the excursion that a reading begins, or None if the reading is within the limits."""
         for side, limit in self._limits.items():
             if _is_beyond(number, side, limit):
-                return {"side": side, "since": time, "last": time, "worst": number, "text": None}
+                return {"side": side, "since": time, "last": time, "arrival": 0, "worst": number, "text": None}
         return None
 
     def _goes_on(self, excursion: Excursion, number: float, time: int) -> bool:
@@ -156,6 +162,16 @@ class StampHeldAlarms(Operator):
             self.emit(msgspec.structs.replace(events, origins=origins))
         else:
             self.emit(msgspec.structs.replace(events, times=stamps))
+
+
+def _is_outdated(reading: Record, excursion: Excursion | None) -> bool:
+    """Returns whether a later reading has overtaken this reading, as it does while this reading waits for a retry.
+
+    A timestamp alone does not tell, because the device's clock may have been set back.
+    """
+    if excursion is None or reading.arrival is None:
+        return False
+    return reading.timestamp < excursion["last"] and reading.arrival < excursion["arrival"]
 
 
 def _all_clear(excursion: Excursion, time: int) -> Iterator[dict[str, Any]]:

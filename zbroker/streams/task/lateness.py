@@ -66,7 +66,8 @@ class LateRecords:
             sentences.append(
                 f"the worst one is {self._worst}. To process old data in any order, stop the app, run "
                 f"`{command_line('app reset', self._app)}`, and start it with --backfill. This writes all results "
-                "again, so first replace the output topics with empty topics (see docs/guides/backfill.md)"
+                "and alarms again, so first replace the output topics with empty topics, and read "
+                "docs/guides/backfill.md"
             )
         if self._wrong_clock:
             sentences.append(f"one is {self._wrong_clock}; check the clock of its producer")
