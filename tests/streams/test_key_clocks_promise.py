@@ -196,7 +196,7 @@ def test_beside_a_right_clock_a_device_with_any_clock_fires_no_other_devices_tim
 
 @pytest.mark.parametrize("seed", seeds(60))
 def test_timers_of_live_devices_and_whole_uploads_equal_plain_python_in_a_replay(seed):
-    check_replayed_timers(History.random(seed).with_intruder(seed))
+    check_replayed_timers(History.random(seed).with_intruder(seed).with_right_clocks())
 
 
 # Where the promise does not hold for timers, and which the two tests above leave out ---
