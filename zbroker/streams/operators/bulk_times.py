@@ -9,7 +9,8 @@ from __future__ import annotations
 
 from itertools import islice
 
-from zbroker.streams.codec import pack, unpack
+import msgspec
+
 from zbroker.streams.events import NO_TIME
 from zbroker.streams.state_store import StateStore
 
@@ -33,8 +34,9 @@ class BulkTimes:
         self._store = store
         self._name = name
         stored = store.get(name)
-        self.times: dict[bytes, int] = unpack(stored) if stored else {}
+        self.times: dict[bytes, int] = msgspec.msgpack.decode(stored) if stored else {}
         self.plain: set[bytes] = set()
+        self._latest = max(self.times.values(), default=NO_TIME)
 
     def pays_for(self, count: int) -> bool:
         """Returns whether a transaction with so many keys should write their times here."""
@@ -46,14 +48,17 @@ class BulkTimes:
         new = (key for key in keys if len(key) <= KEY_BYTES_MAX and key not in self.times)
         self.plain.update(islice(new, max(0, KEYS_MAX - len(self.times))))
 
-    def update(self, newest: dict[bytes, int]) -> dict[bytes, int]:
-        """Stores the times of the plain keys, and returns those of the other keys."""
-        plain = self.plain
-        others = {key: newest[key] for key in sorted(newest.keys() - plain)}
-        if others or min(newest.values()) < max(self.times.values(), default=NO_TIME):
-            known = self.times.get
-            newest = {key: time for key, time in newest.items() if key in plain and time > known(key, NO_TIME)}
-        self.times.update(newest)
+    def update(self, newest: dict[bytes, int], *, are_plain: bool) -> dict[bytes, int]:
+        """Stores the times of the plain keys, and returns those of the other keys. `are_plain`: there are no others."""
+        plain, times = self.plain, self.times
+        others = {} if are_plain else {key: time for key, time in newest.items() if key not in plain}
+        if others or min(newest.values()) < self._latest:
+            newest = {key: time for key, time in newest.items() if key in plain and time > times.get(key, NO_TIME)}
+        self._latest = max(self._latest, max(newest.values(), default=NO_TIME))
+        if len(newest) == len(times) and are_plain:  # the same keys
+            self.times = newest
+        else:
+            times.update(newest)
         self._save()
         return others
 
@@ -65,4 +70,4 @@ class BulkTimes:
             self._save()
 
     def _save(self) -> None:
-        self._store.put(self._name, pack(self.times) if self.times else None)
+        self._store.put(self._name, msgspec.msgpack.encode(self.times) if self.times else None)

@@ -319,9 +319,11 @@ class KeyWindowAggregation(KeyAggregation, TimeWindowAggregation):
         self._newest_time = NO_TIME
         bulk = self.clocks.bulk
         if bulk.pays_for(len(newest)) and not self._remembers_results:
-            if unknown := self.clocks.peek(newest.keys() - bulk.plain):
+            are_plain = bulk.plain.issuperset(newest)
+            if not are_plain:
+                unknown = self.clocks.peek(newest.keys() - bulk.plain)
                 bulk.admit(sorted(key for key, entry in unknown.items() if not (entry and entry[self.slot][KEPT])))
-            newest = bulk.update(newest)
+            newest = bulk.update(newest, are_plain=are_plain)
         entries = self.clocks.load(newest)
         self.clocks.hear(entries)
         for entry, time in zip(entries, newest.values(), strict=True):
