@@ -13,8 +13,8 @@ from zbroker.backup import backup
 from zbroker.log.journal import frames
 from zbroker.node.disk.files import RealFiles
 from zbroker.protocol.features import FEATURE_LEVEL
-from zbroker.streams.task.progress import FORMAT
 from zbroker.streams.admin import AppAdmin
+from zbroker.streams.task.progress import FORMAT
 from zbroker.testing.nodes import running_node, wait_for
 
 pytestmark = [pytest.mark.tools, pytest.mark.keyless(reason="about stored state")]

@@ -187,7 +187,7 @@ def test_a_later_run_adds_to_the_windows_that_the_end_of_the_input_has_closed(wi
     for time in 0, 1:
         send_at(test, time)
         test.finish()
-        assert newest(test, "k") == {start: time + 1 for start in expected}
+        assert newest(test, "k") == dict.fromkeys(expected, time + 1)
 
 
 def test_the_end_of_the_input_gives_the_results_that_are_held():
@@ -285,6 +285,25 @@ def test_windows_that_the_shared_clock_has_closed_stay_closed_and_open_windows_g
     test.advance("10s")
     assert counts(test) == [("k", 2 * MINUTE, 3 * MINUTE, 1), ("k", 2 * MINUTE, 3 * MINUTE, 2), ("van", 0, MINUTE, 1)]
     assert "closed under the shared clock" in test.warnings[0]
+
+
+@pytest.mark.parametrize(
+    "edited", [counting(allowed_lateness="2d"), counting(tumbling("1m", grace="10m"))], ids=["lateness", "grace"]
+)
+def test_a_longer_wait_takes_uploads_from_before_the_edit_and_opens_no_window_that_has_gone(edited):
+    test = counting().simulate()
+    for time in 0, 2 * MINUTE:
+        for number in range(300):
+            send_at(test, time, key=str(number), run=False)
+    send_at(test, 2 * MINUTE, key="van")
+    test.advance("1h")
+    test.read("out")
+    change_to(test, edited)
+    send_at(test, 1, key="7")
+    send_at(test, 2 * MINUTE + 1, 5 * MINUTE, key="van")
+    test.advance("10s")
+    assert counts(test) == [("van", 2 * MINUTE, 3 * MINUTE, 2), ("van", 5 * MINUTE, 6 * MINUTE, 1)]
+    assert committed(test).counts.late == 1
 
 
 def test_a_change_to_the_shared_clock_loses_no_held_result_and_counts_none_twice():

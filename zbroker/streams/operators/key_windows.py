@@ -221,10 +221,13 @@ class KeyWindowAggregation(KeyAggregation, TimeWindowAggregation):
         self._flushed: int
         self._sweep_from: bytes | None
         self._forgotten, self._flushed, self._sweep_from = self.store.get(prefix + b"Cf") or first
-        # Windows may have gone that no entry tells of: under the shared clock, or with a shorter grace.
-        if self.store.get(prefix + b"Co") != self.lag and self.watermark > NO_TIME:
+        # `_gone_until` has the windows that went under other settings. It counts only as far as a key has passed them.
+        former_lag = self.store.get(prefix + b"Co")
+        if former_lag != self.lag and self.watermark > NO_TIME:
             self._gone_until = max(self._gone_until, self.watermark - self.lateness)
             self.store.put(prefix + b"h", [self.lateness, self._gone_until])
+        if former_lag is None:  # the shared clock has deleted the windows of all keys
+            self._forgotten = self._gone_until
         self.store.put(prefix + b"Co", self.lag)
         self._sweep_at = NO_TIME if self._sweep_from else END_OF_TIME
         """No window from `_sweep_from` on closes before this time."""
@@ -273,16 +276,16 @@ class KeyWindowAggregation(KeyAggregation, TimeWindowAggregation):
         entry = self.clocks.entry(key)
         slot = entry[self.slot]
         capped = self._capped_at(events, index)
-        gone = max(self._gone_until, slot[GONE])
+        gone = slot[GONE]
         # Behind another window, the clocks may be ahead of the results that are on their way here.
         if not (self.follows_window or self.clocks.is_on):
-            gone = max(gone, capped - self.lateness)
+            gone = max(gone, self._gone_until, capped - self.lateness)
         elif not self.follows_window:
             if is_unset(events.times[index], capped):
                 return []
             self._note(events, index + 1)
-            passed = max(entry[HIGHEST], self._newest[key]) - self.lag
-            by_clocks = min(capped - self.lateness, passed)
+            highest = max(entry[HIGHEST], self._newest[key])
+            by_clocks = max(min(capped - self.lateness, highest - self.lag), min(self._gone_until, highest))
             if pane.ends[0] + self.grace <= max(gone, by_clocks):
                 self._why_late = PASSED if pane.ends[0] + self.grace <= by_clocks else FORGOTTEN
             gone = max(gone, by_clocks)
