@@ -33,17 +33,8 @@ class Halt:
         self.async_calls = 0
 
 
-class Context(Protocol):
-    """What a task offers its operators."""
-
-    store: StateStore
-    first_format: int
-    """The format with which the task's state began."""
-
-    mixes_partitions: bool
-    """Whether the records of one key may come from several partitions, in an order that is a matter of chance."""
-
-    halt: Halt
+class KeyTiming(Protocol):
+    """What a task offers the clocks of its keys."""
 
     reads_sources: bool
     """Whether all streams come straight from the application's topics. Only then does `listened` move."""
@@ -64,6 +55,23 @@ class Context(Protocol):
     @property
     def processed(self) -> int:
         """The number of records that the task has processed before this transaction."""
+
+
+class Context(Protocol):
+    """What a task offers its operators."""
+
+    store: StateStore
+    first_format: int
+    """The format with which the task's state began."""
+
+    mixes_partitions: bool
+    """Whether the records of one key may come from several partitions, in an order that is a matter of chance."""
+
+    halt: Halt
+
+    @property
+    def timing(self) -> KeyTiming:
+        """What the clocks of keys need."""
 
     def clock(self) -> float:
         """Monotonic seconds."""

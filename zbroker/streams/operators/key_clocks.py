@@ -15,7 +15,7 @@ listened    ms for which the task has found its inputs read to their ends. It me
 ======================== ==============================================================================================
 key in the store         value
 ======================== ==============================================================================================
-`Ck` key                 the key's entry: `highest`; `listened` and `Context.processed` at its last record; and a slot
+`Ck` key                 the key's entry: `highest`; `listened` and `processed` at its last record; and a slot
                          for each operator
 `Cq` processed, key      True: the key's place in the queue for being forgotten. A key that was seen since is put back
 `Cp` capped, key         True: the key cannot be forgotten before this time, and does not count meanwhile
@@ -95,7 +95,7 @@ class KeyClocks:
 
     def hear(self, entries: Iterable[Entry]) -> None:
         """Notes that the keys of entries have had a record."""
-        listened, processed = self._context.listened, self._context.processed
+        listened, processed = self._context.timing.listened, self._context.timing.processed
         for entry in entries:
             entry[HEARD] = listened
             entry[SEEN] = processed
@@ -113,7 +113,7 @@ class KeyClocks:
 
     def _begin(self, name: bytes) -> Entry:
         slots = [operator.new_slot() for operator in self.operators]
-        entry = [NO_TIME, self._context.listened, self._context.processed, *slots]
+        entry = [NO_TIME, self._context.timing.listened, self._context.timing.processed, *slots]
         self._store.values[name] = entry
         self._enqueue(name[len(self._entries) :], entry)
         return entry
@@ -129,7 +129,7 @@ class KeyClocks:
     @property
     def is_behind(self) -> bool:
         """Whether `forget` has work."""
-        return self._parked.earliest <= self.capped or self._queued > self._context.keys_kept
+        return self._parked.earliest <= self.capped or self._queued > self._context.timing.keys_kept
 
     def forget(self, limit: int) -> int:
         """Forgets the keys that are too many, the longest silent first. Returns at how many keys it has looked."""
@@ -138,7 +138,7 @@ class KeyClocks:
         parked = self._take(self._parked, self.capped, limit)
         for _, key, entry in parked:
             self._enqueue(key, entry)
-        surplus = min(limit - len(parked), self._queued - self._context.keys_kept)
+        surplus = min(limit - len(parked), self._queued - self._context.timing.keys_kept)
         oldest = self._take(self._queue, END_OF_TIME - 1, surplus) if surplus > 0 else []
         self._store.put(self._count, self._queued - len(oldest))
         unused = []

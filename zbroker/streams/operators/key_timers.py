@@ -43,7 +43,7 @@ class KeyTimers(KeyClocked, ProcessWithTimer):
         super().open(context, prefix, emit)
         self._open_wakes()
         self._has_work_left = False
-        self._knows_arrivals = self.clocks.is_on and context.reads_sources
+        self._knows_arrivals = self.clocks.is_on and context.timing.reads_sources
 
     def new_slot(self) -> Any:
         return [NO_TIME, 0, None, None]
@@ -54,7 +54,7 @@ class KeyTimers(KeyClocked, ProcessWithTimer):
         if due is None:
             return waits_until
         ahead: int = due - entry[HIGHEST] if entry[HIGHEST] > NO_TIME else 0
-        return max(waits_until, self.clocks.capped + max(ahead, self.context.idle))
+        return max(waits_until, self.clocks.capped + max(ahead, self.context.timing.idle))
 
     def is_behind(self, _until: int) -> bool:
         return self._has_work_left or self._lifetimes.is_behind(self._released_until)
@@ -63,7 +63,7 @@ class KeyTimers(KeyClocked, ProcessWithTimer):
     def _released_until(self) -> int:
         if not self._knows_arrivals:
             return self.watermark
-        return min(self.watermark, self.capped + self.context.idle)
+        return min(self.watermark, self.capped + self.context.timing.idle)
 
     def _places(self, events: Events) -> list[int]:
         places = []
@@ -78,7 +78,7 @@ class KeyTimers(KeyClocked, ProcessWithTimer):
             if self._knows_arrivals and 0 < (arrival := origin.append_time) < place:
                 # Up to `idle`, a key's own lead counts. So the usual differences between clocks do not change the order
                 # of its records from two topics.
-                lead = min(max(time, slot[QUEUED]), place, arrival + self.context.idle)
+                lead = min(max(time, slot[QUEUED]), place, arrival + self.context.timing.idle)
                 place = max(arrival, lead)
             slot[QUEUED] = max(place, slot[QUEUED])
             heard.append(entry)
@@ -113,7 +113,7 @@ class KeyTimers(KeyClocked, ProcessWithTimer):
             calls.until = NO_TIME  # the heap is done with
             self._wake(calls, released, limit)
             has_timers = self.index.earliest <= timers_until
-            self._has_work_left = has_timers or self.wakes.earliest <= self.context.listened
+            self._has_work_left = has_timers or self.wakes.earliest <= self.context.timing.listened
         self._emit_calls(calls)
         # Records that still wait may renew their keys.
         cleanups_max = 0 if self._has_work_left else limit - calls.count
@@ -171,7 +171,7 @@ class KeyTimers(KeyClocked, ProcessWithTimer):
         if timer.due is None:
             return
         # Behind `.key()`, the task cannot tell silence from a backlog. Only the watermark moves a key's clock there.
-        follows = slot[BEHIND] <= self.context.idle or not self._knows_arrivals
+        follows = slot[BEHIND] <= self.context.timing.idle or not self._knows_arrivals
         slot[INDEXED] = timer.due + (slot[BEHIND] if follows else ASIDE)
         stored = self.index.key(slot[INDEXED], b"a" + timer.key)
         self.store.insert(stored, True)
@@ -182,9 +182,9 @@ class KeyTimers(KeyClocked, ProcessWithTimer):
 
     def _runs_out_at(self, entry: Entry, due: int) -> int:
         """Returns the time of `listened` at which a silent key's clock reaches a time."""
-        silence: int = max(self.context.idle, due - entry[HIGHEST])
+        silence: int = max(self.context.timing.idle, due - entry[HIGHEST])
         heard: int = entry[HEARD]
-        return heard + silence + self.context.tick  # `listened` was up to a tick old at the key's last record
+        return heard + silence + self.context.timing.tick  # `listened` was up to a tick old at the key's last record
 
     def _plan_wake(self, key: bytes, entry: Entry, due: int) -> None:
         """Has the key looked at when its clock reaches a time, or before. Most timers are put off before that."""
@@ -203,7 +203,7 @@ class KeyTimers(KeyClocked, ProcessWithTimer):
 
     def _wake(self, calls: Calls, released: int, limit: int) -> None:
         """Fires the timers that the clocks of silent keys have reached."""
-        woken = self.wakes.take_due(self.context.listened, max(0, limit - calls.count))
+        woken = self.wakes.take_due(self.context.timing.listened, max(0, limit - calls.count))
         self.store.values.update(dict.fromkeys(woken))
         keys = [self.wakes.split(stored)[1] for stored in woken]
         self.store.load(self.prefix + b"d" + key for key in keys)
@@ -219,7 +219,7 @@ class KeyTimers(KeyClocked, ProcessWithTimer):
         """Fires a silent key's timer as often as the key's clock has reached it, and plans the next look."""
         while (due := self.store.get(self.prefix + b"d" + key)) is not None:
             is_halted = calls.count and self.context.halt.is_set
-            if self._runs_out_at(entry, due) > self.context.listened or calls.count >= limit or is_halted:
+            if self._runs_out_at(entry, due) > self.context.timing.listened or calls.count >= limit or is_halted:
                 self._plan_wake(key, entry, due)
                 return
             self._fire(calls, key, min(due + entry[self.slot][BEHIND], released))

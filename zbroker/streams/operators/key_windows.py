@@ -72,7 +72,7 @@ class KeyAggregation(KeyClocked, Aggregation):
     def is_behind(self, until: int) -> bool:
         if self.is_waiting:
             return True
-        wakes_until = FLUSH if until == FLUSH else self.context.listened
+        wakes_until = FLUSH if until == FLUSH else self.context.timing.listened
         has_visits = self._visits.earliest <= self.capped or self.wakes.earliest <= wakes_until
         return has_visits or super().is_behind(until)
 
@@ -112,7 +112,7 @@ class KeyAggregation(KeyClocked, Aggregation):
         done = 0
         for index, time in (
             (self._visits, self.capped),
-            (self.wakes, FLUSH if self._ends_input else self.context.listened),
+            (self.wakes, FLUSH if self._ends_input else self.context.timing.listened),
         ):
             due = index.take_due(time, limit - done)
             self.store.values.update(dict.fromkeys(due))
@@ -369,10 +369,10 @@ class KeyWindowAggregation(KeyAggregation, TimeWindowAggregation):
             return False
         if closes > self.capped:
             self.store.put(self._visits.key(closes, key), True)
-            wake = self.context.listened + closes - self.capped + self.context.idle
+            wake = self.context.timing.listened + closes - self.capped + self.context.timing.idle
         else:
-            wake = entry[HEARD] + self.context.idle
-            if closes > entry[self.slot][REOPENED] or wake <= self.context.listened:
+            wake = entry[HEARD] + self.context.timing.idle
+            if closes > entry[self.slot][REOPENED] or wake <= self.context.timing.listened:
                 return False
         self.store.put(self.wakes.key(wake, key), True)
         return True
@@ -500,7 +500,7 @@ class KeyWindowAggregation(KeyAggregation, TimeWindowAggregation):
 
     def busy_until(self, _key: bytes, entry: Entry) -> int:
         if any(is_held for _, _, is_held in entry[self.slot][KEPT]):
-            return self.clocks.capped + self.context.idle
+            return self.clocks.capped + self.context.timing.idle
         return self._last_closing(entry) + self.lateness + self.lag
 
     def _last_closing(self, entry: Entry) -> int:

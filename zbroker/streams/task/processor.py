@@ -21,7 +21,6 @@ from typing import Any, NamedTuple
 from zbroker.errors import AppFailed, MessageTooLarge, SerializationError
 from zbroker.streams.codec import Partial
 from zbroker.streams.events import END_OF_TIME, NO_TIME, Events, EventsFailed, Origin
-from zbroker.streams.operators import key_clocks
 from zbroker.streams.operators.base import Halt, Job
 from zbroker.streams.operators.join_tally import JoinTally
 from zbroker.streams.state_store import Changes, StateStore
@@ -29,6 +28,7 @@ from zbroker.streams.task.causes import describe_error, describe_failure
 from zbroker.streams.task.clock_names import input_name, sender_name
 from zbroker.streams.task.failed_records import InputEvent
 from zbroker.streams.task.input import NO_VALUE, Input
+from zbroker.streams.task.key_timing import TaskKeyTiming
 from zbroker.streams.task.lateness import LateRecords
 from zbroker.streams.task.operator_tree import OperatorTree
 from zbroker.streams.task.outbox import Outputs
@@ -125,12 +125,7 @@ class Processor:
         self.mixes_partitions |= senders_mix
         self._note_backfill()
         self.mixes_partitions |= bool(self.watermarks.backfilling)  # files in any order are like partitions
-        self.reads_sources = all(planned.sender is None for planned in streams)
-        self.idle = round(settings.idle * 1000)
-        self.tick = round(settings.tick * 1000)
-        self.keys_kept = -(-key_clocks.KEYS_KEPT // tasks)
-        self._listened_to = {stream.name: progress.listened / 1000 for stream in self._streams}
-        """For each stream, the seconds for which it was found read to its end."""
+        self.timing = TaskKeyTiming(progress, self._streams, settings, tasks)
         self.tree = self._new_tree()
         self._applied = progress.watermark, progress.capped
         """The clocks that the operators have got."""
@@ -441,13 +436,6 @@ class Processor:
         passed = self.tree.passed_by_all
         return max(before[0], min(watermark, passed)), max(before[1], min(capped, passed))
 
-    def on_read_to_end(self, name: str, seconds: float) -> None:
-        """Notes that a stream has had no backlog for so much longer. The silence of keys counts while none has."""
-        if self.reads_sources and name in self._listened_to:
-            self._listened_to[name] += seconds
-            self._progress.listened = round(min(self._listened_to.values()) * 1000)
-            self.clock_moved |= self.tree.next_wake <= self._progress.listened
-
     def _note_backfill(self) -> None:
         """Finds the partitions with records left for a backfill. One that has lost its end falls idle before that."""
         unread = {stream.name for stream in self._streams if stream.offset < stream.backfill_end}
@@ -525,14 +513,6 @@ class Processor:
         return were_idle and all(stream.offset >= stream.end for stream in self._streams)
 
     # The operators' context ---
-
-    @property
-    def listened(self) -> int:
-        return self._progress.listened
-
-    @property
-    def processed(self) -> int:
-        return self._progress.counts.processed
 
     def report_late(self, events: Events, topic: str | None, why: str | None = None) -> None:
         if not events.values:

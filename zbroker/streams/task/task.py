@@ -628,7 +628,8 @@ class Task:
             end = (await one.partition.offsets()).offset
             await self.scheduler.until(partial(one.has_reached, end))
             one.known_time = newest
-            processor.on_read_to_end(one.name, settings.silence_of(asked - before))
+            processor.timing.on_read_to_end(one.name, settings.silence_of(asked - before))
+            processor.clock_moved |= processor.tree.next_wake <= processor.timing.listened
             if one.planned.sender is None and one.active_at < asked:
                 processor.watermarks.on_silence(
                     one.name, settings.silence_of(asked - max(before, one.active_at)), newest, present
