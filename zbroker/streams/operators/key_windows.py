@@ -72,7 +72,7 @@ class KeyAggregation(KeyClocked, Aggregation):
     def is_behind(self, until: int) -> bool:
         if self.is_waiting:
             return True
-        wakes_until = FLUSH if until == FLUSH else self.context.listened
+        wakes_until = FLUSH if until == FLUSH else self.context.timing.listened
         has_visits = self._visits.earliest <= self.capped or self.wakes.earliest <= wakes_until
         return has_visits or super().is_behind(until)
 
@@ -112,7 +112,7 @@ class KeyAggregation(KeyClocked, Aggregation):
         done = 0
         for index, time in (
             (self._visits, self.capped),
-            (self.wakes, FLUSH if self._ends_input else self.context.listened),
+            (self.wakes, FLUSH if self._ends_input else self.context.timing.listened),
         ):
             due = index.take_due(time, limit - done)
             self.store.values.update(dict.fromkeys(due))
@@ -221,10 +221,13 @@ class KeyWindowAggregation(KeyAggregation, TimeWindowAggregation):
         self._flushed: int
         self._sweep_from: bytes | None
         self._forgotten, self._flushed, self._sweep_from = self.store.get(prefix + b"Cf") or first
-        # Windows may have gone that no entry tells of: under the shared clock, or with a shorter grace.
-        if self.store.get(prefix + b"Co") != self.lag and self.watermark > NO_TIME:
+        # `_gone_until` has the windows that went under other settings. It counts only as far as a key has passed them.
+        former_lag = self.store.get(prefix + b"Co")
+        if former_lag != self.lag and self.watermark > NO_TIME:
             self._gone_until = max(self._gone_until, self.watermark - self.lateness)
             self.store.put(prefix + b"h", [self.lateness, self._gone_until])
+        if former_lag is None:  # the shared clock has deleted the windows of all keys
+            self._forgotten = self._gone_until
         self.store.put(prefix + b"Co", self.lag)
         self._sweep_at = NO_TIME if self._sweep_from else END_OF_TIME
         """No window from `_sweep_from` on closes before this time."""
@@ -273,16 +276,16 @@ class KeyWindowAggregation(KeyAggregation, TimeWindowAggregation):
         entry = self.clocks.entry(key)
         slot = entry[self.slot]
         capped = self._capped_at(events, index)
-        gone = max(self._gone_until, slot[GONE])
+        gone = slot[GONE]
         # Behind another window, the clocks may be ahead of the results that are on their way here.
         if not (self.follows_window or self.clocks.is_on):
-            gone = max(gone, capped - self.lateness)
+            gone = max(gone, self._gone_until, capped - self.lateness)
         elif not self.follows_window:
             if is_unset(events.times[index], capped):
                 return []
             self._note(events, index + 1)
-            passed = max(entry[HIGHEST], self._newest[key]) - self.lag
-            by_clocks = min(capped - self.lateness, passed)
+            highest = max(entry[HIGHEST], self._newest[key])
+            by_clocks = max(min(capped - self.lateness, highest - self.lag), min(self._gone_until, highest))
             if pane.ends[0] + self.grace <= max(gone, by_clocks):
                 self._why_late = PASSED if pane.ends[0] + self.grace <= by_clocks else FORGOTTEN
             gone = max(gone, by_clocks)
@@ -366,10 +369,10 @@ class KeyWindowAggregation(KeyAggregation, TimeWindowAggregation):
             return False
         if closes > self.capped:
             self.store.put(self._visits.key(closes, key), True)
-            wake = self.context.listened + closes - self.capped + self.context.idle
+            wake = self.context.timing.listened + closes - self.capped + self.context.timing.idle
         else:
-            wake = entry[HEARD] + self.context.idle
-            if closes > entry[self.slot][REOPENED] or wake <= self.context.listened:
+            wake = entry[HEARD] + self.context.timing.idle
+            if closes > entry[self.slot][REOPENED] or wake <= self.context.timing.listened:
                 return False
         self.store.put(self.wakes.key(wake, key), True)
         return True
@@ -497,7 +500,7 @@ class KeyWindowAggregation(KeyAggregation, TimeWindowAggregation):
 
     def busy_until(self, _key: bytes, entry: Entry) -> int:
         if any(is_held for _, _, is_held in entry[self.slot][KEPT]):
-            return self.clocks.capped + self.context.idle
+            return self.clocks.capped + self.context.timing.idle
         return self._last_closing(entry) + self.lateness + self.lag
 
     def _last_closing(self, entry: Entry) -> int:
