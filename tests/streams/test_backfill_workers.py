@@ -32,9 +32,9 @@ def load(deployment, logger, times):
 def test_the_advice_about_late_records_works(deployment):
     deployment.create("in", "out")
     deployment.write_program(PROGRAM % "1d")
-    for logger in (b"a", b"b"):
-        load(deployment, logger, range(0, 5 * DAY, DAY // 2))
-    assert "is 5d behind event time" in deployment.command("run", "program", "--until-end")
+    for start in (5 * DAY, 0):  # one logger's files, with the newer file first
+        load(deployment, b"a", range(start, start + 5 * DAY, DAY // 2))
+    assert "is 10d behind event time" in deployment.command("run", "program", "--until-end")
     assert "`zbroker app reset app`" in deployment.command("run", "program", "--backfill", status=1)
     deployment.admin.reset_app("app")
     before = deployment.size()
