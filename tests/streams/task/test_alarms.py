@@ -4,7 +4,6 @@ import random
 from decimal import Decimal
 from itertools import groupby
 
-import numpy
 import pytest
 from streams.task.test_retries import retry
 
@@ -107,8 +106,11 @@ def test_a_held_value_raises_its_alarm_without_a_further_reading():
         assert in_minutes(test.read("alarms"), start) == [("cleared", 124, 0, True)]
 
 
-@pytest.mark.parametrize("value", [numpy.float32(-5), numpy.int64(-5), Decimal(-5)], ids=repr)
-def test_numbers_of_other_types_count_and_nan_does_not(value):
+@pytest.mark.tools
+@pytest.mark.parametrize("kind", ["float32", "int64", "Decimal"])
+def test_numbers_of_other_types_count_and_nan_does_not(kind):
+    numpy = pytest.importorskip("numpy")
+    value = Decimal(-5) if kind == "Decimal" else getattr(numpy, kind)(-5)
     values = [value, float("nan"), numpy.float32("nan"), value]
     with alarm_app(lambda row: values[row["index"]], above=-15, after="3m").simulate() as test:
         for index in [0, 1, 2, 3, 1]:
