@@ -82,10 +82,9 @@ def test_an_archive_is_queried_and_continued(servers, tmp_path):
     assert rows() == expected
     after = snapshot_of(tmp_path / "archive/ovens")
     assert after.items() >= before.items()
-    assert sorted(path.name for path in after.keys() - before.keys()) == [
-        "2026-01-01_p0_000002_g1_2-2.parquet",
-        "2026-01-01_p1_000002_g1_2-2.parquet",
-    ]
+    layout, *files = sorted(path.name for path in after.keys() - before.keys())
+    assert layout.startswith("0_columns_")  # it adds `_arrival`
+    assert files == ["2026-01-01_p0_000002_g1_2-2.parquet", "2026-01-01_p1_000002_g1_2-2.parquet"]
 
 
 @only_the_folder
