@@ -27,10 +27,10 @@ def test_no_message_is_lost_or_doubled_and_no_will_is_false(seed):
 
 
 def acknowledge_before_the_commit(patch):
-    def append(self, writer, write):
+    def append(self, writer, write, *sender):
         write.is_done = True
         write.on_done(write)
-        original(self, writer, write)
+        original(self, writer, write, *sender)
 
     original = Log.append
     patch.setattr(Log, "append", append)

@@ -65,7 +65,7 @@ class Publishing:
             session.arriving[packet.packet_id] = write
             write.on_commit = partial(self._on_stored, packet.packet_id)
         self.unacknowledged.append(write)
-        self._log.append(writer, write)
+        self._log.append(writer, write, session.key)
 
     def on_release(self, packet_id: int) -> None:
         """Answers a PUBREL. After PUBCOMP, the client uses the packet id for a new message."""

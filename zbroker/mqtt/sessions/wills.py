@@ -178,7 +178,7 @@ class Wills:
                 self._log.requests.tasks.host.wall_clock(), will.topic, will.value, headers,
                 record_size(will.topic, will.value, headers), partial(self._on_done, pending), is_will=True,
             )  # fmt: skip
-            self._log.append(self._log.writer_for(will.topic), write)
+            self._log.append(self._log.writer_for(will.topic), write, pending.session.key)
         else:
             sentence = f"forbidden: a will is dropped: {forbidden(account.user.name, 'publish', will.topic.decode())}"
             self._log.requests.events.on_dropped("forbidden", (account.user.name, will.topic), sentence)

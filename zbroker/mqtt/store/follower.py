@@ -5,8 +5,11 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections import deque
 from collections.abc import Callable
+from operator import attrgetter
+from typing import NamedTuple
 
 from zbroker.client.records import Record
+from zbroker.mqtt.store.order import Order
 from zbroker.mqtt.store.reading import Chunk, fetch
 from zbroker.mqtt.store.requests import Requests
 from zbroker.mqtt.store.writer import Write, Writer
@@ -16,21 +19,30 @@ from zbroker.serving.positions import NONE, Position
 
 OnRecords = Callable[[str, list[Record], bool], int]
 """Takes a partition's name, records, and whether an MQTT server has written them. Returns how many it has applied."""
+_OFFSET = attrgetter("offset")
+
+
+class _Batch(NamedTuple):
+    """A committed batch of the server."""
+
+    first: int
+    end: int
+    epoch: int
+    writes: list[Write]
+    records: list[Record]
 
 
 class Follower:
     """The reader of one partition.
 
     Attributes:
-        offset: all records below it are applied.
         end: where to stop, in a partition that is no longer routed.
         has_append_times: whether the topic's leaders set the timestamps.
         on_records: applies records, or as many as fit into this turn.
         on_done: takes the server's own records, when they may be acknowledged.
     """
 
-    def __init__(self, requests: Requests, writer: Writer, producer_id: int) -> None:
-        self.offset = 0
+    def __init__(self, requests: Requests, writer: Writer, producer_id: int, order: Order) -> None:
         self.end: int | None = None
         self.has_append_times = False
         self.on_records: OnRecords = lambda _place, records, _is_own: len(records)
@@ -40,16 +52,26 @@ class Follower:
         self._place = writer.place
         self._name = writer.place.name
         self._producer_id = producer_id
+        self._order = order
+        self._track = writer.track
         self._start = Position(0)
         self._last: Record | None = None
         self._before_own: tuple[Record | None, int] = None, -1
         """The last record and the offset before the newest batch that was fetched before its commit was answered."""
         self._epoch = NONE
         self._is_held = False
-        self._unapplied: deque[tuple[int, list[Write]]] = deque()
-        """The server's committed batches, each with its end, while records of others lie before them."""
+        self._is_paused = False
+        """Whether fetched records wait for their place in the order."""
+        self._unapplied: deque[_Batch] = deque()
+        """The server's batches, while records of others lie before them, or they wait for another partition."""
         self._changed = Signal(requests.tasks.host)
         writer.on_idle = self._changed.notify
+        self._track.resume = self.resume
+
+    @property
+    def offset(self) -> int:
+        """All records below it are applied."""
+        return self._track.offset
 
     @property
     def position(self) -> Position:
@@ -69,7 +91,7 @@ class Follower:
     def begin_at(self, position: Position) -> None:
         """Sets the position, before anything is read."""
         self._start = position
-        self.offset = position.offset
+        self._track.offset = position.offset
 
     async def catch_up(self, end: int) -> None:
         """Applies the records below an offset, or up to an open transaction."""
@@ -83,24 +105,40 @@ class Follower:
     async def run(self) -> None:
         """Applies records as they come. While the writer is busy, the offsets of its batches tell if others write."""
         while self.end is None or self.offset < self.end:
-            await self._changed.until(lambda: not self._writer.is_busy or self._unapplied or self._is_held)
+            await self._changed.until(self._should_read)
             await self._read()
 
+    def _should_read(self) -> bool:
+        return self._track.awaited is None and (not self._writer.is_busy or bool(self._unapplied) or self._is_held)
+
     def on_committed(self, writes: list[Write], reply: ProduceReply) -> None:
-        """Takes a batch of the server. What does not fit into this turn is fetched."""
-        if reply.base_offset == self.offset:
-            topic, _, number = self._place
-            stamp = reply.append_time if self.has_append_times else 0
-            records = [
-                Record(topic, number, offset, stamp or write.timestamp, write.key, write.value, write.headers)
-                for offset, write in enumerate(writes, self.offset)
-            ]
-            self._apply(records, True)
-            self._epoch = reply.leader_epoch
-        self._unapplied.append((reply.base_offset + len(writes), writes))
-        self._release()
-        if self._unapplied:
+        """Takes a batch of the server."""
+        topic, _, number = self._place
+        first = reply.base_offset
+        stamp = reply.append_time if self.has_append_times else 0
+        records = [
+            Record(topic, number, offset, stamp or write.timestamp, write.key, write.value, write.headers)
+            for offset, write in enumerate(writes, first)
+        ]
+        self._unapplied.append(_Batch(first, first + len(writes), reply.leader_epoch, writes, records))
+        self.resume()
+
+    def resume(self) -> None:
+        """Applies the server's batches as far as they are next. What does not fit into this turn is fetched."""
+        track = self._track
+        while self._unapplied:
+            first, end, epoch, writes, records = self._unapplied[0]
+            if first <= track.offset < end and self._apply(records, track.offset - first, True):
+                self._epoch = epoch
+            # An open transaction may last an hour, so an acknowledgement does not wait for it.
+            if track.offset < end and not self._is_held:
+                break
+            self._unapplied.popleft()
+            self.on_done(writes)
+        if self._is_paused or self._should_read():
             self._changed.notify()
+        if track.waiters:
+            self._order.on_progress(track)
 
     async def _read(self, *, wait: bool = True) -> Chunk:
         chunk = await fetch(self._requests, self._place, self.offset, epoch=self._epoch, wait=wait)
@@ -111,27 +149,46 @@ class Follower:
             for records, producer_id in chunk.runs(self.offset, events):
                 await self._apply_in_turns(records, producer_id == self._producer_id)
             if chunk.reply.next_offset >= self.offset:
-                self.offset = chunk.reply.next_offset
+                self._track.offset = chunk.reply.next_offset
                 self._epoch = chunk.reply.last_fetched_epoch
         self._is_held = chunk.is_held
-        self._release()
+        self.resume()
         return chunk
 
     async def _apply_in_turns(self, records: list[Record], is_own: bool) -> None:
-        """Applies fetched records. Between two turns, `on_committed` may apply some of them."""
+        """Applies fetched records. Between two turns, `resume` may apply some of them."""
+        if is_own:
+            await self._pause_until(lambda: records[0].offset < self._writer.end or not self._sends_stop())
         if is_own and records[0].offset >= self._writer.end and not self._is_ahead:
             self._before_own = self._last, records[0].offset
-        while rest := records[bisect_left(records, self.offset, key=lambda record: record.offset) :]:
-            if self._apply(rest, is_own) < len(rest):
+        while (start := bisect_left(records, self.offset, key=_OFFSET)) < len(records):
+            count = self._apply(records, start, is_own)
+            self._order.on_progress(self._track)
+            if self._track.awaited is not None:
+                await self._pause_until(lambda: self._track.awaited is None)
+            elif start + count < len(records):
                 await self._requests.tasks.sleep(0)
 
-    def _apply(self, records: list[Record], is_own: bool) -> int:
-        if count := self.on_records(self._name, records, is_own):
-            self._last = records[count - 1]
-            self.offset = self._last.offset + 1
-        return count
+    async def _pause_until(self, condition: Callable[[], bool]) -> None:
+        self._is_paused = True
+        await self._changed.until(condition)
+        self._is_paused = False
 
-    def _release(self) -> None:
-        # An open transaction may last an hour, so an acknowledgement does not wait for it.
-        while self._unapplied and (self._is_held or self._unapplied[0][0] <= self.offset):
-            self.on_done(self._unapplied.popleft()[1])
+    def _sends_stop(self) -> bool:
+        """Returns whether a record of the batch under way has to wait. Only the batch's reply tells its offset."""
+        return any(write.run is not None and write.run.find_awaited() for write in self._writer.sending)
+
+    def _apply(self, records: list[Record], start: int, is_own: bool) -> int:
+        """Applies records from an index on, as far as the order and this turn allow. Returns how many."""
+        track = self._track
+        stop = len(records)
+        if track.stops:
+            stop = bisect_left(records, self._order.free_end(track, records[-1].offset + 1), start, key=_OFFSET)
+        count = self.on_records(self._name, records[start:stop], is_own) if start < stop else 0
+        if count:
+            self._last = records[start + count - 1]
+            track.offset = self._last.offset + 1
+        if start + count == stop < len(records):
+            track.offset = records[stop].offset  # offsets without a record may lie before it
+            self._order.wait_if_stopped(track)
+        return count

@@ -14,6 +14,7 @@ from zbroker.mqtt.messages import ERROR, TRUE, WILL, record_size
 from zbroker.mqtt.snapshot import Claim, Offsets
 from zbroker.mqtt.store.directory import settings_of
 from zbroker.mqtt.store.follower import Follower
+from zbroker.mqtt.store.order import Order
 from zbroker.mqtt.store.requests import Place, Requests
 from zbroker.mqtt.store.routing import Routing
 from zbroker.mqtt.store.writer import Write, Writer
@@ -43,6 +44,7 @@ class Log:
         self.routing = routing
         self.partitions: dict[str, Partition] = {}
         self.size = 0
+        self._order = Order(requests.tasks.host)
         self._writers: dict[str, list[Writer]] = {}
         self._waiting_for_room: list[Callable[[], None]] = []
         for topic in topics:
@@ -51,9 +53,9 @@ class Log:
 
     def _open(self, topic: Topic, number: int, claim: Claim) -> Writer:
         writer = Writer(self.requests, Place(topic.name, topic.topic_id, number), claim, 0)
-        follower = Follower(self.requests, writer, claim.producer_id)
+        follower = Follower(self.requests, writer, claim.producer_id, self._order)
         writer.on_committed = partial(self._on_committed, follower)
-        writer.on_refused = partial(self._on_refused, topic.name)
+        writer.on_refused = partial(self._on_refused, follower, topic.name)
         follower.on_done = self._on_done
         self.partitions[writer.place.name] = Partition(writer, follower)
         return writer
@@ -86,8 +88,14 @@ class Log:
         writers = self._writers[self.routing.topic_of[mqtt_topic]]
         return writers[partition_of(mqtt_topic, len(writers))]
 
-    def append(self, writer: Writer, write: Write) -> None:
-        """Has a message written."""
+    def append(self, writer: Writer, write: Write, sender: bytes = b"") -> None:
+        """Has a message written. Subscribers get it after the earlier messages of `sender`, a session's key."""
+        if sender:
+            run = self._order.latest.get(hash(sender))
+            if run is None or run.track is not writer.track:
+                run = self._order.begin_run(hash(sender), writer.track)
+            run.uncommitted += 1
+            write.run = run
         self.size += write.size
         writer.append(write)
 
@@ -97,7 +105,12 @@ class Log:
 
     def _on_committed(self, follower: Follower, writes: list[Write], reply: ProduceReply) -> None:
         self.requests.events.received += len(writes)
-        for write in writes:
+        for end, write in enumerate(writes, reply.base_offset + 1):
+            if (run := write.run) is not None:
+                if run.earlier is not None and not run.end:
+                    self._order.add_stop(end - 1, run)
+                run.uncommitted -= 1
+                run.end = end
             if write.on_commit is not None:
                 write.on_commit()
         follower.on_committed(writes, reply)
@@ -111,7 +124,11 @@ class Log:
         for action in waiting:
             action()
 
-    def _on_refused(self, topic: str, write: Write, error: ZBrokerError) -> None:
+    def _on_refused(self, follower: Follower, topic: str, write: Write, error: ZBrokerError) -> None:
+        if (run := write.run) is not None:
+            write.run = None
+            run.uncommitted -= 1
+            run.find_awaited()  # or a client whose messages are all refused would leave an endless chain of runs
         if not isinstance(error, InvalidRecord):
             write.error = str(error)
             self._on_done([write])
@@ -119,6 +136,7 @@ class Log:
             raise Resignation(f"the topic {DEFAULT_TOPIC} has got a schema")
         else:
             self._set_aside(write, str(error))
+        follower.resume()
 
     def _set_aside(self, write: Write, cause: str) -> None:
         """Writes a message that does not fit its topic's schema to `mqtt`. There, only a will reaches subscribers."""

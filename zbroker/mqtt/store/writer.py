@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from math import inf
 
 import msgspec
@@ -11,6 +11,7 @@ import msgspec
 from zbroker.errors import InvalidRecord, MessageTooLarge, ZBrokerError, is_schema_refusal
 from zbroker.mqtt.clock import AFTERMATH_S
 from zbroker.mqtt.snapshot import Claim
+from zbroker.mqtt.store.order import Run, Track
 from zbroker.mqtt.store.requests import Place, Requests
 from zbroker.mqtt.tasks import Resignation, Signal
 from zbroker.protocol.batch import HEADER_SIZE, Buffer, Headers, encode_batch
@@ -35,6 +36,7 @@ class Write(msgspec.Struct, eq=False):
         ack: the packet that acknowledges it.
         on_commit: called as soon as the record is committed.
         error: why it was refused; empty if it was not.
+        run: its place among the messages of its client.
     """
 
     timestamp: int
@@ -48,6 +50,7 @@ class Write(msgspec.Struct, eq=False):
     is_will: bool = False
     is_done: bool = False
     error: str = ""
+    run: Run | None = None
 
 
 class Writer:
@@ -58,6 +61,8 @@ class Writer:
         batch_bytes: a batch has more only if it has a single record.
         end: the offset behind the last batch that is known to be committed.
         is_busy: whether a batch is under way, or more are likely to follow at once.
+        track: the partition's part in the order of clients' messages.
+        sending: the records of the batch that is under way.
         on_committed: takes the records of a batch, and its reply.
         on_refused: takes a record that the topic does not take, and the reason.
     """
@@ -68,6 +73,8 @@ class Writer:
         self.batch_bytes = BATCH_BYTES
         self.end = 0
         self.is_busy = False
+        self.track = Track()
+        self.sending: Sequence[Write] = ()
         self.on_committed: Callable[[list[Write], ProduceReply], None] = lambda *_: None
         self.on_refused: Callable[[Write, ZBrokerError], None] = lambda *_: None
         self.on_idle: Callable[[], None] = lambda: None
@@ -140,13 +147,16 @@ class Writer:
             base_timestamp=base, max_timestamp=max([write.timestamp for write in writes]),
             producer_id=self._claim.producer_id, producer_epoch=self._claim.generation, base_sequence=self._sequence,
         )  # fmt: skip
+        self.sending = writes
         try:
             reply = await self._send(batch, len(writes))
         except (InvalidRecord, MessageTooLarge) as error:
             if error.outcome_unknown:  # or a late attempt might pass for the next batch, which has its sequence
                 await self.fence()
+            self.sending = ()
             self._waiting.extendleft(reversed(self._sort_out(writes, error)))
         else:
+            self.sending = ()
             self.on_committed(writes, reply)
 
     def _sort_out(self, writes: list[Write], error: ZBrokerError) -> list[Write]:
