@@ -21,6 +21,7 @@ class RunClock:
         self._ticked_at = host.clock()
         self._run = 0.0
         self._paused_at = -inf
+        self._lease_end = -inf
 
     def now(self) -> float:
         """Returns the time."""
@@ -29,6 +30,14 @@ class RunClock:
     def was_paused(self) -> bool:
         """Returns whether the process has just come out of a pause, or has just missed the cluster."""
         return self._host.clock() - self._ticked_at > PAUSE_S or self._run < self._paused_at + AFTERMATH_S
+
+    def has_lease(self) -> bool:
+        """Returns whether it is certain that no other server has been chosen."""
+        return self._host.clock() < self._lease_end
+
+    def renew_lease(self, end: float) -> None:
+        """Notes until when the group keeps this server, by the host's clock: pauses count."""
+        self._lease_end = end
 
     def on_silence(self) -> None:
         """Notes that the cluster does not answer. The same fault may keep clients from reaching this server."""

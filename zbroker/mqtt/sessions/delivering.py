@@ -5,15 +5,16 @@ A session gets first its unacknowledged messages again, then its backlog, and on
 
 from __future__ import annotations
 
-from functools import partial
 from math import inf
 
 from zbroker.client.records import Record
+from zbroker.mqtt.clock import RunClock
 from zbroker.mqtt.events import shown
 from zbroker.mqtt.limits import Limits
 from zbroker.mqtt.messages import NO_REF, Message, Ref, message_of
 from zbroker.mqtt.sessions.backlog import RETAINED_TURN
 from zbroker.mqtt.sessions.changes import Changes
+from zbroker.mqtt.sessions.listing import Listing
 from zbroker.mqtt.sessions.loading import Loading
 from zbroker.mqtt.sessions.retained import Retained
 from zbroker.mqtt.sessions.sending import Form, Sending, delivery_of
@@ -23,16 +24,14 @@ from zbroker.mqtt.store.log import Log
 from zbroker.mqtt.wire.decoding import QOS_BITS
 from zbroker.mqtt_shared.routes import DEFAULT_TOPIC
 
-SEARCH_MAX = 2000
-"""After a session's searches through so many retained messages, other clients get a turn."""
-
 
 class Delivering:
     """Matches records with sessions, and drains the backlogs."""
 
     def __init__(
-        self, log: Log, tree: Tree, retained: Retained, sending: Sending, changes: Changes, limits: Limits
-    ) -> None:
+        self, log: Log, tree: Tree, retained: Retained, sending: Sending, changes: Changes, clock: RunClock,
+        limits: Limits,
+    ) -> None:  # fmt: skip
         self._host = log.requests.tasks.host
         self._events = log.requests.events
         self._routing = log.routing
@@ -42,6 +41,7 @@ class Delivering:
         self._changes = changes
         self._limits = limits
         self._loading = Loading(log, tree, changes, limits, self.drain)
+        self._listing = Listing(self._host, clock, retained, self.drain)
         self._deliveries = 0
         """Of this turn of the event loop."""
 
@@ -64,6 +64,7 @@ class Delivering:
                     self._on_misrouted(record, topic)
                 continue
             if message.retain:
+                self._listing.before_replacing(message.topic, targets_of[record.key])
                 self._retained.apply(message)
             if (targets := targets_of[record.key]) and not self._has_expired(message):
                 if not self._deliveries:
@@ -113,15 +114,14 @@ class Delivering:
             return
         backlog = session.backlog
         is_online = session.is_online
-        if not (message.qos and subscription.options & QOS_BITS):
-            if not is_online:
-                return
-            if session.link is not None and not session.link.has_room and not session.retained_turns:
-                self._events.on_dropped("slow_client", session.key, f"{session} reads too slowly, and misses QoS 0")
-                return
-        if place in backlog.behind:
+        has_qos = message.qos and subscription.options & QOS_BITS
+        if place in backlog.behind or not (has_qos or is_online):
             return
-        is_listed = backlog.add(message.ref, self._limits.backlog)
+        if has_qos or not _overflows(session):
+            is_listed = backlog.add(message.ref, self._limits.backlog)
+        elif not (is_listed := backlog.add_overflow(message, self._limits.unsent_bytes)):
+            self._events.on_dropped("slow_client", session.key, f"{session} reads too slowly, and misses QoS 0")
+            return
         if is_listed and is_online and backlog.loaded_bytes < self._limits.unsent_bytes:
             backlog.keep(message.ref, message)
         session.is_waiting = True
@@ -211,23 +211,16 @@ class Delivering:
 
     def _send_retained(self, session: Session) -> bool:
         topic_filter, turn = next(iter(session.retained_turns.items()))
-        if turn.messages is None:
-            found, searched = self._retained.find(topic_filter, turn.after)
-            turn.messages = found[::-1]
-            session.searched += searched
-            if session.searched > SEARCH_MAX:
-                session.searched = 0
-                session.backlog.is_loading = True
-                self._host.call_later(0, partial(self._resume, session))
-                return False
-        if not turn.messages:
+        if (page := self._listing.next_page(session, topic_filter, turn)) is None:
+            return False
+        if not page.messages:
             del session.retained_turns[topic_filter]
             session.backlog.refs.popleft()
             self._changes.save_soon(session)
             return True
         if session.content_bytes > self._changes.saver.writer.record_max // 16:  # they are saved with the session
             return False
-        message = turn.messages.pop()
+        message = self._listing.take(page)
         turn.after = message.topic
         self._changes.save_soon(session)
         subscription = session.subscriptions[topic_filter]
@@ -236,10 +229,6 @@ class Delivering:
         if is_due and not self._has_expired(message):
             self._send(session, message, Delivery(NO_REF, qos, True, subscription.identifiers, message))
         return True
-
-    def _resume(self, session: Session) -> None:
-        session.backlog.is_loading = False
-        self.drain(session)
 
     def _send(self, session: Session, message: Message, delivery: Delivery, share: Share | None = None) -> bool:
         assert session.link is not None
@@ -251,6 +240,12 @@ def _comes_as_new(session: Session, turn: RetainedTurn, message: Message, qos: i
     """Returns whether a retained message is newer than its subscription, and so waits in the backlog anyway."""
     place, offset = message.ref
     return offset >= turn.ends.get(place, inf) and (qos > 0 or offset >= session.live_from.get(place, 0))
+
+
+def _overflows(session: Session) -> bool:
+    """Returns whether a message with QoS 0 waits because its client reads more slowly than messages come."""
+    link = session.link
+    return link is not None and not session.retained_turns and (not link.has_room or bool(session.backlog.overflow))
 
 
 def _has_room(session: Session) -> bool:

@@ -42,7 +42,7 @@ class Parts:
         self.retained = Retained(saver, self.events, limits)
         self.subscriptions = Subscriptions(self.tree, log, self.changes, self.events, limits)
         self.sending = Sending(self.host, self.changes, self.subscriptions.shares, self.events)
-        self.delivering = Delivering(log, self.tree, self.retained, self.sending, self.changes, limits)
+        self.delivering = Delivering(log, self.tree, self.retained, self.sending, self.changes, clock, limits)
         self.wills = Wills(log, self.changes, clock)
         self.presence = Presence(
             log, self.changes, self.subscriptions, self.sending, self.delivering, self.wills, clock, limits

@@ -67,19 +67,25 @@ class Retained:
             self._saver.lagging[RETAINED_PREFIX + topic] = None
         self._cleared.clear()
 
-    def find(self, topic_filter: bytes, after: bytes) -> tuple[list[Message], int]:
-        """Returns the messages that match a filter and come behind an MQTT topic, and the work, counted in messages."""
+    def find(self, topic_filter: bytes, after: bytes, count: int) -> tuple[list[Message], bytes | None, int]:
+        """Searches up to `count` of the MQTT topics behind `after`.
+
+        Returns:
+            The messages that match the filter; the next `after`, or None at the end; and the work, counted in messages.
+        """
         wildcard = _WILDCARD.search(topic_filter)
         if wildcard is None:
             message = self.messages.get(topic_filter)
-            return [message] if message and topic_filter > after else [], 1
+            return [message] if message and topic_filter > after else [], None, 1
         beginning = topic_filter[: wildcard.start()].removesuffix(b"/")
         first = max(bisect_left(self._topics, beginning), bisect_right(self._topics, after))
-        candidates = self._topics[first : bisect_left(self._topics, beginning + _AFTER_ALL_TEXT)]
+        end = bisect_left(self._topics, beginning + _AFTER_ALL_TEXT)
+        candidates = self._topics[first : min(end, first + count)]
         if not candidates:
-            return [], 0
+            return [], None, 1
         matching = filter(_pattern_of(topic_filter).fullmatch, candidates)
-        return [self.messages[topic] for topic in matching], len(candidates) + _PATTERN_COST * len(topic_filter)
+        work = len(candidates) + _PATTERN_COST * len(topic_filter)
+        return [self.messages[topic] for topic in matching], candidates[-1] if first + count < end else None, work
 
     def _remove(self, topic: bytes) -> None:
         self._size -= self.messages.pop(topic).size

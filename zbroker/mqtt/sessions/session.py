@@ -10,7 +10,7 @@ import msgspec
 from zbroker.mqtt.events import shown
 from zbroker.mqtt.messages import NO_REF, Message, Ref
 from zbroker.mqtt.sessions.accounts import Account
-from zbroker.mqtt.sessions.backlog import Backlog
+from zbroker.mqtt.sessions.backlog import Backlog, Page
 from zbroker.mqtt.sessions.link import Link
 from zbroker.mqtt.snapshot import Offsets, Will, owner_in
 from zbroker.mqtt.store.writer import Write
@@ -77,12 +77,12 @@ class RetainedTurn(msgspec.Struct):
 
     Attributes:
         ends: where the subscription was made; empty after a fail-over. Later records reach it as new messages.
-        messages: the next one last, from the moment at which their turn comes.
+        messages: the search for them, from the moment at which their turn comes.
     """
 
     after: bytes
     ends: Offsets
-    messages: list[Message] | None = None
+    messages: Page | None = None
 
 
 class Session:
@@ -95,7 +95,6 @@ class Session:
         live_from: where the connection has begun. An earlier message with QoS 0 is not sent.
         known_below: during a take-over, the offsets below which the snapshot has the session's messages.
         is_waiting: False only if nothing waits, so that a new message may be sent at once.
-        searched: the work on its searches for retained messages since other clients last got a turn.
         in_flight: by packet id, in the order of sending.
         to_repeat: the packet ids of `in_flight` that this connection has not got yet.
         received: the packet ids of messages with QoS 2 that are stored and not released.
@@ -105,7 +104,7 @@ class Session:
     __slots__ = (
         "absent_since", "account", "arriving", "backlog", "content_bytes", "expiry", "filter_bytes", "in_flight",
         "is_waiting", "keep_alive", "key", "known_below", "last_packet_id", "link", "live_from", "no_local_count",
-        "received", "retained_turns", "searched", "shares", "subscriptions", "to_repeat", "token", "will",
+        "received", "retained_turns", "shares", "subscriptions", "to_repeat", "token", "will",
     )  # fmt: skip
 
     def __init__(self, key: bytes, account: Account, token: bytes) -> None:
@@ -126,7 +125,6 @@ class Session:
         self.is_waiting = False
         self.backlog = Backlog()
         self.retained_turns: dict[bytes, RetainedTurn] = {}
-        self.searched = 0
         self.in_flight: dict[int, Delivery] = {}
         self.to_repeat: dict[int, None] = {}
         self.content_bytes = 0

@@ -48,6 +48,7 @@ class Membership:
     async def run(self) -> None:
         """Joins, and stays in the group. Raises `Resignation` when the member loses the partition."""
         while True:
+            asked_at = self._requests.tasks.host.clock()
             try:
                 reply: GroupHeartbeatReply = await self._requests.ask(self._heartbeat())
             except MemberFenced:
@@ -59,6 +60,7 @@ class Membership:
             self._epoch = reply.member_epoch
             if reply.assignment is not None:
                 self._on_assigned([topic for topic in reply.assignment if topic.partitions])
+            self._clock.renew_lease(asked_at + SESSION_TIMEOUT_MS / 1000)
 
     async def leave(self) -> None:
         """Leaves the group, so that a standby takes over at once."""
