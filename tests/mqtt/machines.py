@@ -62,6 +62,8 @@ class Socket:
         self.peer = peer
         self.is_tls_port = False
         self.problem = ""
+        self.waited = 0.0
+        self.made_at = lan.timeline.now
         self.receiver = None
         self.other = None
         self.is_reading = True
@@ -169,6 +171,7 @@ class ServerProcess:
             action()
 
     def accept(self, socket):
+        socket.waited = (self._lan.timeline.now - socket.made_at) / SECOND
         self.server.accept(socket)
         socket.wake()
 

@@ -55,6 +55,16 @@ class TcpProgress:
             self.received_at = now - received_ms / 1000
 
 
+def seconds_since_sending(connection: socket.socket) -> float:
+    """Returns how long ago a connection last sent data, or was made if it has sent none; 0 if that is unknown."""
+    try:
+        info = tcp_info(connection, _TCP_INFO.size)
+    except OSError:
+        return 0.0
+    sent_ms: int = _TCP_INFO.unpack(info)[1] if len(info) == _TCP_INFO.size else 0
+    return sent_ms / 1000
+
+
 def _read_info(descriptor: int) -> bytes:
     if not COUNTS_BYTES:
         return b""

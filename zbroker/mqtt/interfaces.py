@@ -36,6 +36,8 @@ class Socket(Protocol):
     is_tls_port: bool
     problem: str
     """Why TLS has failed, if it has."""
+    waited: float
+    """The seconds for which the connection waited in the kernel before this process took it; 0 if that is unknown."""
 
     def write(self, data: bytes) -> int:
         """Sends bytes. Returns how many bytes wait in this process, earlier ones included."""

@@ -24,6 +24,7 @@ class Arrival:
 
     Attributes:
         client: the peer's address, or the one that a standby has named.
+        made_at: by the host's clock, when the client has made the connection.
         standby: the host and the port of the standby that relays it.
         received: the bytes that were not taken yet. After `start_tls`, they are decrypted.
         on_growth: called when `size` has grown.
@@ -34,6 +35,7 @@ class Arrival:
         self.socket = socket
         self.deadline = deadline
         self.client = socket.peer
+        self.made_at = host.clock() - socket.waited
         self.received = bytearray()
         self.standby: Address | None = None
         self.has_ended = False

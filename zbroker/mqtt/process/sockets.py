@@ -9,6 +9,7 @@ import ssl
 from collections.abc import Callable
 from typing import Any
 
+from zbroker._util.tcp_progress import seconds_since_sending
 from zbroker.mqtt.interfaces import Receiver
 from zbroker.mqtt.process.tls import TlsStream
 from zbroker.units import Address
@@ -44,7 +45,7 @@ class TcpSocket(asyncio.BufferedProtocol):
 
     __slots__ = (
         "_context", "_has_ended", "_on_made", "_raw", "_tls", "_transport", "is_tls_port", "local", "peer", "problem",
-        "receiver",
+        "receiver", "waited",
     )  # fmt: skip
 
     def __init__(self, raw: socket.socket, peer: Address, context: ssl.SSLContext | None, on_made: OnMade) -> None:
@@ -53,6 +54,7 @@ class TcpSocket(asyncio.BufferedProtocol):
         self.local = address_of(raw.getsockname())
         self.is_tls_port = context is not None
         self.problem = ""
+        self.waited = seconds_since_sending(raw)
         self._raw = raw
         self._context = context
         self._on_made = on_made
