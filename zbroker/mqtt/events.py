@@ -13,7 +13,7 @@ LINES_MAX = 20
 """Of one event in one period."""
 
 DropCause = Literal[
-    "forbidden", "slow_client", "too_large", "expired", "deleted", "not_retained", "schema", "misrouted"
+    "forbidden", "slow_client", "too_large", "expired", "deleted", "not_retained", "schema", "misrouted", "stale"
 ]
 
 

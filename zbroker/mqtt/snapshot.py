@@ -128,6 +128,7 @@ class SavedSession(Value, kw_only=True):
         received: the ids of messages with QoS 2 that are stored and not released, as of the offsets `written`.
         backlog: the waiting messages, as of `positions`, in runs of one partition.
         behind: from these offsets on, waiting messages are not listed.
+        connected_at: when its client made the last connection, in milliseconds since the epoch.
     """
 
     token: bytes = b""
@@ -144,6 +145,7 @@ class SavedSession(Value, kw_only=True):
     backlog: list[tuple[str, list[Offset]]] = []
     behind: Offsets = {}
     positions: Offsets = {}
+    connected_at: int = 0
 
 
 Kind = TypeVar("Kind", bound=Value)

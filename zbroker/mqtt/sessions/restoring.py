@@ -117,6 +117,7 @@ class Restoring:
         session.expiry = saved.expiry
         session.keep_alive = saved.keep_alive
         session.will = saved.will
+        session.connected_at = saved.connected_at
         parts.changes.saved[key] = session
         self._absences[session] = saved.absent_since
         if not saved.expiry:

@@ -59,7 +59,7 @@ def _saved_message(message: Message) -> SavedMessage:
 def _saved_session(parts: Parts, session: Session) -> SavedSession:
     saved = SavedSession(
         format=FORMAT, expiry=session.expiry, keep_alive=session.keep_alive, will=session.will,
-        time=parts.clock.now() + parts.time_offset,
+        time=parts.clock.now() + parts.time_offset, connected_at=session.connected_at,
     )  # fmt: skip
     if session.absent_since is not None:
         saved.absent_since = session.absent_since + parts.time_offset

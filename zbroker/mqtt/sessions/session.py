@@ -92,6 +92,7 @@ class Session:
         token: a random id, by which records name the session.
         expiry: seconds for which it outlasts its connection. With 0, nothing but its will is saved.
         absent_since: by the run clock; None while it is connected.
+        connected_at: by the wall clock, when its client made the last connection; 0 if that is unknown.
         live_from: where the connection has begun. An earlier message with QoS 0 is not sent.
         known_below: during a take-over, the offsets below which the snapshot has the session's messages.
         is_waiting: False only if nothing waits, so that a new message may be sent at once.
@@ -102,9 +103,9 @@ class Session:
     """
 
     __slots__ = (
-        "absent_since", "account", "arriving", "backlog", "content_bytes", "expiry", "filter_bytes", "in_flight",
-        "is_waiting", "keep_alive", "key", "known_below", "last_packet_id", "link", "live_from", "no_local_count",
-        "received", "retained_turns", "shares", "subscriptions", "to_repeat", "token", "will",
+        "absent_since", "account", "arriving", "backlog", "connected_at", "content_bytes", "expiry", "filter_bytes",
+        "in_flight", "is_waiting", "keep_alive", "key", "known_below", "last_packet_id", "link", "live_from",
+        "no_local_count", "received", "retained_turns", "shares", "subscriptions", "to_repeat", "token", "will",
     )  # fmt: skip
 
     def __init__(self, key: bytes, account: Account, token: bytes) -> None:
@@ -116,6 +117,7 @@ class Session:
         self.will: Will | None = None
         self.link: Link | None = None
         self.absent_since: float | None = None
+        self.connected_at = 0
         self.live_from: Offsets = {}
         self.known_below: Offsets | None = None
         self.subscriptions: dict[bytes, Subscription] = {}
