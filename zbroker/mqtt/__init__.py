@@ -28,6 +28,7 @@ module                    owns
 `gate/lines`, `nodes`     what a standby tells the active server, and who may say so
 `sessions/parts`          how the modules below are put together
 `sessions/connection`     the packets of one accepted client, and its keep-alive
+`sessions/stale`          a connection that has waited while its client connected again; `history` knows that
 `sessions/intake`         the memory of large packets that are still arriving
 `sessions/link`           the order of the packets to one client
 `sessions/session`        a session and a shared subscription, with their `backlog`
@@ -38,6 +39,7 @@ module                    owns
 `sessions/loading`        reading the log for a backlog
 `sessions/sending`        one message to one client, with the steps of its QoS
 `sessions/retained`       retained messages
+`sessions/listing`        the retained messages of new subscriptions, in steps
 `sessions/wills`          when a will is published
 `sessions/standby`        whether a standby was alive when a relayed connection ended
 `sessions/accounts`       rights and rates
@@ -50,6 +52,7 @@ module                    owns
 `store/log`               all routed partitions; `routing` has present and former routes
 `store/writer`            the batches of one partition, and the fence
 `store/follower`          the records of one partition, each once; `resumption` checks a saved position
+`store/order`             how far a follower may go, so that each client's messages keep their order
 `store/requests`          retries; `reading` has fetches and their gaps
 `process/`                the I/O: `main`, `host`, `sockets`, `tls`
 ========================= ================================================================================

@@ -11,6 +11,7 @@ from zbroker.mqtt.interfaces import Socket
 from zbroker.mqtt.sessions.connection import CHECK_S, Connection
 from zbroker.mqtt.sessions.parts import Parts
 from zbroker.mqtt.sessions.saving import encode_value, positions_of
+from zbroker.mqtt.sessions.stale import StaleConnection, is_stale
 from zbroker.mqtt.sessions.standby import Standby
 from zbroker.mqtt.snapshot import Positions
 from zbroker.mqtt.store.directory import Directory, settings_of
@@ -82,9 +83,25 @@ class Active:
         self._checkpoint(positions_of(parts))
         await parts.saver.until_saved()
 
-    def accept(self, socket: Socket, client: Address, connect: Connect, user: str, via: Address | None) -> Connection:
-        """Returns the connection of a client that has logged in. `via` names its standby. Raises `Refusal`."""
-        connection = Connection(self.parts, self._connections, socket, client, connect, self.parts.accounts.get(user))
+    def accept(
+        self, socket: Socket, client: Address, connect: Connect, user: str, via: Address | None, *, age: float,
+        has_more: bool,
+    ) -> Connection:  # fmt: skip
+        """Returns the connection of a client that has logged in. Raises `Refusal`.
+
+        Args:
+            via: the standby that passes the connection on.
+            age: the seconds since the client has made the connection.
+            has_more: whether bytes have come behind the CONNECT.
+        """
+        parts = self.parts
+        account = parts.accounts.get(user)
+        now = parts.host.wall_clock()
+        made_at = now - round(age * 1000)
+        if is_stale(parts, user, connect, made_at, has_more=has_more):
+            return StaleConnection(parts, self._connections, socket, client, connect, account, made_at)
+        connection = Connection(parts, self._connections, socket, client, connect, account)
+        parts.history.on_connected(connection.session, made_at, now)
         if via is not None:
             connection.note_relay(self._standbys.get(via))
         return connection

@@ -19,6 +19,7 @@ QOS, RETAIN, EXPIRY, UTF8 = "mqtt.qos", "mqtt.retain", "mqtt.expiry", "mqtt.utf8
 CONTENT_TYPE, RESPONSE_TOPIC, CORRELATION = "mqtt.content_type", "mqtt.response_topic", "mqtt.correlation"
 CLIENT, PACKET, WILL = "mqtt.client", "mqtt.packet", "mqtt.will"
 """These three count only in the server's own batches."""
+LATE = "mqtt.late"
 ERROR = "zbroker.error"
 TRUE = b"1"
 

@@ -156,6 +156,7 @@ class Gate:
             )
         arrival.take(line.size)
         arrival.client = line.client or arrival.client
+        arrival.made_at -= line.age
         arrival.standby = Address(arrival.socket.peer.host, line.ports[0])
         self._weigh(arrival)
         return line
@@ -180,9 +181,12 @@ class Gate:
             upstream.close()
             raise EOFError
         socket.set_reading(True)
-        self.relays.begin(socket, upstream, arrival.take(), partial(self._forget, arrival))
+        self.relays.begin(socket, upstream, arrival.take(), self._age_of(arrival), partial(self._forget, arrival))
         if arrival.has_ended:
             socket.receiver.on_end()
+
+    def _age_of(self, arrival: Arrival) -> float:
+        return self._tasks.host.clock() - arrival.made_at
 
     def _add_standby(self, arrival: Arrival, ports: tuple[int, ...]) -> None:
         if self.active is not None and not arrival.has_ended and self.active.add_standby(arrival.socket, ports):
@@ -205,7 +209,10 @@ class Gate:
                 self._close(arrival)
                 return
             active = self._check_active(arrival)
-            connection = active.accept(arrival.socket, arrival.client, connect, user, arrival.standby)
+            connection = active.accept(
+                arrival.socket, arrival.client, connect, user, arrival.standby, age=self._age_of(arrival),
+                has_more=bool(arrival.received),
+            )  # fmt: skip
         except Refusal as refusal:
             self._refuse(arrival, refusal)
             return

@@ -144,12 +144,12 @@ class Relays:
             return None
         return socket
 
-    def begin(self, client: Socket, upstream: Socket, received: bytes, on_end: Callable[[], None]) -> None:
-        """Relays a client, beginning with the bytes that it has sent so far."""
+    def begin(self, client: Socket, upstream: Socket, received: bytes, age: float, on_end: Callable[[], None]) -> None:
+        """Relays a client, beginning with the bytes that it has sent so far. Its connection is `age` seconds old."""
         self.upstreams[client] = upstream
         end = partial(self._on_end, client, on_end)
         _Side(upstream, client, end)
-        _Side(client, upstream, end).on_data(proxy_line(client.peer, client.local) + received)
+        _Side(client, upstream, end).on_data(proxy_line(client.peer, client.local, age) + received)
 
     def close(self, client: Socket) -> None:
         """Closes a client's relay, if it has one."""

@@ -14,6 +14,7 @@ from zbroker.mqtt.sessions.intake import PATIENCE_S
 from zbroker.mqtt.sessions.link import Link
 from zbroker.mqtt.sessions.parts import Parts
 from zbroker.mqtt.sessions.publishing import Publishing
+from zbroker.mqtt.sessions.session import Session
 from zbroker.mqtt.sessions.standby import Standby
 from zbroker.mqtt.sessions.wills import Departure
 from zbroker.mqtt.snapshot import owner_in
@@ -76,13 +77,16 @@ class Connection:
         self._began_at = self._heard_at = parts.clock.now()
         if len(self._connack(connect, b"-" * 23, is_present=False)) > self._link.packet_max:
             raise Refusal(Reason.TOO_LARGE, "its Maximum Packet Size is too small for a CONNACK")
-        self.session, is_present = parts.presence.open(connect, account, self._link)
+        self.session, is_present = self._open(connect, account)
         self._publishing = Publishing(parts.log, parts.changes, parts.limits, self.session, self._link)
         self._link.on_room = partial(parts.delivering.drain, self.session)
         self._link.end = self.end
         everyone[self] = None
         socket.receiver = self
         self._accept(self._connack(connect, owner_in(self.session.key)[1], is_present=is_present))
+
+    def _open(self, connect: Connect, account: Account) -> tuple[Session, bool]:
+        return self._parts.presence.open(connect, account, self._link)
 
     def note_relay(self, standby: Standby | None) -> None:
         """Notes that a standby passes the connection on. None stands for one whose beats do not come."""
@@ -283,14 +287,19 @@ class Connection:
         parts = self._parts
         if refusal is not None and refusal.reason not in _ORDINARY_ENDS:
             parts.events.on_refused(f"{self.session} at {self.client.host}", refusal, was_accepted=True)
-        self._find_disconnect()
         link.close(
             encoding.disconnect(link.version, refusal, link.packet_max) if refusal and self._has_connack else b""
         )
+        if refusal is not None and refusal.reason is Reason.TAKEN_OVER:
+            self._publish_unread()
+        self._find_disconnect()
         del self._all[self]
         if self._is_in_intake:
             self._leave_intake()
-        parts.presence.on_left(self.session, self._departure(refusal))
+        self._leave(refusal)
+
+    def _leave(self, refusal: Refusal | None) -> None:
+        self._parts.presence.on_left(self.session, self._departure(refusal))
 
     def _departure(self, refusal: Refusal | None) -> Departure:
         heard_at = max(self._began_at, self._heard_at - AFTERMATH_S)
@@ -312,6 +321,20 @@ class Connection:
         if reason == Reason.SUCCESS:
             self._parts.wills.withdraw(session)
         self._has_disconnected = True
+
+    def _publish_unread(self) -> None:
+        """Stores the messages that still wait to be read. A client that hung up at once will not repeat them."""
+        parts = self._parts
+        account = self.session.account
+        with contextlib.suppress(Refusal):
+            for first, body in _packets_in(bytes(self._unread)):
+                if first >> 4 == DISCONNECT or parts.log.size >= parts.limits.uncommitted_bytes:
+                    return
+                if account.user.rate and account.spend(len(body), parts.clock.now()):
+                    return
+                if first >> 4 == PUBLISH:
+                    packet = decoding.decode_publish(first, body, self._link.version)
+                    self._publishing.on_publish(packet, parts.host.wall_clock())
 
     def _find_disconnect(self) -> None:
         """Looks for a DISCONNECT among the packets that will not be carried out any more."""

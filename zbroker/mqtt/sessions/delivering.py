@@ -14,6 +14,7 @@ from zbroker.mqtt.limits import Limits
 from zbroker.mqtt.messages import NO_REF, Message, Ref, message_of
 from zbroker.mqtt.sessions.backlog import RETAINED_TURN
 from zbroker.mqtt.sessions.changes import Changes
+from zbroker.mqtt.sessions.history import History, sent_at
 from zbroker.mqtt.sessions.listing import Listing
 from zbroker.mqtt.sessions.loading import Loading
 from zbroker.mqtt.sessions.retained import Retained
@@ -29,8 +30,8 @@ class Delivering:
     """Matches records with sessions, and drains the backlogs."""
 
     def __init__(
-        self, log: Log, tree: Tree, retained: Retained, sending: Sending, changes: Changes, clock: RunClock,
-        limits: Limits,
+        self, log: Log, tree: Tree, retained: Retained, sending: Sending, changes: Changes, history: History,
+        clock: RunClock, limits: Limits,
     ) -> None:  # fmt: skip
         self._host = log.requests.tasks.host
         self._events = log.requests.events
@@ -39,6 +40,7 @@ class Delivering:
         self._retained = retained
         self._sending = sending
         self._changes = changes
+        self._history = history
         self._limits = limits
         self._loading = Loading(log, tree, changes, limits, self.drain)
         self._listing = Listing(self._host, clock, retained, self.drain)
@@ -64,14 +66,20 @@ class Delivering:
                     self._on_misrouted(record, topic)
                 continue
             if message.retain:
-                self._listing.before_replacing(message.topic, targets_of[record.key])
-                self._retained.apply(message)
+                self._retain(message, targets_of[record.key])
             if (targets := targets_of[record.key]) and not self._has_expired(message):
                 if not self._deliveries:
                     self._host.call_later(0, self._begin_turn)
                 self._deliveries += len(targets)
                 self._fan_out(message, targets)
         return len(records)
+
+    def _retain(self, message: Message, targets: Targets) -> None:
+        if targets:
+            self._listing.before_replacing(message.topic, targets)
+        if not message.payload:
+            self._history.clears.note(message.topic, sent_at(message.timestamp, message.headers))
+        self._retained.apply(message)
 
     def _on_misrouted(self, record: Record, topic: str) -> None:
         """Reports a command in the wrong topic. A key that no route matches need not be meant as an MQTT topic."""

@@ -7,6 +7,7 @@ from zbroker.mqtt.limits import Limits
 from zbroker.mqtt.sessions.accounts import Accounts
 from zbroker.mqtt.sessions.changes import Changes
 from zbroker.mqtt.sessions.delivering import Delivering
+from zbroker.mqtt.sessions.history import History
 from zbroker.mqtt.sessions.intake import Intake
 from zbroker.mqtt.sessions.link import Links
 from zbroker.mqtt.sessions.presence import Presence
@@ -37,12 +38,15 @@ class Parts:
         self.time_offset = 0.0
         self.links = Links(self.host)
         self.intake = Intake(clock, limits.arriving_bytes)
+        self.history = History()
         self.tree = Tree()
         self.changes = Changes(saver)
         self.retained = Retained(saver, self.events, limits)
         self.subscriptions = Subscriptions(self.tree, log, self.changes, self.events, limits)
         self.sending = Sending(self.host, self.changes, self.subscriptions.shares, self.events)
-        self.delivering = Delivering(log, self.tree, self.retained, self.sending, self.changes, clock, limits)
+        self.delivering = Delivering(
+            log, self.tree, self.retained, self.sending, self.changes, self.history, clock, limits
+        )
         self.wills = Wills(log, self.changes, clock)
         self.presence = Presence(
             log, self.changes, self.subscriptions, self.sending, self.delivering, self.wills, clock, limits

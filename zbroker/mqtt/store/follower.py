@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from itertools import chain
 from operator import attrgetter
 from typing import NamedTuple
 
@@ -83,6 +84,11 @@ class Follower:
         last, offset = self._before_own if self._is_ahead else (self._last, self.offset)
         position = self._start if last is None else Position.behind(last)
         return position.moved_to(offset, NONE)
+
+    @property
+    def unapplied(self) -> Iterator[Write]:
+        """The server's records that are committed and not applied, the oldest first."""
+        return chain.from_iterable(batch.writes[max(0, self.offset - batch.first) :] for batch in self._unapplied)
 
     @property
     def _is_ahead(self) -> bool:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
+from itertools import chain
 from typing import NamedTuple
 
 from zbroker.client.periods import stamps_records
@@ -87,6 +88,11 @@ class Log:
         """Returns the writer of the partition that stores the messages of an MQTT topic."""
         writers = self._writers[self.routing.topic_of[mqtt_topic]]
         return writers[partition_of(mqtt_topic, len(writers))]
+
+    def unapplied(self, mqtt_topic: bytes) -> list[Write]:
+        """Returns the messages for an MQTT topic that are on their way, the oldest first."""
+        writer, follower = self.partitions[self.writer_for(mqtt_topic).place.name]
+        return [write for write in chain(follower.unapplied, writer.uncommitted) if write.key == mqtt_topic]
 
     def append(self, writer: Writer, write: Write, sender: bytes = b"") -> None:
         """Has a message written. Subscribers get it after the earlier messages of `sender`, a session's key."""

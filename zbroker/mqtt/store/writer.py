@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from itertools import chain
 from math import inf
 
 import msgspec
@@ -91,6 +92,11 @@ class Writer:
     def record_max(self) -> int:
         """The `size` of the largest record that the topic takes."""
         return self.max_batch - BATCH_OVERHEAD
+
+    @property
+    def uncommitted(self) -> Iterator[Write]:
+        """The records that are not known to be committed, the oldest first."""
+        return chain(self.sending, self._waiting)
 
     def is_stalled(self) -> bool:
         """Returns whether a batch takes long, or has just taken long."""
