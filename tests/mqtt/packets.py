@@ -79,7 +79,7 @@ def connect(client_id, *, version=5, clean=True, keep_alive=0, will=None, user=N
         flags |= 0x04 | will.qos << 3 | will.retain << 5
         payload += properties_of(will.properties, version) + string(will.topic) + string(will.payload)
     payload += b"".join(string(text) for text in (user, password) if text is not None)
-    head = string("MQIsdp" if version == 3 else "MQTT") + bytes([version, flags]) + keep_alive.to_bytes(2)
+    head = string("MQIsdp" if version & 0x7F == 3 else "MQTT") + bytes([version, flags]) + keep_alive.to_bytes(2)
     return packet(0x10, head + properties_of(properties, version) + payload)
 
 

@@ -254,7 +254,8 @@ class Connection:
             return False
         parts = self._parts
         if first >> 4 == SUBSCRIBE:
-            parts.subscriptions.on_subscribe(self.session, decoding.decode_subscribe(first, body, self._link.version))
+            request = decoding.decode_subscribe(first, body, self._link.version, is_bridge=self._link.is_bridge)
+            parts.subscriptions.on_subscribe(self.session, request)
         else:
             packet_id, filters = decoding.decode_unsubscribe(first, body, self._link.version)
             parts.subscriptions.on_unsubscribe(self.session, packet_id, filters)

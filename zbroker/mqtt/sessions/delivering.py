@@ -11,7 +11,7 @@ from zbroker.client.records import Record
 from zbroker.mqtt.clock import RunClock
 from zbroker.mqtt.events import shown
 from zbroker.mqtt.limits import Limits
-from zbroker.mqtt.messages import NO_REF, Message, Ref, message_of
+from zbroker.mqtt.messages import CLIENT, NO_REF, Message, Ref, message_of
 from zbroker.mqtt.sessions.backlog import RETAINED_TURN
 from zbroker.mqtt.sessions.changes import Changes
 from zbroker.mqtt.sessions.history import History, sent_at
@@ -234,7 +234,7 @@ class Delivering:
         subscription = session.subscriptions[topic_filter]
         qos = min(message.qos, subscription.options & QOS_BITS)
         is_due = session.account.may("subscribe", message.topic) and not _comes_as_new(session, turn, message, qos)
-        if is_due and not self._has_expired(message):
+        if is_due and not _is_echo(session, message) and not self._has_expired(message):
             self._send(session, message, Delivery(NO_REF, qos, True, subscription.identifiers, message))
         return True
 
@@ -248,6 +248,11 @@ def _comes_as_new(session: Session, turn: RetainedTurn, message: Message, qos: i
     """Returns whether a retained message is newer than its subscription, and so waits in the backlog anyway."""
     place, offset = message.ref
     return offset >= turn.ends.get(place, inf) and (qos > 0 or offset >= session.live_from.get(place, 0))
+
+
+def _is_echo(session: Session, message: Message) -> bool:
+    """Returns whether a bridge has published a retained message itself. Its broker may have a newer value by now."""
+    return session.link is not None and session.link.is_bridge and (CLIENT, session.token) in message.headers
 
 
 def _overflows(session: Session) -> bool:

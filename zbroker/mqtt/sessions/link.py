@@ -20,6 +20,7 @@ class Link:
     """The sending side of a connection.
 
     Attributes:
+        is_bridge: whether the client is a bridge of Mosquitto's, before MQTT 5.
         window: how many deliveries may be unacknowledged.
         packet_max: the bytes of the largest packet that the client takes.
         unsent: bytes that are held, collected, or waiting in the socket.
@@ -29,12 +30,13 @@ class Link:
     """
 
     __slots__ = (
-        "_collected", "_held", "_in_socket", "_largest", "_links", "_socket", "end", "is_open", "on_room",
-        "packet_max", "unsent", "unsent_max", "version", "was_forbidden", "window",
+        "_collected", "_held", "_in_socket", "_largest", "_links", "_socket", "end", "is_bridge", "is_open",
+        "on_room", "packet_max", "unsent", "unsent_max", "version", "was_forbidden", "window",
     )  # fmt: skip
 
     def __init__(self, links: Links, socket: Socket, connect: Connect, limits: Limits) -> None:
         self.version = connect.version
+        self.is_bridge = connect.is_bridge
         self.window: int = min(connect.properties.get(Property.RECEIVE_MAXIMUM, 0xFFFF), limits.unacknowledged)
         self.packet_max: int = connect.properties.get(Property.MAXIMUM_PACKET_SIZE, PACKET_MAX)
         self.unsent = 0

@@ -10,6 +10,7 @@ from typing import NamedTuple
 from zbroker.client.periods import stamps_records
 from zbroker.client.producer.partitioner import partition_of
 from zbroker.errors import InvalidRecord, ZBrokerError
+from zbroker.mqtt.cache import Cache
 from zbroker.mqtt.events import shown
 from zbroker.mqtt.messages import ERROR, TRUE, WILL, record_size
 from zbroker.mqtt.snapshot import Claim, Offsets
@@ -47,6 +48,7 @@ class Log:
         self.size = 0
         self._order = Order(requests.tasks.host)
         self._writers: dict[str, list[Writer]] = {}
+        self._writer_of: Cache[bytes, Writer] = Cache(self._find_writer, lambda mqtt_topic, _writer: len(mqtt_topic))
         self._waiting_for_room: list[Callable[[], None]] = []
         for topic in topics:
             self._writers[topic.name] = [self._open(topic, number, claim) for number in range(len(topic.partitions))]
@@ -86,6 +88,9 @@ class Log:
 
     def writer_for(self, mqtt_topic: bytes) -> Writer:
         """Returns the writer of the partition that stores the messages of an MQTT topic."""
+        return self._writer_of[mqtt_topic]
+
+    def _find_writer(self, mqtt_topic: bytes) -> Writer:
         writers = self._writers[self.routing.topic_of[mqtt_topic]]
         return writers[partition_of(mqtt_topic, len(writers))]
 

@@ -28,7 +28,9 @@ FILTERS_MAX = 5000
 
 _DUP = 0x08
 _SHARE_PREFIX = SHARE_PREFIX.encode()
-_LEVELS = {b"MQIsdp": (MQTT_31,), b"MQTT": (MQTT_311, MQTT_5)}
+_BRIDGE = 0x80
+"""Mosquitto adds it to the protocol level of a bridge before MQTT 5."""
+_LEVELS = {b"MQIsdp": (MQTT_31, MQTT_31 | _BRIDGE), b"MQTT": (MQTT_311, MQTT_311 | _BRIDGE, MQTT_5)}
 _PUBLISH_REASONS = {0x00, 0x10, 0x80, 0x83, 0x87, 0x90, 0x91, 0x97, 0x99}
 _RELEASE_REASONS = {0x00, 0x92}
 _DISCONNECT_REASONS = {0x00, 0x04, 0x80, 0x81, 0x82, 0x83, 0x90, 0x93, 0x94, 0x95, 0x96, 0x97, 0x98, 0x99}
@@ -57,6 +59,7 @@ class Connect(msgspec.Struct, kw_only=True):
     will: Publish | None
     user: bytes | None
     password: bytes | None
+    is_bridge: bool = False
 
 
 class Subscribe(msgspec.Struct):
@@ -76,7 +79,7 @@ def protocol_level(body: bytes) -> int:
     level = fields.number(1)
     if level not in _LEVELS[name]:
         raise Refusal(Reason.UNSUPPORTED_VERSION, f"found the protocol level {level}, expected MQTT 3.1, 3.1.1 or 5")
-    return level
+    return level & ~_BRIDGE
 
 
 def decode_connect(first: int, body: bytes) -> Connect:
@@ -85,7 +88,7 @@ def decode_connect(first: int, body: bytes) -> Connect:
     _check_flags(first, 0, version)
     fields = Fields(body)
     fields.binary()
-    fields.number(1)
+    is_bridge = bool(fields.number(1) & _BRIDGE)
     flags = fields.number(1)
     _check_connect_flags(flags, version)
     keep_alive = fields.number(2)
@@ -100,7 +103,7 @@ def decode_connect(first: int, body: bytes) -> Connect:
     fields.finish()
     return Connect(
         version=version, client_id=client_id, clean_start=bool(flags & 0x02), keep_alive=keep_alive,
-        properties=properties, will=will, user=user, password=password,
+        properties=properties, will=will, user=user, password=password, is_bridge=is_bridge,
     )  # fmt: skip
 
 
@@ -182,8 +185,8 @@ def decode_ack(first: int, body: bytes, version: int) -> tuple[int, int]:
     return packet_id, reason
 
 
-def decode_subscribe(first: int, body: bytes, version: int) -> Subscribe:
-    """Returns a SUBSCRIBE."""
+def decode_subscribe(first: int, body: bytes, version: int, *, is_bridge: bool = False) -> Subscribe:
+    """Returns a SUBSCRIBE. A bridge's filters get the options for which a bridge with MQTT 5 asks."""
     _check_flags(first, 0x02, version)
     fields = Fields(body)
     packet_id = _read_packet_id(fields)
@@ -193,6 +196,8 @@ def decode_subscribe(first: int, body: bytes, version: int) -> Subscribe:
         topic_filter = _read_filter(fields, len(filters))
         options = fields.number(1)
         _check_options(topic_filter, options, version)
+        if is_bridge:
+            options |= RETAIN_AS_PUBLISHED if is_shared(topic_filter) else RETAIN_AS_PUBLISHED | NO_LOCAL
         filters.append((topic_filter, options))
     if not filters:
         raise protocol_error("a SUBSCRIBE has no filter")
