@@ -122,11 +122,14 @@ class Follower:
         topic, _, number = self._place
         first = reply.base_offset
         stamp = reply.append_time if self.has_append_times else 0
-        records = [
-            Record(topic, number, offset, stamp or write.timestamp, write.key, write.value, write.headers)
-            for offset, write in enumerate(writes, first)
-        ]
-        self._unapplied.append(_Batch(first, first + len(writes), reply.leader_epoch, writes, records))
+        end = first + len(writes)
+        records = []
+        if end > self._track.offset:  # a fetch may have brought them already
+            records = [
+                Record(topic, number, offset, stamp or write.timestamp, write.key, write.value, write.headers)
+                for offset, write in enumerate(writes, first)
+            ]
+        self._unapplied.append(_Batch(first, end, reply.leader_epoch, writes, records))
         self.resume()
 
     def resume(self) -> None:
@@ -147,15 +150,16 @@ class Follower:
             self._order.on_progress(track)
 
     async def _read(self, *, wait: bool = True) -> Chunk:
-        chunk = await fetch(self._requests, self._place, self.offset, epoch=self._epoch, wait=wait)
+        track = self._track
+        chunk = await fetch(self._requests, self._place, track.offset, epoch=self._epoch, wait=wait)
         events = self._requests.events
         if chunk.gap is not None:
             events.log("mqtt_gap", self._place, f"{chunk.gap.describe(self._name)}, and reach no MQTT subscriber")
-        if chunk.reply.next_offset > self.offset:
-            for records, producer_id in chunk.runs(self.offset, events):
+        if chunk.reply.next_offset > track.offset:
+            for records, producer_id in chunk.runs(track.offset, events):
                 await self._apply_in_turns(records, producer_id == self._producer_id)
-            if chunk.reply.next_offset >= self.offset:
-                self._track.offset = chunk.reply.next_offset
+            if chunk.reply.next_offset >= track.offset:
+                track.offset = chunk.reply.next_offset
                 self._epoch = chunk.reply.last_fetched_epoch
         self._is_held = chunk.is_held
         self.resume()
@@ -163,17 +167,21 @@ class Follower:
 
     async def _apply_in_turns(self, records: list[Record], is_own: bool) -> None:
         """Applies fetched records. Between two turns, `resume` may apply some of them."""
-        if is_own:
+        newest = self._track.newest
+        if is_own and newest is not None and not newest.end:
             await self._pause_until(lambda: records[0].offset < self._writer.end or not self._sends_stop())
         if is_own and records[0].offset >= self._writer.end and not self._is_ahead:
             self._before_own = self._last, records[0].offset
-        while (start := bisect_left(records, self.offset, key=_OFFSET)) < len(records):
+        while (start := bisect_left(records, self._track.offset, key=_OFFSET)) < len(records):
             count = self._apply(records, start, is_own)
-            self._order.on_progress(self._track)
-            if self._track.awaited is not None:
-                await self._pause_until(lambda: self._track.awaited is None)
-            elif start + count < len(records):
+            if self._track.waiters:
+                self._order.on_progress(self._track)
+            if start + count == len(records):
+                return
+            if self._track.awaited is None:
                 await self._requests.tasks.sleep(0)
+            else:
+                await self._pause_until(lambda: self._track.awaited is None)
 
     async def _pause_until(self, condition: Callable[[], bool]) -> None:
         self._is_paused = True

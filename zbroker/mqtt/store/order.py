@@ -60,17 +60,19 @@ class Track:
     Attributes:
         offset: all records below it are applied.
         stops: the offsets at which a run begins that may have to wait, each with that run and the time of its commit.
+        newest: the last run that had an earlier run to wait for when it began.
         awaited: the run for which the partition waits now.
         overdue: the last of its own runs for which another partition has waited in vain.
         waiters: the tracks that wait for one of its runs.
         resume: applies the records that have waited.
     """
 
-    __slots__ = ("awaited", "offset", "overdue", "resume", "stops", "waiters")
+    __slots__ = ("awaited", "newest", "offset", "overdue", "resume", "stops", "waiters")
 
     def __init__(self) -> None:
         self.offset = 0
         self.stops: deque[tuple[int, Run, float]] = deque()
+        self.newest: Run | None = None
         self.awaited: Run | None = None
         self.overdue: Run | None = None
         self.waiters: list[Track] = []
@@ -104,7 +106,8 @@ class Order:
             self.latest = {key: run for key, run in self.latest.items() if not run.is_applied or run.find_awaited()}
             self._sweep_at = SWEEP_MIN + 2 * len(self.latest)
         run = Run(track, self.latest.get(sender))
-        run.find_awaited()
+        if run.find_awaited() is not None:
+            track.newest = run
         self.latest[sender] = run
         return run
 
