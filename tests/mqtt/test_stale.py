@@ -187,6 +187,15 @@ def test_a_time_from_a_clock_that_was_ahead_makes_no_connection_stale(rig):
     assert rig.values() == [b"new"]
 
 
+def test_a_full_server_reads_no_stale_connection(new_rig):
+    rig = new_rig(3, connections=1)
+    rig.servers["n2"].freeze()
+    send_in_vain(rig, packets.publish("a", "old", 0))
+    press = rig.connect("press")
+    thaw(rig)
+    assert (rig.values(), press.is_closed, "its connection is stale" in rig.log) == ([], False, True)
+
+
 def test_only_the_latest_times_are_kept(monkeypatch):
     monkeypatch.setattr(history, "ENTRIES_MAX", 2)
     times = history.Times()

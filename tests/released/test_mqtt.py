@@ -6,9 +6,10 @@ import contextlib
 import json
 
 import pytest
-from released.releases import COMMITS, FIFTH, FIRST, SECOND
+from released.releases import COMMITS, FIFTH, FIRST, HERE, SECOND, SIXTH
 from released.test_rolling_upgrade import MixedCluster
 from support.fences import store_fence
+from support.mqtt_devices import connected, publish, subscribe
 from support.patience import PATIENCE
 
 from zbroker import Producer, UnsupportedVersion
@@ -101,3 +102,38 @@ def test_a_node_of_the_fifth_release_takes_a_fence_and_refuses_mqtt_users(instal
         with pytest.raises(UnsupportedVersion, match="does not know mqtt; upgrade"):
             cluster.admin.add_user("oven1", None, publish="plant/#")
         assert cluster.admin.users() == []
+
+
+@pytest.mark.keyless("its devices have no logins")
+def test_servers_of_the_sixth_release_and_of_today_relay_to_each_other_and_share_their_sessions(install, tmp_path):
+    old, new = install(SIXTH).folder, HERE.parents[1]
+    codes = {"node1": old, "node2": new, "node3": new}
+    with contextlib.closing(MixedCluster(tmp_path, 3, mqtt={})) as cluster:
+
+        def active():
+            members = cluster.admin.describe_group("_mqtt").members
+            return next((member.instance for member in members if member.assignment), None)
+
+        for name, code in codes.items():
+            cluster.spawn(name, code)
+        wait_for(cluster._all_serve, PATIENCE)
+        cluster.start_mqtt(PATIENCE)
+        with connected(cluster.nodes["node1"].mqtt, session="lamp") as lamp:
+            subscribe(lamp, "lamp")
+        # Each step has a standby of the other version, and ends by handing the sessions to that version.
+        for step in range(2):
+            former = active()
+            standby, third = sorted(set(codes) - {former}, key=lambda name: (codes[name] == codes[former], name))
+            if codes[third] == codes[former]:
+                cluster.nodes[third].stop()
+                codes[third] = codes[standby]
+                cluster.bring_back(third, codes[third])
+            with connected(cluster.nodes[standby].mqtt) as switch:
+                publish(switch, [("lamp", f"step {step}")])
+            cluster.nodes[former].stop()
+            wait_for(lambda former=former: active() not in (None, former), PATIENCE, "a successor")
+            cluster.bring_back(former, codes[former])
+        received = []
+        with connected(cluster.nodes["node1"].mqtt, session="lamp", received=received):
+            wait_for(lambda: len(received) == 2, PATIENCE, "the waiting messages")
+        assert received == [("lamp", b"step 0"), ("lamp", b"step 1")]

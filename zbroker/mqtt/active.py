@@ -99,6 +99,8 @@ class Active:
         now = parts.host.wall_clock()
         made_at = now - round(age * 1000)
         if is_stale(parts, user, connect, made_at, has_more=has_more):
+            if len(self._connections) >= parts.limits.connections:
+                raise Refusal(Reason.QUOTA_EXCEEDED, "its connection is stale, and the server has its limit of clients")
             return StaleConnection(parts, self._connections, socket, client, connect, account, made_at)
         connection = Connection(parts, self._connections, socket, client, connect, account)
         parts.history.on_connected(connection.session, made_at, now)
