@@ -65,7 +65,7 @@ def test_another_protocols_name_ends_the_connection(rig, version):
 
 @rules("3.1.2-2")
 def test_an_unknown_level_is_told_in_the_form_that_most_clients_read(rig, version):
-    for level in (0, 3, 6, 0x80 + version):
+    for level in (0, 3, 6, 0x80, 0x83, 0x85):  # 0x84 is a bridge
         (connack,), is_closed = answers(rig, version, raw_connect(level, CLEAN, "a"))
         assert (connack.raw, is_closed) == (b"\x20\x02\0\1", True)
 
