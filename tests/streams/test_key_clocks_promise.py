@@ -178,14 +178,14 @@ def is_never_held_up(readings):
     return all(later.at - one.at <= later.time - one.time for one, later in itertools.pairwise(readings))
 
 
-def check_replayed_timers(history, applies=is_never_held_up):
-    fired, held = timer_results(history.as_replay())
+def check_replayed_timers(history, applies=is_never_held_up, **options):
+    fired, held = timer_results(history.as_replay(), **options)
     for key, readings in ordered_devices(history):
         dues = [due for due, _ in fired[key]]
         assert set(silences(readings)) <= set(dues), f"a timer of {key} did not fire"
         if applies(readings):
             assert dues == silences(readings), key
-            assert held[key] == model.alarms(readings, hold=True), key
+        assert held[key] == model.alarms(readings, hold=True), key
 
 
 @pytest.mark.slow
@@ -199,26 +199,47 @@ def test_timers_of_live_devices_and_whole_uploads_equal_plain_python_in_a_replay
     check_replayed_timers(History.random(seed).with_intruder(seed).with_right_clocks())
 
 
-# Where the promise does not hold for timers, and which the two tests above leave out ---
-
-FOLLOWS = pytest.mark.xfail(
-    strict=True, raises=AssertionError, reason="a key that was not behind the capped clock follows that clock"
-)
-
-
-@FOLLOWS
-def test_the_first_right_clock_does_not_fire_a_slow_clocks_timer():
-    slow = Reading(START, "vans", "unit-0", START - 2 * HOUR, -20)
-    right = Reading(START + MINUTE, "vans", "intruder", START + MINUTE, -20)
-    check_timers(History([slow, right], dict.fromkeys(TOPICS, 1)))
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", seeds(60))
+def test_with_only_key_clocks_a_device_with_any_clock_fires_no_other_devices_timer_early(seed):
+    check_timers(History.random(seed).with_intruder(seed), clock="key")
 
 
-@FOLLOWS
-def test_in_a_replay_no_timer_fires_between_two_uploads():
-    first = Reading(START, "vans", "unit-0", START, -20)
-    other = Reading(START + HOUR, "vans", "intruder", START + HOUR, -20)
-    upload = Reading(START + 2 * HOUR, "vans", "unit-0", START + MINUTE, -20)
-    check_replayed_timers(History([first, other, upload], dict.fromkeys(TOPICS, 1)), applies=lambda _: True)
+@pytest.mark.parametrize("seed", seeds(60))
+def test_with_only_key_clocks_all_timers_equal_plain_python_in_a_replay(seed):
+    check_replayed_timers(History.random(seed).with_intruder(seed), applies=lambda _: True, clock="key")
+
+
+# Records that could also be old orders, whose timers other orders must fire ---
+
+SLOW_THEN_RIGHT = [
+    Reading(START, "vans", "unit-0", START - 2 * HOUR, -10),
+    Reading(START + MINUTE, "vans", "intruder", START + MINUTE, -20),
+    Reading(START + 2 * MINUTE, "vans", "unit-0", START - 2 * HOUR + 2 * MINUTE, -20),
+]
+TWO_UPLOADS = [
+    Reading(START, "vans", "unit-0", START, -10),
+    Reading(START + HOUR, "vans", "intruder", START + HOUR, -20),
+    Reading(START + 2 * HOUR, "vans", "unit-0", START + MINUTE, -20),
+]
+AMBIGUOUS = {
+    "the first right clock": History(SLOW_THEN_RIGHT, dict.fromkeys(TOPICS, 1)),
+    "a replay of two uploads": History(TWO_UPLOADS, dict.fromkeys(TOPICS, 1)).as_replay(),
+}
+
+
+@pytest.mark.parametrize("case", AMBIGUOUS)
+@pytest.mark.parametrize(("clock", "by_others"), [(None, 1), ("key", 0)])
+def test_other_keys_fire_a_timer_in_old_data_unless_the_app_has_only_key_clocks(case, clock, by_others):
+    fired, _ = timer_results(AMBIGUOUS[case], clock=clock)
+    first, last = AMBIGUOUS[case].by_key()["unit-0"]
+    assert [due for due, _ in fired["unit-0"]] == [first.time + SILENCE] * by_others + [last.time + SILENCE]
+
+
+@pytest.mark.parametrize("case", AMBIGUOUS)
+def test_other_keys_never_raise_the_alarm_of_a_held_value(case):
+    _, held = timer_results(AMBIGUOUS[case])
+    assert held["unit-0"] == []
 
 
 # The checks can fail ---

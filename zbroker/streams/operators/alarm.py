@@ -67,7 +67,9 @@ class AlarmRule:
     def operator(self) -> Operator:
         """Returns a new operator that takes the results of `read`."""
         if self._hold:
-            return ProcessWithTimer(Function(self._on_held_reading), Function(self._on_timer), None)
+            return ProcessWithTimer(
+                Function(self._on_held_reading), Function(self._on_timer), None, own_clock_only=True
+            )
         return ProcessFunction(Function(self._on_reading), None)
 
     def read(self, value: Any) -> float | None:

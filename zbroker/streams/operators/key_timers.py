@@ -8,6 +8,9 @@ the key's highest time. A timer fires at the first of these moments:
 - when the capped clock reaches the timer, if the key was not behind that clock by more than `idle` at its last record.
   The timer then waits for as much longer as the key was behind.
 
+The last rule serves old data, in which other orders' times must fire an order's timer. Such data looks the same as that
+of two devices with slow clocks, so only the program can tell: `own_clock_only` turns the rule off.
+
 A slot has these items:
 
 ============ ======================================================================================
@@ -171,7 +174,7 @@ class KeyTimers(KeyClocked, ProcessWithTimer):
         if timer.due is None:
             return
         # Behind `.key()`, the task cannot tell silence from a backlog. Only the watermark moves a key's clock there.
-        follows = slot[BEHIND] <= self.context.timing.idle or not self._knows_arrivals
+        follows = not self._knows_arrivals or (slot[BEHIND] <= self.context.timing.idle and not self.own_clock_only)
         slot[INDEXED] = timer.due + (slot[BEHIND] if follows else ASIDE)
         stored = self.index.key(slot[INDEXED], b"a" + timer.key)
         self.store.insert(stored, True)

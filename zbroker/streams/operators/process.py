@@ -151,10 +151,17 @@ class Calls(msgspec.Struct):
 
 
 class ProcessWithTimer(ProcessFunction):
-    """Calls one function for each event and another for each timer, in the order of event time."""
+    """Calls one function for each event and another for each timer, in the order of event time.
 
-    def __init__(self, function: Function, on_timer: Function, ttl: int | None) -> None:
+    Attributes:
+        own_clock_only: whether, with key clocks, the times of other keys never fire a timer.
+    """
+
+    def __init__(
+        self, function: Function, on_timer: Function, ttl: int | None, *, own_clock_only: bool = False
+    ) -> None:
         super().__init__(function, ttl)
+        self.own_clock_only = own_clock_only
         self._on_timer = on_timer
         self._record_times: list[int] = []
         """During `advance`, once they are needed: the times of the next waiting records, in order."""

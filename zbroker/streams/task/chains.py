@@ -22,6 +22,8 @@ def add_key_clocks(stage: Stage, operators: list[Operator], context: Context, cl
         steps = [stage.steps[index].step for index in chain]
         has_late_topic = any(step.is_window and (step.late or stage.pipeline.late) for step in steps)
         is_on = clock == "key" or (clock is None and not has_late_topic)
+        if clock == "key" and isinstance(last := operators[chain[0]], ProcessWithTimer):
+            last.own_clock_only = True
         if is_on or KeyClocks.exist(context, prefix):
             found.append(KeyClocks(context, prefix, is_on=is_on))
             for index in reversed(chain):
