@@ -76,7 +76,7 @@ def test_a_file_as_people_save_it_gives_the_same_users(saved):
         ("oven:hunter2", "mosquitto_passwd -U"),
         ("oven:$argon2id$v=19$hunter2", "zbroker user password oven --stdin"),
         (f"admin:{SIX}", "another name"),
-        (f"oven@hall:{SIX}", "another name"),
+        (f"oven hall:{SIX}", "another name"),
         (f"six:{SEVEN}", "earlier line"),
     ],
     ids=range(6),

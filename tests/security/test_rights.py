@@ -64,6 +64,7 @@ NEEDS: dict[str, list[type[Any]]] = {
         m.RestartService,
         m.StopService,
         m.StartService,
+        m.ReserveProducerId,
     ],
 }
 

@@ -54,7 +54,6 @@ def test_what_is_neither_a_topic_nor_a_filter(text):
     [
         ("plant/*", "+ for one level"),
         ("sensors.*", "+ for one level"),
-        ("plant/%u/#", "write the name itself"),
         ("$share/workers/plant/#", "without $share"),
         ("plant/1 ", "no space"),
         ("plant/\u200b1", "invisible"),

@@ -338,6 +338,12 @@ class ServiceStopped(msgspec.Struct, tag_field="kind", tag="service_stopped", fr
         return (*others, self.name) if self.stopped else others
 
 
+class ProducerIdReserved(msgspec.Struct, tag_field="kind", tag="producer_id_reserved", frozen=True):
+    """From now on, only administrators may write batches with this producer id."""
+
+    producer_id: int
+
+
 MetadataRecord = (
     ClusterCreated
     | NodeRegistered
@@ -367,6 +373,7 @@ MetadataRecord = (
     | QueueDeclared
     | QueueDeleted
     | ServiceStopped
+    | ProducerIdReserved
 )
 
 ClientChange = TopicCreated | TopicAltered | TopicDeleted | UsersAltered | QueueDeclared | QueueDeleted | ServiceStopped

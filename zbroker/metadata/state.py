@@ -34,6 +34,7 @@ from zbroker.metadata.records import (
     NodeFenced,
     NodeForgotten,
     NodeRegistered,
+    ProducerIdReserved,
     ProducerIdsAllocated,
     QueueDeclared,
     QueueDeleted,
@@ -177,6 +178,8 @@ class ClusterState:
         self.lowercase_names: dict[str, str] = {}
         """Topic names by their lower-case form, since two names must not differ only in case."""
         self.next_producer_id = 0
+        self.reserved_producer_id: int | None = None
+        """The producer id that only administrators may use."""
         self.run_time = 0
         """The cluster's run time in the last `RunTimeAdvanced`, in ms."""
         self.deletion_requests: dict[str, str] = {}
@@ -311,6 +314,8 @@ class ClusterState:
                 self._node_forgotten(record)
             case ProducerIdsAllocated():
                 self.next_producer_id = max(self.next_producer_id, record.first + record.count)
+            case ProducerIdReserved():
+                self.reserved_producer_id = record.producer_id
             case RunTimeAdvanced():
                 self.run_time = max(self.run_time, record.run_time)
             case UsersAltered():

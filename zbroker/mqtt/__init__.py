@@ -45,7 +45,7 @@ module                    owns
 `sessions/saving`         from memory to the snapshot; `restoring` is the way back
 `store/directory`         topics, nodes and users
 `store/membership`        the group that chooses the active server
-`store/table`             a standby's copy of the table, and the claim
+`store/table`             a standby's copy of the table, and the claim; `reservation` protects its producer id
 `store/saver`             when each key of the table is written
 `store/log`               all routed partitions; `routing` has present and former routes
 `store/writer`            the batches of one partition, and the fence

@@ -18,6 +18,7 @@ from zbroker.mqtt.store.directory import Directory, settings_of
 from zbroker.mqtt.store.log import Log, Partition
 from zbroker.mqtt.store.reading import fetch
 from zbroker.mqtt.store.requests import Place, Requests
+from zbroker.mqtt.store.reservation import reserve
 from zbroker.mqtt.store.resumption import find_divergence
 from zbroker.mqtt.store.routing import Routing
 from zbroker.mqtt.store.saver import Saver
@@ -62,6 +63,8 @@ class TakeOver:
         """Returns the memory of the former server. Nothing of it runs yet."""
         table = self._table
         claim = await table.take(self._settings)
+        if self._directory.has_keys:
+            await reserve(self._requests, claim.producer_id)
         self._saved = snapshot.decode(table.values.get(POSITIONS_KEY), Positions) or self._saved
         topics = await self._topics()
         self._topics_by_name = {topic.name: topic for topic in topics}

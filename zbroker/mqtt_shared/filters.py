@@ -43,8 +43,6 @@ def written_filter_problem(topic_filter: str) -> str:
         return f"expected at most {WRITTEN_MAX} characters"
     if topic_filter.endswith("*") or "*" in levels:
         return "expected MQTT's wildcards: + for one level, and # for all further levels"
-    if "%u" in levels or "%c" in levels:
-        return "expected no pattern such as %u; write the name itself"
     if topic_filter.startswith(SHARE_PREFIX):
         return "expected the filter without $share/NAME/"
     if topic_filter != topic_filter.strip() or not topic_filter.isprintable():

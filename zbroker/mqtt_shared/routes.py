@@ -7,6 +7,7 @@ from typing import NamedTuple
 
 from zbroker.errors import InvalidTopic
 from zbroker.mqtt_shared.filters import covers, matches, written_filter_problem
+from zbroker.mqtt_shared.patterns import has_pattern
 from zbroker.topics import check_name
 
 DEFAULT_TOPIC = "mqtt"
@@ -65,6 +66,8 @@ def route_problem(route: Route, earlier: Sequence[Route]) -> str:
         )
     if problem := written_filter_problem(route.filter):
         return f"found the filter {route.filter[:70]!r}, {problem}"
+    if has_pattern(route.filter):
+        return f"found the filter {route.filter[:70]!r}, expected + in place of %u or %c, which only rights can have"
     try:
         check_name(route.topic)
     except InvalidTopic as error:

@@ -336,6 +336,11 @@ def read_header(data: Buffer, at: int = 0) -> BatchHeader:
     return header
 
 
+def producer_id_in(batch: Buffer) -> int:
+    """Returns the producer id of a batch that is not checked yet; `NO_PRODUCER` if the batch has no whole header."""
+    return BatchHeader(*_HEADER.unpack_from(batch)).producer_id if len(batch) >= HEADER_SIZE else NO_PRODUCER
+
+
 def validate_batch(batch: Buffer, *, max_length: int, allow_control: bool = False) -> BatchHeader:
     """Checks a producer's batch before the leader stamps and appends it.
 

@@ -34,6 +34,10 @@ JOURNAL_LEVEL = 9
 """From this level on, a data folder may have a journal."""
 REMOVED_TIMES_LEVEL = 10
 """From this level on, a log's checkpoint has the newest timestamp of its removed records."""
+RESERVED_PRODUCER_LEVEL = 11
+"""From this level on, the MQTT server reserves its producer id."""
+FLEET_USERS_LEVEL = 11
+"""From this level on, a user's name may have `@`, and its rights for MQTT `%u` and `%c`."""
 
 ADDED: dict[str, int] = {
     "User.rate": 3,
@@ -109,6 +113,9 @@ ADDED: dict[str, int] = {
     "User.password_hash": 10,
     "User.publish": 10,
     "User.subscribe": 10,
+    "ProducerIdReserved": RESERVED_PRODUCER_LEVEL,
+    "ReserveProducerId": RESERVED_PRODUCER_LEVEL,
+    "SnapshotState.reserved_producer_id": RESERVED_PRODUCER_LEVEL,
 }
 """The level of everything that was added since: of a struct by its name, and of a field as `Struct.field`."""
 
@@ -125,7 +132,10 @@ class LevelNeeded(Exception):
 
 
 def level_of(value: object) -> int:
-    """The feature level that a value needs, with all that is inside it; 0 if there is nothing of `ADDED` in it."""
+    """Returns the feature level that a value needs, with all that is inside it; 0 if it has nothing of `ADDED`.
+
+    A struct whose older fields take new values says so in its property `level_of_values`.
+    """
     inner: Iterable[object] = ()
     level = 0
     if isinstance(value, msgspec.Struct):
@@ -133,7 +143,7 @@ def level_of(value: object) -> int:
         if names is not None and names.isdisjoint(ADDED):  # nodes ask this of every message
             return 0
         inner = msgspec.structs.astuple(value)
-        level = ADDED.get(type(value).__name__, 0)
+        level = max(ADDED.get(type(value).__name__, 0), getattr(value, "level_of_values", 0))
         for (name, default), found in zip(fields, inner, strict=True):
             if ADDED.get(name, 0) > level and found != default:
                 level = ADDED[name]

@@ -14,7 +14,8 @@ from typing import Annotated, Any, Literal
 import msgspec
 from msgspec import Meta
 
-from zbroker.protocol.features import BASE_LEVEL
+from zbroker.mqtt_shared.patterns import has_pattern
+from zbroker.protocol.features import BASE_LEVEL, FLEET_USERS_LEVEL
 
 PROTOCOL_VERSION = 1
 FEATURES = ("queues", "produce_if", "transactions", "queue_changes", "schemas", "mqtt")
@@ -310,6 +311,19 @@ class InitProducerIdReply(Message, tag_field="op", tag="init_producer_id"):
 
     producer_id: Annotated[int, Meta(description="a producer id that no other producer gets")] = -1
     producer_epoch: Annotated[int, Meta(description="the epoch to begin with")] = 0
+
+
+class ReserveProducerId(Message, tag_field="op", tag="reserve_producer_id"):
+    """Makes nodes take a producer id's batches only from administrators. It replaces the id that was reserved before.
+
+    The MQTT server sends it for its own id, which is all that marks its batches.
+    """
+
+    producer_id: ProducerId = -1
+
+
+class ReserveProducerIdReply(Message, tag_field="op", tag="reserve_producer_id"):
+    """The id is reserved."""
 
 
 class Produce(Message, tag_field="op", tag="produce"):
@@ -1575,6 +1589,12 @@ class User(msgspec.Struct, omit_defaults=True, frozen=True, kw_only=True):
     subscribe: Annotated[tuple[str, ...], Meta(description="MQTT filters: which messages it may get")] = ()
     password_hash: Annotated[str, Meta(description="of its MQTT password, in Mosquitto's `$6$` or `$7$`")] = ""
 
+    @property
+    def level_of_values(self) -> int:
+        """The feature level that its name and its filters need; 0 if every version with these fields takes them."""
+        is_new = "@" in self.name or any(map(has_pattern, self.publish + self.subscribe))
+        return FLEET_USERS_LEVEL if is_new else 0
+
 
 class DescribeUsers(Message, tag_field="op", tag="describe_users"):
     """Asks for all users; any node answers."""
@@ -1663,7 +1683,7 @@ Request = (
     | DescribeGroup | ListGroups | DeleteGroup | DescribeUsers | AlterUsers
     | ProduceIf | DeclareQueue | DeleteQueue | Work | DescribeQueue | ListJobs | AlterJobs
     | AddToTransaction | EndTransaction | ListTransactions | DescribeTransaction | AbortTransaction | DescribeProducers
-    | DescribeServices | RestartService | StopService | StartService | ReportOutcomes
+    | DescribeServices | RestartService | StopService | StartService | ReportOutcomes | ReserveProducerId
 )  # fmt: skip
 Reply = (
     HelloReply | MetadataReply | InitProducerIdReply | ProduceReply | RestoreRecordsReply
@@ -1677,5 +1697,5 @@ Reply = (
     | ProduceIfReply | DeclareQueueReply | DeleteQueueReply | WorkReply | DescribeQueueReply | ListJobsReply
     | AlterJobsReply | AddToTransactionReply | EndTransactionReply | ListTransactionsReply | DescribeTransactionReply
     | AbortTransactionReply | DescribeProducersReply | DescribeServicesReply | RestartServiceReply
-    | StopServiceReply | StartServiceReply | ReportOutcomesReply | ErrorReply
+    | StopServiceReply | StartServiceReply | ReportOutcomesReply | ReserveProducerIdReply | ErrorReply
 )  # fmt: skip

@@ -41,6 +41,7 @@ from zbroker.protocol.messages import (
     ListOffsets,
     ListOffsetsReply,
     ReassignPartitions,
+    ReserveProducerId,
     StartService,
     StopService,
 )
@@ -535,7 +536,7 @@ ControllerRequest = (
     RegisterNode | RenewDiskToken | ChangeIsr | ReplaceLeader | ControlledShutdown | ReportLogEnds
     | AllocateProducerIds | ReadIndex | CreateInternalTopic | RaiseFeatureLevel
     | CreateTopic | AlterTopic | DeleteTopic | ReassignPartitions | DrainNode | ForgetNode | ChangeVoters | AcceptLoss
-    | FinishUpgrade | StopService | StartService
+    | FinishUpgrade | StopService | StartService | ReserveProducerId
     | AlterUsers | DeclareQueue | DeleteQueue
 )  # fmt: skip
 """Requests that only the controller decides, from nodes and from clients."""

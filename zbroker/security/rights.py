@@ -15,6 +15,7 @@ from typing import Literal, get_args
 from zbroker._util.text import command_line
 from zbroker.errors import Forbidden, InvalidRequest
 from zbroker.mqtt_shared.filters import covers, matches, overlap, written_filter_problem
+from zbroker.mqtt_shared.patterns import CLIENT, filled
 from zbroker.protocol.frames import CLUSTER_SUBJECT
 from zbroker.protocol.messages import User
 from zbroker.security.passwords import hash_problem
@@ -39,7 +40,7 @@ RATE_MIN = 1024
 """Bytes a second: one request."""
 KEY = re.compile(r"[0-9a-zA-Z.\-:+=^!/*?&<>()\[\]{}@%$#]{40}")
 """32 bytes in Z85 (ZeroMQ's RFC 32)."""
-_USER = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
+_USER = re.compile(r"[A-Za-z0-9][A-Za-z0-9._@-]{0,62}")
 _TOPIC_GRANT = re.compile(r"[A-Za-z0-9._-]{1,249}|(?!__)[A-Za-z0-9._-]{0,248}\*")
 _GROUP_GRANT = re.compile(r"[^*\x00-\x1f]{1,255}|[^*\x00-\x1f]{0,254}\*")
 _VERBS = {
@@ -66,25 +67,30 @@ def _prefixes(grants: tuple[str, ...]) -> tuple[str, ...]:
     return tuple(grant[:-1] for grant in grants if grant[-1] == "*")
 
 
-def may_mqtt(user: User, right: MqttRight, mqtt_topic: str) -> bool:
-    """Whether a user may publish a message with an MQTT topic, or get such a message.
+def may_mqtt(user: User, right: MqttRight, mqtt_topic: str, client_id: str = "") -> bool:
+    """Returns whether a user's client may publish a message with an MQTT topic, or get such a message.
 
     >>> oven = User(name="oven1", publish=("plant/oven1/#",))
     >>> may_mqtt(oven, "publish", "plant/oven1/temp"), may_mqtt(oven, "subscribe", "plant/oven1/temp")
     (True, False)
     """
-    return user.admin or any(matches(grant, mqtt_topic) for grant in getattr(user, right))
+    return user.admin or any(matches(grant, mqtt_topic) for grant in _filters(user, right, client_id))
 
 
-def may_get_some(user: User, topic_filter: str) -> bool:
-    """Whether an MQTT subscription could bring a user any message. Each message still needs `may_mqtt`."""
-    return user.admin or any(overlap(grant, topic_filter) for grant in user.subscribe)
+def may_get_some(user: User, topic_filter: str, client_id: str = "") -> bool:
+    """Returns whether a subscription could bring a user's client any message. Each message still needs `may_mqtt`."""
+    return user.admin or any(overlap(grant, topic_filter) for grant in _filters(user, "subscribe", client_id))
+
+
+def _filters(user: User, right: MqttRight, client_id: str) -> list[str]:
+    return filled(getattr(user, right), user.name, client_id)
 
 
 def includes(user: User, right: Right | MqttRight, grant: str) -> bool:
-    """Whether one of a user's rights allows all that a grant allows."""
+    """Returns whether one of a user's rights allows all that a grant allows."""
     if right == "publish" or right == "subscribe":
-        return user.admin or any(covers(own, grant) for own in getattr(user, right))
+        (wanted,) = filled([grant], user.name, CLIENT)
+        return user.admin or any(covers(own, wanted) for own in _filters(user, right, CLIENT))
     return may(user, right, grant)
 
 
@@ -190,8 +196,8 @@ def name_problem(name: str) -> str:
     if _USER.fullmatch(name) and name.lower() not in (ADMIN.name, ANONYMOUS.name):
         return ""
     return (
-        f"found the user name {name[:70]!r}, expected up to 63 letters, digits, dots, underscores and "
-        "hyphens, and neither admin nor anonymous"
+        f"found the user name {name[:70]!r}, expected up to 63 of the characters A-Z a-z 0-9 . _ - @, beginning with a "
+        "letter or a digit, and neither admin nor anonymous"
     )
 
 

@@ -65,6 +65,7 @@ ClusterChange = (
     | messages.FinishUpgrade
     | messages.StopService
     | messages.StartService
+    | messages.ReserveProducerId
 )
 
 
@@ -409,6 +410,8 @@ def _describe_change(state: ClusterState, request: ClusterChange, result: Contro
             return messages.StopServiceReply()
         case messages.StartService():
             return messages.StartServiceReply()
+        case messages.ReserveProducerId():
+            return messages.ReserveProducerIdReply()
         case messages.FinishUpgrade():
             return messages.FinishUpgradeReply(feature_level=state.feature_level)
         case messages.ChangeVoters():

@@ -8,7 +8,7 @@ a request's    before its handler                                   when it is a
 ============== ==================================================== ==================================================
 `known`        the key has a user                                   topics and groups without a right are left out
 `read`         the right on the topic, by name and by id            the same again: a fetch may have waited
-`write`        the same
+`write`        the same; the reserved producer id needs `admin`
 `manage`       the same                                             a change is logged
 `group`        the right on the group; topics are narrowed to those the same again; other topics are left out
                that the user may read
@@ -22,7 +22,7 @@ a request's    before its handler                                   when it is a
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, Literal
 
@@ -34,6 +34,8 @@ from zbroker.errors import Forbidden, InvalidRequest, KeyRefused, ZBrokerError
 from zbroker.metadata.controller.queues import declared_settings, topic_names
 from zbroker.metadata.state import ClusterState
 from zbroker.protocol import messages
+from zbroker.protocol.batch import producer_id_in
+from zbroker.protocol.frames import Frame
 from zbroker.protocol.messages import GroupOffset, TopicPartitions, User
 from zbroker.security.rights import (
     ADMIN,
@@ -162,7 +164,7 @@ class Authorizer:
             return False
         return user is not None
 
-    def authorize(self, key: str, request: Any, need: Need) -> Screen | None:
+    def authorize(self, key: str, request: Any, need: Need, batches: Sequence[Frame] = ()) -> Screen | None:
         """Checks a request, and may narrow it. Returns the function that its response has to pass through, if any.
 
         Raises:
@@ -170,6 +172,8 @@ class Authorizer:
         """
         user = self.user_of(key)
         self._check(user, request, need)
+        if need == "write" and batches and not user.admin:
+            self._check_producer(user, batches[0])
         refused = self._narrow(user, request) if need == "group" and not user.admin else []
         screen = (
             None
@@ -215,6 +219,16 @@ class Authorizer:
                 name = ""  # the id is that of another topic
         if not allowed:
             raise forbidden(user.name, need, name or "")
+
+    def _check_producer(self, user: User, batch: Frame) -> None:
+        """Raises `Forbidden` for a batch that would pass for a batch of the MQTT server."""
+        reserved = self._metadata().reserved_producer_id
+        if reserved is not None and producer_id_in(batch) == reserved:
+            raise Forbidden(
+                f"user {user.name} may not write with the producer id of the MQTT server; get an id with the request "
+                "init_producer_id",
+                user=user.name, right="admin", name="producer_id",
+            )  # fmt: skip
 
     def _check_additions(self, user: User, request: messages.AddToTransaction) -> None:
         """A transaction leaves a marker in all that is added to it."""

@@ -72,7 +72,7 @@ from zbroker.metadata.controller.queues import delete_queue
 from zbroker.metadata.controller.reassignment import drain_node, reassign_partitions
 from zbroker.metadata.controller.service_stops import stop_or_start
 from zbroker.metadata.controller.topic_lifecycle import allocate_producer_ids, delete_topic, find_topic
-from zbroker.metadata.controller.users import alter_users
+from zbroker.metadata.controller.users import alter_users, reserve_producer_id
 from zbroker.metadata.quorum import MetadataQuorum
 from zbroker.protocol import frames as wire
 from zbroker.protocol import messages, peer_messages
@@ -246,6 +246,7 @@ class RequestHandler:
             RecoverQuorum: Api("admin", recover_quorum),
             messages.DescribeUsers: Api("admin", admin.describe_users),
             messages.AlterUsers: Api("admin", admin.alter_users, lambda state, _, request: alter_users(state, request)),
+            messages.ReserveProducerId: Api("admin", admin.change_cluster, reserve_producer_id),
             # What nodes ask the controller for ---
             peer_messages.RegisterNode: Api("admin", None, controller.register_node),
             peer_messages.RenewDiskToken: Api("admin", None, controller.renew_disk_token),
@@ -314,7 +315,7 @@ class RequestHandler:
 
         def refuse(_: ZBrokerError | None) -> None:
             try:
-                authorizer.authorize(key, request, right)
+                authorizer.authorize(key, request, right, bodies)
                 raise NotReady("this node's metadata were behind; try again")
             except ZBrokerError as error:
                 if isinstance(error, Forbidden):
@@ -322,7 +323,7 @@ class RequestHandler:
                 self._request_channel.reply(to, error)
 
         try:
-            user, screen = authorizer.user_of(key), authorizer.authorize(key, request, right)
+            user, screen = authorizer.user_of(key), authorizer.authorize(key, request, right, bodies)
             return RequestContext(to.client, to.envelope, to.id, user, screen)
         except Forbidden:
             self._request_channel.add(to.client, wants_reply=True)

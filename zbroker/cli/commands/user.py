@@ -31,7 +31,7 @@ _OPTIONS = {
     "manage": ("TOPIC", "Create, alter, move and delete this topic, and delete its records."),
     "group": ("GROUP", "Use, describe and change the consumer group, queue and transactional id with this name."),
     "app": ("APP", "Run this stream app. Grants the rights on its group and its internal topics."),
-    "publish": ("FILTER", "Publish MQTT messages that match this filter, such as 'plant/oven1/#'."),
+    "publish": ("FILTER", "Publish MQTT messages that match this filter, such as 'plant/oven1/#' or 'plant/%u/#'."),
     "subscribe": ("FILTER", "Get MQTT messages that match this filter."),
 }
 

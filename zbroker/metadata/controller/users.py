@@ -1,20 +1,20 @@
-"""The controller's decision about users."""
+"""The controller's decisions about users, and about the producer id that only administrators may use."""
 
 from __future__ import annotations
 
 from msgspec.structs import replace
 
-from zbroker.errors import InvalidRequest, UsersChanged
-from zbroker.metadata.records import UsersAltered
+from zbroker.errors import InvalidRequest, UnsupportedVersion, UsersChanged
+from zbroker.metadata.records import ProducerIdReserved, UsersAltered
 from zbroker.metadata.state import ClusterState
-from zbroker.protocol.messages import AlterUsers, User
+from zbroker.protocol.messages import AlterUsers, ReserveProducerId, User
 from zbroker.security.rights import MQTT_FIELDS, check_user
 
 USERS_MAX = 10_000
 
 
 def alter_users(state: ClusterState, request: AlterUsers) -> list[UsersAltered]:
-    """The record for a change of users; none if the change is made already.
+    """Returns the record for a change of users; none if the change is made already.
 
     The request names the version that it is based on. So neither a second administrator nor a delayed retry can bring
     back a right that was taken away meanwhile.
@@ -22,9 +22,14 @@ def alter_users(state: ClusterState, request: AlterUsers) -> list[UsersAltered]:
     Raises:
         UsersChanged: the version is not the present one.
         InvalidRequest: a user is malformed, or two have the same key.
+        UnsupportedVersion: an older node has passed on a user that the cluster's feature level does not allow.
     """
     for user in request.users:
         check_user(user)
+        if user.level_of_values > state.feature_level:
+            raise UnsupportedVersion(
+                f"user {user.name} needs feature level {user.level_of_values}; upgrade all nodes, and try again"
+            )
     # An older client drops the newer fields of each user that it reads and writes back.
     kept = (() if request.with_rates else ("rate",)) + (() if request.with_mqtt else MQTT_FIELDS)
     altered = (_keeping(kept, user, state.users.get(user.name, user)) for user in request.users)
@@ -40,6 +45,13 @@ def alter_users(state: ClusterState, request: AlterUsers) -> list[UsersAltered]:
     if len(users) > USERS_MAX:
         raise InvalidRequest(f"a cluster has at most {USERS_MAX} users")
     return [record]
+
+
+def reserve_producer_id(state: ClusterState, _node: str, request: ReserveProducerId) -> list[ProducerIdReserved]:
+    """Returns the record that reserves a producer id; none if the id is reserved already."""
+    if request.producer_id < 0:
+        raise InvalidRequest("the request needs a producer id")
+    return [] if request.producer_id == state.reserved_producer_id else [ProducerIdReserved(request.producer_id)]
 
 
 def _keeping(fields: tuple[str, ...], new: User, old: User) -> User:

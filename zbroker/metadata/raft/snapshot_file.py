@@ -58,6 +58,7 @@ class SnapshotState(msgspec.Struct, forbid_unknown_fields=True, omit_defaults=Tr
     queues: dict[str, QueueState] = {}
     origin: str = ""
     stopped_services: tuple[str, ...] = ()
+    reserved_producer_id: int | None = None
 
 
 class Snapshot(msgspec.Struct, frozen=True):

@@ -187,7 +187,7 @@ class Delivering:
         return True
 
     def _is_allowed(self, session: Session, message: Message) -> bool:
-        if session.account.may("subscribe", message.topic):
+        if session.account.may("subscribe", message.topic, session.key):
             return True
         sentence = f"forbidden: {session} has lost the right to a waiting message for {shown(message.topic)}"
         self._events.on_dropped("forbidden", session.key, sentence)
@@ -232,7 +232,8 @@ class Delivering:
         self._changes.save_soon(session)
         subscription = session.subscriptions[topic_filter]
         qos = min(message.qos, subscription.options & QOS_BITS)
-        is_due = session.account.may("subscribe", message.topic) and not _comes_as_new(session, turn, message, qos)
+        may_get = session.account.may("subscribe", message.topic, session.key)
+        is_due = may_get and not _comes_as_new(session, turn, message, qos)
         if is_due and not self._has_expired(message):
             self._send(session, message, Delivery(NO_REF, qos, True, subscription.identifiers, message))
         return True

@@ -50,7 +50,7 @@ class Publishing:
             packet.topic = self._resolve_alias(packet.properties[Property.TOPIC_ALIAS], packet.topic)
         if packet.qos == 2 and self._answer_repetition(packet.packet_id):
             return
-        if not session.account.may("publish", packet.topic):
+        if not session.account.may("publish", packet.topic, session.key):
             self._refuse(packet)
             return
         write = self._write_of(packet, now)

@@ -23,7 +23,7 @@ from zbroker.mqtt.wire.decoding import (
 )
 from zbroker.mqtt.wire.reasons import Reason, Refusal
 from zbroker.mqtt_shared.routes import STATE_TOPIC
-from zbroker.security.rights import forbidden, may_get_some
+from zbroker.security.rights import forbidden
 
 SUBSCRIPTION_BYTES = 24
 """About what a subscription takes in the snapshot, beside its filter."""
@@ -91,9 +91,9 @@ class Subscriptions:
             session.link.send(packet)
 
     def _refusal(self, session: Session, topic_filter: bytes) -> Reason | None:
-        user = session.account.user
         plain = without_share(topic_filter).decode()
-        if not may_get_some(user, plain):
+        key = session.key if plain.encode() == topic_filter else share_key(session.account.user.name, topic_filter)
+        if not session.account.may_get_some(plain, key):
             self._on_forbidden(session, plain)
             return Reason.NOT_AUTHORIZED
         if topic_filter in session.subscriptions or not (problem := self._exceeded_limit(session, topic_filter)):

@@ -71,7 +71,7 @@ class Tree:
         for node in self._matching_nodes(topic):
             for session, subscription in node.targets.items():
                 parts.setdefault(session, []).append(subscription)
-        return {session: merged(some) for session, some in parts.items() if session.account.may("subscribe", topic)}
+        return {one: merged(some) for one, some in parts.items() if one.account.may("subscribe", topic, one.key)}
 
     def _matching_nodes(self, topic: bytes) -> Iterator[_Node]:
         nodes = [self._root]

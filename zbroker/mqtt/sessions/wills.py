@@ -172,7 +172,7 @@ class Wills:
         del self._pending[pending.session.key]
         will = pending.will
         account = pending.session.account
-        if account.may("publish", will.topic):
+        if account.may("publish", will.topic, pending.session.key):
             headers = will.headers + (((CLIENT, pending.session.token),) if pending.session.no_local_count else ())
             write = Write(
                 self._log.requests.tasks.host.wall_clock(), will.topic, will.value, headers,
