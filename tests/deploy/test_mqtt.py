@@ -56,19 +56,14 @@ def test_a_route_that_would_turn_all_devices_away_is_refused_first(plant, topics
         preview(plant, f"topics: {topics}")
 
 
-def test_new_routes_and_a_new_certificate_restart_the_node(plant):
+def test_new_routes_restart_the_node(plant):
     def settings():
         contents = Contents()
         return read_outline("node1", Folder(plant, contents).files["node1"], contents).settings
 
-    file = plant / "node1/node.yaml"
-    tls = "\nmqtt: {tls_listen: '127.0.0.1:8883', tls_cert: mqtt.pem}"
-    file.write_text(file.read_text().replace('\nmqtt: "127.0.0.1:1883"', tls))
     seen = [settings(), settings()]
-    append("plant/shared/mqtt.pem", "new")
-    seen.append(settings())
     append("plant/shared/cluster.yaml", "mqtt_routes: {plant/#: mqtt}\n")
-    assert len({*seen, settings()}) == 3
+    assert len({*seen, settings()}) == 2
 
 
 @pytest.mark.slow

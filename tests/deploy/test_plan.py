@@ -315,6 +315,21 @@ def test_a_service_is_not_removed_without_a_question(site):
     assert "camera" in question
 
 
+@pytest.mark.parametrize("version", ["0.10.0", "0.11.0"])
+def test_a_renewed_certificate_restarts_only_a_version_that_would_not_take_it(site, version):
+    site.package = replace(site.package, version=version)
+    site.append("a/node.yaml", "kafka: {listen: '127.0.0.1:9092', tls_cert: tls/a.pem}")
+    web = "web --tls-cert=./tls/web.pem --tls-key tls/web.key"
+    site.append("shared/cluster.yaml", f"  pages: {{zbroker: {web}, key: cluster.key, nodes: [b]}}")
+    for _ in range(2):
+        site.deploy()
+        for file in ("a/tls/a.pem", "b/tls/web.pem", "b/tls/web.key"):
+            site.append(file)
+    effects = {step.node.name: (step.restart, step.services) for step in site.plan().steps}
+    is_old = version == "0.10.0"
+    assert effects == {"a": ("its certificate changes" * is_old, ()), "b": ("", ("pages",) * is_old)}
+
+
 @pytest.mark.parametrize("file", [".env", "keys/mqtt.pem", "client.key"])
 def test_a_secret_that_a_clone_lacks_is_not_removed_without_a_question(site, file):
     site.append(f"shared/{file}")

@@ -29,7 +29,7 @@ class Node:
     """A node's gateways in simulated time, with a stand-in for the child process."""
 
     def __init__(self, monkeypatch):
-        self.child = SimpleNamespace(title="MQTT server", latest=None, problem="")
+        self.child = SimpleNamespace(title="MQTT server", latest=None, problem="", certificate_problem="")
         self.now = 0.0
         monkeypatch.setattr(mqtt_process, "GatewayProcess", lambda *_, **__: self.child)
         monkeypatch.setattr(mqtt_process, "time", SimpleNamespace(monotonic=lambda: self.now))

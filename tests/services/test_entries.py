@@ -108,6 +108,7 @@ def test_a_cluster_with_keys_needs_a_key_for_each_service():
         (["command: [sleep, 1]", "folder: gone"], 1, "there is no folder"),
         (["zbroker: web --static pagse"], 0, "no folder pagse"),
         (["zbroker: web --tls-cert gone.pem"], 0, "gone.pem"),
+        (["zbroker: web --tls-cert node.yaml"], 0, "expected a certificate"),
         (["zbroker: web --anonymous gone.key"], 0, "gone.key"),
         (["zbroker: console --behind-proxy --tls-key node.yaml"], 0, "needs --tls-cert"),
         (["zbroker: work alarms --queue tickets -- no-such-program"], 0, "no such program"),

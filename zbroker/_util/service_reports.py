@@ -1,4 +1,4 @@
-"""How a bridge that runs as a service tells its node that it moves messages or waits: by marked lines in its output."""
+"""How a process tells its node that a bridge moves messages or waits, or that a certificate ends: by marked lines."""
 
 from __future__ import annotations
 
@@ -16,6 +16,7 @@ FAILING_ENDS = 3
 REPORTS_VARIABLE = "ZBROKER_SERVICE_REPORTS"
 """Is set if the node reads the process's standard output, and wants reports."""
 MARK = b"\x1ezbroker-bridge "
+CERTIFICATE_MARK = b"\x1ezbroker-certificate "
 CAUSE_MAX = 400
 """Characters of a wait's cause."""
 
@@ -59,3 +60,16 @@ def decode_report(line: bytes) -> Report | None:
     if seconds.isdecimal() and len(seconds) < 12:
         wait = Wait(int(seconds), cause)
     return Report(bridge, event == "moved", wait)
+
+
+def encode_certificate_report(problem: str) -> bytes:
+    """Returns the line with a clause about a server's certificate. The clause is empty if all is well."""
+    return b"%b%b\n" % (CERTIFICATE_MARK, problem.encode())
+
+
+def decode_certificate_report(line: bytes) -> str | None:
+    """Returns the clause in a line, behind a gateway's signs of life; None for any other line."""
+    line = line.lstrip(b".")
+    if not line.startswith(CERTIFICATE_MARK):
+        return None
+    return line.removeprefix(CERTIFICATE_MARK)[:CAUSE_MAX].decode(errors="replace").strip()

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from zbroker._util.path_probe import unanswered
+from zbroker._util.tls import server_context
 from zbroker._util.working_folder import working_folder
 from zbroker.bridge.settings import without_passwords
 from zbroker.cli.http_options import ServerCommand
@@ -213,6 +214,8 @@ def _parse(service: ServiceConfig, config: Config) -> None:
                 raise ConfigError(f"there is no file {Path(file).absolute()}")
         elif name == "notify":
             _check_notify(ctx.params)
+        if service.needs.serves_tls:  # a running server would keep its former certificate, and fail at its next start
+            server_context(ctx.params["tls_cert"] or "", ctx.params["tls_key"] or "")
 
 
 def _check_bridges(service: ServiceConfig, ctx: click.Context) -> None:

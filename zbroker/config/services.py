@@ -49,6 +49,7 @@ class Needs(msgspec.Struct, frozen=True):
     rereads_program: bool = False  # an edit needs no restart
     reports: bool = False  # it tells its node what it moves and waits for
     is_notifier: bool = False
+    serves_tls: bool = False  # with --tls-cert, whose files it follows, and whose end it tells its node
 
 
 COMMANDS = {
@@ -58,6 +59,9 @@ COMMANDS = {
     "table lock": Needs(runs_own_code=True),
     "bridge": Needs(reports=True),
     "notify": Needs(reports=True, is_notifier=True),
+    "web": Needs(serves_tls=True),
+    "console": Needs(serves_tls=True),
+    "kafka": Needs(serves_tls=True),
 }
 
 

@@ -55,6 +55,8 @@ class Service(msgspec.Struct, frozen=True):
     """The files that the command refers to, directly or through other files."""
     inputs: frozenset[str]
     """All files that the service may read, except its key."""
+    tls_files: frozenset[str]
+    """Those of its inputs that are the certificate and the private key of a server."""
     key: str
     trusted: tuple[str, ...] | None
     """The cluster's public keys in the service's key file; None if that file is not deployed."""
@@ -79,6 +81,8 @@ class Outline(msgspec.Struct, frozen=True):
     data: str
     settings: str
     """A hash of everything that the node reads only when it starts, except its key."""
+    tls_files: frozenset[str]
+    """The certificates and private keys of its gateways."""
     key: KeyFile | None
     services: Mapping[str, Service]
     extras: frozenset[str]
@@ -147,6 +151,13 @@ def _urls(service: ServiceConfig, variables: Mapping[str, str]) -> frozenset[str
     return frozenset(url for text in texts for url in re.split(rf"[\s,]+(?={_URL.pattern})", text) if url)
 
 
+def _tls_files(service: ServiceConfig) -> list[str]:
+    """Returns the files that follow `--tls-cert` and `--tls-key` in the command of a server."""
+    words = [part for word in service.words for part in (word.split("=", 1) if word.startswith("--") else [word])]
+    files = [word for option, word in itertools.pairwise(words) if option in ("--tls-cert", "--tls-key")]
+    return files if service.needs.serves_tls else []
+
+
 def _code(content: bytes) -> str:
     """Returns a file's text without docstrings and comment lines, which often mention unrelated files."""
     return re.sub(r'(?m)^[ \t]*(#.*|"""[\s\S]*?""")', "", content[:_TEXT_SIZE_MAX].decode(errors="replace"))
@@ -182,7 +193,8 @@ class _Reader:
             node=loaded.node,
             address=loaded.this_node.address,
             data=self._path(loaded.data),
-            settings=self._digest((settings, [self._files.get(path) for path in tls])),
+            settings=self._digest(settings),
+            tls_files=frozenset(filter(None, tls)),
             key=key,
             services={each.name: self._service(each, programs[each.name], unclaimed) for each in here},
             extras=frozenset(extras | ({"kafka"} if loaded.kafka else set())),
@@ -221,6 +233,7 @@ class _Reader:
             process=self._digest(service.process),
             program=program,
             inputs=inputs,
+            tls_files=frozenset(self._path(os.path.normpath(service.folder / file)) for file in _tls_files(service)),
             key=self._path(service.key),
             trusted=key.cluster if key else None,
             user=key.user if key else PurePosixPath(self._path(service.key)).stem,

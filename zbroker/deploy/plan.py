@@ -220,6 +220,8 @@ def _restart_reason(node: Node) -> str:
         return "its key changes"
     if {old.settings for old in node.outlines} != {node.wanted.settings}:
         return "its settings change"
+    if not _follows_certificates(node) and not node.changed_files.isdisjoint(node.wanted.tls_files):
+        return "its certificate changes"
     if {node.unit, current.unit} != {node.release.unit}:
         return "its unit changes"
     if any(f"{HOME}/{node.name}/{path}" in environment_files(node.release.unit) for path in node.changed_files):
@@ -231,7 +233,13 @@ def _is_edited(node: Node, name: str, old: Outline) -> bool:
     before, after = old.services.get(name), node.wanted.services.get(name)
     if before is None or after is None or before.process != after.process:
         return True
-    return not node.changed_files.isdisjoint(before.inputs | after.inputs)
+    followed = after.tls_files if _follows_certificates(node) else frozenset()
+    return not node.changed_files.isdisjoint((before.inputs | after.inputs) - followed)
+
+
+def _follows_certificates(node: Node) -> bool:
+    """Returns whether the servers of a node's version take a renewed certificate without a restart."""
+    return _version(node.release.environment.version) > [0, 10, 0]
 
 
 def _changed_services(node: Node, stopped_apps: set[str]) -> tuple[str, ...]:

@@ -14,6 +14,7 @@ from collections import Counter
 from time import monotonic
 
 from zbroker._system.descriptors import raise_descriptor_limit
+from zbroker._util.certificates import renewing_context
 from zbroker._util.heap import HeapKeeper
 from zbroker.errors import ZBrokerError
 from zbroker.kafka.apis.table import load_schemas
@@ -23,7 +24,7 @@ from zbroker.kafka.gateway import Gateway
 from zbroker.kafka.log import logger, warn
 from zbroker.kafka.pacing import new_event_loop, paced
 from zbroker.kafka_shared.metrics import registry
-from zbroker.kafka_shared.settings import GatewaySettings, tls_context
+from zbroker.kafka_shared.settings import GatewaySettings
 from zbroker.security.keys import find_key
 from zbroker.units import Address
 
@@ -80,7 +81,7 @@ class _Server:
 
     def __init__(self, gateway: Gateway) -> None:
         self.gateway = gateway
-        self._tls = tls_context(gateway.settings)
+        self._tls = renewing_context(gateway.settings.tls_cert, gateway.settings.tls_key)
         self._connections: set[Connection] = set()
         self._connections_max = min(CONNECTIONS_MAX, raise_descriptor_limit(4 * CONNECTIONS_MAX) // 2)
 

@@ -30,8 +30,14 @@ class MqttSettings(msgspec.Struct, frozen=True, kw_only=True):
     tls_listen: Address | None = None
     tls_cert: str = ""
     tls_key: str = ""
+    tls_rsa_key_exchange: bool = False
+    """Whether clients may use ciphers without forward secrecy."""
     anonymous: str = ""
     """The user as whom clients without a name act. Empty: with a key, they are refused."""
+    anonymous_logins: tuple[str, ...] = ()
+    """The user names that count as no name, with any password."""
+    websocket_origins: tuple[str, ...] | None = None
+    """The origins of the pages that may connect. None: there is no WebSocket."""
     key: str = ""
     """The cluster's key file. With one, clients have to log in."""
     routes: tuple[Route, ...] = ()

@@ -23,6 +23,7 @@ from zbroker._system.node_processes import CAN_PASS_SOCKETS, OWN_GROUP, start_py
 from zbroker._system.terminal import wait_for_input
 from zbroker._util.counts import Counts
 from zbroker._util.plain_address import NO_SOCKET, PLAIN_SETTING, open_plain_port
+from zbroker._util.service_reports import CERTIFICATE_MARK, REPORTS_VARIABLE, decode_certificate_report
 from zbroker.broker.interfaces import ReportEvent
 from zbroker.config import Config
 from zbroker.errors import AddressInUse, ZBrokerError
@@ -55,6 +56,7 @@ class GatewayProcess(Generic[R]):
 
     Attributes:
         latest: the last report of the running process; None if there is none.
+        certificate_problem: what the running process has last said of its certificate.
     """
 
     def __init__(
@@ -69,6 +71,7 @@ class GatewayProcess(Generic[R]):
     ) -> None:
         self.title = title
         self.latest: R | None = None
+        self.certificate_problem = ""
         self._decode = decode
         self._listens = listens
         self._listeners = _bind_all(listens) if needs_port else []
@@ -120,6 +123,7 @@ class GatewayProcess(Generic[R]):
         except OSError as error:
             reason = f"could not be started ({error.strerror})"
         self.latest = None
+        self.certificate_problem = ""
         if not reason or self._stopping.is_set():
             return
         if self._listeners or reason != self._reason:  # a port may stay taken for months
@@ -130,11 +134,12 @@ class GatewayProcess(Generic[R]):
     def _run_once(self, descriptors: Sequence[int]) -> str:
         """Runs the gateway until it ends. Returns how it has failed; nothing if somebody has stopped it in order."""
         command = ["-P", "-m", "zbroker", *self._arguments(descriptors)]
+        variables = {name: value for name, value in os.environ.items() if not name.startswith("ZBROKER_")}
         steady_at = time.monotonic() + PAUSE_MAX_S
         # In a process group of its own the gateway gets no Ctrl-C, and gets SIGHUP if the node dies while it is frozen.
         self._process = process = start_python(
             command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, pass_fds=descriptors,
-            env={name: value for name, value in os.environ.items() if not name.startswith("ZBROKER_")}, **OWN_GROUP,
+            env=variables | {REPORTS_VARIABLE: "1"}, **OWN_GROUP,
         )  # fmt: skip
         with process:
             assert process.stdout is not None
@@ -146,16 +151,23 @@ class GatewayProcess(Generic[R]):
                 if not wait_for_input(process.stdout.fileno(), 1.0):
                     patience -= 1
                 elif data := os.read(process.stdout.fileno(), 1 << 16):
-                    patience = SILENCE_MAX_S
+                    if not data.startswith(CERTIFICATE_MARK):  # which comes from a thread that outlives a hang
+                        patience = SILENCE_MAX_S
                     *lines, unread = (unread + data).split(b"\n")
-                    if lines:
-                        self.latest = self._decode(lines[-1]) or self.latest
+                    for line in lines:
+                        self._take(line)
                     if time.monotonic() > steady_at:
                         self._failures = 0
                 else:
                     return f"ended with status {process.returncode}" if process.wait() else ""
             process.kill()
             return "hung and was killed"
+
+    def _take(self, line: bytes) -> None:
+        if (problem := decode_certificate_report(line)) is not None:
+            self.certificate_problem = problem
+        else:
+            self.latest = self._decode(line) or self.latest
 
 
 def kafka_gateway(settings: GatewaySettings, log_options: list[str], report: ReportEvent) -> GatewayProcess[Counts]:

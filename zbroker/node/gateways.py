@@ -41,6 +41,7 @@ class Gateways:
     def on_tick(self, facts: NodeFacts) -> None:
         """Brings the node's facts about its gateways up to date."""
         facts.failing_gateways = {one.title: one.problem for one in self._processes if one.problem}
+        facts.gateway_certificates = {one.title: one.certificate_problem for one in self._processes}
         if self._mqtt is not None:
             self._mqtt.on_tick(is_node_serving=not facts.waiting_for)
             outage = facts.mqtt_outage = self._mqtt.outage

@@ -168,6 +168,7 @@ def run_node(
             metrics_cache.on_tick()
             supervisor.on_tick()
             broker.health.facts.apps_left_stopped = deployed.apps_left_stopped(supervisor.names)
+            broker.health.facts.service_certificates = supervisor.certificates()
             gateways.on_tick(broker.health.facts)
 
         listener.push_meter.throttle = broker.authorizer.throttle

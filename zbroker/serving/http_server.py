@@ -12,6 +12,7 @@ import uvicorn
 from starlette.types import ASGIApp, Receive
 
 from zbroker._util import listening
+from zbroker._util.certificates import renewing_context
 from zbroker._util.heap import HeapKeeper
 from zbroker.errors import ConfigError
 from zbroker.serving.connection import Connection
@@ -42,18 +43,13 @@ class HttpServer(uvicorn.Server):
             access_log=False,
             server_header=False,
             proxy_headers=False,
-            ssl_certfile=tls[0],
-            ssl_keyfile=tls[1],
             timeout_graceful_shutdown=STOP_S,
             h11_max_incomplete_event_size=REQUEST_HEAD_BYTES_MAX,
         )
         # Streams are cut off on purpose.
         logging.getLogger("uvicorn.error").addFilter(lambda line: "callable returned without" not in line.getMessage())
-        try:
-            config.load()
-        except OSError as error:
-            sentence = f"--tls-cert and --tls-key: expected a certificate and its key in PEM ({error})"
-            raise ConfigError(sentence) from None
+        config.load()
+        config.ssl = renewing_context(tls[0] or "", tls[1] or "")
         super().__init__(config)
         self._heap = HeapKeeper()
 

@@ -34,6 +34,7 @@ from zbroker.metadata.health.limit_checks import limit_used_up
 from zbroker.metadata.health.node_checks import (
     WRONG_ADDRESS,
     NodeFacts,
+    certificate_ending,
     disk_filling,
     disk_full,
     disk_stalled,
@@ -135,6 +136,7 @@ NODE_CHECKS = (
     Check("disk_filling", False, "a node's disk is nearly full, or will be at the present rate", disk_filling),
     Check("not_upgraded", True, "a node still runs the first release", not_upgraded),
     Check("no_keys", False, "a node of the first release still lets everybody in", no_keys),
+    Check("certificate_ending", False, "a server's TLS certificate ends within 14 days", certificate_ending),
     Check("gateway_failing", False, "a node's plain port, Kafka gateway or MQTT server cannot run", gateway_failing),
     Check("mqtt_not_serving", True, "a node has accepted no MQTT clients for 30 s", mqtt_not_serving),
     Check("queue_full", True, "a queue has set so many jobs aside that newer records wait", queue_full),

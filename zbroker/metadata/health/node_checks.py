@@ -160,6 +160,8 @@ class NodeFacts(msgspec.Struct, kw_only=True):
         late_causes: for such apps, a dropped record and why it was late.
         failing_parts: the pipelines and bridges that do not do their job, sorted.
         dropping_bridges: the bridges that have dropped messages in the last hour, the most recent drop first.
+        gateway_certificates: by each gateway's title, a clause if its certificate ends soon; else an empty text.
+        service_certificates: the same by each service's name.
         is_deployed: `zbroker cluster deploy` has installed the node, so its files are not edited on its machine.
         apps_left_stopped: the services of apps that an interrupted deployment has taken out of the node's files.
         mqtt_outage: None if the node has no MQTT server, or if that serves.
@@ -185,6 +187,8 @@ class NodeFacts(msgspec.Struct, kw_only=True):
     lost: list[DamagedPartition] = []
     is_exposed: bool = False
     failing_gateways: dict[str, str] = {}
+    gateway_certificates: dict[str, str] = {}
+    service_certificates: dict[str, str] = {}
     queues: list[QueueReport] = []
     held_partitions: list[HeldPartition] = []
     transactions: list[UnfinishedTransaction] = []
@@ -234,6 +238,20 @@ def no_keys(facts: NodeFacts) -> Iterator[Problem]:
             "cluster's name to keep it so, or 'key: cluster.key' with a new key",
             "zbroker key new cluster.key",
         )
+
+
+def certificate_ending(facts: NodeFacts) -> Iterator[Problem]:
+    """Finds the gateways and services whose certificates end soon, or have ended."""
+    servers = facts.gateway_certificates | {f"service {name}": one for name, one in facts.service_certificates.items()}
+    advice = "Replace its files in the plant's folder, and deploy" if facts.is_deployed else "Replace its files"
+    for server, clause in servers.items():
+        if clause:
+            yield Problem(
+                f"{server}@{facts.node}",
+                f"the certificate of the {server} on {facts.node} {clause}. Clients refuse a certificate after its "
+                f"end. {advice}; no restart is needed",
+                DEPLOY if facts.is_deployed else "",
+            )
 
 
 def gateway_failing(facts: NodeFacts) -> Iterator[Problem]:

@@ -14,8 +14,8 @@ from typing import Any
 import msgspec
 
 from zbroker._system.descriptors import raise_descriptor_limit
+from zbroker._util.certificates import renewing_context
 from zbroker._util.heap import HeapKeeper
-from zbroker._util.tls import server_context
 from zbroker.mqtt.limits import Limits
 from zbroker.mqtt.process.host import LoopHost, logger
 from zbroker.mqtt.server import Server
@@ -34,7 +34,7 @@ OWN_DESCRIPTORS = 128
 
 def run_server(settings: MqttSettings, listener: socket.socket | None, tls_listener: socket.socket | None) -> None:
     """Serves on listening sockets until SIGTERM, or until a new server has to start. Raises `ZBrokerError`."""
-    context = server_context(settings.tls_cert, settings.tls_key)
+    context = renewing_context(settings.tls_cert, settings.tls_key, rsa_key_exchange=settings.tls_rsa_key_exchange)
     key = find_key(settings.key)
 
     async def serve() -> BaseException | None:

@@ -49,7 +49,7 @@ def environment(service: ServiceConfig, shared: Mapping[str, str]) -> dict[str, 
     variables["PWD"] = str(service.folder)
     variables["ZBROKER_KEY"] = str(service.key or "")
     variables[NAME_VARIABLE] = service.name
-    if service.needs.reports:
+    if service.needs.reports or service.needs.serves_tls:
         variables[REPORTS_VARIABLE] = "1"
     if service.env_file is not None:
         variables |= read_env_file(service.env_file)

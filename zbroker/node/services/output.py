@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections import deque
 from typing import NamedTuple
 
-from zbroker._util.service_reports import Wait, decode_report
+from zbroker._util.service_reports import Wait, decode_certificate_report, decode_report
 from zbroker._util.text import escape_text
 from zbroker.broker.interfaces import ReportEvent
 
@@ -38,11 +38,13 @@ class Output:
     Attributes:
         bridges: when each bridge of the service last moved a message; None if it has moved none.
         is_flooding: whether the last data had more lines than the log takes.
+        certificate_problem: what the running process has last said of its certificate.
     """
 
     def __init__(self, service: str, report: ReportEvent) -> None:
         self.bridges: dict[str, float | None] = {}
         self.is_flooding = False
+        self.certificate_problem = ""
         self._waits: dict[str, Wait | None] = {}
         self._service = service
         self._report = report
@@ -111,6 +113,7 @@ class Output:
         if self._unfinished:
             self.feed(b"\n", now)
         self._waits.clear()
+        self.certificate_problem = ""
         self._report_dropped()
         self._lines_of_process = self._count - self._count_at_end
         self._count_at_end = self._count
@@ -138,6 +141,9 @@ class Output:
         self._report("service_output", service=self._service, line=_decode(line))
 
     def _take_report(self, line: bytes, now: float) -> bool:
+        if (problem := decode_certificate_report(line)) is not None:
+            self.certificate_problem = escape_text(problem)
+            return True
         report = decode_report(line[:LINE_MAX])
         if report is None:
             return False

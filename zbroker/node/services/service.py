@@ -118,6 +118,11 @@ class Service:
             return 0
         return max((wait.seconds for wait in self._output.waits().values()), default=0)
 
+    @property
+    def certificate_problem(self) -> str:
+        """A clause if the running process has a certificate that ends soon."""
+        return self._output.certificate_problem
+
     def describe(self, *, include_output: bool) -> ServiceCopy | None:
         """Returns the state; None if this node neither runs the service nor stands by for it."""
         lifecycle = self._lifecycle

@@ -73,6 +73,10 @@ class Supervisor:
         """The services in the node's files."""
         return (service.name for service in self._declared)
 
+    def certificates(self) -> dict[str, str]:
+        """Returns what each service has said of its certificate."""
+        return {name: service.certificate_problem for name, service in self._services.items()}
+
     # For the broker ---
 
     def report(self) -> ServiceReport:
