@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import importlib.util
 import secrets
 import subprocess
 from collections.abc import Iterator
@@ -12,10 +11,10 @@ import pytest
 from console.visitors import Person, Visitor
 from security.lab import Lab
 from support.patience import PATIENCE
-from support.tools import missing, need
+from support.tools import need, need_browser
 
 from zbroker import Admin, Producer
-from zbroker.testing.console import ConsoleProcess, chromium, find_chromium
+from zbroker.testing.console import ConsoleProcess, chromium
 from zbroker.testing.nodes import running_node
 
 
@@ -74,10 +73,7 @@ def visitor(console: ConsoleProcess) -> Visitor:
 
 @pytest.fixture(scope="module")  # Playwright runs an event loop in this thread, which other modules' tests would meet
 def browser() -> Iterator[Any]:
-    if importlib.util.find_spec("playwright") is None:
-        missing("tests in a browser need the extra `browser`")
-    if not find_chromium():
-        missing("tests in a browser need chromium on the PATH")
+    need_browser()
     with chromium() as running:
         yield running
 

@@ -57,10 +57,11 @@ class Rig:
     Args:
         routes: the topic of each filter. The topics are created, unless `topics` is False.
         users: if given, the cluster has keys.
+        settings: further fields of `MqttSettings`.
         limits: fields of `Limits`.
     """
 
-    def __init__(self, nodes=1, *, routes=None, users=None, anonymous="", topics=True, **limits):
+    def __init__(self, nodes=1, *, routes=None, users=None, anonymous="", topics=True, settings=None, **limits):
         self.timeline = Timeline()
         self.rng = random.Random(0)
         self.lan = Lan(self.timeline)
@@ -71,6 +72,7 @@ class Rig:
         self.servers = {}
         self._all = []
         self._options = {"limits": Limits(**limits), "key": "" if users is None else "key", "anonymous": anonymous}
+        self._options |= settings or {}
         for one in users or ():
             self.cluster.set_user(one)
         for name in [*OWN_TOPICS, *self.routes.values()] if topics else ():

@@ -45,6 +45,21 @@ def test_a_client_without_a_name_acts_as_the_anonymous_user(new_rig):
     rig.run_until(lambda: client.is_closed)
 
 
+def test_a_listed_factory_login_acts_as_the_anonymous_user_and_other_names_stay_refused(new_rig):
+    users = [User(name="guest", publish=("open",)), APP]
+    rig = new_rig(users=users, anonymous="guest", settings={"anonymous_logins": ("DVES_USER",)})
+    for password in ("DVES_PASS", None):
+        plug = rig.connect("plug", version=5, user="DVES_USER", password=password)
+        assert [plug.publish(topic).reason for topic in ("open", "closed")] == [0, 0x87]
+    rig.connect("b", user="dves_user", reason=0x86)
+    assert "there is no user 'dves_user'; add that user, or list the name in `anonymous_logins`" in rig.log
+    rig.connect("c", user="app", password="wrong", reason=0x86)
+    rig.cluster.remove_user("guest")
+    rig.run_until(lambda: plug.is_closed)
+    rig.connect("plug", host="10.0.1.2", user="DVES_USER", reason=0x86)
+    assert "there is no user 'guest', which the node's file names as `anonymous`" in rig.log
+
+
 def test_a_user_that_was_just_added_gets_in(rig):
     rig.cluster.users["new"] = user("new")  # and no news of it has come
     assert not rig.connect("a", user="new").is_closed

@@ -30,10 +30,12 @@ pytestmark = pytest.mark.keyless("the node has no key, and the cluster has its o
 class Device:
     """A paho client that reconnects by itself, and keeps what it gets."""
 
-    def __init__(self, address, name, *, login=None, tls=None, will=None):
+    def __init__(self, address, name, *, login=None, tls=None, will=None, transport="tcp"):
         self.messages = []
         self.connacks = []
-        self.client = client = paho.Client(paho.CallbackAPIVersion.VERSION2, name, clean_session=False)
+        self.client = client = paho.Client(
+            paho.CallbackAPIVersion.VERSION2, name, clean_session=False, transport=transport
+        )
         client.on_connect = lambda _client, _data, flags, reason, _: self.connacks.append((flags, reason))
         client.on_message = lambda _client, _data, message: self.messages.append((message.topic, message.payload))
         client.reconnect_delay_set(0.1, 0.1)
@@ -158,13 +160,15 @@ def test_an_open_transaction_delays_no_acknowledgement(served):
         assert press.messages == [("order", b"first"), ("order", b"second")]
 
 
-def test_sessions_outlast_a_killed_node_with_logins_and_tls_through_a_standby(tmp_path):
+@pytest.mark.parametrize("transport", ["tcp", "websockets"])
+def test_sessions_outlast_a_killed_node_with_logins_and_tls_through_a_standby(tmp_path, transport):
     authority = trustme.CA()
     authority.issue_cert("127.0.0.1").private_key_and_cert_chain_pem.write_to_path(tmp_path / "mqtt.pem")
     tls = ssl.create_default_context()
     authority.configure_trust(tls)
     cluster_key(tmp_path / "cluster.key").write()
-    options = {"key": tmp_path / "cluster.key", "mqtt": {"tls_cert": str(tmp_path / "mqtt.pem")}}
+    settings = {"tls_cert": str(tmp_path / "mqtt.pem"), "websocket_origins": []}
+    options = {"key": tmp_path / "cluster.key", "mqtt": settings}
     with ClusterProcesses(tmp_path, 3, **options) as cluster:
         cluster.start_mqtt(PATIENCE)
         cluster.admin.add_user("plant", None, publish="#", subscribe="#")
@@ -176,8 +180,10 @@ def test_sessions_outlast_a_killed_node_with_logins_and_tls_through_a_standby(tm
             one.mqtt_tls, packets.connect("a", version=4, user=login[0], password=login[1])
         )
         with (
-            Device(one.mqtt_tls, "watcher", login=login, tls=tls, will="status/watcher") as watcher,
-            Device(other.mqtt, "oven", login=login, will="status/oven") as oven,
+            Device(
+                one.mqtt_tls, "watcher", login=login, tls=tls, will="status/watcher", transport=transport
+            ) as watcher,
+            Device(other.mqtt, "oven", login=login, will="status/oven", transport=transport) as oven,
         ):
             watcher.subscribe("#")
             oven.publish("large", b"x" * 1_000_000)

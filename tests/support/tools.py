@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import importlib.util
 import os
 import shutil
 import socket
@@ -28,3 +29,13 @@ def skip_without_ipv6() -> None:
         socket.create_server(("::1", 0), family=socket.AF_INET6).close()
     except OSError:
         pytest.skip("no IPv6 on this machine")
+
+
+def need_browser() -> None:
+    """Like `need`, for Chromium and Playwright."""
+    from zbroker.testing.console import find_chromium
+
+    if importlib.util.find_spec("playwright") is None:
+        missing("tests in a browser need the extra `browser`")
+    if not find_chromium():
+        missing("tests in a browser need chromium on the PATH")

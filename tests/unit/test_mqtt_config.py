@@ -31,6 +31,16 @@ def test_one_line_starts_a_server_and_no_line_starts_none():
     assert (server.addresses, server.key, server.routes) == ([Address("127.0.0.1", 1883)], "", ())
 
 
+def test_the_settings_for_pages_and_odd_devices_reach_the_server():
+    lines = [
+        "mqtt:", "tls_listen: 0.0.0.0:8883", "tls_cert: a.pem", "tls_rsa_key_exchange: true", "anonymous: guest",
+        "anonymous_logins: [DVES_USER, 1234]", "websocket_origins: [HTTP://Hmi.example:80/, https://hmi:8443]",
+    ]  # fmt: skip
+    server = load("\n  ".join(lines), KEY).mqtt
+    assert (server.tls_rsa_key_exchange, server.anonymous_logins) == (True, ("DVES_USER", "1234"))
+    assert server.websocket_origins == ("http://hmi.example", "https://hmi:8443")
+
+
 def test_the_long_form_and_the_routes_reach_the_server():
     long_form = "mqtt: {tls_listen: '0.0.0.0:8883', tls_cert: mqtt.pem, tls_key: tls.key, anonymous: guest}"
     loaded = load(long_form, f"{KEY}  mqtt_routes:\n    valves/#: commands\n    '#': readings")
@@ -68,6 +78,14 @@ def test_the_long_form_and_the_routes_reach_the_server():
         ("mqtt: {listen: '127.0.0.1:1', anonymous: admin}", KEY, "neither admin nor anonymous"),
         ("mqtt: {listen: '127.0.0.1:1', anonymous: guest}", "", "has no users"),
         ("mqtt: {listen: '127.0.0.1:1', allow_anonymous: true}", KEY, "'anonymous: USER'"),
+        ("mqtt: {listen: '127.0.0.1:1', anonymous_logins: [DVES_USER]}", KEY, "'anonymous: guest'"),
+        ("mqtt: {listen: '127.0.0.1:1', anonymous_logins: [DVES_USER]}", "", "lets every login in"),
+        ("mqtt: {listen: '127.0.0.1:1', anonymous_logins: DVES_USER}", KEY, "such as [DVES_USER]"),
+        ("mqtt: {listen: '127.0.0.1:1', tls_rsa_key_exchange: true}", "", "without TLS"),
+        ("mqtt: {listen: '127.0.0.1:1', websockets: true}", "", "'websocket_origins: [http://HOST]'"),
+        ("mqtt: {listen: '127.0.0.1:1', websocket_origins: true}", "", "such as [http://hmi.example]"),
+        ("mqtt: {listen: '127.0.0.1:1', websocket_origins: ['*']}", "", "a scheme and a host"),
+        ("mqtt: {listen: '127.0.0.1:1', websocket_origins: [http://hmi/a.html]}", "", "without a path"),
         ("", "  mqtt_routes:\n    #: readings", "needs quotes"),
         ("", "  mqtt_routes:\n    - plant/#: readings", "found a list, expected lines such as"),
         ("", "  mqtt_routes:\n    readings: plant/#", "the MQTT filter comes first"),

@@ -8,6 +8,7 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
+from zbroker._util.origins import parse_origin
 from zbroker.config import paths, yaml
 from zbroker.config.yaml import YamlValue
 from zbroker.machines import LOCALHOST, plain_host
@@ -16,13 +17,20 @@ from zbroker.mqtt_shared.settings import MQTT_PORT, MQTT_TLS_PORT, MqttSettings
 from zbroker.security.rights import name_problem
 from zbroker.units import Address
 
-_KEYS = ("listen", "tls_listen", "tls_cert", "tls_key", "anonymous")
+_KEYS = (
+    "listen", "tls_listen", "tls_cert", "tls_key", "tls_rsa_key_exchange", "anonymous", "anonymous_logins",
+    "websocket_origins",
+)  # fmt: skip
 _ADVICE = {
     "routes": "write 'mqtt_routes' beside the cluster's name, since all nodes need the same routes",
     "mqtt_routes": "write it beside the cluster's name, since all nodes need the same routes",
     "port": f"write the address and the port together, such as 'listen: 0.0.0.0:{MQTT_PORT}'",
     "allow_anonymous": "write 'anonymous: USER', which gives clients without a name the rights of that user",
     "password_file": "run `zbroker user password --import FILE`",
+    **dict.fromkeys(
+        ("websocket", "websockets", "protocol"),
+        "write 'websocket_origins: [http://HOST]' with the origins of your pages; WebSocket uses the same ports",
+    ),
 }
 """For keys that people expect under `mqtt:`."""
 _FLAGS = ("true", "false", "yes", "no", "on", "off")
@@ -68,6 +76,12 @@ def read_server(
     settings = replace(settings, **files)
     if "anonymous" in fields:
         settings = replace(settings, anonymous=_anonymous(fields["anonymous"], has_keys=bool(given.key)))
+    if "anonymous_logins" in fields:
+        settings = replace(settings, anonymous_logins=_logins(fields["anonymous_logins"]))
+    if "tls_rsa_key_exchange" in fields:
+        settings = replace(settings, tls_rsa_key_exchange=fields["tls_rsa_key_exchange"].flag())
+    if "websocket_origins" in fields:
+        settings = replace(settings, websocket_origins=_origins(fields["websocket_origins"]))
     if problem := _problem(settings, is_open=is_open):
         item.fail(problem)
     return settings
@@ -100,6 +114,15 @@ def _anonymous(item: YamlValue, *, has_keys: bool) -> str:
     return name
 
 
+def _logins(item: YamlValue) -> tuple[str, ...]:
+    return tuple(name.text("a user name") for name in item.elements("a list of user names, such as [DVES_USER]"))
+
+
+def _origins(item: YamlValue) -> tuple[str, ...]:
+    origins = item.elements("a list of the origins of your pages, such as [http://hmi.example], or [] for no pages")
+    return tuple(origin.parsed(parse_origin, "an origin, such as http://hmi.example") for origin in origins)
+
+
 def _problem(settings: MqttSettings, *, is_open: bool) -> str:
     """Returns why a server must not start with these settings; empty if it may."""
     if not settings.addresses:
@@ -108,6 +131,12 @@ def _problem(settings: MqttSettings, *, is_open: bool) -> str:
         return "found 'tls_listen' without 'tls_cert', expected the certificate too"
     if (settings.tls_cert or settings.tls_key) and not settings.tls_listen:
         return f"found a file for TLS, but no port for it; add 'tls_listen: 0.0.0.0:{MQTT_TLS_PORT}'"
+    if settings.tls_rsa_key_exchange and not settings.tls_listen:
+        return "found 'tls_rsa_key_exchange' without TLS; add 'tls_listen' and 'tls_cert', or remove it"
+    if settings.anonymous_logins and not settings.key:
+        return "a cluster without keys lets every login in; remove 'anonymous_logins'"
+    if settings.anonymous_logins and not settings.anonymous:
+        return "found 'anonymous_logins', but no user whose rights they get; add a line such as 'anonymous: guest'"
     if len({address.port for address in settings.addresses}) < len(settings.addresses):
         return "found one port for 'listen' and 'tls_listen', expected two; for TLS alone, remove 'listen'"
     exposed = [address for address in settings.addresses if not ipaddress.ip_address(address.host).is_loopback]

@@ -22,6 +22,8 @@ module                    owns
 `wire/`                   packets: `fields`, `properties`, `decoding`, `encoding`, `reasons`
 `gate/gate`               whether a new connection is served, relayed, held or refused
 `gate/arrival`            a new connection's first bytes
+`gate/upgrade`            the HTTP request that opens a WebSocket, and which pages may connect
+`gate/websocket`          MQTT's bytes in frames
 `gate/strangers`          the limits of connections that have not logged in
 `gate/logins`             the user of a CONNECT
 `gate/relays`             a standby's connections to the active server

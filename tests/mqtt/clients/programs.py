@@ -6,14 +6,19 @@ session misses what is published while it reconnects.
 
 from __future__ import annotations
 
+import contextlib
 import fcntl
 import json
 import subprocess
 import sys
+import threading
+from collections.abc import Callable, Iterator
+from functools import partial
+from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import NamedTuple
 
-from support.tools import missing, need
+from support.tools import missing, need, need_browser
 
 HERE = Path(__file__).parent
 Commands = list[list[object]]
@@ -63,6 +68,24 @@ def install_javascript() -> None:
 
 def mqttjs(login: Login) -> Commands:
     return [[need("node"), HERE / "mqttjs_client.js", ",".join(login.addresses), login.name, login.password]]
+
+
+@contextlib.contextmanager
+def served_page() -> Iterator[tuple[str, Callable[[Login], Commands]]]:
+    """Serves page.html. Yields the page's origin, and the program that opens the page in Chromium."""
+    need_browser()
+    with ThreadingHTTPServer(("127.0.0.1", 0), partial(SimpleHTTPRequestHandler, directory=HERE)) as server:
+        origin = f"http://127.0.0.1:{server.server_port}"
+
+        def page(login: Login) -> Commands:
+            words = [f"{origin}/page.html", ",".join(login.addresses), login.name, login.password]
+            return [[sys.executable, HERE / "chromium_client.py", *words]]
+
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        try:
+            yield origin, page
+        finally:
+            server.shutdown()
 
 
 def node_red(login: Login) -> Commands:

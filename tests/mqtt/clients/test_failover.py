@@ -137,12 +137,12 @@ def lose_the_majority(traffic, active, standbys):
         node.spawn()
 
 
-def go_through(fault, folder, nodes_by_program):
+def go_through(fault, folder, nodes_by_program, **settings):
     """Runs each program with the addresses of its nodes, of which node 0 is active at first."""
     key = folder / "cluster.key"
     cluster_key(key).write()
     with contextlib.ExitStack() as stack:
-        cluster = ClusterProcesses(folder, key=key, http=True, mqtt={}, mqtt_routes={"plant/#": "readings"})
+        cluster = ClusterProcesses(folder, key=key, http=True, mqtt=settings, mqtt_routes={"plant/#": "readings"})
         stack.enter_context(cluster).start_mqtt(PATIENCE).wait_until_healed(PATIENCE)
         active = wait_for(lambda: active_among(cluster.nodes.values()), PATIENCE, "an active server")
         standbys = [node for node in cluster.nodes.values() if node is not active]
@@ -173,6 +173,13 @@ def go_through(fault, folder, nodes_by_program):
 
 def test_mosquitto_s_clients_and_paho(tmp_path):
     go_through(kill_the_active_node, tmp_path, {programs.mosquitto: [1], programs.paho3: [2], programs.paho5: [1]})
+
+
+@pytest.mark.timeout(600)  # npm may have to install MQTT.js
+def test_mqtt_js_in_chromium(tmp_path):
+    programs.install_javascript()
+    with programs.served_page() as (origin, page):
+        go_through(kill_the_active_node, tmp_path, {page: [0, 1, 2], programs.paho5: [1]}, websocket_origins=[origin])
 
 
 @pytest.mark.long

@@ -36,7 +36,6 @@ CLIENTS = {
     """,
 }
 LEFT_OUT = {
-    "there is no WebSocket": {4: "6.0.0-1..2 6.0.0-4", 5: "6.0.0-1..2 6.0.0-4"},
     "there is no enhanced authentication": {5: "3.15.2-1..3 4.12.0-2 4.12.0-4..5 4.12.1-2"},
     "for servers without wildcards, QoS 2 or retained messages": {4: "3.8.3-2", 5: "3.2.2-9..10 3.2.2-12..13"},
     "for servers that send a copy for each matching filter": {5: "3.3.4-5"},

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 import click
 from click.core import ParameterSource
 
+from zbroker._util.origins import parse_origin
 from zbroker.cli.http_options import (
     FILE,
     WEB_PORT,
@@ -22,7 +23,6 @@ from zbroker.cli.http_options import (
 from zbroker.cli.parsing import ParsedText, client_options, epilog
 from zbroker.cli.terminal import log_to_stderr, print_info
 from zbroker.units import Address, parse_address
-from zbroker.web.origins import parse_origin
 
 if TYPE_CHECKING:
     from zbroker.web.app import WebSettings

@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
+from functools import partial
 
+from zbroker.mqtt.events import Events
+from zbroker.mqtt.gate import upgrade
+from zbroker.mqtt.gate.websocket import WebSocket
 from zbroker.mqtt.interfaces import Host, Socket
 from zbroker.mqtt.tasks import Signal
 from zbroker.mqtt.wire import decoding, encoding
@@ -15,7 +19,8 @@ from zbroker.units import Address
 
 BASE_BYTES = 6 << 10
 TLS_BYTES = 64 << 10
-"""About the memory of any connection, and of its TLS."""
+WEBSOCKET_BYTES = 64 << 10
+"""About the memory of any connection, of its TLS, and of the frames that its WebSocket has not read yet."""
 _TLS_HANDSHAKE = 0x16
 
 
@@ -23,6 +28,7 @@ class Arrival:
     """Collects the first bytes of a connection.
 
     Attributes:
+        socket: the connection, or the WebSocket on it.
         client: the peer's address, or the one that a standby has named.
         standby: the host and the port of the standby that relays it.
         received: the bytes that were not taken yet. After `start_tls`, they are decrypted.
@@ -39,6 +45,7 @@ class Arrival:
         self.has_ended = False
         self.on_growth: Callable[[], None] = lambda: None
         self.evict: Callable[[], None] = lambda: None
+        self._host = host
         self._changed = Signal(host)
         self._held_bytes = BASE_BYTES
         self._version = MQTT_311
@@ -82,6 +89,28 @@ class Arrival:
         self.socket.start_tls(self.take())
         self.on_growth()
 
+    async def start_websocket_if_asked(self, origins: Collection[str] | None, events: Events) -> None:
+        """Puts a WebSocket in the place of `socket`, if the client begins with HTTP. Raises `Refusal` or `EOFError`."""
+        await self.until(self.received.__len__)
+        if self.received[0] != upgrade.BEGINNING[0]:
+            return
+        await self.until(lambda: len(self.received) >= len(upgrade.BEGINNING))
+        if not self.received.startswith(upgrade.BEGINNING):
+            return
+        if origins is None:
+            raise malformed("it speaks HTTP, and this server has no WebSocket; `websocket_origins` turns that on")
+        await self.until(partial(upgrade.request_size, self.received))
+        request = self.take(upgrade.request_size(self.received))
+        self.socket.write(upgrade.accept(request, origins))
+        on_fault = partial(events.on_refused, self.client.host, was_accepted=True)
+        self.socket = websocket = WebSocket(self._host, self.socket, on_fault)
+        self._held_bytes += WEBSOCKET_BYTES
+        has_ended, self.has_ended = self.has_ended, False  # from now on, the WebSocket tells the end
+        websocket.on_data(self.take())
+        if has_ended:
+            websocket.on_end()
+        self.on_growth()
+
     async def read_connect(self, size_max: int) -> Connect:
         """Returns the first packet. Raises `Refusal` or `EOFError`."""
         await self.until(self.received.__len__)
@@ -110,13 +139,13 @@ class Arrival:
 
     def refuse(self, refusal: Refusal) -> None:
         """Tells the client why it is refused, if MQTT has a way."""
-        if packet := encoding.refusing_connack(self._version, refusal, self._packet_max):
+        if isinstance(refusal, upgrade.HttpRefusal):
+            self.socket.write(refusal.response)
+        elif packet := encoding.refusing_connack(self._version, refusal, self._packet_max):
             self.socket.write(packet)
 
 
 def _describe_beginning(data: bytearray) -> str:
     if data[0] == _TLS_HANDSHAKE:
         return "it speaks TLS, and this port does not; connect to the port of `tls_listen`"
-    if data.startswith(b"GET "):
-        return "it speaks HTTP, and this server has no WebSocket; connect with plain MQTT"
     return "its first packet is not CONNECT"

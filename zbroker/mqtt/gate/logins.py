@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
+
 from zbroker._util.text import command_line
 from zbroker.mqtt.events import shown
 from zbroker.mqtt.store.directory import Directory
@@ -27,11 +29,12 @@ class LoginFailed(Refusal):
 class Logins:
     """Checks logins. Run `user_of` in the lane of the client's host."""
 
-    def __init__(self, tasks: Tasks, directory: Directory, anonymous: str) -> None:
+    def __init__(self, tasks: Tasks, directory: Directory, anonymous: str, anonymous_logins: Collection[str]) -> None:
         self.lanes = Lanes(tasks, CHECKS_MAX)
         self._tasks = tasks
         self._directory = directory
         self._anonymous = anonymous
+        self._anonymous_logins = anonymous_logins
 
     async def user_of(self, connect: Connect) -> str:
         """Returns the name of the user as whom a client acts. Raises `Refusal`."""
@@ -42,30 +45,38 @@ class Logins:
             return ANONYMOUS.name
         if not connect.user and not self._anonymous:
             raise Refusal(Reason.NOT_AUTHORIZED, "it has no user name, and the node's file names no `anonymous` user")
-        name = connect.user.decode() if connect.user else self._anonymous
+        login = (connect.user or b"").decode()
+        is_guest = not login or login in self._anonymous_logins
+        name = self._anonymous if is_guest else login
+        password = None if is_guest else connect.password or b""
         checked = directory.users.get(name)
-        if await self._is_valid(name, connect):
+        if await self._is_valid(name, password):
             return name
         await self._tasks.sleep(FAILURE_S)
         await directory.until_refreshed()  # the user or the password may be new
-        if directory.users.get(name) != checked and await self._is_valid(name, connect):
+        if directory.users.get(name) != checked and await self._is_valid(name, password):
             return name
-        raise LoginFailed(self._cause(name))
+        raise LoginFailed(self._cause(name, is_guest=is_guest))
 
-    async def _is_valid(self, name: str, connect: Connect) -> bool:
+    async def _is_valid(self, name: str, password: bytes | None) -> bool:
+        """Returns whether a user exists and has a password. None stands for a guest, who needs no password."""
         user = self._directory.users.get(name)
-        if user is None or not connect.user:
+        if user is None or password is None:
             return user is not None
         host = self._tasks.host
-        password = connect.password or b""
         is_right = await result_of(lambda resume: host.check_password(password, user.password_hash, resume))
         present = self._directory.users.get(name)
         return bool(is_right) and present is not None and present.password_hash == user.password_hash
 
-    def _cause(self, name: str) -> str:
+    def _cause(self, name: str, *, is_guest: bool) -> str:
         user = self._directory.users.get(name)
+        if is_guest:
+            return f"there is no user {shown(name.encode())}, which the node's file names as `anonymous`"
         if user is None:
-            return f"there is no user {shown(name.encode())}"
+            return (
+                f"there is no user {shown(name.encode())}; add that user, or list the name in `anonymous_logins` to "
+                "give it the rights of the `anonymous` user"
+            )
         if not user.password_hash:
             return f"user {name} has no password; run `{command_line('user password', name)}`"
         return f"the password of user {name} is wrong"

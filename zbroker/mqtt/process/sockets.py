@@ -150,7 +150,7 @@ class TcpSocket(asyncio.BufferedProtocol):
                 data = tls.decrypt(data)
             except ssl.SSLError as error:
                 data = b""
-                self.problem = f"TLS has failed ({error.reason}); does the client use TLS, and trust the certificate?"
+                self.problem = tls.describe(error)
             if (output := tls.take_output()) and not self._transport.is_closing():
                 self._transport.write(output)
         if data:
