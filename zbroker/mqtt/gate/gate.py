@@ -59,7 +59,8 @@ class Gate:
         self._directory = directory
         self._clock = clock
         self._limits = limits
-        self._logins = Logins(requests.tasks, directory, settings.anonymous)
+        self._logins = Logins(requests.tasks, directory, settings.anonymous, settings.anonymous_logins)
+        self._origins = settings.websocket_origins
         self._strangers = Strangers()
         self._arrivals: dict[Arrival, Task] = {}
         """In the order of their deadlines. A relay stays here until the active server would have refused it."""
@@ -131,6 +132,7 @@ class Gate:
                 return
             if arrival.socket.is_tls_port:
                 arrival.start_tls()
+            await arrival.start_websocket_if_asked(self._origins, self._events)
             connect = await arrival.read_connect(self._limits.connect_bytes)
             self._check_active(arrival)
         except Refusal as refusal:
