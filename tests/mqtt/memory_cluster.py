@@ -75,6 +75,7 @@ class MemoryCluster:
         self.logs = {}
         self.users = {}
         self.version = 0
+        self.users_version = 2
         self.held = set()
         self.cut_off = set()
         self.requests = []
@@ -117,10 +118,12 @@ class MemoryCluster:
 
     def set_user(self, user):
         self.users[user.name] = user
+        self.users_version += 1
         self.version += 1
 
     def remove_user(self, name):
         del self.users[name]
+        self.users_version += 1
         self.version += 1
 
     def produce(self, topic, rows, partition=0, timestamp=None):
@@ -167,7 +170,7 @@ class MemoryCluster:
                 case messages.Metadata():
                     answer(self._metadata(message))
                 case messages.DescribeUsers():
-                    answer(messages.DescribeUsersReply(users=list(self.users.values())))
+                    answer(messages.DescribeUsersReply(users=list(self.users.values()), version=self.users_version))
                 case messages.InitProducerId():
                     answer(messages.InitProducerIdReply(producer_id=int(self._new_id(), 16)))
                 case messages.Produce() | messages.ProduceIf():

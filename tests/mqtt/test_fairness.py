@@ -162,12 +162,14 @@ def test_a_delivery_has_a_limited_number_of_identifiers_and_the_cache_counts_all
 
 
 def test_saved_sessions_have_limited_memory_and_those_that_exist_may_return(new_rig):
-    rig = new_rig(saved_bytes=100_000)
+    rig = new_rig(saved_bytes=130_000)
     will = Will("w", b"x" * 60_000)
     rig.connect("small", persistent=True)
     rig.connect("a", will=will)
     rig.connect("b" * 60_000, persistent=True)
     rig.restart()
+    rig.connect("a", will=will)
+    rig.connect("b" * 60_000, persistent=True)
     for client_id in ("c", "small"):
         rig.connect(client_id, will=will, reason=QUOTA_EXCEEDED)
     assert rig.connect("small", persistent=True).connack.is_present

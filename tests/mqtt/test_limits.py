@@ -6,6 +6,7 @@ import pytest
 from mqtt import packets
 from mqtt.packets import DISCONNECT, PUBLISH, Will
 
+from zbroker.mqtt.limits import reserve_of
 from zbroker.mqtt.process.main import limits_within
 from zbroker.mqtt_shared.report import METRICS
 
@@ -29,11 +30,11 @@ def test_a_full_server_refuses_new_clients_but_not_one_that_returns(new_rig):
     assert "limit of 2 clients; raise the node's `ulimit -n`" in rig.log
 
 
-@pytest.mark.parametrize(("descriptors", "connections"), [(1024, 336), (524_288, 10_000)])
+@pytest.mark.parametrize(("descriptors", "connections"), [(1024, 305), (524_288, 10_000)])
 def test_the_connections_fit_into_the_file_descriptors(descriptors, connections):
     limits = limits_within(descriptors)
     assert limits.connections == connections
-    assert 2 * (limits.connections + limits.spare_connections) < descriptors
+    assert 2 * (limits.connections + reserve_of(limits.connections) + limits.spare_connections) < descriptors
 
 
 def test_a_message_beyond_its_topics_max_batch_ends_its_connection(new_rig):
@@ -113,13 +114,13 @@ def test_a_client_that_asks_and_never_reads_is_disconnected(new_rig):
 
 def test_saved_sessions_are_limited_and_clean_ones_are_not(new_rig):
     rig = new_rig(saved_sessions=2)
-    rig.connect("a", persistent=True).disconnect()
+    rig.connect("a", persistent=True)
     rig.connect("b", will=Will("w"))
     rig.connect("c", persistent=True, reason=0x97)
     rig.connect("c", will=Will("w"), reason=0x97)
     rig.connect("c")
     assert rig.connect("a", persistent=True).connack.is_present
-    assert "zbroker mqtt status" in rig.log
+    assert "limit of 2 saved sessions; `zbroker cluster status` shows who holds most" in rig.log
 
 
 def test_subscriptions_are_limited_in_number_depth_and_size(new_rig):

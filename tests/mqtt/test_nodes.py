@@ -17,7 +17,7 @@ from click.testing import CliRunner
 from mqtt import packets
 from support.patience import PATIENCE
 
-from zbroker import Consumer, Producer
+from zbroker import Consumer, KeyValueTable, Producer
 from zbroker.cli.root import cli
 from zbroker.mqtt.process.host import LoopHost
 from zbroker.security.keys import cluster_key
@@ -125,6 +125,69 @@ def test_init_ends_the_refusals_and_status_shows_the_sessions(served):
     assert (status["active"], session["is_connected"], session["subscriptions"]) == ("node1", True, ["lamps/#"])
     assert ["anonymous", "lamp", "connected", "1", "0", "status/lamp"] in map(str.split, table.splitlines())
     assert "only a node runs this" in run("mqtt", "serve")[1]
+
+
+def test_forget_shows_asks_and_deletes(served, monkeypatch):
+    node, _ = served
+
+    def forget(*options, answer="y"):
+        result = CliRunner().invoke(cli, ["mqtt", "forget", "--servers", node.servers, *options], input=answer)
+        return result.exit_code, result.output
+
+    def clients():
+        status = json.loads(run("mqtt", "status", "--json", "--servers", node.servers)[1])
+        return {one["client"]: one["is_connected"] for one in status["sessions"] if "logger" in one["client"]}
+
+    monkeypatch.setattr("zbroker.cli.terminal.can_ask", lambda: True)
+    with Device(node.mqtt, "logger-1") as gone:
+        gone.subscribe("meter/#")
+    with Device(node.mqtt, "logger-2") as logger:
+        for number in range(22):
+            logger.publish(f"meter/{number}", "1", retain=True)
+        logger.publish("meters", "2", retain=True)
+        wait_for(lambda: clients() == {"logger-1": False, "logger-2": True}, PATIENCE)
+        code, output = forget("--client", "logger-*", answer="n")
+        assert ["anonymous", "logger-1", "127.0.0.1", "22"] in map(str.split, output.splitlines())
+        assert (code, "delete 1 absent session with 22 waiting messages?" in output, len(clients())) == (1, True, 2)
+        assert "deleted 1 absent session with" in forget("--client", "logger-*")[1]
+        assert clients() == {"logger-2": True}
+        assert "no absent session matches" in forget("--user", "nobody")[1]
+        output = forget("--retained", "meter/#")[1]
+        assert ("meter/19\nand 2 more" in output, "deleted 22 retained messages" in output) == (True, True)
+        for topic_filter in ("meter/#", "meters"):
+            logger.subscribe(topic_filter)
+        logger.wait_for("meters", b"2")
+        assert logger.messages == [("meters", b"2")]
+
+
+def test_forget_gives_up_without_a_server_and_leaves_no_request(tmp_path):
+    with running_node(tmp_path, key="") as node:
+        forget = "mqtt", "forget", "--user", "u", "--servers", node.servers, "--timeout", "3"
+        assert "run `zbroker mqtt init`" in run(*forget)[1]
+        run("mqtt", "init", "--servers", node.servers)
+        code, output = run(*forget)
+        assert (code, "no MQTT server has answered within 3 s, and nothing was deleted" in output) == (1, True)
+        with KeyValueTable(node.servers, "_mqtt") as table:
+            assert table.items() == {}
+
+
+def test_the_status_commands_name_twins_and_the_holder_of_a_filling_limit(served):
+    node, _ = served
+    with contextlib.ExitStack() as stack:
+        for _ in range(11):
+            board = stack.enter_context(socket.create_connection(parse_address(node.mqtt), PATIENCE))
+            board.sendall(packets.connect("ESP8266Client", version=4))
+            assert board.recv(4) == b"\x20\x02\x00\x00"
+        line = "ESP8266Client of user anonymous, at 127.0.0.1:"
+        wait_for(lambda: line in run("mqtt", "status", "--servers", node.servers)[1], PATIENCE)
+        # Deep filters reach three quarters of a limit with the least work.
+        filters = {f"{number}{'/' * 199}": 0 for number in range(2800)}
+        board.sendall(packets.subscribe(filters, version=4))
+        wait_for(lambda: any(one.code == "mqtt_filling" for one in node.admin.cluster().findings), PATIENCE)
+        code, output = run("cluster", "status", "--servers", node.servers)
+    assert code == 0
+    assert "are from client 'ESP8266Client' of user anonymous at 127.0.0.1" in " ".join(output.split())
+    wait_for(lambda: all(one.code != "mqtt_filling" for one in node.admin.cluster().findings), PATIENCE)
 
 
 def test_messages_are_records_and_misfits_are_set_aside(served):

@@ -421,6 +421,7 @@ def test_a_node_with_a_service_and_an_mqtt_server(
         monkeypatch.setenv("ZBROKER_SERVERS", node.servers)
         single("hall/oven", "180", qos=1, hostname="127.0.0.1", port=int(node.mqtt.rpartition(":")[2]))
         assert values(cli, "mqtt") == ["180"]
+        assert "no retained message matches" in cli("mqtt forget --retained hall/#")
 
         wait_for(lambda: "running" in cli("service list"), PATIENCE, "the service to run")
         assert "restarting clock" in cli("service restart clock")

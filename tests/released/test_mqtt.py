@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import contextlib
 import json
+import socket
 
 import pytest
-from released.releases import COMMITS, FIFTH, FIRST, SECOND
+from mqtt import packets
+from mqtt.test_nodes import Device, run
+from released.releases import COMMITS, FIFTH, FIRST, HERE, SECOND, SIXTH
 from released.test_rolling_upgrade import MixedCluster
 from support.fences import store_fence
 from support.patience import PATIENCE
@@ -14,6 +17,7 @@ from support.patience import PATIENCE
 from zbroker import Producer, UnsupportedVersion
 from zbroker.security.keys import cluster_key
 from zbroker.testing.nodes import running_node, wait_for
+from zbroker.units import parse_address
 
 pytestmark = [pytest.mark.tools, pytest.mark.processes]
 
@@ -101,3 +105,50 @@ def test_a_node_of_the_fifth_release_takes_a_fence_and_refuses_mqtt_users(instal
         with pytest.raises(UnsupportedVersion, match="does not know mqtt; upgrade"):
             cluster.admin.add_user("oven1", None, publish="plant/#")
         assert cluster.admin.users() == []
+
+
+@pytest.mark.keyless("the devices have no passwords")
+def test_the_sixth_release_and_this_one_take_over_the_table_from_each_other(install, tmp_path):
+    old, new = install(SIXTH).folder, HERE.parents[1]
+    with contextlib.closing(MixedCluster(tmp_path, 1, key="", mqtt={})) as cluster:
+        node = cluster.nodes["node1"]
+
+        def restart(code):
+            if node.running:
+                node.stop()
+            cluster.bring_back("node1", code)
+            node.start_mqtt(PATIENCE)
+
+        def leave(name):
+            with Device(node.mqtt, name) as device:
+                device.subscribe("commands")
+                device.publish(f"state/{name}", "on", retain=True)
+
+        def check(*names):
+            for name in names:
+                with Device(node.mqtt, name) as device:
+                    assert device.connacks[0][0].session_present
+                    device.subscribe(f"state/{name}")
+                    device.wait_for(f"state/{name}", b"on")
+
+        def forget(*options):
+            return run("mqtt", "forget", "--servers", node.servers, *options)[1]
+
+        restart(old)
+        leave("early")
+        leave("unwanted")
+        assert "needs a newer version" in forget("--client", "early", "--timeout", "3")
+        restart(new)
+        check("early")
+        leave("late")
+        assert "deleted 1 absent session" in forget("--client", "unwanted")
+        with contextlib.ExitStack() as stack:
+            for _ in range(11):
+                twin = stack.enter_context(socket.create_connection(parse_address(node.mqtt), PATIENCE))
+                twin.sendall(packets.connect("twin", version=4))
+                assert twin.recv(4) == b"\x20\x02\x00\x00"
+        wait_for(lambda: "same client id" in run("mqtt", "status", "--servers", node.servers)[1], PATIENCE)
+        restart(old)
+        check("early", "late")
+        assert "saved sessions: 2, retained messages: 3" in node.said()
+        assert "malformed" not in node.said()

@@ -17,6 +17,7 @@ module                    owns
 `snapshot`                the keys and values of the table `_mqtt`
 `interfaces`              what the pure server asks of the world
 `limits`                  the numbers of all limits
+`holdings`                who holds how much of a shared limit, and who may have more
 `tasks`, `clock`          coroutines without an event loop; time without the server's own pauses
 `events`, `cache`         the log and the counters; a dict of bounded size
 `wire/`                   packets: `fields`, `properties`, `decoding`, `encoding`, `reasons`
@@ -32,12 +33,16 @@ module                    owns
 `sessions/link`           the order of the packets to one client
 `sessions/session`        a session and a shared subscription, with their `backlog`
 `sessions/presence`       when a session begins and ends
+`sessions/admission`      the limits of connections and saved sessions; `census` has their holders
+`sessions/twins`          two devices with one client id
+`sessions/crowding`       the limits that are nearly reached, for the node's finding
+`sessions/forgetting`     `zbroker mqtt forget`, and the sessions of removed users
 `sessions/publishing`     from PUBLISH to a record, and from its commit to the acknowledgement
 `sessions/subscriptions`  SUBSCRIBE and UNSUBSCRIBE; `tree` matches them
 `sessions/delivering`     who gets a record at once, and who later
 `sessions/loading`        reading the log for a backlog
 `sessions/sending`        one message to one client, with the steps of its QoS
-`sessions/retained`       retained messages
+`sessions/retained`       retained messages; `owners` has their holders
 `sessions/wills`          when a will is published
 `sessions/standby`        whether a standby was alive when a relayed connection ended
 `sessions/accounts`       rights and rates
@@ -48,6 +53,7 @@ module                    owns
 `store/table`             a standby's copy of the table, and the claim
 `store/saver`             when each key of the table is written
 `store/log`               all routed partitions; `routing` has present and former routes
+`store/origins`           who has sent the messages that are not committed yet
 `store/writer`            the batches of one partition, and the fence
 `store/follower`          the records of one partition, each once; `resumption` checks a saved position
 `store/requests`          retries; `reading` has fetches and their gaps

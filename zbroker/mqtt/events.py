@@ -13,7 +13,7 @@ LINES_MAX = 20
 """Of one event in one period."""
 
 DropCause = Literal[
-    "forbidden", "slow_client", "too_large", "expired", "deleted", "not_retained", "schema", "misrouted"
+    "forbidden", "slow_client", "too_large", "expired", "deleted", "not_retained", "schema", "misrouted", "given_up"
 ]
 
 
@@ -25,6 +25,7 @@ class Events:
         self.delivered = 0
         self.dropped: Counter[str] = Counter()
         self.refused: Counter[str] = Counter()
+        self.given_up: Counter[str] = Counter()
         self._host = host
         self._period_end = host.clock() + PERIOD_S
         self._subjects: dict[str, set[object]] = {}
@@ -45,6 +46,11 @@ class Events:
         """Counts and logs messages that were not stored, not retained or not delivered."""
         self.dropped[cause] += count
         self.log("forbidden" if cause == "forbidden" else f"mqtt_{cause}", subject, sentence)
+
+    def on_given_up(self, kind: Literal["session", "retained"], subject: object, sentence: str, messages: int) -> None:
+        """Counts and logs a session or a retained message that has made room at a limit, with so many messages."""
+        self.given_up[kind] += 1
+        self.on_dropped("given_up", (kind, subject), sentence, messages)
 
     def on_refused(self, client: str, refusal: Refusal, *, was_accepted: bool = False) -> None:
         """Counts and logs a connection that the server refuses, or closes for a fault."""

@@ -8,7 +8,7 @@ from zbroker.topics import KIB, MIB
 
 
 class Limits(msgspec.Struct, frozen=True, kw_only=True):
-    """See docs/reference/mqtt.md for what happens beyond each limit."""
+    """See docs/reference/mqtt.md for what happens beyond each limit, and `holdings` for whom it hits."""
 
     connections: int = 10_000
     spare_connections: int = 256
@@ -34,7 +34,7 @@ class Limits(msgspec.Struct, frozen=True, kw_only=True):
     """The offsets that a session lists. Behind them, it has only a position."""
     saved_sessions: int = 20_000
     saved_bytes: int = 256 * MIB
-    """Of all saved sessions. Beyond it, only those with a small will and client id are added."""
+    """Of all saved sessions."""
     subscriptions: int = 200_000
     subscription_bytes: int = 256 * MIB
     filter_levels: int = 200
@@ -42,3 +42,8 @@ class Limits(msgspec.Struct, frozen=True, kw_only=True):
     retained_messages: int = 100_000
     retained_bytes: int = 128 * MIB
     partitions: int = 64
+
+
+def reserve_of(limit: int) -> int:
+    """Returns how much small holders may take beyond a limit that all clients share."""
+    return limit // 10

@@ -14,6 +14,7 @@ from zbroker.mqtt.events import Events
 from zbroker.mqtt.gate.gate import Gate
 from zbroker.mqtt.interfaces import Host, Socket
 from zbroker.mqtt.limits import Limits
+from zbroker.mqtt.sessions.crowding import crowdings_of
 from zbroker.mqtt.store.directory import Directory, Problem
 from zbroker.mqtt.store.membership import SILENCE_MAX_S, Membership
 from zbroker.mqtt.store.requests import TOPIC_GONE, Place, Requests
@@ -104,10 +105,13 @@ class Server:
         counts["delivered_messages_total"] = {"": events.delivered}
         counts["dropped_messages_total"] = dict(events.dropped)
         counts["refused_connections_total"] = dict(events.refused)
+        counts["given_up_total"] = dict(events.given_up)
+        crowdings = () if self.active is None else crowdings_of(self.active.parts)
         clause, command = self.problem or Problem("")
         return Report(
-            is_serving=not clause, is_active=self.active is not None, problem=clause, command=command, counts=counts
-        )
+            is_serving=not clause, is_active=self.active is not None, problem=clause, command=command, counts=counts,
+            crowdings=crowdings,
+        )  # fmt: skip
 
     async def _run(self) -> None:
         directory = self._directory

@@ -26,6 +26,9 @@ SESSION_PREFIX = b"session/"
 SHARE_PREFIX = b"share/"
 """Followed by `USER/NAME/FILTER`. A client may have any id, so a shared subscription cannot be under `session/`."""
 RETAINED_PREFIX = b"retained/"
+TWINS_KEY = b"duplicate_clients"
+FORGET_PREFIX = b"forget/"
+"""Followed by a random id. These are the only keys that somebody else than the active server writes."""
 
 Offset = Annotated[int, msgspec.Meta(ge=0)]
 Offsets = dict[str, Offset]
@@ -70,12 +73,18 @@ class Positions(Value, kw_only=True):
 
 
 class SavedMessage(Value, kw_only=True):
-    """A retained message. `is_stray`: it is a will that did not fit its topic's schema."""
+    """A retained message.
+
+    Attributes:
+        is_stray: it is a will that did not fit its topic's schema.
+        holder: the user, the host and the client id of its publisher, if these are known.
+    """
 
     timestamp: int
     payload: bytes
     headers: Headers = ()
     is_stray: bool = False
+    holder: Annotated[tuple[str, ...], msgspec.Meta(min_length=3, max_length=3)] | None = None
 
 
 class Will(msgspec.Struct, frozen=True):
@@ -128,6 +137,7 @@ class SavedSession(Value, kw_only=True):
         received: the ids of messages with QoS 2 that are stored and not released, as of the offsets `written`.
         backlog: the waiting messages, as of `positions`, in runs of one partition.
         behind: from these offsets on, waiting messages are not listed.
+        host: from where its client has last connected; empty if that is not known.
     """
 
     token: bytes = b""
@@ -144,6 +154,59 @@ class SavedSession(Value, kw_only=True):
     backlog: list[tuple[str, list[Offset]]] = []
     behind: Offsets = {}
     positions: Offsets = {}
+    host: str = ""
+
+
+class Twin(msgspec.Struct, frozen=True):
+    """A client id that two devices use, with their addresses."""
+
+    user: str
+    client: str
+    addresses: tuple[str, str]
+
+
+class SavedTwins(Value, kw_only=True):
+    """The client ids that two devices have lately used."""
+
+    twins: list[Twin] = []
+
+
+class Forgotten(msgspec.Struct, kw_only=True):
+    """What a request has deleted, or would delete.
+
+    Attributes:
+        server: the token of the server that has answered.
+        time: when it has answered, by that server's run clock.
+        waiting: the listed messages of the sessions.
+        has_more: whether further messages wait in the log.
+        session_examples: the user, the host, the client id and the listed messages of the first sessions.
+    """
+
+    server: str = ""
+    time: float = 0.0
+    sessions: int = 0
+    waiting: int = 0
+    has_more: bool = False
+    retained: int = 0
+    session_examples: list[tuple[str, str, str, int]] = []
+    retained_examples: list[str] = []
+
+
+class Forget(Value, kw_only=True):
+    """A request of `zbroker mqtt forget`.
+
+    Attributes:
+        client: a client id, or a prefix that ends in `*`.
+        retained: a filter.
+        preview: the answer that the administrator has confirmed. Without it, nothing is deleted.
+        answer: added by the server.
+    """
+
+    user: str | None = None
+    client: bytes | None = None
+    retained: str | None = None
+    preview: Forgotten | None = None
+    answer: Forgotten | None = None
 
 
 Kind = TypeVar("Kind", bound=Value)

@@ -8,7 +8,16 @@ import msgspec
 
 from zbroker.client.records import GroupDescription, Record
 from zbroker.mqtt import snapshot
-from zbroker.mqtt.snapshot import RETAINED_PREFIX, SESSION_PREFIX, SHARE_PREFIX, SavedSession, owner_in
+from zbroker.mqtt.snapshot import (
+    RETAINED_PREFIX,
+    SESSION_PREFIX,
+    SHARE_PREFIX,
+    TWINS_KEY,
+    SavedSession,
+    SavedTwins,
+    Twin,
+    owner_in,
+)
 
 
 class SessionStatus(msgspec.Struct, frozen=True):
@@ -19,6 +28,7 @@ class SessionStatus(msgspec.Struct, frozen=True):
         backlog: the messages that are listed as waiting, or are not acknowledged.
         has_more: whether further messages wait in the log.
         will: the MQTT topic of its will, if it has one.
+        host: from where its client has last connected, if that is known.
     """
 
     user: str
@@ -29,15 +39,21 @@ class SessionStatus(msgspec.Struct, frozen=True):
     backlog: int
     has_more: bool
     will: str | None
+    host: str | None = None
 
 
 class Status(msgspec.Struct, frozen=True):
-    """The nodes whose servers are active and stand by, and what the snapshot has."""
+    """The nodes whose servers are active and stand by, and what the snapshot has.
+
+    Attributes:
+        duplicate_clients: the client ids that two devices have lately used.
+    """
 
     active: str | None
     standbys: list[str]
     retained: int
     sessions: list[SessionStatus]
+    duplicate_clients: list[Twin] = []
 
 
 def status_of(group: GroupDescription | None, records: Iterable[Record]) -> Status:
@@ -47,12 +63,16 @@ def status_of(group: GroupDescription | None, records: Iterable[Record]) -> Stat
     standbys = sorted(member.instance or member.client for member in members if not member.assignment)
     retained = 0
     sessions = []
+    twins: list[Twin] = []
     for record in records:
         retained += record.key.startswith(RETAINED_PREFIX)
         is_session = record.key.startswith((SESSION_PREFIX, SHARE_PREFIX))
         if is_session and (saved := snapshot.decode(record.value, SavedSession)) is not None:
             sessions.append(_session_status(record.key, saved, has_server=active is not None))
-    return Status(active, standbys, retained, sorted(sessions, key=lambda session: (session.user, session.client)))
+        elif record.key == TWINS_KEY and (listed := snapshot.decode(record.value, SavedTwins)) is not None:
+            twins = listed.twins
+    sessions.sort(key=lambda session: (session.user, session.client))
+    return Status(active, standbys, retained, sessions, twins)
 
 
 def _session_status(key: bytes, saved: SavedSession, *, has_server: bool) -> SessionStatus:
@@ -66,4 +86,5 @@ def _session_status(key: bytes, saved: SavedSession, *, has_server: bool) -> Ses
         backlog=sum(len(offsets) for _, offsets in saved.backlog) + sum(bool(one.qos) for one in saved.in_flight),
         has_more=bool(saved.behind),
         will=None if saved.will is None else saved.will.topic.decode(errors="replace"),
+        host=saved.host or None,
     )

@@ -20,9 +20,19 @@ METRICS: MetricTable = {
     "received_messages_total": ("messages from clients that were committed", ""),
     "delivered_messages_total": ("messages that were sent to subscribers", ""),
     "dropped_messages_total": ("messages that were not stored, not retained or not delivered", "cause"),
+    "given_up_total": ("sessions and retained messages that have made room at a limit", "kind"),
     "refused_connections_total": ("connections that were refused, or closed for a fault", "cause"),
 }
 """Help text and label, by the name after `METRIC_PREFIX`."""
+
+
+class Crowding(msgspec.Struct, frozen=True):
+    """A limit that is nearly reached."""
+
+    limit: str
+    """What is limited, such as `saved sessions`."""
+    clause: str
+    """How much is used and by whom. It follows the words `the MQTT server`."""
 
 
 class Report(msgspec.Struct, frozen=True, kw_only=True):
@@ -37,6 +47,7 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
     """The command that helps, if there is one."""
     counts: Counts = {}
     """The metrics of `METRICS`, but for the first three."""
+    crowdings: tuple[Crowding, ...] = ()
 
 
 def encode_report(report: Report) -> bytes:

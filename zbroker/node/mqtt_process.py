@@ -12,7 +12,7 @@ from zbroker._util.counts import exposition
 from zbroker._util.tls import server_context
 from zbroker.broker.interfaces import ReportEvent
 from zbroker.metadata.health.mqtt_outage import MqttOutage
-from zbroker.mqtt_shared.report import METRIC_PREFIX, METRICS, Report, counts_of, decode_report
+from zbroker.mqtt_shared.report import METRIC_PREFIX, METRICS, Crowding, Report, counts_of, decode_report
 from zbroker.mqtt_shared.settings import MqttSettings, open_listener
 from zbroker.node.gateway_process import GatewayProcess
 
@@ -45,6 +45,11 @@ class MqttProcess:
     def metrics(self) -> bytes:
         """Returns the latest metrics in Prometheus's format."""
         return exposition(METRIC_PREFIX, METRICS, counts_of(self.gateway.latest))
+
+    @property
+    def crowdings(self) -> tuple[Crowding, ...]:
+        """The limits that the server has nearly reached."""
+        return (self.gateway.latest or Report()).crowdings
 
     def on_tick(self, *, is_node_serving: bool) -> None:
         """Logs when the server begins or ceases to accept clients, and keeps `outage` up to date.

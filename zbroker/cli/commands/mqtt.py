@@ -1,4 +1,4 @@
-"""`zbroker mqtt`: creates the MQTT server's topics, shows its state, and runs it as the child of a node."""
+"""`zbroker mqtt`: creates the MQTT server's topics, shows its state, cleans up, and runs it for a node."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from zbroker._util.text import escape_text
 from zbroker.cli.commands.node import LogFormat, exit_with_node, log_options
 from zbroker.cli.errors import CommandGroup
 from zbroker.cli.formatting import align_facts
-from zbroker.cli.parsing import client_options, epilog, json_option, open_admin, with_admin
+from zbroker.cli.parsing import client_options, epilog, json_option, open_admin, with_admin, yes_option
 from zbroker.cli.terminal import print_info, print_json, print_table
 from zbroker.errors import UnknownGroup, UnknownTopic
 
@@ -19,9 +19,11 @@ if TYPE_CHECKING:
     from zbroker.mqtt.status import SessionStatus
 
 
-@click.group(cls=CommandGroup, epilog=epilog("zbroker mqtt init", "zbroker mqtt status"))
+@click.group(
+    cls=CommandGroup, epilog=epilog("zbroker mqtt init", "zbroker mqtt status", "zbroker mqtt forget --user logger")
+)
 def mqtt() -> None:
-    """Set up the MQTT server, and show its sessions.
+    """Set up the MQTT server, and show or delete its sessions.
 
     A node serves MQTT if its file has `mqtt: HOST:PORT`.
     """
@@ -72,6 +74,9 @@ def status(as_json: bool, servers: str, timeout: float) -> None:
         ("retained messages", f"{found.retained:,}"),
         ("saved sessions", f"{len(found.sessions):,}"),
     ]
+    for twin in found.duplicate_clients:
+        where = " and ".join(twin.addresses)
+        facts.append(("same client id", escape_text(f"{twin.client} of user {twin.user}, at {where}")))
     for line in align_facts(facts):
         click.echo(line)
     if found.sessions:
@@ -89,6 +94,31 @@ def _row(session: SessionStatus) -> list[str]:
         f"{session.backlog:,}{'+' if session.has_more else ''}",
         escape_text(session.will or "-"),
     ]
+
+
+@mqtt.command(
+    epilog=epilog(
+        "zbroker mqtt forget --user logger",
+        "zbroker mqtt forget --client 'logger-*'",
+        "zbroker mqtt forget --retained 'meter/#'",
+    )
+)
+@click.option("--user", metavar="NAME", help="Delete the absent sessions of this user.")
+@click.option(
+    "--client", metavar="ID", help="Delete the absent sessions with this client id, or prefix that ends in *."
+)
+@click.option("--retained", metavar="FILTER", help="Delete the retained messages that match this MQTT filter.")
+@yes_option
+@client_options
+def forget(user: str | None, client: str | None, retained: str | None, yes: bool, servers: str, timeout: float) -> None:
+    """Delete absent sessions, or retained messages.
+
+    It shows what it would delete, and asks. With both --user and --client, a session must match both. Connected
+    devices keep their sessions, and the topics keep their records.
+    """
+    from zbroker.cli.mqtt_forget import forget_after_asking, request_for
+
+    forget_after_asking(request_for(user, client, retained), servers, timeout, yes=yes)
 
 
 @mqtt.command(epilog=epilog("zbroker dev --mqtt"))

@@ -16,6 +16,7 @@ from zbroker.metadata.health.mqtt_outage import MqttOutage
 from zbroker.metadata.health.problem import DEPLOY, Problem
 from zbroker.metadata.health.queue_report import HeldPartition, QueueReport
 from zbroker.metadata.health.service_checks import ServiceFacts
+from zbroker.mqtt_shared.report import Crowding
 from zbroker.topics import is_internal
 
 ENOUGH_FREE = 32 << 20
@@ -163,6 +164,7 @@ class NodeFacts(msgspec.Struct, kw_only=True):
         is_deployed: `zbroker cluster deploy` has installed the node, so its files are not edited on its machine.
         apps_left_stopped: the services of apps that an interrupted deployment has taken out of the node's files.
         mqtt_outage: None if the node has no MQTT server, or if that serves.
+        mqtt_crowdings: the limits that its MQTT server has nearly reached.
     """
 
     node: str
@@ -200,6 +202,7 @@ class NodeFacts(msgspec.Struct, kw_only=True):
     is_deployed: bool = False
     apps_left_stopped: Sequence[str] = ()
     mqtt_outage: MqttOutage | None = None
+    mqtt_crowdings: Sequence[Crowding] = ()
 
 
 def not_serving(facts: NodeFacts) -> Iterator[Problem]:
@@ -251,6 +254,12 @@ def mqtt_not_serving(facts: NodeFacts) -> Iterator[Problem]:
         if outage.command and not facts.topics:  # a restore needs a cluster without the topics
             cause += ". If a backup is to be restored, run `zbroker restore DIR` and create no topic"
         yield Problem(facts.node, f"{facts.node} accepts no MQTT clients: {cause}", outage.command)
+
+
+def mqtt_filling(facts: NodeFacts) -> Iterator[Problem]:
+    """Finds the limits that the active MQTT server has nearly reached, and names who holds most."""
+    for crowding in facts.mqtt_crowdings:
+        yield Problem(crowding.limit, f"the MQTT server on {facts.node} {crowding.clause}")
 
 
 def not_upgraded(facts: NodeFacts) -> Iterator[Problem]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from zbroker.mqtt.sessions.census import Census
 from zbroker.mqtt.sessions.session import Session, Share
 from zbroker.mqtt.store.saver import Saver
 
@@ -11,20 +12,29 @@ class Changes:
 
     Attributes:
         saved: by key, the sessions that outlast their connection or have a will.
+        census: who holds them.
     """
 
     def __init__(self, saver: Saver) -> None:
         self.saver = saver
         self.saved: dict[bytes, Session] = {}
+        self.census = Census()
+        saver.on_size = self.census.resize
 
     def track(self, session: Session) -> None:
         """Notes that a session's expiry or will has changed, and has the session saved or removed within a second."""
         if session.expiry or session.will is not None:
             self.saved[session.key] = session
+            self.census.put(session, self.saver.size_of(session.key))
         elif self.saved.get(session.key) is session:
-            del self.saved[session.key]
+            self.forget(session.key)
         if self.concerns(session):
             self.saver.changed[session.key] = None
+
+    def forget(self, key: bytes) -> None:
+        """Takes a key out of the saved sessions, if it is among them."""
+        self.saved.pop(key, None)
+        self.census.discard(key)
 
     def concerns(self, session: Session) -> bool:
         """Returns whether the snapshot has or is to have a session's key."""

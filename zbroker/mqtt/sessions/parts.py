@@ -39,7 +39,7 @@ class Parts:
         self.intake = Intake(clock, limits.arriving_bytes)
         self.tree = Tree()
         self.changes = Changes(saver)
-        self.retained = Retained(saver, self.events, limits)
+        self.retained = Retained(saver, log.origins, self.events, limits)
         self.subscriptions = Subscriptions(self.tree, log, self.changes, self.events, limits)
         self.sending = Sending(self.host, self.changes, self.subscriptions.shares, self.events)
         self.delivering = Delivering(log, self.tree, self.retained, self.sending, self.changes, limits)

@@ -8,24 +8,26 @@ from zbroker.mqtt.clock import RunClock
 from zbroker.mqtt.limits import Limits
 from zbroker.mqtt.messages import headers_of, record_size, value_of
 from zbroker.mqtt.sessions.accounts import Account
+from zbroker.mqtt.sessions.admission import Admission
 from zbroker.mqtt.sessions.backlog import Backlog
+from zbroker.mqtt.sessions.census import least_size
 from zbroker.mqtt.sessions.changes import Changes
 from zbroker.mqtt.sessions.delivering import Delivering
 from zbroker.mqtt.sessions.link import Link
 from zbroker.mqtt.sessions.sending import Sending
-from zbroker.mqtt.sessions.session import Session
+from zbroker.mqtt.sessions.session import Session, holder_of
 from zbroker.mqtt.sessions.subscriptions import Subscriptions
+from zbroker.mqtt.sessions.twins import Twins
 from zbroker.mqtt.sessions.wills import Departure, Wills
 from zbroker.mqtt.snapshot import Will, session_key
 from zbroker.mqtt.store.log import Log
 from zbroker.mqtt.wire.decoding import MQTT_5, MQTT_311, Connect
 from zbroker.mqtt.wire.properties import Property
 from zbroker.mqtt.wire.reasons import Reason, Refusal
+from zbroker.units import Address
 
 FOREVER = 0xFFFF_FFFF
 """The expiry interval of a session that does not expire."""
-SMALL_BYTES = 1024
-"""What any client may add to the snapshot with its id and its will."""
 
 
 class Presence:
@@ -44,6 +46,8 @@ class Presence:
         self.sessions: dict[bytes, Session] = {}
         self.absent: dict[Session, None] = {}
         self.absence_max = inf
+        self.admission = Admission(changes, log.requests.events, limits, self.discard)
+        self._twins = Twins(changes.saver, log.requests.events, clock)
         self._host = log.requests.tasks.host
         self._log = log
         self._changes = changes
@@ -52,24 +56,24 @@ class Presence:
         self._delivering = delivering
         self._wills = wills
         self._clock = clock
-        self._limits = limits
 
-    def open(self, connect: Connect, account: Account, link: Link) -> tuple[Session, bool]:
+    def open(self, connect: Connect, account: Account, link: Link, address: Address) -> tuple[Session, bool]:
         """Gives a connection its session. Returns the session, and whether it was there before. Raises `Refusal`."""
         key = session_key(account.user.name, connect.client_id or self._new_client_id(connect))
         expiry = connect.properties.get(Property.SESSION_EXPIRY, 0)
         if connect.version != MQTT_5 and not connect.clean_start:
             expiry = FOREVER
         will = _will_of(connect)
-        self._check_room(key)
-        if expiry or will is not None:
-            self._check_snapshot(key, will)
+        self._admit(key, address, will, is_saved=bool(expiry) or will is not None)
         session = self._take_over(key, clean_start=connect.clean_start)
         is_present = session is not None
         if session is None:
             session = self.sessions[key] = Session(key, account, self._host.new_token().encode())
-            self._changes.saved.pop(key, None)  # an ended session whose will is being written
+            self._changes.forget(key)  # an ended session whose will is being written
         self.absent.pop(session, None)
+        self._subscriptions.hand_over(session, holder_of(key, address.host))
+        self.admission.connected.add(session.holder[:2], 1)
+        session.address = address
         session.link = link
         session.absent_since = None
         session.expiry = expiry
@@ -84,6 +88,7 @@ class Presence:
 
     def on_left(self, session: Session, departure: Departure) -> None:
         """Notes that a session's connection has ended."""
+        self.admission.connected.add(session.holder[:2], -1)
         session.link = None
         session.absent_since = self._clock.now()
         session.to_repeat.clear()
@@ -106,6 +111,14 @@ class Presence:
         now = self._clock.now()
         for session in [session for session in self.absent if self._has_expired(session, now)]:
             self._end_expired(session)
+        self._twins.expire()
+
+    def discard(self, session: Session) -> None:
+        """Ends an absent session before its time. A will that still waits is published, as at any end of a session."""
+        if self.sessions.get(session.key) is session:
+            self._end(session)
+        self._wills.publish_now(session.key)
+        self._changes.census.discard(session.key)
 
     def _has_expired(self, session: Session, now: float) -> bool:
         if session.absent_since is None:
@@ -113,7 +126,7 @@ class Presence:
         return now - session.absent_since >= min(inf if session.expiry == FOREVER else session.expiry, self.absence_max)
 
     def _end_expired(self, session: Session) -> None:
-        if count := len(session.backlog.refs) - len(session.retained_turns) + len(session.in_flight):
+        if count := session.waiting_count:
             more = " or more" if session.backlog.behind else ""
             sentence = f"the session of {session} has expired; waiting messages: {count:,}{more}"
             self._log.requests.events.on_dropped("expired", session.key, sentence, count)
@@ -147,35 +160,24 @@ class Presence:
             raise Refusal(Reason.INVALID_CLIENT_ID, "it has no client id, which only a clean session of 3.1.1 may lack")
         return b"zbroker" + self._host.new_token().encode()
 
-    def _check_room(self, key: bytes) -> None:
-        limits = self._limits
-        is_connected = key in self.sessions and self.sessions[key].link is not None
-        if len(self.sessions) - len(self.absent) >= limits.connections and not is_connected:
-            advice = "; raise the node's `ulimit -n`" if limits.connections < Limits().connections else ""
-            raise Refusal(Reason.QUOTA_EXCEEDED, f"the server has its limit of {limits.connections:,} clients{advice}")
+    def _admit(self, key: bytes, address: Address, will: Will | None, *, is_saved: bool) -> None:
+        """Applies the limits to a client, and notes if it takes over a live connection. Raises `Refusal`."""
+        holder = holder_of(key, address.host)
+        former = self.sessions.get(key)
+        if former is None or former.link is None:
+            self.admission.check_connection(holder)
+        if will is not None:
+            self._check_size(will)
+        if is_saved:
+            self.admission.make_room(key, holder, least_size(key, will))
+        if former is not None and former.link is not None:
+            self._twins.on_take_over(former, address)
 
-    def _check_snapshot(self, key: bytes, will: Will | None) -> None:
-        limits = self._limits
-        saver = self._changes.saver
-        size = len(key) + (0 if will is None else self._checked_size(will))
-        if saver.session_bytes >= limits.saved_bytes and size > saver.size_of(key) + SMALL_BYTES:
-            raise Refusal(
-                Reason.QUOTA_EXCEEDED,
-                f"saved sessions take {limits.saved_bytes >> 20} MiB, and its will and id have {size:,} bytes; see "
-                "`zbroker mqtt status` for unused sessions",
-            )
-        if key not in self._changes.saved and len(self._changes.saved) >= limits.saved_sessions:
-            raise Refusal(
-                Reason.QUOTA_EXCEEDED,
-                f"the server has {limits.saved_sessions:,} saved sessions; see `zbroker mqtt status` for unused ones",
-            )
-
-    def _checked_size(self, will: Will) -> int:
+    def _check_size(self, will: Will) -> None:
         writer = self._log.writer_for(will.topic)
         limit = min(writer.record_max, self._changes.saver.writer.record_max // 8)
         if (size := record_size(will.topic, will.value, will.headers)) > limit:
             raise Refusal(Reason.TOO_LARGE, f"its will has {size:,} bytes, and the topics take {limit:,} (max_batch)")
-        return size
 
 
 def _will_of(connect: Connect) -> Will | None:

@@ -89,6 +89,8 @@ class Restoring:
             if absent_since is None:
                 parts.saver.lagging[session.key] = None
             parts.wills.inherit(session)
+        for session in sorted(self._absences, key=lambda session: session.absent_since or 0.0):
+            parts.changes.census.put(session, parts.saver.size_of(session.key))
         for session in (*self._absences, *parts.subscriptions.shares.values()):
             session.known_below = None
 
@@ -97,7 +99,7 @@ class Restoring:
             topic = key.removeprefix(RETAINED_PREFIX)
             if (message := snapshot.decode(value, SavedMessage)) is None or not is_topic(topic):
                 return False
-            self._parts.retained.put(_message_of(topic, message))
+            self._parts.retained.put(_message_of(topic, message), message.holder)
         elif key.startswith((SESSION_PREFIX, SHARE_PREFIX)):
             saved = snapshot.decode(value, SavedSession)
             if saved is None or (saved.will is not None and not is_topic(saved.will.topic)):
@@ -113,7 +115,7 @@ class Restoring:
 
     def _load_session(self, key: bytes, saved: SavedSession) -> None:
         parts = self._parts
-        session = Session(key, parts.accounts.get(owner_in(key)[0]), saved.token)
+        session = Session(key, parts.accounts.get(owner_in(key)[0]), saved.token, saved.host)
         session.expiry = saved.expiry
         session.keep_alive = saved.keep_alive
         session.will = saved.will

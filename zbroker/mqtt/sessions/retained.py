@@ -6,9 +6,12 @@ import re
 from bisect import bisect_left, bisect_right, insort
 
 from zbroker.mqtt.events import Events, shown
+from zbroker.mqtt.holdings import Holder, Holdings, described
 from zbroker.mqtt.limits import Limits
 from zbroker.mqtt.messages import Message
+from zbroker.mqtt.sessions.owners import Owners
 from zbroker.mqtt.snapshot import RETAINED_PREFIX
+from zbroker.mqtt.store.origins import Origins
 from zbroker.mqtt.store.saver import Saver
 from zbroker.mqtt_shared.routes import STATE_TOPIC
 
@@ -21,25 +24,27 @@ _WILDCARD = re.compile(rb"[+#]")
 class Retained:
     """The newest retained message of each MQTT topic."""
 
-    def __init__(self, saver: Saver, events: Events, limits: Limits) -> None:
+    def __init__(self, saver: Saver, origins: Origins, events: Events, limits: Limits) -> None:
         self.messages: dict[bytes, Message] = {}
+        self.owners = Owners()
         self._saver = saver
+        self._origins = origins
         self._events = events
         self._limits = limits
         self._topics: list[bytes] = []
         self._expiring: dict[bytes, None] = {}
         self._cleared: dict[bytes, Message] = {}
         """The messages that have cleared an MQTT topic since the last checkpoint."""
-        self._size = 0
 
     def apply(self, message: Message) -> None:
         """Takes a message with the retain flag. One that cannot be retained still removes the older message."""
         topic = message.topic
         if _is_overtaken(message, self.messages.get(topic) or self._cleared.get(topic)):
             return
-        problem = self._problem_of(message) if message.payload else ""
+        holder = self._origins.publisher_of(topic) or self.owners.holder_of(topic)
+        problem = self._make_room(message, holder) if message.payload else ""
         if message.payload and not problem:
-            self.put(message)
+            self.put(message, holder)
         elif topic in self.messages:
             self._remove(topic)
             self._cleared[topic] = Message(message.ref, message.timestamp, topic, b"", is_stray=message.is_stray)
@@ -47,24 +52,28 @@ class Retained:
             self._saver.lagging[RETAINED_PREFIX + topic] = None
         if problem:
             sentence = f"the MQTT message for {shown(topic)} is stored and delivered, but not retained: {problem}"
-            self._events.on_dropped("not_retained", topic, sentence)
+            self._events.on_dropped("not_retained", holder, sentence)
 
-    def put(self, message: Message) -> None:
-        """Retains a message."""
+    def put(self, message: Message, holder: Holder | None) -> None:
+        """Retains a message, whatever the limits are. `holder` is None if its publisher is not known."""
         topic = message.topic
-        if (former := self.messages.get(topic)) is None:
+        if topic not in self.messages:
             insort(self._topics, topic)
-        self._size += message.size - (former.size if former else 0)
+        self.owners.put(topic, holder or self.owners.holder_of(topic), message.size)
         self.messages[topic] = message
         self._expiring.pop(topic, None)
         if message.expiry is not None:
             self._expiring[topic] = None
 
+    def discard(self, topic: bytes) -> None:
+        """Removes a message that no record has cleared. The next checkpoint saves that."""
+        self._remove(topic)
+        self._saver.lagging[RETAINED_PREFIX + topic] = None
+
     def tidy(self, now: int) -> None:
         """Removes the messages that have expired. It is called before each checkpoint."""
         for topic in [topic for topic in self._expiring if self.messages[topic].has_expired(now)]:
-            self._remove(topic)
-            self._saver.lagging[RETAINED_PREFIX + topic] = None
+            self.discard(topic)
         self._cleared.clear()
 
     def find(self, topic_filter: bytes, after: bytes) -> tuple[list[Message], int]:
@@ -82,21 +91,47 @@ class Retained:
         return [self.messages[topic] for topic in matching], len(candidates) + _PATTERN_COST * len(topic_filter)
 
     def _remove(self, topic: bytes) -> None:
-        self._size -= self.messages.pop(topic).size
+        del self.messages[topic]
+        self.owners.discard(topic)
         self._expiring.pop(topic, None)
         del self._topics[bisect_left(self._topics, topic)]
 
-    def _problem_of(self, message: Message) -> str:
-        limits = self._limits
-        former = self.messages.get(message.topic)
+    def _make_room(self, message: Message, holder: Holder) -> str:
+        """Gives up messages of the largest holders until a message fits. Returns why it cannot be retained, if so."""
+        topic = message.topic
+        size = message.size
+        owners = self.owners
         # A session is saved with the retained messages that it has in flight, so one must leave room for the rest.
-        if message.size > self._saver.writer.record_max // 2:
+        if size > self._saver.writer.record_max // 2:
             return f"it has more than half the max_batch of the topic {STATE_TOPIC}; raise that setting"
-        if former is None and len(self.messages) >= limits.retained_messages:
-            return f"there are {limits.retained_messages:,} retained messages; clear those that are not needed"
-        if self._size + message.size - (former.size if former else 0) > limits.retained_bytes:
-            return f"retained messages have {limits.retained_bytes >> 20} MiB; clear those that are not needed"
+        former = self.messages.get(topic)
+        if former is None:
+            owners.put(topic, holder, size)
+        elif owners.sizes.total + size - former.size > self._limits.retained_bytes:
+            owners.discard(topic)  # so an update is never the message that is given up
+        else:
+            return ""
+        while (exceeded := self._exceeded_limit(0 if former is None else size)) is not None:
+            holdings, problem = exceeded
+            largest = holdings.largest(holder)
+            problem = f"{problem}, and {described(largest)} holds most; see `zbroker mqtt forget`"
+            if (newest := owners.newest_of(largest)) == topic:
+                owners.discard(topic)
+                return problem
+            sentence = f"the retained message for {shown(newest)} is given up: {problem}"
+            self._events.on_given_up("retained", largest, sentence, 1)
+            self.discard(newest)
         return ""
+
+    def _exceeded_limit(self, uncounted_bytes: int) -> tuple[Holdings, str] | None:
+        """Returns the holdings that are beyond their limit, and a clause that says so."""
+        counts, sizes = self.owners.counts, self.owners.sizes
+        limits = self._limits
+        if counts.total > limits.retained_messages:
+            return counts, f"there are {limits.retained_messages:,} retained messages"
+        if sizes.total and sizes.total + uncounted_bytes > limits.retained_bytes:
+            return sizes, f"retained messages have {limits.retained_bytes >> 20} MiB"
+        return None
 
 
 def _is_overtaken(message: Message, known: Message | None) -> bool:

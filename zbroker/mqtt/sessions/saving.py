@@ -6,6 +6,7 @@ from itertools import groupby
 from operator import itemgetter
 
 from zbroker.mqtt import snapshot
+from zbroker.mqtt.holdings import Holder
 from zbroker.mqtt.messages import Message
 from zbroker.mqtt.sessions.backlog import RETAINED_TURN
 from zbroker.mqtt.sessions.parts import Parts
@@ -26,8 +27,10 @@ from zbroker.mqtt_shared.routes import routed_topics
 def encode_value(parts: Parts, key: bytes) -> bytes | None:
     """Returns the present value of a session's or a retained message's key; None if it has none."""
     if key.startswith(RETAINED_PREFIX):
-        message = parts.retained.messages.get(key.removeprefix(RETAINED_PREFIX))
-        return None if message is None else snapshot.encode(_saved_message(message))
+        if (message := parts.retained.messages.get(key.removeprefix(RETAINED_PREFIX))) is None:
+            return None
+        holder = parts.retained.owners.holder_of(message.topic)
+        return snapshot.encode(_saved_message(message, holder if holder[0] else None))
     session = parts.changes.saved.get(key)
     return None if session is None else snapshot.encode(_saved_session(parts, session))
 
@@ -49,17 +52,17 @@ def positions_of(parts: Parts) -> Positions:
     )
 
 
-def _saved_message(message: Message) -> SavedMessage:
+def _saved_message(message: Message, holder: Holder | None = None) -> SavedMessage:
     return SavedMessage(
         format=FORMAT, timestamp=message.timestamp, payload=message.payload, headers=message.headers,
-        is_stray=message.is_stray,
+        is_stray=message.is_stray, holder=holder,
     )  # fmt: skip
 
 
 def _saved_session(parts: Parts, session: Session) -> SavedSession:
     saved = SavedSession(
         format=FORMAT, expiry=session.expiry, keep_alive=session.keep_alive, will=session.will,
-        time=parts.clock.now() + parts.time_offset,
+        time=parts.clock.now() + parts.time_offset, host=session.holder[1],
     )  # fmt: skip
     if session.absent_since is not None:
         saved.absent_since = session.absent_since + parts.time_offset

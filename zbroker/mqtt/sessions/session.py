@@ -8,6 +8,7 @@ from collections.abc import Sequence
 import msgspec
 
 from zbroker.mqtt.events import shown
+from zbroker.mqtt.holdings import Holder
 from zbroker.mqtt.messages import NO_REF, Message, Ref
 from zbroker.mqtt.sessions.accounts import Account
 from zbroker.mqtt.sessions.backlog import Backlog
@@ -15,7 +16,10 @@ from zbroker.mqtt.sessions.link import Link
 from zbroker.mqtt.snapshot import Offsets, Will, owner_in
 from zbroker.mqtt.store.writer import Write
 from zbroker.mqtt.wire.decoding import NO_LOCAL, QOS_BITS, RETAIN_AS_PUBLISHED
+from zbroker.units import Address
 
+NAME_MAX = 200
+"""So many bytes of a client id tell holders apart."""
 PACKET_ID_MAX = 0xFFFF
 IDENTIFIERS_MAX = 32
 """Of one delivery. Thousands of a session's filters can match one MQTT topic, and each delivery is saved."""
@@ -85,11 +89,19 @@ class RetainedTurn(msgspec.Struct):
     messages: list[Message] | None = None
 
 
+def holder_of(key: bytes, host: str) -> Holder:
+    """Returns who is charged with a session whose client is at a host."""
+    user, client_id = owner_in(key)
+    return user, host, client_id[:NAME_MAX].decode(errors="replace")
+
+
 class Session:
     """What the server remembers of one client id of one user.
 
     Attributes:
         token: a random id, by which records name the session.
+        holder: who is charged with it: its user, the host of its last connection, and its client id.
+        address: of its last connection to this server.
         expiry: seconds for which it outlasts its connection. With 0, nothing but its will is saved.
         absent_since: by the run clock; None while it is connected.
         live_from: where the connection has begun. An earlier message with QoS 0 is not sent.
@@ -103,13 +115,16 @@ class Session:
     """
 
     __slots__ = (
-        "absent_since", "account", "arriving", "backlog", "content_bytes", "expiry", "filter_bytes", "in_flight",
-        "is_waiting", "keep_alive", "key", "known_below", "last_packet_id", "link", "live_from", "no_local_count",
-        "received", "retained_turns", "searched", "shares", "subscriptions", "to_repeat", "token", "will",
+        "absent_since", "account", "address", "arriving", "backlog", "content_bytes", "expiry", "filter_bytes",
+        "holder", "in_flight", "is_waiting", "keep_alive", "key", "known_below", "last_packet_id", "link", "live_from",
+        "no_local_count", "received", "retained_turns", "searched", "shares", "subscriptions", "to_repeat", "token",
+        "will",
     )  # fmt: skip
 
-    def __init__(self, key: bytes, account: Account, token: bytes) -> None:
+    def __init__(self, key: bytes, account: Account, token: bytes, host: str = "") -> None:
         self.key = key
+        self.holder = holder_of(key, host)
+        self.address: Address | None = None
         self.account = account
         self.token = token
         self.expiry = 0
@@ -143,6 +158,11 @@ class Session:
         """Whether somebody is connected to take its messages."""
         return self.link is not None
 
+    @property
+    def waiting_count(self) -> int:
+        """How many of its messages are listed as waiting, or are not acknowledged."""
+        return len(self.backlog.refs) - len(self.retained_turns) + len(self.in_flight)
+
     def new_packet_id(self) -> int:
         """Returns a packet id that is not in flight."""
         packet_id = self.last_packet_id % PACKET_ID_MAX + 1
@@ -163,8 +183,8 @@ class Share(Session):
 
     __slots__ = ("lent", "members", "online")
 
-    def __init__(self, key: bytes, account: Account) -> None:
-        super().__init__(key, account, b"")
+    def __init__(self, key: bytes, account: Account, host: str) -> None:
+        super().__init__(key, account, b"", host)
         self.members: dict[Session, Subscription] = {}
         self.online: deque[Session] = deque()
         self.lent: dict[Ref, None] = {}

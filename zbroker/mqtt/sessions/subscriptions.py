@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from zbroker.mqtt.events import Events, shown
+from zbroker.mqtt.holdings import Holder, Holdings, culprit_in, described
 from zbroker.mqtt.limits import Limits
 from zbroker.mqtt.sessions.backlog import RETAINED_TURN, Backlog
 from zbroker.mqtt.sessions.changes import Changes
@@ -32,10 +33,17 @@ ENTRY_BYTES, LEVEL_BYTES, SHARE_BYTES = 150, 370, 2500
 
 
 class Subscriptions:
-    """The subscriptions of all sessions. `shares` has the shared subscriptions, by key."""
+    """The subscriptions of all sessions.
+
+    Attributes:
+        shares: the shared subscriptions, by key.
+        counts: the subscriptions of each holder.
+        sizes: the memory that each holder's subscriptions would take if they shared nothing with others.
+    """
 
     def __init__(self, tree: Tree, log: Log, changes: Changes, events: Events, limits: Limits) -> None:
-        self.count = 0
+        self.counts = Holdings()
+        self.sizes = Holdings()
         self.shares: dict[bytes, Share] = {}
         self._size = 0
         self._tree = tree
@@ -43,6 +51,16 @@ class Subscriptions:
         self._changes = changes
         self._events = events
         self._limits = limits
+
+    @property
+    def count(self) -> int:
+        """How many subscriptions there are."""
+        return self.counts.total
+
+    @property
+    def size(self) -> int:
+        """About the bytes of memory that all subscriptions take."""
+        return self._size + LEVEL_BYTES * self._tree.level_count + SHARE_BYTES * len(self.shares)
 
     def on_subscribe(self, session: Session, request: Subscribe) -> None:
         """Answers a SUBSCRIBE. The retained messages wait in the session's backlog."""
@@ -111,15 +129,16 @@ class Subscriptions:
 
     def _exceeded_limit(self, session: Session, topic_filter: bytes) -> str:
         limits = self._limits
-        if self.count >= limits.subscriptions:
-            return f"the MQTT server has {limits.subscriptions:,} subscriptions; use wildcards"
-        size = self._size + LEVEL_BYTES * self._tree.level_count + SHARE_BYTES * len(self.shares)
-        if size >= limits.subscription_bytes:
-            return f"all subscriptions take {limits.subscription_bytes >> 20} MiB of memory; use wildcards"
+        if not self.counts.admits(session.holder, 1, limits.subscriptions):
+            culprit = described(culprit_in(self.counts))
+            return f"the MQTT server has {limits.subscriptions:,} subscriptions, and {culprit} holds most"
         if topic_filter.count(b"/") >= limits.filter_levels:
             return f"a filter has at most {limits.filter_levels} levels"
         if session.filter_bytes + len(topic_filter) > self._changes.saver.writer.record_max // 4:
             return f"its filters have a quarter of the max_batch of the topic {STATE_TOPIC}; use wildcards"
+        if not self.sizes.admits(session.holder, _size_of(topic_filter), limits.subscription_bytes, self.size):
+            culprit = described(culprit_in(self.sizes) or session.holder)
+            return f"all subscriptions take {limits.subscription_bytes >> 20} MiB of memory, and {culprit} holds most"
         return ""
 
     def add(self, session: Session, topic_filter: bytes, subscription: Subscription) -> None:
@@ -132,7 +151,7 @@ class Subscriptions:
             self._tree.add(topic_filter, session, subscription)
             return
         key = share_key(session.account.user.name, topic_filter)
-        share = self.shares.get(key) or self.shares.setdefault(key, Share(key, session.account))
+        share = self.shares.get(key) or self.shares.setdefault(key, Share(key, session.account, session.holder[1]))
         session.shares[topic_filter] = share
         share.members[session] = subscription
         self._update(share, session)
@@ -150,6 +169,15 @@ class Subscriptions:
         for topic_filter in list(session.subscriptions):
             self._remove(session, topic_filter)
 
+    def hand_over(self, session: Session, holder: Holder) -> None:
+        """Charges another holder with a session and its subscriptions."""
+        if holder != session.holder:
+            size = sum(map(_size_of, session.subscriptions))
+            for one, sign in ((session.holder, -1), (holder, 1)):
+                self.counts.add(one, sign * len(session.subscriptions))
+                self.sizes.add(one, sign * size)
+            session.holder = holder
+
     def on_presence(self, session: Session) -> None:
         """Notes that a session's client has come or left."""
         for share in session.shares.values():
@@ -166,7 +194,8 @@ class Subscriptions:
             self._update(share, session)
 
     def _count(self, session: Session, topic_filter: bytes, subscription: Subscription, sign: int) -> None:
-        self.count += sign
+        self.counts.add(session.holder, sign)
+        self.sizes.add(session.holder, sign * _size_of(topic_filter))
         self._size += sign * (ENTRY_BYTES + 2 * len(topic_filter))  # the tree has the levels once more
         session.filter_bytes += sign * (SUBSCRIPTION_BYTES + len(topic_filter))
         session.no_local_count += sign * bool(subscription.options & NO_LOCAL)
@@ -191,3 +220,9 @@ class Subscriptions:
             del self.shares[share.key]
         share.expiry = max((session.expiry for session in share.members), default=0)
         self._changes.track(share)
+
+
+def _size_of(topic_filter: bytes) -> int:
+    """Returns the most memory that a subscription takes."""
+    levels = topic_filter.count(b"/") + 1
+    return ENTRY_BYTES + 2 * len(topic_filter) + LEVEL_BYTES * levels + SHARE_BYTES * is_shared(topic_filter)

@@ -9,10 +9,12 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from itertools import islice
 
+from zbroker.client.records import Record
 from zbroker.errors import MessageTooLarge, ZBrokerError
 from zbroker.mqtt.events import shown
 from zbroker.mqtt.messages import record_size
-from zbroker.mqtt.snapshot import POSITIONS_KEY, RETAINED_PREFIX, SHARE_PREFIX
+from zbroker.mqtt.snapshot import POSITIONS_KEY, SHARE_PREFIX
+from zbroker.mqtt.store.reading import fetch
 from zbroker.mqtt.store.requests import Requests
 from zbroker.mqtt.store.writer import Write, Writer
 from zbroker.mqtt.tasks import Signal
@@ -30,7 +32,7 @@ class Saver:
         changed: the keys to save within a second.
         lagging: the keys whose changes a successor would find in the log. They are saved at the next checkpoint.
         encode: returns the present value of a key; None if it has none.
-        session_bytes: what the table has beside the retained messages.
+        on_size: takes a key, and the bytes with which it is saved.
     """
 
     def __init__(self, requests: Requests, writer: Writer, stored: Mapping[bytes, bytes]) -> None:
@@ -38,7 +40,8 @@ class Saver:
         self.changed: dict[bytes, None] = {}
         self.lagging: dict[bytes, None] = {}
         self.encode: Callable[[bytes], bytes | None] = lambda _key: None
-        self.session_bytes = 0
+        self.on_size: Callable[[bytes, int], None] = lambda _key, _size: None
+        self._requests = requests
         self._host = requests.tasks.host
         self._events = requests.events
         self._stored: dict[bytes, int] = {}
@@ -48,6 +51,9 @@ class Saver:
         self._due: dict[bytes, None] = {}
         self._waiting: list[Callable[[], None]] = []
         self._positions: bytes | None = None
+        self._given: dict[bytes, bytes] = {}
+        self._read_up_to = writer.end
+        """All records of others below this offset are known."""
         self._uncommitted = 0
         self._is_writing = False
         self._signal = Signal(self._host)
@@ -67,6 +73,25 @@ class Saver:
     def size_of(self, key: bytes) -> int:
         """Returns about the bytes of a key and its value in the table."""
         return self._stored.get(key, 0)
+
+    def keys_with(self, prefix: bytes) -> list[bytes]:
+        """Returns the stored keys that begin with a prefix."""
+        return [key for key in self._stored if key.startswith(prefix)]
+
+    def put(self, key: bytes, value: bytes | None) -> None:
+        """Saves a value that `encode` does not know, in the next round. None removes the key."""
+        if value is None:
+            self._given.pop(key, None)
+        else:
+            self._given[key] = value
+        self.save_now(key)
+
+    async def read_foreign(self) -> list[Record]:
+        """Returns the next records that others have written into the table, perhaps with some of the server."""
+        first = self._read_up_to
+        chunk = await fetch(self._requests, self.writer.place, first, wait=False)
+        self._read_up_to = max(self._read_up_to, chunk.reply.next_offset)
+        return [record for records, _ in chunk.runs(first, self._events) for record in records]
 
     def save_now(self, key: bytes, on_saved: Callable[[], None] | None = None) -> None:
         """Saves a key in the next round. The callbacks are called in the order of these calls."""
@@ -115,11 +140,10 @@ class Saver:
             self._signal.notify()
 
     def _note_size(self, key: bytes, size: int) -> None:
-        former = self._stored.pop(key, 0)
+        self._stored.pop(key, None)
         if size:
             self._stored[key] = size
-        if not key.startswith(RETAINED_PREFIX):
-            self.session_bytes += size - former
+        self.on_size(key, size)
 
     def _take_round(self) -> list[Write]:
         # If a round needs two batches, a member is saved before its shared subscription. No message is then lost.
@@ -137,7 +161,7 @@ class Saver:
     def _take(self, key: bytes) -> Write | None:
         for keys in (self._urgent, self._due, self.changed, self.lagging):
             keys.pop(key, None)
-        value = self._positions if key == POSITIONS_KEY else self.encode(key)
+        value = self._positions if key == POSITIONS_KEY else self._given.get(key) or self.encode(key)
         if value is None and key not in self._stored:
             return None
         write = Write(self._host.wall_clock(), key, value, (), record_size(key, value, ()))
@@ -159,7 +183,9 @@ class Saver:
         write.size = record_size(write.key, None, ())
         return write.key in self._stored and write.size <= self.writer.record_max
 
-    def _on_committed(self, writes: list[Write], _reply: ProduceReply) -> None:
+    def _on_committed(self, writes: list[Write], reply: ProduceReply) -> None:
+        if reply.base_offset <= self._read_up_to:
+            self._read_up_to = max(self._read_up_to, reply.base_offset + len(writes))
         self._uncommitted -= len(writes)
         self._signal.notify()
 
