@@ -9,6 +9,7 @@ from zbroker._util.counts import Counts
 from zbroker.mqtt import snapshot
 from zbroker.mqtt.interfaces import Socket
 from zbroker.mqtt.sessions.connection import CHECK_S, Connection
+from zbroker.mqtt.sessions.forgetting import Forgetting
 from zbroker.mqtt.sessions.parts import Parts
 from zbroker.mqtt.sessions.saving import encode_value, positions_of
 from zbroker.mqtt.sessions.standby import Standby
@@ -42,6 +43,7 @@ class Active:
         self._standbys: dict[Address, Standby] = {}
         self._chores: list[Task] = []
         self._checkpointed = positions_of(parts)
+        self._forgetting = Forgetting(parts, directory, lambda: self._checkpoint(positions_of(parts)))
         parts.saver.encode = partial(encode_value, parts)
         self.on_directory_changed()
 
@@ -65,6 +67,7 @@ class Active:
             self._tasks.repeat(CHECK_S, self._check),
             self._tasks.repeat(SAVE_S, self._each_second),
             self._tasks.repeat(CHECKPOINT_S, self._checkpoint_if_changed),
+            self._tasks.spawn(self._forgetting.run()),
         ]
 
     async def stop(self) -> None:
@@ -112,6 +115,7 @@ class Active:
         parts.presence.absence_max = max(ABSENCE_MIN_MS, *retentions) / 1000
         if self._directory.users != parts.accounts.users:  # any wrong password brings a refresh
             self._on_users_changed()
+        self._forgetting.on_directory_changed()
 
     def _on_users_changed(self) -> None:
         parts = self.parts

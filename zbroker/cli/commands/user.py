@@ -143,7 +143,7 @@ def deny(admin: Admin, name: str, rights: dict[str, Any]) -> None:
 @yes_option
 @with_admin
 def remove(admin: Admin, name: str, yes: bool) -> None:
-    """Remove a user. Its keys and its password stop working within a second."""
+    """Remove a user. Its keys and its password stop working within a second, and its MQTT sessions are deleted."""
     confirm(lambda: f"remove user {name}, so that its key files no longer work?", yes=yes)
     admin.remove_user(name)
     print_info(f"removed user {name}")

@@ -25,7 +25,7 @@ from zbroker.mqtt.gate.nodes import NodeAddresses
 from zbroker.mqtt.gate.relays import Relays
 from zbroker.mqtt.gate.strangers import Strangers
 from zbroker.mqtt.interfaces import Socket
-from zbroker.mqtt.limits import Limits
+from zbroker.mqtt.limits import Limits, reserve_of
 from zbroker.mqtt.store.directory import Directory
 from zbroker.mqtt.store.requests import Requests
 from zbroker.mqtt.tasks import Job, Task
@@ -94,7 +94,8 @@ class Gate:
             arrival.socket.set_reading(False)
         self._strangers.weigh(arrival, arrival.client.host, arrival.size)
         established = len(self.relays.upstreams) + (0 if self.active is None else self.active.connection_count)
-        count_max = max(0, limits.connections - established) + limits.spare_connections
+        possible = limits.connections + reserve_of(limits.connections)
+        count_max = max(0, possible - established) + limits.spare_connections
         for host in self._strangers.trim(count_max, limits.stranger_bytes):
             sentence = "too many connections have not logged in, and most are from this host"
             self._events.on_refused(host, Refusal(Reason.QUOTA_EXCEEDED, sentence))

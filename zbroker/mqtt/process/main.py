@@ -64,7 +64,7 @@ def limits_within(descriptors: int) -> Limits:
     limits = Limits()
     possible = (descriptors - OWN_DESCRIPTORS) // 2
     spare = min(limits.spare_connections, possible // 4)
-    connections = min(limits.connections, possible - spare)
+    connections = min(limits.connections, (possible - spare) * 10 // 11)  # and a tenth for `reserve_of`
     return msgspec.structs.replace(limits, connections=connections, spare_connections=spare)
 
 

@@ -76,7 +76,7 @@ class Connection:
         self._began_at = self._heard_at = parts.clock.now()
         if len(self._connack(connect, b"-" * 23, is_present=False)) > self._link.packet_max:
             raise Refusal(Reason.TOO_LARGE, "its Maximum Packet Size is too small for a CONNACK")
-        self.session, is_present = parts.presence.open(connect, account, self._link)
+        self.session, is_present = parts.presence.open(connect, account, self._link, client)
         self._publishing = Publishing(parts.log, parts.changes, parts.limits, self.session, self._link)
         self._link.on_room = partial(parts.delivering.drain, self.session)
         self._link.end = self.end
@@ -192,7 +192,9 @@ class Connection:
             self._leave_intake()
         if self._needed > UNREAD_MAX:
             self._is_in_intake = True
-            self._is_blocked = not self._parts.intake.reserve(link, self._needed, self._resume_soon)
+            self._is_blocked = not self._parts.intake.reserve(
+                link, self.session.holder, self._needed, self._resume_soon
+            )
         if link.is_open and (self.session.is_waiting or self.session.shares):
             self._parts.delivering.drain(self.session)
 
@@ -236,7 +238,9 @@ class Connection:
         account = self.session.account
         if len(self._publishing.unacknowledged) >= parts.limits.uncommitted_messages:
             self._publishing.on_progress = self._resume_soon
-        elif parts.log.size >= parts.limits.uncommitted_bytes:
+        elif parts.log.size + size > parts.limits.uncommitted_bytes and not parts.log.origins.admits(
+            self.session.holder, size, parts.log.size, parts.limits
+        ):
             parts.log.after_commit(self._resume_soon)
         elif account.user.rate and (seconds := account.spend(size, parts.clock.now())):
             parts.host.call_later(min(seconds, 1.0), self._resume)

@@ -66,6 +66,8 @@ class Publishing:
             write.on_commit = partial(self._on_stored, packet.packet_id)
         self.unacknowledged.append(write)
         self._log.append(writer, write)
+        if packet.retain or 2 * self._log.size > self._limits.uncommitted_bytes:
+            self._log.origins.note(write, session.holder, is_retained=packet.retain)
 
     def on_release(self, packet_id: int) -> None:
         """Answers a PUBREL. After PUBCOMP, the client uses the packet id for a new message."""

@@ -22,7 +22,7 @@ import msgspec
 
 from zbroker.mqtt.clock import RunClock
 from zbroker.mqtt.events import shown
-from zbroker.mqtt.messages import CLIENT, record_size
+from zbroker.mqtt.messages import CLIENT, RETAIN, TRUE, record_size
 from zbroker.mqtt.sessions.changes import Changes
 from zbroker.mqtt.sessions.session import Session
 from zbroker.mqtt.sessions.standby import Standby
@@ -126,6 +126,11 @@ class Wills:
             assert session.absent_since is not None
             self._begin_grace(self._add(session, will, session.absent_since + min(will.delay, session.expiry), True))
 
+    def publish_now(self, key: bytes) -> None:
+        """Publishes the waiting will of a session that is deleted, if it has one."""
+        if (pending := self._pending.get(key)) is not None:
+            self._publish(pending)
+
     def on_tick(self) -> None:
         """Publishes the wills that are due."""
         now = self._clock.now()
@@ -179,6 +184,7 @@ class Wills:
                 record_size(will.topic, will.value, headers), partial(self._on_done, pending), is_will=True,
             )  # fmt: skip
             self._log.append(self._log.writer_for(will.topic), write)
+            self._log.origins.note(write, pending.session.holder, is_retained=(RETAIN, TRUE) in headers)
         else:
             sentence = f"forbidden: a will is dropped: {forbidden(account.user.name, 'publish', will.topic.decode())}"
             self._log.requests.events.on_dropped("forbidden", (account.user.name, will.topic), sentence)

@@ -44,6 +44,7 @@ class Directory:
         self.topics: dict[str, Topic] = {}
         self.hosts: dict[str, str] = {}
         self.users: dict[str, User] = {}
+        self.users_version = 0
         self.problem: Problem | None = None
         self.on_change: Callable[[], None] = lambda: None
         self.has_keys = has_keys
@@ -96,7 +97,9 @@ class Directory:
     async def _refresh(self) -> None:
         reply = await self.describe([STATE_TOPIC, *self._routed])
         if self.has_keys:
-            self.users = {user.name: user for user in (await self._requests.ask(DescribeUsers())).users}
+            described = await self._requests.ask(DescribeUsers())
+            self.users = {user.name: user for user in described.users}
+            self.users_version = described.version
         self.topics = {topic.name: topic for topic in reply.topics}
         self.hosts = {
             node.name: parse_address(node.internal_address).host if node.internal_address else node.host

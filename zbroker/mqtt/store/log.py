@@ -14,6 +14,7 @@ from zbroker.mqtt.messages import ERROR, TRUE, WILL, record_size
 from zbroker.mqtt.snapshot import Claim, Offsets
 from zbroker.mqtt.store.directory import settings_of
 from zbroker.mqtt.store.follower import Follower
+from zbroker.mqtt.store.origins import Origins
 from zbroker.mqtt.store.requests import Place, Requests
 from zbroker.mqtt.store.routing import Routing
 from zbroker.mqtt.store.writer import Write, Writer
@@ -43,6 +44,7 @@ class Log:
         self.routing = routing
         self.partitions: dict[str, Partition] = {}
         self.size = 0
+        self.origins = Origins()
         self._writers: dict[str, list[Writer]] = {}
         self._waiting_for_room: list[Callable[[], None]] = []
         for topic in topics:
@@ -103,6 +105,7 @@ class Log:
         follower.on_committed(writes, reply)
 
     def _on_done(self, writes: list[Write]) -> None:
+        self.origins.forget(writes)
         for write in writes:
             self.size -= write.size
             write.is_done = True
