@@ -93,7 +93,7 @@ def test_the_largest_host_loses_its_oldest_sessions_and_those_with_messages_last
     if restarts:
         rig.run(1.1)
         rig.restart()
-    leave(rig, "new", THIRD)
+    leave(rig, "new", GOOD)
     assert sessions(rig) == ["new", "sleeper", "v", "w", "x", "z-waits"]
     for name in "123":
         rig.connect(name, host=BAD, persistent=True)

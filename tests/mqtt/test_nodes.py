@@ -171,6 +171,20 @@ def test_forget_gives_up_without_a_server_and_leaves_no_request(tmp_path):
             assert table.items() == {}
 
 
+def test_removing_a_user_removes_its_sessions(tmp_path):
+    cluster_key(tmp_path / "cluster.key").write()
+    with (
+        running_node(tmp_path, key=tmp_path / "cluster.key", mqtt={}) as node,
+        KeyValueTable(node.start_mqtt(PATIENCE).servers, "_mqtt", key=node.key) as table,
+    ):
+        for name in ("gone", "kept"):
+            node.admin.add_user(name, None, subscribe="#")
+            with Device(node.mqtt, "lamp", login=(name, node.admin.set_password(name))) as lamp:
+                lamp.subscribe("lamps/#")
+        node.admin.remove_user("gone")
+        wait_for(lambda: list(table.items("session/")) == [b"session/kept/lamp"], PATIENCE)
+
+
 def test_the_status_commands_name_twins_and_the_holder_of_a_filling_limit(served):
     node, _ = served
     with contextlib.ExitStack() as stack:
