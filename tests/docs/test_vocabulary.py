@@ -27,6 +27,7 @@ from zbroker.cli.root import cli
 from zbroker.kafka.errors import Code
 from zbroker.kafka_shared import metrics as kafka_metrics
 from zbroker.metadata.health.checks import CLUSTER_CHECKS, NODE_CHECKS
+from zbroker.mqtt import snapshot
 from zbroker.protocol import batch, messages
 
 ROOT = Path(__file__).parents[2]
@@ -144,6 +145,7 @@ def for_users() -> frozenset[str]:
     names |= set(tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]["optional-dependencies"])
     names |= {f"ZBROKER_JOB_{name.upper()}" for name in literals("zbroker/cli/commands/work.py")}
     names |= set(Code.__members__)
+    names |= {key.decode() for name, key in vars(snapshot).items() if name.endswith("_KEY")}
     for module, offered in public_names().items():
         names |= {*module.split("."), *offered}
         for name in offered:
