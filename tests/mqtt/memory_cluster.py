@@ -17,6 +17,7 @@ from zbroker.log.producer_state import ProducerStates
 from zbroker.protocol import messages
 from zbroker.protocol.batch import decode_records, encode_batch, read_header, stamped
 from zbroker.protocol.chunks import Batch
+from zbroker.protocol.features import FEATURE_LEVEL
 from zbroker.schemas.checker import checker_of
 from zbroker.testing.simulator.cluster import WALL_START_MS
 from zbroker.testing.simulator.timeline import MS, SECOND
@@ -75,6 +76,8 @@ class MemoryCluster:
         self.logs = {}
         self.users = {}
         self.version = 0
+        self.feature_level = FEATURE_LEVEL
+        self.users_version = 2
         self.held = set()
         self.cut_off = set()
         self.requests = []
@@ -117,10 +120,12 @@ class MemoryCluster:
 
     def set_user(self, user):
         self.users[user.name] = user
+        self.users_version += 1
         self.version += 1
 
     def remove_user(self, name):
         del self.users[name]
+        self.users_version += 1
         self.version += 1
 
     def produce(self, topic, rows, partition=0, timestamp=None):
@@ -167,9 +172,13 @@ class MemoryCluster:
                 case messages.Metadata():
                     answer(self._metadata(message))
                 case messages.DescribeUsers():
-                    answer(messages.DescribeUsersReply(users=list(self.users.values())))
+                    answer(messages.DescribeUsersReply(users=list(self.users.values()), version=self.users_version))
                 case messages.InitProducerId():
                     answer(messages.InitProducerIdReply(producer_id=int(self._new_id(), 16)))
+                case messages.Status():
+                    answer(messages.StatusReply(cluster_feature_level=self.feature_level))
+                case messages.ReserveProducerId():
+                    answer(messages.ReserveProducerIdReply())
                 case messages.Produce() | messages.ProduceIf():
                     answer(self._produce(message, body))
                 case messages.ListOffsets():

@@ -66,6 +66,7 @@ def test_a_stale_connection_takes_over_nothing_and_stores_only_qos_0(rig, hangs_
     rig.run(GRACE_MIN_S + 2)
     assert rig.values() == [b"1", b"2", b"zero"]
     assert (press.is_closed, press.take(), old.take(), old.is_closed) == (False, [], [], not hangs_up)
+    assert rig.servers["n1"].server.active.parts.presence.admission.connected.total == 1
     assert retained(rig) == {"count": b"2"}
     assert rig.counts("dropped_messages_total") == {"stale": 2}
     assert "has connected again while its connection from 10.0.1.1 waited" in rig.log
@@ -193,7 +194,7 @@ def test_a_full_server_reads_no_stale_connection(new_rig):
     send_in_vain(rig, packets.publish("a", "old", 0))
     press = rig.connect("press")
     thaw(rig)
-    assert (rig.values(), press.is_closed, "its connection is stale" in rig.log) == ([], False, True)
+    assert (rig.values(), press.is_closed, "limit of 1 clients" in rig.log) == ([], False, True)
 
 
 def test_only_the_latest_times_are_kept(monkeypatch):

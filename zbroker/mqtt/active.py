@@ -9,6 +9,7 @@ from zbroker._util.counts import Counts
 from zbroker.mqtt import snapshot
 from zbroker.mqtt.interfaces import Socket
 from zbroker.mqtt.sessions.connection import CHECK_S, Connection
+from zbroker.mqtt.sessions.forgetting import Forgetting
 from zbroker.mqtt.sessions.parts import Parts
 from zbroker.mqtt.sessions.saving import encode_value, positions_of
 from zbroker.mqtt.sessions.stale import StaleConnection, is_stale
@@ -43,6 +44,7 @@ class Active:
         self._standbys: dict[Address, Standby] = {}
         self._chores: list[Task] = []
         self._checkpointed = positions_of(parts)
+        self._forgetting = Forgetting(parts, directory, lambda: self._checkpoint(positions_of(parts)))
         parts.saver.encode = partial(encode_value, parts)
         self.on_directory_changed()
 
@@ -66,6 +68,7 @@ class Active:
             self._tasks.repeat(CHECK_S, self._check),
             self._tasks.repeat(SAVE_S, self._each_second),
             self._tasks.repeat(CHECKPOINT_S, self._checkpoint_if_changed),
+            self._tasks.spawn(self._forgetting.run()),
         ]
 
     async def stop(self) -> None:
@@ -99,8 +102,6 @@ class Active:
         now = parts.host.wall_clock()
         made_at = now - round(age * 1000)
         if is_stale(parts, user, connect, made_at, has_more=has_more):
-            if len(self._connections) >= parts.limits.connections:
-                raise Refusal(Reason.QUOTA_EXCEEDED, "its connection is stale, and the server has its limit of clients")
             return StaleConnection(parts, self._connections, socket, client, connect, account, made_at)
         connection = Connection(parts, self._connections, socket, client, connect, account)
         parts.history.on_connected(connection.session, made_at, now)
@@ -131,6 +132,7 @@ class Active:
         parts.presence.absence_max = max(ABSENCE_MIN_MS, *retentions) / 1000
         if self._directory.users != parts.accounts.users:  # any wrong password brings a refresh
             self._on_users_changed()
+        self._forgetting.on_directory_changed()
 
     def _on_users_changed(self) -> None:
         parts = self.parts

@@ -31,7 +31,7 @@ _OPTIONS = {
     "manage": ("TOPIC", "Create, alter, move and delete this topic, and delete its records."),
     "group": ("GROUP", "Use, describe and change the consumer group, queue and transactional id with this name."),
     "app": ("APP", "Run this stream app. Grants the rights on its group and its internal topics."),
-    "publish": ("FILTER", "Publish MQTT messages that match this filter, such as 'plant/oven1/#'."),
+    "publish": ("FILTER", "Publish MQTT messages that match this filter, such as 'plant/oven1/#' or 'plant/%u/#'."),
     "subscribe": ("FILTER", "Get MQTT messages that match this filter."),
 }
 
@@ -143,7 +143,7 @@ def deny(admin: Admin, name: str, rights: dict[str, Any]) -> None:
 @yes_option
 @with_admin
 def remove(admin: Admin, name: str, yes: bool) -> None:
-    """Remove a user. Its keys and its password stop working within a second."""
+    """Remove a user. Its keys and its password stop working within a second, and its MQTT sessions are deleted."""
     confirm(lambda: f"remove user {name}, so that its key files no longer work?", yes=yes)
     admin.remove_user(name)
     print_info(f"removed user {name}")

@@ -16,6 +16,7 @@ from zbroker.metadata.health.mqtt_outage import MqttOutage
 from zbroker.metadata.health.problem import DEPLOY, Problem
 from zbroker.metadata.health.queue_report import HeldPartition, QueueReport
 from zbroker.metadata.health.service_checks import ServiceFacts
+from zbroker.mqtt_shared.report import Crowding
 from zbroker.topics import is_internal
 
 ENOUGH_FREE = 32 << 20
@@ -160,9 +161,12 @@ class NodeFacts(msgspec.Struct, kw_only=True):
         late_causes: for such apps, a dropped record and why it was late.
         failing_parts: the pipelines and bridges that do not do their job, sorted.
         dropping_bridges: the bridges that have dropped messages in the last hour, the most recent drop first.
+        gateway_certificates: by each gateway's title, a clause if its certificate ends soon; else an empty text.
+        service_certificates: the same by each service's name.
         is_deployed: `zbroker cluster deploy` has installed the node, so its files are not edited on its machine.
         apps_left_stopped: the services of apps that an interrupted deployment has taken out of the node's files.
         mqtt_outage: None if the node has no MQTT server, or if that serves.
+        mqtt_crowdings: the limits that its MQTT server has nearly reached.
     """
 
     node: str
@@ -185,6 +189,8 @@ class NodeFacts(msgspec.Struct, kw_only=True):
     lost: list[DamagedPartition] = []
     is_exposed: bool = False
     failing_gateways: dict[str, str] = {}
+    gateway_certificates: dict[str, str] = {}
+    service_certificates: dict[str, str] = {}
     queues: list[QueueReport] = []
     held_partitions: list[HeldPartition] = []
     transactions: list[UnfinishedTransaction] = []
@@ -200,6 +206,7 @@ class NodeFacts(msgspec.Struct, kw_only=True):
     is_deployed: bool = False
     apps_left_stopped: Sequence[str] = ()
     mqtt_outage: MqttOutage | None = None
+    mqtt_crowdings: Sequence[Crowding] = ()
 
 
 def not_serving(facts: NodeFacts) -> Iterator[Problem]:
@@ -236,6 +243,20 @@ def no_keys(facts: NodeFacts) -> Iterator[Problem]:
         )
 
 
+def certificate_ending(facts: NodeFacts) -> Iterator[Problem]:
+    """Finds the gateways and services whose certificates end soon, or have ended."""
+    servers = facts.gateway_certificates | {f"service {name}": one for name, one in facts.service_certificates.items()}
+    advice = "Replace its files in the plant's folder, and deploy" if facts.is_deployed else "Replace its files"
+    for server, clause in servers.items():
+        if clause:
+            yield Problem(
+                f"{server}@{facts.node}",
+                f"the certificate of the {server} on {facts.node} {clause}. Clients refuse a certificate after its "
+                f"end. {advice}; no restart is needed",
+                DEPLOY if facts.is_deployed else "",
+            )
+
+
 def gateway_failing(facts: NodeFacts) -> Iterator[Problem]:
     """Finds a Kafka gateway, plain port or MQTT server that cannot run."""
     if facts.failing_gateways:
@@ -251,6 +272,12 @@ def mqtt_not_serving(facts: NodeFacts) -> Iterator[Problem]:
         if outage.command and not facts.topics:  # a restore needs a cluster without the topics
             cause += ". If a backup is to be restored, run `zbroker restore DIR` and create no topic"
         yield Problem(facts.node, f"{facts.node} accepts no MQTT clients: {cause}", outage.command)
+
+
+def mqtt_filling(facts: NodeFacts) -> Iterator[Problem]:
+    """Finds the limits that the active MQTT server has nearly reached, and names who holds most."""
+    for crowding in facts.mqtt_crowdings:
+        yield Problem(crowding.limit, f"the MQTT server on {facts.node} {crowding.clause}")
 
 
 def not_upgraded(facts: NodeFacts) -> Iterator[Problem]:

@@ -25,7 +25,7 @@ from zbroker.mqtt.gate.nodes import NodeAddresses
 from zbroker.mqtt.gate.relays import Relays
 from zbroker.mqtt.gate.strangers import Strangers
 from zbroker.mqtt.interfaces import Socket
-from zbroker.mqtt.limits import Limits
+from zbroker.mqtt.limits import Limits, reserve_of
 from zbroker.mqtt.store.directory import Directory
 from zbroker.mqtt.store.requests import Requests
 from zbroker.mqtt.tasks import Job, Task
@@ -59,7 +59,8 @@ class Gate:
         self._directory = directory
         self._clock = clock
         self._limits = limits
-        self._logins = Logins(requests.tasks, directory, settings.anonymous)
+        self._logins = Logins(requests.tasks, directory, settings.anonymous, settings.anonymous_logins)
+        self._origins = settings.websocket_origins
         self._strangers = Strangers()
         self._arrivals: dict[Arrival, Task] = {}
         """In the order of their deadlines. A relay stays here until the active server would have refused it."""
@@ -94,7 +95,8 @@ class Gate:
             arrival.socket.set_reading(False)
         self._strangers.weigh(arrival, arrival.client.host, arrival.size)
         established = len(self.relays.upstreams) + (0 if self.active is None else self.active.connection_count)
-        count_max = max(0, limits.connections - established) + limits.spare_connections
+        possible = limits.connections + reserve_of(limits.connections)
+        count_max = max(0, possible - established) + limits.spare_connections
         for host in self._strangers.trim(count_max, limits.stranger_bytes):
             sentence = "too many connections have not logged in, and most are from this host"
             self._events.on_refused(host, Refusal(Reason.QUOTA_EXCEEDED, sentence))
@@ -131,6 +133,7 @@ class Gate:
                 return
             if arrival.socket.is_tls_port:
                 arrival.start_tls()
+            await arrival.start_websocket_if_asked(self._origins, self._events)
             connect = await arrival.read_connect(self._limits.connect_bytes)
             self._check_active(arrival)
         except Refusal as refusal:

@@ -86,7 +86,7 @@ class Connection:
         self._accept(self._connack(connect, owner_in(self.session.key)[1], is_present=is_present))
 
     def _open(self, connect: Connect, account: Account) -> tuple[Session, bool]:
-        return self._parts.presence.open(connect, account, self._link)
+        return self._parts.presence.open(connect, account, self._link, self.client)
 
     def note_relay(self, standby: Standby | None) -> None:
         """Notes that a standby passes the connection on. None stands for one whose beats do not come."""
@@ -196,7 +196,9 @@ class Connection:
             self._leave_intake()
         if self._needed > UNREAD_MAX:
             self._is_in_intake = True
-            self._is_blocked = not self._parts.intake.reserve(link, self._needed, self._resume_soon)
+            self._is_blocked = not self._parts.intake.reserve(
+                link, self.session.holder, self._needed, self._resume_soon
+            )
         if link.is_open and (self.session.is_waiting or self.session.shares):
             self._parts.delivering.drain(self.session)
 
@@ -240,7 +242,9 @@ class Connection:
         account = self.session.account
         if len(self._publishing.unacknowledged) >= parts.limits.uncommitted_messages:
             self._publishing.on_progress = self._resume_soon
-        elif parts.log.size >= parts.limits.uncommitted_bytes:
+        elif parts.log.size + size > parts.limits.uncommitted_bytes and not parts.log.origins.admits(
+            self.session.holder, size, parts.log.size, parts.limits
+        ):
             parts.log.after_commit(self._resume_soon)
         elif account.user.rate and (seconds := account.spend(size, parts.clock.now())):
             parts.host.call_later(min(seconds, 1.0), self._resume)

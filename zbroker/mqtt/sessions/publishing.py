@@ -50,7 +50,7 @@ class Publishing:
             packet.topic = self._resolve_alias(packet.properties[Property.TOPIC_ALIAS], packet.topic)
         if packet.qos == 2 and self._answer_repetition(packet.packet_id):
             return
-        if not session.account.may("publish", packet.topic):
+        if not session.account.may("publish", packet.topic, session.key):
             self._refuse(packet)
             return
         write = self._write_of(packet, now)
@@ -66,6 +66,8 @@ class Publishing:
             write.on_commit = partial(self._on_stored, packet.packet_id)
         self.unacknowledged.append(write)
         self._log.append(writer, write, session.key)
+        if packet.retain or 2 * self._log.size > self._limits.uncommitted_bytes:
+            self._log.origins.note(write, session.holder, is_retained=packet.retain)
 
     def on_release(self, packet_id: int) -> None:
         """Answers a PUBREL. After PUBCOMP, the client uses the packet id for a new message."""

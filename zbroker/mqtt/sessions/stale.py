@@ -8,14 +8,14 @@ from __future__ import annotations
 
 from zbroker.mqtt.events import shown
 from zbroker.mqtt.interfaces import Socket
-from zbroker.mqtt.messages import LATE, RETAIN, TRUE, record_size
+from zbroker.mqtt.messages import LATE, record_size
 from zbroker.mqtt.sessions.accounts import Account
 from zbroker.mqtt.sessions.connection import Connection
 from zbroker.mqtt.sessions.history import sent_at
 from zbroker.mqtt.sessions.link import Link
 from zbroker.mqtt.sessions.parts import Parts
 from zbroker.mqtt.sessions.publishing import Publishing
-from zbroker.mqtt.sessions.session import Session
+from zbroker.mqtt.sessions.session import Session, holder_of
 from zbroker.mqtt.snapshot import session_key
 from zbroker.mqtt.store.writer import Write
 from zbroker.mqtt.wire.decoding import DISCONNECT, PUBLISH, Connect, Publish
@@ -55,6 +55,9 @@ class StaleConnection(Connection):
 
     def _open(self, connect: Connect, account: Account) -> tuple[Session, bool]:
         session = Session(session_key(account.user.name, connect.client_id), account, b"")
+        session.holder = holder_of(session.key, self.client.host)
+        self._parts.presence.admission.check_connection(session.holder)
+        self._parts.presence.admission.connected.add(session.holder[:2], 1)
         session.link = self._link
         if (present := self._parts.presence.sessions.get(session.key)) is not None:
             session.token = present.token
@@ -79,8 +82,8 @@ class StaleConnection(Connection):
     def _on_disconnect(self, first: int, body: bytes) -> None:
         pass
 
-    def _leave(self, refusal: Refusal | None) -> None:
-        pass
+    def _leave(self, _refusal: Refusal | None) -> None:
+        self._parts.presence.admission.connected.add(self.session.holder[:2], -1)
 
 
 class _StalePublishing(Publishing):
@@ -111,6 +114,5 @@ class _StalePublishing(Publishing):
     def _last_retained_at(self, topic: bytes) -> int:
         """Returns when the newest message with the retain flag was sent for an MQTT topic; 0 if none is known."""
         parts = self._parts
-        writes = [write for write in parts.log.unapplied(topic) if (RETAIN, TRUE) in write.headers]
-        newest = writes[-1] if writes else parts.retained.messages.get(topic)
+        newest = parts.log.origins.newest_retained(topic) or parts.retained.messages.get(topic)
         return parts.history.clears.of(topic) if newest is None else sent_at(newest.timestamp, newest.headers)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from itertools import chain
 from typing import NamedTuple
 
 from zbroker.client.periods import stamps_records
@@ -17,6 +16,7 @@ from zbroker.mqtt.snapshot import Claim, Offsets
 from zbroker.mqtt.store.directory import settings_of
 from zbroker.mqtt.store.follower import Follower
 from zbroker.mqtt.store.order import Order
+from zbroker.mqtt.store.origins import Origins
 from zbroker.mqtt.store.requests import Place, Requests
 from zbroker.mqtt.store.routing import Routing
 from zbroker.mqtt.store.writer import Write, Writer
@@ -46,6 +46,7 @@ class Log:
         self.routing = routing
         self.partitions: dict[str, Partition] = {}
         self.size = 0
+        self.origins = Origins()
         self._order = Order(requests.tasks.host)
         self._writers: dict[str, list[Writer]] = {}
         self._writer_of: Cache[bytes, Writer] = Cache(self._find_writer, lambda mqtt_topic, _writer: len(mqtt_topic))
@@ -94,11 +95,6 @@ class Log:
         writers = self._writers[self.routing.topic_of[mqtt_topic]]
         return writers[partition_of(mqtt_topic, len(writers))]
 
-    def unapplied(self, mqtt_topic: bytes) -> list[Write]:
-        """Returns the messages for an MQTT topic that are on their way, the oldest first."""
-        writer, follower = self.partitions[self.writer_for(mqtt_topic).place.name]
-        return [write for write in chain(follower.unapplied, writer.uncommitted) if write.key == mqtt_topic]
-
     def append(self, writer: Writer, write: Write, sender: bytes = b"") -> None:
         """Has a message written. Subscribers get it after the earlier messages of `sender`, a session's key."""
         if sender:
@@ -127,6 +123,7 @@ class Log:
         follower.on_committed(writes, reply)
 
     def _on_done(self, writes: list[Write]) -> None:
+        self.origins.forget(writes)
         for write in writes:
             self.size -= write.size
             write.is_done = True
