@@ -137,6 +137,18 @@ def test_a_take_over_stores_unread_messages_only_within_the_limit_for_all_client
     assert len(rig.values()) == 3
 
 
+def test_a_take_over_stores_unread_messages_although_another_client_has_filled_that_limit(new_rig):
+    rig = new_rig(uncommitted_messages=10, uncommitted_bytes=100_000)
+    rig.cluster.held.add("mqtt")
+    flooder, press = rig.connect("flooder", host="10.0.1.66"), rig.connect("press")
+    flooder.send(*[packets.publish("b", "x" * 11_050, 0)] * 9)
+    press.send(*[packets.publish("a", "1", 0)] * 20)
+    rig.connect("press")
+    rig.cluster.release()
+    rig.run()
+    assert rig.values().count(b"1") == 20
+
+
 def test_the_later_of_two_stale_connections_sets_the_retained_value(rig):
     for value in "123":
         send_in_vain(rig, state("count", value))

@@ -237,14 +237,17 @@ class Connection:
             raise protocol_error(f"a client that is connected cannot send a packet of type {kind}")
         return True
 
+    def _has_room_for(self, size: int) -> bool:
+        """Returns whether a message fits into the limit of uncommitted bytes, or into this client's reserve."""
+        log = self._parts.log
+        return log.origins.admits(self.session.holder, size, log.size, self._parts.limits)
+
     def _may_publish(self, size: int) -> bool:
         parts = self._parts
         account = self.session.account
         if len(self._publishing.unacknowledged) >= parts.limits.uncommitted_messages:
             self._publishing.on_progress = self._resume_soon
-        elif parts.log.size + size > parts.limits.uncommitted_bytes and not parts.log.origins.admits(
-            self.session.holder, size, parts.log.size, parts.limits
-        ):
+        elif parts.log.size + size > parts.limits.uncommitted_bytes and not self._has_room_for(size):
             parts.log.after_commit(self._resume_soon)
         elif account.user.rate and (seconds := account.spend(size, parts.clock.now())):
             parts.host.call_later(min(seconds, 1.0), self._resume)
@@ -333,7 +336,7 @@ class Connection:
         account = self.session.account
         with contextlib.suppress(Refusal):
             for first, body in _packets_in(bytes(self._unread)):
-                if first >> 4 == DISCONNECT or parts.log.size >= parts.limits.uncommitted_bytes:
+                if first >> 4 == DISCONNECT or not self._has_room_for(len(body)):
                     return
                 if account.user.rate and account.spend(len(body), parts.clock.now()):
                     return
