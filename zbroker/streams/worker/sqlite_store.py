@@ -16,7 +16,8 @@ import contextlib
 import itertools
 import sqlite3
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from functools import cache
 from pathlib import Path
 from zlib import crc32
 
@@ -26,6 +27,8 @@ from zbroker.streams.state_store import LocalStoreDamaged
 from zbroker.streams.task.progress import FORMAT, StateFormat
 
 KEYS_A_QUERY = 500
+ROWS_A_STATEMENT = (128, 16, 1)
+"""A row costs half as much in a long statement. With few lengths, SQLite compiles each statement only once."""
 SAVE_AFTER_ROWS = 1000
 SAVE_AFTER_SECONDS = 300.0
 """A transaction ends with the write that reaches one of these limits, or when the store is closed."""
@@ -39,10 +42,31 @@ _SETUP = f"""
     PRAGMA user_version = {FORMAT};
     COMMIT;
 """
-_UPSERT = (
-    "INSERT INTO state VALUES (?, ?, ?, ?) ON CONFLICT (key) DO UPDATE SET crc = excluded.crc, value = excluded.value"
-)
 _SYSTEM_ERRORS = ("SQLITE_FULL", "SQLITE_IOERR", "SQLITE_CANTOPEN", "SQLITE_PERM", "SQLITE_READONLY_")
+
+
+@cache
+def _upsert(rows: int) -> str:
+    """Returns the statement that sets so many rows. It takes all keys, then all CRCs, then all values."""
+    values = ",".join(f"(?{key}, ?{key}, ?{key + rows}, ?{key + 2 * rows})" for key in range(1, rows + 1))
+    return (
+        f"INSERT INTO state VALUES {values} ON CONFLICT (key) DO UPDATE SET crc = excluded.crc, value = excluded.value"
+    )
+
+
+@cache
+def _delete(rows: int) -> str:
+    return f"DELETE FROM state WHERE key IN ({','.join('?' * rows)})"
+
+
+def _in_parts(keys: Iterable[bytes]) -> Iterator[list[bytes]]:
+    """Yields the keys for each statement. SQLite finds keys faster if they are in order."""
+    ordered = sorted(keys)
+    first = 0
+    for rows in ROWS_A_STATEMENT:
+        while first + rows <= len(ordered):
+            yield ordered[first : first + rows]
+            first += rows
 
 
 class _Locked(Exception):
@@ -103,17 +127,17 @@ class SqliteStore:
         return self._select("key >= ? AND key < ? ORDER BY key LIMIT ?", (low, high, limit))
 
     def write(self, changes: Mapping[bytes, bytes | None]) -> None:
-        # sqlite3 binds a bytearray directly, and looks for an adapter for each bytes object.
-        rows = (
-            (copy := bytearray(key), copy, crc32(value), bytearray(value))
-            for key, value in changes.items()
-            if value is not None
-        )
+        kept = {key: value for key, value in changes.items() if value is not None}
+        deleted = [key for key, value in changes.items() if value is None]
         with self._translated():
             try:
-                if self._db.executemany(_UPSERT, rows).rowcount < len(changes):
-                    deleted = ((bytearray(key),) for key, value in changes.items() if value is None)
-                    self._db.executemany("DELETE FROM state WHERE key = ?", deleted)
+                # sqlite3 binds a bytearray directly, and looks for an adapter for each bytes object.
+                for keys in _in_parts(deleted):
+                    self._db.execute(_delete(len(keys)), list(map(bytearray, keys)))
+                for keys in _in_parts(kept):
+                    values = list(map(kept.__getitem__, keys))
+                    arguments = [*map(bytearray, keys), *map(crc32, values), *map(bytearray, values)]
+                    self._db.execute(_upsert(len(keys)), arguments)
                 self._save_if_due(len(changes))
             except BaseException:
                 self._db.close()  # drops the transaction, of which nothing may be read or saved any more
