@@ -16,7 +16,7 @@ import contextlib
 import itertools
 import sqlite3
 import time
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from functools import cache
 from pathlib import Path
 from zlib import crc32
@@ -59,13 +59,12 @@ def _delete(rows: int) -> str:
     return f"DELETE FROM state WHERE key IN ({','.join('?' * rows)})"
 
 
-def _in_parts(keys: Iterable[bytes]) -> Iterator[list[bytes]]:
-    """Yields the keys for each statement. SQLite finds keys faster if they are in order."""
-    ordered = sorted(keys)
+def _in_parts(keys: list[bytes]) -> Iterator[list[bytes]]:
+    """Yields the keys for each statement."""
     first = 0
     for rows in ROWS_A_STATEMENT:
-        while first + rows <= len(ordered):
-            yield ordered[first : first + rows]
+        while first + rows <= len(keys):
+            yield keys[first : first + rows]
             first += rows
 
 
@@ -128,13 +127,15 @@ class SqliteStore:
 
     def write(self, changes: Mapping[bytes, bytes | None]) -> None:
         kept = {key: value for key, value in changes.items() if value is not None}
-        deleted = [key for key, value in changes.items() if value is None]
+        # SQLite finds keys faster if they are in order. It reads a large row whole to compare its key, and such a row
+        # would be next to each key of a range that is deleted from its beginning.
+        deleted = sorted([key for key, value in changes.items() if value is None], reverse=True)
         with self._translated():
             try:
                 # sqlite3 binds a bytearray directly, and looks for an adapter for each bytes object.
                 for keys in _in_parts(deleted):
                     self._db.execute(_delete(len(keys)), list(map(bytearray, keys)))
-                for keys in _in_parts(kept):
+                for keys in _in_parts(sorted(kept)):
                     values = list(map(kept.__getitem__, keys))
                     arguments = [*map(bytearray, keys), *map(crc32, values), *map(bytearray, values)]
                     self._db.execute(_upsert(len(keys)), arguments)
