@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import contextlib
+import gc
 import os
+from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -26,6 +28,9 @@ from zbroker.streams.worker.program import program_digest
 from zbroker.streams.worker.registry import check_program, plan_backfills, register
 from zbroker.streams.worker.stuck import StuckWatch
 from zbroker.units import Address
+
+FULL_COLLECTION_THRESHOLD = 100
+"""A transaction's state looks long-lived to Python. At the default of 10, searches take up to a tenth of the time."""
 
 
 class WorkerSettings(msgspec.Struct, frozen=True):
@@ -81,6 +86,17 @@ def _report(pipeline: Pipeline, counts: Outcomes) -> PartOutcomes:
     )  # fmt: skip
 
 
+@contextlib.contextmanager
+def _few_full_collections() -> Iterator[None]:
+    """Makes full garbage collections rare. Short-lived cycles of the app's functions are collected as before."""
+    young, middle, old = gc.get_threshold()
+    gc.set_threshold(young, middle, max(old, FULL_COLLECTION_THRESHOLD))
+    try:
+        yield
+    finally:
+        gc.set_threshold(young, middle, old)
+
+
 class Worker:
     """Connects a `TaskManager` to the cluster. Making a worker checks the app, and creates its internal topics."""
 
@@ -132,7 +148,7 @@ class Worker:
 
         watch = StuckWatch(settings.stuck_after, manager.halt)
         membership = Membership(open_consumer, lambda: host.post(follow_group), watch)
-        with contextlib.closing(membership), self._resources:
+        with contextlib.closing(membership), self._resources, _few_full_collections():
             wake_at = 0.0
             pid = os.getpid()
             while not self._lag_reporter.is_done:
