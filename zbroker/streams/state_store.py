@@ -7,7 +7,6 @@ encoded and compared at the commit, so that a change in place counts too.
 
 from __future__ import annotations
 
-import heapq
 from bisect import bisect_left
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Protocol
@@ -70,6 +69,8 @@ class StateStore:
         """Puts keys into `values`."""
         values, cache = self.values, self._cache
         new = dict.fromkeys([key for key in keys if key not in values])
+        if not new:
+            return
         found = {key: cache[key] for key in new if key in cache}
         if len(found) < len(new):
             found |= self.local.get_many([key for key in new if key not in found])
@@ -88,7 +89,8 @@ class StateStore:
 
     def put(self, key: bytes, value: Any) -> None:
         """Sets a key's value; None deletes the key."""
-        self.get(key)
+        if key not in self.values:
+            self.load((key,))
         self.values[key] = value
 
     def insert(self, key: bytes, value: Any) -> None:
@@ -101,7 +103,7 @@ class StateStore:
         touched = [key for key in values if low <= key < high]
         present = [key for key in touched if values[key] is not None]
         stored = self.local.scan(low, high, limit + len(touched) - len(present))
-        keys = heapq.nsmallest(limit, present + [key for key in stored if key not in values])
+        keys = sorted(present + [key for key in stored if key not in values])[:limit]
         self._decode({key: stored[key] for key in keys if key not in values})
         return keys
 

@@ -42,14 +42,13 @@ class Aggregation(KeyedOperator):
     def _add(self, keys: list[bytes], columns: list[Column], origins: list[Origin]) -> None:
         """Adds each event to the accumulators under its key of the store, which is loaded."""
         values = self.store.values
-        targets = []
-        for key in keys:
-            kept = values[key]
-            if not kept:
-                kept = values[key] = self._aggregates.initial()
-            targets.append(kept)
+        targets = [values[key] or self._begin(key) for key in keys]
         self._aggregates.add(targets, columns, origins)
         self._touch(targets)
+
+    def _begin(self, key: bytes) -> Accumulators:
+        kept = self.store.values[key] = self._aggregates.initial()
+        return kept
 
     def _split(self, events: Events) -> tuple[Events, Events]:
         """Returns the events that are final, and the events that are to be members."""

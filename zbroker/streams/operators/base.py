@@ -346,7 +346,7 @@ FLUSH = END_OF_TIME - 1
 
 def require_keys(events: Events) -> None:
     """Fails the events without a key."""
-    if None in events.keys:
+    if not all(events.keys) and None in events.keys:  # the first test is much faster
         error = InvalidRecord(
             "the record has no key, and state, joins and tables need one; have its producer send a key, or choose "
             "one with .key(…) after filtering out records whose field is null"

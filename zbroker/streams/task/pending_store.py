@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Mapping, Sequence
+from itertools import islice
 
 from zbroker.streams.state_store import LocalStore
 
@@ -33,11 +34,15 @@ class PendingStore:
         keys = self._sorted[bisect_left(self._sorted, low) : bisect_left(self._sorted, high)]
         if not keys:
             return self._local.scan(low, high, limit)
-        changes = {key: self._pending[key] for key in keys}
-        deleted = sum(value is None for value in changes.values())
-        merged = self._local.scan(low, high, limit if limit < 0 else limit + deleted) | changes
-        entries = [(key, value) for key, value in sorted(merged.items()) if value is not None]
-        return dict(entries if limit < 0 else entries[:limit])
+        pending = self._pending
+        most = None if limit < 0 else limit
+        found = dict(islice(((key, value) for key in keys if (value := pending[key]) is not None), most))
+        if found and len(found) == limit:  # later keys cannot be among the first
+            high = max(found) + b"\0"
+        deleted = bisect_left(keys, high) - len(found)
+        stored = self._local.scan(low, high, limit if limit < 0 else limit + deleted)
+        found |= {key: value for key, value in stored.items() if key not in pending}
+        return {key: found[key] for key in sorted(found)[:most]}
 
     def clear(self) -> None:
         self.write({})

@@ -44,8 +44,9 @@ class RowHeaders:
         self._stage = stage
         self._operators = operators
         self._sink = sink
-        self._results: dict[int, Headers] = {}
-        """By the id of their origins, the headers of the results that a window is emitting."""
+        self._origins: list[Origin] = []
+        self._headers: list[Headers] = []
+        """The origins and the headers of the results that a window is emitting."""
         reads = Counter(source.topic for source in stage.pipeline.sources)
         self._passed_topics = {one.topic for one in stage.inputs if reads[one.topic] == 1 and self._keeps(one.target)}
         """The inputs whose rows stay rows. A topic that is read twice can give two records for one."""
@@ -67,19 +68,26 @@ class RowHeaders:
 
     def _emit_results(self, step: bytes, emit: Emit, events: Events) -> None:
         if events.values and not events.origins[0].withdraws:
-            self._results = dict(zip(map(id, events.origins), _result_headers(step, events), strict=True))
+            self._origins, self._headers = events.origins, _result_headers(step, events)
         try:
             emit(events)
         finally:
-            self._results = {}
+            self._origins, self._headers = [], []
 
     def write(self, events: Events) -> None:
         """Passes a stage's output to the sink."""
-        if self._results:
-            events = msgspec.structs.replace(events, headers=[self._results[id(one)] for one in events.origins])
+        if self._origins:
+            events = msgspec.structs.replace(events, headers=self._headers_of(events.origins))
         elif not self._stage.repartitions and any(map(attrgetter("headers"), events.origins)):
             events = msgspec.structs.replace(events, headers=list(map(self._passed_on, events.origins)))
         self._sink(events)
+
+    def _headers_of(self, origins: list[Origin]) -> list[Headers]:
+        """Returns the headers of those of a window's results that the later steps have kept."""
+        if origins is self._origins:
+            return self._headers
+        by_origin = dict(zip(map(id, self._origins), self._headers, strict=True))
+        return [by_origin[id(origin)] for origin in origins]
 
     def _passed_on(self, origin: Origin) -> Headers:
         """Returns the headers of an input record's result. A row gets a new id, since other apps may pass it on too."""
