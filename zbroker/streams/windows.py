@@ -34,10 +34,14 @@ _EPOCH = datetime(1970, 1, 1)
 _MS = timedelta(milliseconds=1)
 
 
+_parse_duration = lru_cache(256)(parse_duration)
+"""A function with a timer gives the same duration for each record."""
+
+
 def milliseconds(name: str, duration: Duration, *, least: int = 0) -> int:
     """The duration that was given for a parameter, in ms. Raises `InvalidApp` if it is no duration, or too short."""
     try:
-        found = duration // _MS if isinstance(duration, timedelta) else parse_duration(duration)
+        found = duration // _MS if isinstance(duration, timedelta) else _parse_duration(str(duration))
     except UnitError as error:
         raise InvalidApp(f"{name}: {error}") from None
     if not least <= found <= DURATION_MAX:

@@ -84,7 +84,10 @@ class KeyClocks:
         names = [start + key for key in keys]
         self._store.load(names)
         values = self._store.values
-        entries = [values[name] or self._begin(name) for name in names]
+        entries = list(map(values.__getitem__, names))
+        if not all(entries):
+            self._begin(list(dict.fromkeys([key for key, entry in zip(keys, entries, strict=True) if not entry])))
+            entries = list(map(values.__getitem__, names))
         if times := self.bulk.times:
             self.bulk.plain.difference_update(keys)
             for key, entry in zip(keys, entries, strict=True):
@@ -111,12 +114,16 @@ class KeyClocks:
         self._store.load(names.values())
         return {key: values[name] for key, name in names.items()}
 
-    def _begin(self, name: bytes) -> Entry:
-        slots = [operator.new_slot() for operator in self.operators]
-        entry = [NO_TIME, self._context.timing.listened, self._context.timing.processed, *slots]
-        self._store.values[name] = entry
-        self._enqueue(name[len(self._entries) :], entry)
-        return entry
+    def _begin(self, keys: list[bytes]) -> None:
+        """Makes the entries of new keys, and puts the keys into the queue."""
+        listened, processed = self._context.timing.listened, self._context.timing.processed
+        slots = [[operator.new_slot() for _ in keys] for operator in self.operators]
+        place = self._queue.key(processed)
+        values = self._store.values
+        for key, *own in zip(keys, *slots, strict=True):
+            values[self._entries + key] = [NO_TIME, listened, processed, *own]
+            values[place + key] = True
+        values[self._count] = self._queued + len(keys)
 
     def _enqueue(self, key: bytes, entry: Entry) -> None:
         self._store.insert(self._queue.key(entry[SEEN], key), True)
@@ -141,11 +148,16 @@ class KeyClocks:
         surplus = min(limit - len(parked), self._queued - self._context.timing.keys_kept)
         oldest = self._take(self._queue, END_OF_TIME - 1, surplus) if surplus > 0 else []
         self._store.put(self._count, self._queued - len(oldest))
-        unused = []
+        silent = []
         for seen, key, entry in oldest:
             if entry[SEEN] > seen:
                 self._enqueue(key, entry)
-            elif (busy_until := self._busy_until(key, entry)) > self.capped:
+            else:
+                silent.append((key, entry))
+        unused = []
+        times = zip(*[operator.busy_until(silent) for operator in self.operators], strict=True)
+        for (key, entry), busy_until in zip(silent, map(max, times), strict=True):
+            if busy_until > self.capped:
                 self._store.insert(self._parked.key(busy_until, key), True)
             else:
                 unused.append((key, entry))
@@ -160,9 +172,6 @@ class KeyClocks:
         rows = list(map(index.split, due))
         entries = self.load(key for _, key in rows)
         return [(time, key, entry) for (time, key), entry in zip(rows, entries, strict=True)]
-
-    def _busy_until(self, key: bytes, entry: Entry) -> int:
-        return max(operator.busy_until(key, entry) for operator in self.operators)
 
 
 class KeyClocked(KeyedOperator):
@@ -201,8 +210,8 @@ class KeyClocked(KeyedOperator):
         """Returns what the operator keeps in the entry of a new key."""
         raise NotImplementedError
 
-    def busy_until(self, key: bytes, entry: Entry) -> int:
-        """Returns the time of the task's capped clock before which a key must not be forgotten."""
+    def busy_until(self, keys: list[tuple[bytes, Entry]]) -> list[int]:
+        """Returns for each key the time of the task's capped clock before which it must not be forgotten."""
         raise NotImplementedError
 
     def forget(self, keys: list[tuple[bytes, Entry]]) -> None:

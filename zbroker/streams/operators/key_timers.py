@@ -51,7 +51,11 @@ class KeyTimers(KeyClocked, ProcessWithTimer):
     def new_slot(self) -> Any:
         return [NO_TIME, 0, None, None]
 
-    def busy_until(self, key: bytes, entry: Entry) -> int:
+    def busy_until(self, keys: list[tuple[bytes, Entry]]) -> list[int]:
+        self.store.load([self.prefix + b"d" + key for key, _ in keys])
+        return [self._busy_until(key, entry) for key, entry in keys]
+
+    def _busy_until(self, key: bytes, entry: Entry) -> int:
         waits_until: int = entry[self.slot][QUEUED] + self.lag
         due: int | None = self.store.get(self.prefix + b"d" + key)
         if due is None:
@@ -92,7 +96,7 @@ class KeyTimers(KeyClocked, ProcessWithTimer):
     def advance(self, until: int, limit: int) -> int:
         released = until if until == FLUSH else self._released_until
         timers_until = until if until == FLUSH else self.capped
-        due = self.index.take_due(released, limit)
+        due = self._take_due(released, limit)
         calls = Calls(due, timers_until)
         self._record_times = []
         early = END_OF_TIME

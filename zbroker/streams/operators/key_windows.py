@@ -34,6 +34,7 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections.abc import Callable, Iterable
 from itertools import repeat
+from operator import itemgetter
 from typing import Any
 
 from zbroker.streams.events import END_OF_TIME, NO_TIME, Events, EventsFailed, Origin
@@ -46,6 +47,7 @@ from zbroker.streams.state_store import TimeIndex, time_at, time_bytes
 from zbroker.streams.windows import Pane
 
 NEXT, MEMBERS, GONE, REOPENED, KEPT = range(5)
+_is_held = itemgetter(2)
 
 PASSED = (
     "a later record of the same key came before it; check its producer's clock, raise grace=, or have windows "
@@ -182,8 +184,8 @@ class KeyRunningAggregation(KeyAggregation, RunningAggregation):
     def new_slot(self) -> Any:
         return [END_OF_TIME, self._had_members]
 
-    def busy_until(self, _key: bytes, _entry: Entry) -> int:
-        return NO_TIME
+    def busy_until(self, keys: list[tuple[bytes, Entry]]) -> list[int]:
+        return [NO_TIME] * len(keys)
 
     def advance(self, until: int, limit: int) -> int:
         done = self._visit_due(until, limit)
@@ -498,28 +500,40 @@ class KeyWindowAggregation(KeyAggregation, TimeWindowAggregation):
                 self._forget(kept)
         self.store.values.update(dict.fromkeys(closed))
 
-    def busy_until(self, _key: bytes, entry: Entry) -> int:
-        if any(is_held for _, _, is_held in entry[self.slot][KEPT]):
-            return self.clocks.capped + self.context.timing.idle
-        return self._last_closing(entry) + self.lateness + self.lag
+    def busy_until(self, keys: list[tuple[bytes, Entry]]) -> list[int]:
+        while_held = self.clocks.capped + self.context.timing.idle
+        return [
+            while_held if any(map(_is_held, entry[self.slot][KEPT])) else closes + self.lateness + self.lag
+            for (_, entry), closes in zip(keys, self._last_closings(keys), strict=True)
+        ]
 
-    def _last_closing(self, entry: Entry) -> int:
-        """Returns a time by which all windows of a key close."""
-        slot = entry[self.slot]
-        last: int = max(slot[GONE], slot[KEPT][-1][0]) if slot[KEPT] else slot[GONE]
-        time = entry[HIGHEST]
-        if time == NO_TIME:
-            return last
-        for operator in self.clocks.operators:  # a result counts at the end of its window
-            if isinstance(operator, KeyWindowAggregation):
-                time = operator._windows.pane(time if operator.follows_window else entry[HIGHEST]).ends[-1] - 1
-            if operator is self:
-                break
-        return max(last, time + 1 + self.grace)
+    def _last_closings(self, keys: list[tuple[bytes, Entry]]) -> list[int]:
+        """Returns for each key a time by which all its windows close."""
+        times = highest = [entry[HIGHEST] for _, entry in keys]
+        for operator in self.clocks.operators[: self.clocks.operators.index(self) + 1]:
+            if isinstance(operator, KeyWindowAggregation):  # a result counts at the end of its window
+                times = operator._last_moments(times if operator.follows_window else highest)
+        closings = []
+        for (_, entry), time in zip(keys, times, strict=True):
+            slot = entry[self.slot]
+            last = max(slot[GONE], slot[KEPT][-1][0]) if slot[KEPT] else slot[GONE]
+            closings.append(last if time == NO_TIME else max(last, time + 1 + self.grace))
+        return closings
+
+    def _last_moments(self, times: list[int]) -> list[int]:
+        """Returns for each time the last ms of its last window. `NO_TIME` stays as it is."""
+        moments = []
+        start = end = last = 0
+        for time in times:
+            if time != NO_TIME and not start <= time < end:
+                start, end, _, ends = self._windows.pane(time)
+                last = ends[-1] - 1
+            moments.append(time if time == NO_TIME else last)
+        return moments
 
     def forget(self, keys: list[tuple[bytes, Entry]]) -> None:
         super().forget(keys)
-        self._forgotten = max([self._forgotten, *(self._last_closing(entry) for _, entry in keys)])
+        self._forgotten = max([self._forgotten, *self._last_closings(keys)])
         slots = [(key, entry[self.slot]) for key, entry in keys]
         self._delete((key, slot, closes, start) for key, slot in slots for closes, start, _ in slot[KEPT])
         self._save()

@@ -189,7 +189,7 @@ class ProcessWithTimer(ProcessFunction):
         return list(map(max, events.times, self._watermarks(events)))
 
     def advance(self, until: int, limit: int) -> int:
-        due = self.index.take_due(until, limit)
+        due = self._take_due(until, limit)
         calls = Calls(due, until)
         self._record_times = []
         while due and calls.count < limit and not (calls.count and self.context.halt.is_set):
@@ -212,6 +212,16 @@ class ProcessWithTimer(ProcessFunction):
         # Records that still wait may renew their keys.
         cleanups_max = limit - calls.count if self.index.earliest > until else 0
         return calls.count + self._lifetimes.clean_up(self.watermark, cleanups_max)
+
+    def _take_due(self, until: int, limit: int) -> list[bytes]:
+        """Returns the due keys of the index, and loads what their calls need. One look for each would be slow."""
+        due = self.index.take_due(until, limit)
+        values = self.store.values
+        at = len(self.prefix) + 10  # `t`, the time and `a`
+        keys = dict.fromkeys([stored[at:] if values[stored] is True else values[stored][0] for stored in due])
+        for kind in (b"d", b"k") if self._function.state else (b"d",):
+            self.store.load([self.prefix + kind + key for key in keys])
+        return due
 
     def _call_for_record(self, calls: Calls, waiting: list[Any], now: int, moment: int) -> Timer | None:
         """Calls the function for a record that has waited. Returns the key's timer, or None if the call has failed.
