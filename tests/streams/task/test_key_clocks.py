@@ -374,6 +374,39 @@ def test_the_times_of_a_backlog_make_the_same_records_late_as_entries_do(seed, m
     assert used_bulk
 
 
+@pytest.mark.parametrize("seed", range(10))
+@pytest.mark.parametrize("lateness", ["0", "25ms"])
+def test_chains_and_corrections_give_the_same_results_with_the_times_of_a_backlog(lateness, seed, monkeypatch):
+    def run(keys_min):
+        monkeypatch.setattr("zbroker.streams.operators.bulk_times.KEYS_MIN", keys_min)
+        rng = random.Random(seed)
+        app = App("app")
+        first = tumbling("40ms", grace="5ms")
+        rows = app.stream("in", str).window(first, allowed_lateness=lateness).aggregate(n=count())
+        if seed % 3 == 0:
+            rows = rows.window(tumbling("80ms", grace="15ms")).aggregate(n=total("n"))
+        elif seed % 3 == 1:
+            rows = rows.aggregate(n=total("n"))
+        rows.to("out")
+        test = app.simulate()
+        results, closed, used_bulk = [], [], False
+        for number in range(300):
+            send_at(test, 100 + number - rng.choice((0,) * 12 + (12, 60)), key=rng.choice("abcdefgh"), run=False)
+            if rng.random() < 0.15:
+                results.append(sorted(test.read("out"), key=lambda record: record.key))
+                (store,) = test.host.stores.values()
+                closed.append(store.scan(b"s0/x", b"s0/y"))
+                used_bulk |= bool(store.get_many([b"s0/Cb"]))
+            if number % 70 == 0:
+                test.crash()
+        test.advance("1m")
+        results.append(sorted(test.read("out"), key=lambda record: record.key))
+        assert used_bulk == (keys_min == 1)
+        return [[(one.key, one.value) for one in some] for some in results], closed, committed(test).counts.late
+
+    assert run(1) == run(1000)
+
+
 def test_keys_that_pass_their_windows_in_a_backlog_get_no_entries():
     test = counting().simulate()
     for time in 0, 2 * MINUTE:

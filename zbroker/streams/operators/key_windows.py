@@ -41,7 +41,7 @@ from zbroker.streams.events import END_OF_TIME, NO_TIME, Events, EventsFailed, O
 from zbroker.streams.operators.aggregation import Aggregation, RunningAggregation, Window
 from zbroker.streams.operators.base import FLUSH, Context, require_keys
 from zbroker.streams.operators.columns import Accumulators
-from zbroker.streams.operators.key_clocks import HEARD, HIGHEST, Entry, KeyClocked, is_unset
+from zbroker.streams.operators.key_clocks import FIRST_SLOT, HEARD, HIGHEST, Entry, KeyClocked, is_unset
 from zbroker.streams.operators.time_windows import TimeWindowAggregation
 from zbroker.streams.state_store import TimeIndex, time_at, time_bytes
 from zbroker.streams.windows import Pane
@@ -57,6 +57,11 @@ FORGOTTEN = (
     "the app no longer knows whether its window has had a result: the window closed under the shared clock, or the app "
     "has since forgotten keys, as it has too many; keep windows for longer with allowed_lateness="
 )
+
+
+def _awaits_visit(entry: Entry) -> bool:
+    """Returns whether an operator waits for a key to reach a time."""
+    return any(slot[NEXT] < END_OF_TIME for slot in entry[FIRST_SLOT:])
 
 
 class KeyAggregation(KeyClocked, Aggregation):
@@ -319,15 +324,20 @@ class KeyWindowAggregation(KeyAggregation, TimeWindowAggregation):
     def _save(self) -> None:
         self.store.put(self.prefix + b"Cf", [self._forgotten, self._flushed, self._sweep_from])
 
+    @property
+    def _owns_bulk(self) -> bool:
+        """Whether no other window moves the chain's clocks. Its open windows then tell which `bulk_times` can go."""
+        return all(operator.follows_window != (operator is self) for operator in self.clocks.operators)
+
     def _move_clocks(self) -> None:
         newest, self._newest = self._newest, {}
         self._newest_time = NO_TIME
         bulk = self.clocks.bulk
-        if bulk.pays_for(len(newest)) and not self._remembers_results:
+        if bulk.pays_for(len(newest)) and self._owns_bulk:
             are_plain = bulk.plain.issuperset(newest)
             if not are_plain:
                 unknown = self.clocks.peek(newest.keys() - bulk.plain)
-                bulk.admit(sorted(key for key, entry in unknown.items() if not (entry and entry[self.slot][KEPT])))
+                bulk.admit(sorted(key for key, entry in unknown.items() if not (entry and _awaits_visit(entry))))
             newest = bulk.update(newest, are_plain=are_plain)
         entries = self.clocks.load(newest)
         self.clocks.hear(entries)
@@ -396,7 +406,7 @@ class KeyWindowAggregation(KeyAggregation, TimeWindowAggregation):
     def _needing_entries(self, windows: list[Window]) -> list[Window]:
         """Returns the closing windows without those that `bulk_times` shows to be gone."""
         plain, times = self.clocks.bulk.plain, self.clocks.bulk.times
-        if not plain or self._set_slots:
+        if not plain or self._set_slots or self._remembers_results:
             return windows
         gone_until = self.capped - self.grace
         wait = self.grace + self.lag
@@ -446,7 +456,8 @@ class KeyWindowAggregation(KeyAggregation, TimeWindowAggregation):
         self.store.load(changes)
         self.store.values.update(changes)
         self._closing = []
-        self.clocks.bulk.drop_before(self._earliest_open_start())
+        if self._owns_bulk:
+            self.clocks.bulk.drop_before(self._earliest_open_start())
 
     def _earliest_open_start(self) -> int:
         """Returns a time before which no open window starts."""
