@@ -105,7 +105,10 @@ class KeyClocks:
 
     def entry(self, key: bytes) -> Entry:
         """Returns the entry of one key, as `load` does."""
-        return (key not in self.bulk.times and self._store.get(self._entries + key)) or self.load((key,))[0]
+        entry: Entry | None = self._store.values.get(self._entries + key)
+        if entry and key not in self.bulk.plain and self.bulk.times.get(key, NO_TIME) <= entry[HIGHEST]:
+            return entry
+        return self.load((key,))[0]
 
     def peek(self, keys: Iterable[bytes]) -> dict[bytes, Entry | None]:
         """Returns the stored entries of those keys that this transaction has not used, for reading. None: no entry."""
