@@ -238,11 +238,12 @@ class RawClient:
         reply = self.ask("InitProducerId")
         return {"producer_id": reply.producer_id, "producer_epoch": reply.producer_epoch}
 
-    def send_join(self, group: str, member_id: str = "", **fields: Any) -> None:
+    def send_join(self, group: str, member_id: str = "", protocol_type: str = "consumer", **fields: Any) -> None:
         """Subscribes to the topic that has the group's name."""
         self.send(
             "JoinGroup", group_id=group, member_id=member_id, session_timeout_ms=300_000, rebalance_timeout_ms=300_000,
-            protocol_type="consumer", protocols=[{"name": "range", "metadata": encode_subscription([group])}], **fields,
+            protocol_type=protocol_type, protocols=[{"name": "range", "metadata": encode_subscription([group])}],
+            **fields,
         )  # fmt: skip
 
     def new_member_id(self, group: str) -> str:
@@ -257,8 +258,8 @@ class RawClient:
         assert reply.error_code == 0
         return {"group_id": group, "member_id": reply.member_id, "generation_id": reply.generation_id}
 
-    def join_alone(self, group: str) -> dict[str, Any]:
-        self.send_join(group, self.new_member_id(group))
+    def join_alone(self, group: str, protocol_type: str = "consumer") -> dict[str, Any]:
+        self.send_join(group, self.new_member_id(group), protocol_type)
         me = self.joined(group)
         assert self.ask("SyncGroup", **me).error_code == 0
         return me

@@ -73,6 +73,14 @@ def test_a_member_that_never_reaches_the_next_gateway_causes_a_rebalance():
     assert (group.state, list(group.members)) == ("PreparingRebalance", ["a"])
 
 
+def test_a_group_keeps_its_protocol_type_at_the_next_gateway():
+    group = ClassicGroup()
+    group.take_over(7, {"a": ""}, 0.0, "connect")
+    with pytest.raises(KafkaError) as refusal:
+        join(group, "new", 1.0)
+    assert (refusal.value.code, group.protocol_type) == (Code.INCONSISTENT_GROUP_PROTOCOL, "connect")
+
+
 def test_a_rebalance_goes_on_at_the_next_gateway():
     group = ClassicGroup()
     kept = generation_of([GroupMember(member_id="a", member_epoch=7, state="waiting")])

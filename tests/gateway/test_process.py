@@ -15,7 +15,7 @@ from gateway.kafka_clients import RawClient, RawTransaction, batch, batches_in, 
 from prometheus_client.parser import text_string_to_metric_families
 from support.patience import PATIENCE
 
-from zbroker import config
+from zbroker import Admin, config
 from zbroker.errors import AddressInUse, ConfigError
 from zbroker.kafka.errors import Code
 from zbroker.kafka_shared import settings as kafka_settings
@@ -81,6 +81,29 @@ def test_a_node_restarts_its_gateway_and_takes_it_along(tmp_path):
             assert raw.ask("Heartbeat", **former).error_code == 0
         node.kill()
         wait_for(lambda: not listens(node.kafka))
+
+
+@pytest.mark.slow
+def test_connects_worker_outlasts_crashes_of_the_only_node_and_a_consumer_does_not(tmp_path):
+    def heartbeat(raw, member):
+        def answer():
+            code = raw.ask("Heartbeat", **member).error_code
+            return None if code in (Code.COORDINATOR_NOT_AVAILABLE, Code.COORDINATOR_LOAD_IN_PROGRESS) else [code]
+
+        return wait_for(answer, PATIENCE)[0]
+
+    with running_node(tmp_path, kafka={}) as node:
+        with RawClient(node.kafka, node.key) as raw:
+            worker, consumer = raw.join_alone("workers", "connect"), raw.join_alone("readers")
+        for _ in range(2):  # the second time, the gateway knows the protocol type only from the node
+            node.kill()
+            node.start()
+            with RawClient(node.kafka, node.key) as raw:
+                assert heartbeat(raw, worker) == Code.NONE
+                assert heartbeat(raw, consumer) == Code.UNKNOWN_MEMBER_ID
+                assert raw.group("workers").protocol_type == "connect"
+                with Admin(node.servers, key=node.key) as admin:
+                    wait_for(lambda: worker["member_id"] in repr(admin.describe_group("workers").members), PATIENCE)
 
 
 @pytest.mark.slow

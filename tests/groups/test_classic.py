@@ -94,6 +94,25 @@ def test_no_generation_outlasts_a_crash_of_all_nodes():
     assert isinstance(harness.commit("old", epoch, ("t", 0, 5)), MemberFenced)
 
 
+@pytest.mark.parametrize(
+    ("protocol_type", "all_nodes_know_it", "stays"),
+    [("connect", True, True), ("connect", False, False), ("consumer", True, False), ("", True, False)],
+)
+def test_only_connects_workers_outlast_a_crash_of_all_nodes(protocol_type, all_nodes_know_it, stays):
+    harness = CoordinatorHarness(t=2)
+    harness.coordinator.keeps_generations = True
+    harness.coordinator.keeps_protocol_types = all_nodes_know_it
+    epoch = hold(harness, "old", "node1").member_epoch
+    harness.beat(
+        "old", epoch, classic_members=[GroupMember(member_id="m", member_epoch=7)], protocol_type=protocol_type
+    )
+    crash_all(harness)
+    harness.tick(100)
+    hold(harness, "new", "node1")
+    kept = ClassicGeneration(7, {"m": ""}, "connect") if stays else None
+    assert harness.coordinator.state.groups["g"].classic_generation == kept
+
+
 @pytest.mark.parametrize("kafka_member", [None, KafkaMember()])
 def test_only_kafkas_members_are_removed_after_a_crash_of_all_nodes(kafka_member):
     harness = CoordinatorHarness(t=2)

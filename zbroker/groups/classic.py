@@ -18,6 +18,8 @@ from zbroker.groups.state import Group, Member
 from zbroker.protocol.messages import ClassicGeneration, GroupHeartbeat, GroupMember
 
 CLASSIC = "classic"
+CONNECT = "connect"
+"""The protocol type of Kafka Connect's workers."""
 
 
 def check_join(request: GroupHeartbeat, group: Group | None, joining: Iterable[GroupHeartbeat]) -> None:
@@ -56,7 +58,7 @@ def members_of(group: Group, sessions: Sessions) -> list[GroupMember]:
     return [] if session is None else session.classic_members or []
 
 
-def generation_of(members: list[GroupMember]) -> ClassicGeneration | None:
+def generation_of(members: list[GroupMember], protocol_type: str = "") -> ClassicGeneration | None:
     """What is kept of the members that a gateway names. It names no generation where it has shortened their ids.
 
     During a rebalance, an empty id is kept too: the members may not have heard yet that one of them is gone, and nobody
@@ -65,7 +67,16 @@ def generation_of(members: list[GroupMember]) -> ClassicGeneration | None:
     if not members or members[0].member_epoch <= 0:
         return None
     kept = {each.member_id: each.instance_id or "" for each in members}
-    return ClassicGeneration(members[0].member_epoch, kept if state_of(members) == "stable" else kept | {"": ""})
+    if state_of(members) != "stable":
+        kept[""] = ""
+    return ClassicGeneration(members[0].member_epoch, kept, protocol_type)
+
+
+def may_have_positions(group: Group) -> bool:
+    """Returns whether a group has classic members that may read partitions. Connect's workers only share out tasks."""
+    if group.classic_generation is None:
+        return bool(gateway_of(group))
+    return group.classic_generation.protocol_type != CONNECT
 
 
 def state_of(members: list[GroupMember]) -> Literal["stable", "assigning"]:

@@ -22,7 +22,7 @@ leave for a restart (-2)                    a static member keeps its place for 
 a session or a release times out            the member is removed; a new target is due
 topics are created, deleted or extended     a new target is due in the groups that subscribe to them
   ...so that patterns cost too much         the members with the costliest ones are removed
-all nodes have crashed (`follows_crash`)    Kafka's members are removed; see `doubted_members`
+all nodes have crashed (`follows_crash`)    Kafka's consumers are removed; see `doubted_members`
 the last member leaves                      the group is empty from that moment on
 =========================================== ==========================================================================
 """
@@ -84,6 +84,7 @@ class GroupCoordinator:
         state: the groups; only this coordinator changes it.
         result: what was decided, for the owner to take after each call.
         keeps_generations: all nodes can read a `ClassicGeneration`; set by the owner.
+        keeps_protocol_types: the same for its `protocol_type`.
         remembers_expiry: the same for an `ExpiredRecord`.
         stores_first_added: the same for `OffsetValue.first_added`.
         spares_reserve: the request at hand may not use the administrators' reserve; set by the owner.
@@ -93,6 +94,7 @@ class GroupCoordinator:
         self.state = state
         self.result = CoordinatorResult(state)
         self.keeps_generations = False
+        self.keeps_protocol_types = False
         self.remembers_expiry = False
         self.stores_first_added = True
         self.spares_reserve = False
@@ -159,7 +161,8 @@ class GroupCoordinator:
     def _keep_generation(self, group: Group, request: GroupHeartbeat) -> None:
         if request.classic_members is None or not self.keeps_generations:
             return
-        if (generation := classic.generation_of(request.classic_members)) != group.classic_generation:
+        protocol_type = request.protocol_type if self.keeps_protocol_types else ""
+        if (generation := classic.generation_of(request.classic_members, protocol_type)) != group.classic_generation:
             self.result.check_writable()
             record = GroupRecord(GroupKey(group.name), GroupValue(group.epoch, group.assignor, None, generation))
             self._check_memory(self.state.growth(record))

@@ -2,6 +2,7 @@
 
 Their positions have no leader epochs, so a position from the lost time would pass for a position in the new records.
 A member that is removed drops its positions, and cannot commit them. zbroker's consumers check theirs, and stay.
+Kafka Connect's workers stay too: they have no positions, and Connect pauses a lost worker's tasks for minutes.
 """
 
 from __future__ import annotations
@@ -41,11 +42,11 @@ class DoubtedMembers:
         self._expel = expel
         groups = state.groups.values()
         self._members = {(group.name, member) for group in groups for member in group.members}
-        self._classic = [group.name for group in groups if group.classic_generation or classic.gateway_of(group)]
+        self._classic = [group.name for group in groups if classic.may_have_positions(group)]
         self._with_kafka_ids = sorted(key for key in self._members if KAFKA_MEMBER_ID.fullmatch(key[1]))
 
     def remove_recognized(self, run_time: int) -> None:
-        """Removes the members with Kafka's ids or the classic protocol, as soon as records can be written."""
+        """Removes the members with Kafka's ids, and classic consumers, as soon as records can be written."""
         while self._with_kafka_ids and self._result.refusal is None:
             key = self._with_kafka_ids.pop()
             self._members.discard(key)

@@ -96,7 +96,7 @@ class HeldGroup:
             if kept := (await self.client.ask(DescribeGroup(group=self._name))).classic_generation:
                 committed = await self.client.ask(FetchOffsets(group=self._name))
                 self._committed_topics = {offset.topic for offset in committed.offsets}
-                self.group.take_over(kept.generation, kept.members, monotonic())
+                self.group.take_over(kept.generation, kept.members, monotonic(), kept.protocol_type)
             self.member_id, self.epoch, self._renewed_at = join.member_id, reply.member_epoch, sent_at
 
     async def renew(self) -> None:
@@ -118,7 +118,8 @@ class HeldGroup:
                     )
                 else:
                     sent_at = monotonic()
-                    reply = await self.client.ask(replace(beat, classic_members=self._members_to_show()))
+                    beat = replace(beat, classic_members=self._members_to_show(), protocol_type=group.protocol_type)
+                    reply = await self.client.ask(beat)
                     self.epoch, self._renewed_at = reply.member_epoch, sent_at
             except ZBrokerError as error:
                 if group.members:

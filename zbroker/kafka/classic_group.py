@@ -112,15 +112,16 @@ class ClassicGroup:
         """Whether the generation is another gateway's, so that its protocol and its assignments are unknown."""
         return self.generation == self._taken_generation
 
-    def take_over(self, generation: int, members: dict[str, str], now: float) -> None:
+    def take_over(self, generation: int, members: dict[str, str], now: float, protocol_type: str = "") -> None:
         """Goes on with the members of another gateway: by id, the name of a static one or else nothing.
 
         An empty id among them says that the group was in a rebalance. Otherwise they keep their partitions, since a
         member that joins again drops its positions. No later generation can own these partitions: a gateway has each
-        generation kept before it gives out its assignments.
+        generation kept before it gives out its assignments. `protocol_type` is empty if the nodes have not kept it.
         """
         session, rebalance = TAKEOVER_TIMEOUTS
         self.generation = self._taken_generation = generation
+        self.protocol_type = protocol_type
         self.protocol = self.leader = ""
         for member_id, instance_id in members.items():
             join = Join(
@@ -210,9 +211,9 @@ class ClassicGroup:
 
     def _check_protocols(self, join: Join) -> None:
         itself = self.members.get(join.member_id) or self._by_instance(join.instance_id)
-        others = [member.join for member in self.members.values() if member is not itself and member.join.protocols]
-        common = set(join.protocols).intersection(*(other.protocols for other in others))
-        if not join.protocol_type or not common or (others and join.protocol_type != self.protocol_type):
+        others = [member.join for member in self.members.values() if member is not itself]
+        common = set(join.protocols).intersection(*(other.protocols for other in others if other.protocols))
+        if not join.protocol_type or not common or (others and self.protocol_type not in ("", join.protocol_type)):
             raise KafkaError(Code.INCONSISTENT_GROUP_PROTOCOL, "the member has no assignor in common with the others")
 
     def _by_instance(self, instance_id: str | None) -> Member | None:

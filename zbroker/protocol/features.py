@@ -113,6 +113,7 @@ ADDED: dict[str, int] = {
     "User.password_hash": 10,
     "User.publish": 10,
     "User.subscribe": 10,
+    "ClassicGeneration.protocol_type": 11,
     "ProducerIdReserved": RESERVED_PRODUCER_LEVEL,
     "ReserveProducerId": RESERVED_PRODUCER_LEVEL,
     "SnapshotState.reserved_producer_id": RESERVED_PRODUCER_LEVEL,

@@ -633,6 +633,7 @@ class GroupHeartbeat(Message, tag_field="op", tag="group_heartbeat"):
         list[GroupMember] | None,
         Meta(description="of a Kafka gateway: the members that it stands for, to be shown; nil: as said before"),
     ] = None
+    protocol_type: Annotated[str, Meta(description="of the `classic_members`, if known", max_length=255)] = ""
     kafka_member: Annotated[
         KafkaMember | None, Meta(description="of a Kafka gateway, which names all topics of a regular expression")
     ] = None
@@ -764,6 +765,7 @@ class ClassicGeneration(msgspec.Struct, omit_defaults=True, frozen=True):
 
     generation: Annotated[int, Meta(description="Kafka's number for it")]
     members: Annotated[dict[str, str], Meta(description="by id: a static member's name, or else empty")]
+    protocol_type: Annotated[str, Meta(description="such as `consumer` or `connect`; from feature level 11 on")] = ""
 
 
 class DescribeGroupReply(Message, tag_field="op", tag="describe_group"):

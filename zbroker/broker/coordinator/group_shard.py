@@ -157,6 +157,7 @@ class GroupShard:
         self.partition.wake(now)
         coordinator.result.refusal = self._replicated.append_error()
         coordinator.keeps_generations = self._feature_level() >= ADDED["ClassicGeneration"]
+        coordinator.keeps_protocol_types = self._feature_level() >= ADDED["ClassicGeneration.protocol_type"]
         coordinator.stores_first_added = self._feature_level() >= ADDED["OffsetValue.first_added"]
         return coordinator
 

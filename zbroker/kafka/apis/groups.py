@@ -125,7 +125,7 @@ async def _describe_as_classic(session: Session, name: str) -> Fields:
 
 
 def _protocol_type(group: ClassicGroup) -> str:
-    """The type to show. It is unknown after a takeover, and tools leave out groups that are not of consumers."""
+    """The type to show. Older nodes do not keep it for a takeover, and tools list only groups of consumers."""
     return group.protocol_type or (CONSUMER if group.is_taken_over else "")
 
 
