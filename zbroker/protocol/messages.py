@@ -367,6 +367,7 @@ class ProduceReply(Message, tag_field="op", tag="produce"):
     copies: Annotated[int, Meta(description="a lower bound of the replicas with that durability; always 1")] = 1
     duplicate: Annotated[bool, Meta(description="the batch had been appended before, at this offset")] = False
     slowed: Annotated[bool, Meta(description="the batch has waited because of its user's rate")] = False
+    log_start_offset: Annotated[int, Meta(description="the first offset that the log keeps; -1 from older nodes")] = -1
 
 
 class ProduceIf(Message, tag_field="op", tag="produce_if"):

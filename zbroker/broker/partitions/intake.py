@@ -108,5 +108,8 @@ class Intake:
         partition.append_stamped(self._batches, self._headers, write_now=True)
 
     def _delayed(self, producers: list[WaitingProducer]) -> DelayedProduce:
-        reply = ProduceReply(partition=self.partition.number, append_time=self.append_time, leader_epoch=self.epoch)
+        reply = ProduceReply(
+            partition=self.partition.number, append_time=self.append_time, leader_epoch=self.epoch,
+            log_start_offset=self.partition.log.start_offset,
+        )  # fmt: skip
         return DelayedProduce(producers, producers[-1].next_offset, reply, self.request_channel.reply_to_producers)

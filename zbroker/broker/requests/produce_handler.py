@@ -115,6 +115,7 @@ def _is_next_in_sequence(
         append_time=duplicate.append_time,
         leader_epoch=duplicate.leader_epoch,
         duplicate=True,
+        log_start_offset=partition.log.start_offset,
     )
     respond = partial(intake.request_channel.reply, to)
     partition.produce_purgatory.add(respond, reply, duplicate.base_offset + header.span, deadline)

@@ -211,6 +211,7 @@ class _Append:
             "error_code": Code.NONE,
             "base_offset": reply.base_offset,
             "log_append_time_ms": reply.append_time if self._settings["timestamp"] == "append" else -1,
+            "log_start_offset": reply.log_start_offset,
         }
 
     async def _name_records(self, is_wrong: Callable[[Any], bool], sentence: str) -> Fields:
