@@ -16,7 +16,7 @@ from zbroker.protocol import messages
 
 AUTO_CREATE_MAX = 20
 """Topics that one request creates. The client asks again for the others."""
-BROKER_ENDPOINTS = 1
+BROKER_ENDPOINTS, CONTROLLER_ENDPOINTS = 1, 2
 
 
 async def metadata(session: Session, request: Message) -> Fields:
@@ -108,7 +108,9 @@ def _describe_brokers(session: Session, request: Message) -> Fields:
 
 
 async def describe_cluster(session: Session, request: Message) -> Fields:
-    if request.endpoint_type != BROKER_ENDPOINTS:
+    if request.endpoint_type not in (BROKER_ENDPOINTS, CONTROLLER_ENDPOINTS):
+        return failure(KafkaError(Code.UNSUPPORTED_ENDPOINT_TYPE, f"there is no endpoint type {request.endpoint_type}"))
+    if request.endpoint_type == CONTROLLER_ENDPOINTS:
         return failure(KafkaError(Code.MISMATCHED_ENDPOINT_TYPE, "this is a broker's endpoint; use bootstrap.servers"))
     return _describe_brokers(session, request)
 

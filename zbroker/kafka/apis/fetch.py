@@ -32,6 +32,8 @@ from zbroker.protocol.unreadable import unreadable_offsets
 
 RESPONSE_MAX, RESPONSE_SHORT = 8 << 20, 256 << 10
 """Bytes of records in a response, and while memory is short. The first batch always fits."""
+FULL_FETCH_EPOCHS = -1, 0
+"""Session epochs of a fetch that names all its partitions, whatever its session id. The gateway opens no session."""
 WAIT_MAX = 30.0
 GAP_DELAY = 0.005
 """Seconds by which a response with nothing but a gap is late. kafka-go rounds its deadline down."""
@@ -47,8 +49,10 @@ T = TypeVar("T")
 
 
 async def fetch(session: Session, request: Message) -> Fields:
-    if request.session_id:
+    if request.session_epoch not in FULL_FETCH_EPOCHS:
         return {"error_code": Code.FETCH_SESSION_ID_NOT_FOUND}
+    if not any(topic.partitions for topic in request.topics):  # there is nothing to wait for
+        return {}
     unknown = await session.client.look_up(topic.topic for topic in request.topics)
     return await _Fetch(session, request).run(unknown)
 

@@ -11,44 +11,75 @@ from typing import Any
 from zbroker.client.expired_offsets import describe_expiry
 from zbroker.client.network.request_size import split_list
 from zbroker.errors import GroupNotEmpty, MemberFenced, ZBrokerError
+from zbroker.kafka.apis.list_offsets import EARLIEST
 from zbroker.kafka.apis.membership import describe, group_name, held_group, transactional_id
 from zbroker.kafka.apis.transactions import producer_of
 from zbroker.kafka.classic_coordinator import HeldGroup
-from zbroker.kafka.errors import CODES, REFUSALS, Code, KafkaError, group_failure, transaction_failure
+from zbroker.kafka.errors import CODES, REFUSALS, Code, KafkaError, code_of, group_failure, transaction_failure
 from zbroker.kafka.gateway import Session
 from zbroker.kafka.log import warn
 from zbroker.kafka.pacing import paced
 from zbroker.kafka.wire import Fields, Message
 from zbroker.protocol.added_partitions import first_added_of
 from zbroker.protocol.frames import encode
-from zbroker.protocol.messages import CommitOffsets, FetchOffsets, FetchOffsetsReply, GroupOffset, ListOffsets
+from zbroker.protocol.messages import (
+    CommitOffsets,
+    FetchOffsets,
+    FetchOffsetsReply,
+    GroupOffset,
+    ListOffsets,
+    ListOffsetsReply,
+)
 from zbroker.topics import NAME_MAX
 
 METADATA_MAX = 4096
 EXPIRED = "the committed offset has expired"
 EMPTY_CHECK_SECONDS = 1.0
 """A consumer waits for this check, which only decides about a warning."""
+PARTITION_REFUSALS = Code.UNKNOWN_TOPIC_OR_PARTITION, Code.INVALID_TOPIC_EXCEPTION, Code.TOPIC_AUTHORIZATION_FAILED
+"""These concern one partition of a commit, and leave the others to be committed."""
 
 Codes = dict[tuple[str, int], Code]
 Offsets = dict[tuple[str, int], GroupOffset]
 
 
-async def _offsets_of(request: Message) -> list[GroupOffset]:
-    return [
-        GroupOffset(
-            topic=topic.name, partition=partition.partition_index, offset=max(-1, partition.committed_offset),
-            metadata=partition.committed_metadata or "",
-        )
-        async for topic, partition in _partitions_of(request)
-    ]  # fmt: skip
+async def _offsets_of(session: Session, request: Message, codes: Codes) -> list[GroupOffset]:
+    """Returns the offsets to commit, and adds refused partitions to `codes`. Raises `ZBrokerError`.
+
+    Kafka stores any number, and KafkaJS later reads -2 as the first offset. zbroker's only negative offset is -1, which
+    removes the commit, so -2 is resolved now. That may take a while, so callers check the member afterwards.
+    """
+    client = session.client
+    wanted = {(topic.name, each.partition_index): each async for topic, each in _partitions_of(request)}
+    unknown = await client.look_up(name for (name, _), each in wanted.items() if each.committed_offset == EARLIEST)
+    offsets = []
+    async for (name, number), each in paced(wanted.items()):
+        offset = max(-1, each.committed_offset)
+        if each.committed_offset == EARLIEST:
+            try:
+                client.find(name, unknown, number)
+                offset = await _log_start(session, name, number)
+            except ZBrokerError as error:
+                code = code_of(error, Code.COORDINATOR_LOAD_IN_PROGRESS)
+                if code not in PARTITION_REFUSALS:
+                    raise
+                codes[name, number] = code
+        offsets.append(GroupOffset(topic=name, partition=number, offset=offset, metadata=each.committed_metadata or ""))
+    return offsets
+
+
+async def _log_start(session: Session, name: str, number: int) -> int:
+    request = ListOffsets(topic=name, partition=number, at="earliest")
+    reply: ListOffsetsReply = await session.client.ask(request, (name, number))
+    return reply.offset
 
 
 async def offset_commit(session: Session, request: Message) -> Fields:
-    offsets = await _offsets_of(request)
     codes: Codes = {}
     epoch = request.generation_id_or_member_epoch
-    commit = partial(_commit, session, request.group_id, offsets=offsets, codes=codes)
     try:
+        offsets = await _offsets_of(session, request, codes)
+        commit = partial(_commit, session, request.group_id, offsets=offsets, codes=codes)
         if epoch < 0:
             if group_name(request.group_id) == session.lost_group:  # aiokafka commits like this before it joins again
                 raise KafkaError(Code.UNKNOWN_MEMBER_ID)
@@ -59,7 +90,10 @@ async def offset_commit(session: Session, request: Message) -> Fields:
             held.group.refuse_in("CompletingRebalance")
             await commit(member=held)
     except GroupNotEmpty:
-        return await _respond(request, codes, Code.UNKNOWN_MEMBER_ID)
+        # A member that is called unknown gives up its id, and the next rebalance would wait for that id.
+        found = session.gateway.classic.groups.get(request.group_id)
+        is_member = found is not None and request.member_id in found.group.members
+        return await _respond(request, codes, Code.ILLEGAL_GENERATION if is_member else Code.UNKNOWN_MEMBER_ID)
     except REFUSALS as error:
         code = group_failure(error)["error_code"]
         session.note_refusal(request.group_id, code)
@@ -80,8 +114,9 @@ async def txn_offset_commit(session: Session, request: Message) -> Fields:
 async def _commit_in_transaction(session: Session, request: Message, codes: Codes) -> None:
     """A producer that names no member is not checked."""
     group, member_id, generation = request.group_id, request.member_id, request.generation_id
+    offsets = await _offsets_of(session, request, codes)
     commit = partial(
-        _commit, session, group, offsets=await _offsets_of(request), codes=codes, adds=session.version >= 5,
+        _commit, session, group, offsets=offsets, codes=codes, adds=session.version >= 5,
         transaction=transactional_id(request.transactional_id),
         **producer_of(request.producer_id, request.producer_epoch),
     )  # fmt: skip
@@ -234,8 +269,7 @@ async def _starts_of_added(session: Session, wanted: Message, committed: Offsets
     starts = {}
     async for name, number in paced(added):
         if name in client.topics and number < len(client.topics[name].partitions):
-            reply = await client.ask(ListOffsets(topic=name, partition=number, at="earliest"), (name, number))
-            starts[name, number] = GroupOffset(offset=reply.offset)
+            starts[name, number] = GroupOffset(offset=await _log_start(session, name, number))
     return starts
 
 
@@ -282,7 +316,7 @@ async def _committed(session: Session, wanted: Message, require_stable: bool) ->
     except REFUSALS as error:
         code = group_failure(error)["error_code"]
     named = ((topic.name, number) for topic in wanted.topics or () for number in topic.partition_indexes)
-    by_topic: dict[str, list[Fields]] = {}
+    by_topic: dict[str, list[Fields]] = {topic.name: [] for topic in wanted.topics or ()}
     async for name, number in paced(offsets if wanted.topics is None else dict.fromkeys(named)):
         found = offsets.get((name, number)) or GroupOffset()
         by_topic.setdefault(name, []).append(

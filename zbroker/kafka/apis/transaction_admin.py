@@ -64,7 +64,7 @@ async def list_transactions(session: Session, request: Message) -> Fields:
         listed = [
             _describe(found)
             async for found in _listed(session, only_own=True, include_idle=include_idle)
-            if (not producers or found.producer_id in producers) and (least_age < 0 or found.age > least_age)
+            if (not producers or found.producer_id in producers) and (least_age <= 0 or found.age > least_age)
         ]
     except REFUSALS as error:
         return {"error_code": _code(error, Code.COORDINATOR_LOAD_IN_PROGRESS)}

@@ -12,7 +12,7 @@ from typing import Any
 from zbroker.client.network.request_size import split_list
 from zbroker.errors import InvalidRequest, ZBrokerError
 from zbroker.kafka.apis.membership import group_name, transactional_id
-from zbroker.kafka.errors import REFUSALS, Code, Refusal, failure, transaction_failure
+from zbroker.kafka.errors import REFUSALS, Code, KafkaError, Refusal, failure, transaction_failure
 from zbroker.kafka.gateway import Session
 from zbroker.kafka.pacing import paced
 from zbroker.kafka.wire import Fields, Message
@@ -53,6 +53,8 @@ def _code_for_retry(session: Session) -> Code | None:
 async def init_producer_id(session: Session, request: Message) -> Fields:
     name, message = request.transactional_id, messages.InitProducerId()
     try:
+        if (request.producer_id == -1) != (request.producer_epoch == -1):  # it must not fence the present producer
+            raise KafkaError(Code.INVALID_REQUEST, "expected both the producer's id and its epoch, or -1 for both")
         if name is not None:
             message = messages.InitProducerId(
                 transactional_id=transactional_id(name), transaction_timeout=max(0, request.transaction_timeout_ms),
