@@ -368,7 +368,8 @@ def offsets(side):
     look_at_group(side, "unknown")
     committed(side, "of an unknown group", [0])
     delete_offset(side, "of an unknown group")
-    commit(side, "to an unknown group as a member", {0: 1}, member_id="m", generation_id_or_member_epoch=3)
+    # The gateway takes no further commit for the group from this connection, until it joins.
+    commit(side, "to an unknown group as a member", {0: 1}, on="out", member_id="m", generation_id_or_member_epoch=3)
     commit(side, "some", {0: side.dice.randrange(1000), 1: 0, 9: 1}, metadata=side.dice.choice(["", "ü", None]))
     commit(side, "any version", {0: 1}, least=0, group_id=f"{side.name}-other")
     commit(side, "no such topic", {0: 1}, topic=f"{side.name}-none")

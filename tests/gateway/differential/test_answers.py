@@ -6,6 +6,7 @@ import tomllib
 from fnmatch import fnmatchcase
 from pathlib import Path
 
+from gateway.differential import special_values  # noqa: F401 - it adds its scenarios
 from gateway.differential.recorder import ROUNDS, Recorder
 from gateway.differential.scenarios import SCENARIOS
 from gateway.programs import FOREIGN
