@@ -44,7 +44,7 @@ SHARED = (
     messages.TopicPartitions, messages.GroupOffset, messages.GroupMember, messages.KafkaMember, messages.GroupListing,
     messages.ClassicGeneration, messages.TransactionInfo, messages.ProducerInfo,
     messages.Ancestor,
-    messages.TopicSchema,
+    messages.TopicSchema, messages.ProtobufSchema,
     messages.User,
     messages.Client,
     messages.Slowed,
@@ -123,7 +123,7 @@ def rule(name: str, kind: type, *opening: str) -> str:
     """The ABNF of one map."""
     info = inspect.type_info(kind)
     assert isinstance(info, inspect.StructType)
-    fields = [f'"{field.name}" {rule_of(field.type)}' for field in info.fields]
+    fields = [f'"{field.encode_name}" {rule_of(field.type)}' for field in info.fields]
     parts = [
         f"{name:23}= map",
         *opening,
@@ -179,7 +179,7 @@ def fields_of(kind: type) -> str:
             continue
         assert isinstance(field.type, inspect.Metadata)
         described = (field.type.extra_json_schema or {})["description"]
-        rows.append([f"`{field.name}`", kind_of(field.type), default_of(field), described])
+        rows.append([f"`{field.encode_name}`", kind_of(field.type), default_of(field), described])
     if not rows:
         return "No fields of its own.\n"
     return table(["field", "type", "default", "meaning"], rows)

@@ -49,7 +49,7 @@ if TYPE_CHECKING:
     from zbroker.client.table.table import KeyValueTable
     from zbroker.client.worker.job import Job, job_headers
     from zbroker.client.worker.worker import QueueWorker
-    from zbroker.protocol.messages import ClusterEvent, TopicSchema, User
+    from zbroker.protocol.messages import ClusterEvent, ProtobufSchema, TopicSchema, User
     from zbroker.queries.frames import to_pandas
     from zbroker.queries.query import query
 
@@ -165,6 +165,7 @@ _MODULES = {
     "Transaction": "client.producer.transaction",
     "TransactionDescription": "client.records",
     "UnhealthyPartition": "client.records",
+    "ProtobufSchema": "protocol.messages",
     "TopicSchema": "protocol.messages",
     "User": "protocol.messages",
     "job_headers": "client.worker.job",
@@ -192,7 +193,7 @@ __all__ = [
     "ClusterOverview", "Consumer",
     "Delivery", "DeliveryGroup", "Finding", "GroupDescription", "GroupOffset", "GroupSummary",
     "JobDescription", "KeyValueTable", "MemberDescription", "NodeDescription", "OffsetChange", "PartitionDescription",
-    "Producer", "QueueDescription", "Record", "RecordMetadata", "SchemaCheck", "SchemaMisfit",
+    "Producer", "ProtobufSchema", "QueueDescription", "Record", "RecordMetadata", "SchemaCheck", "SchemaMisfit",
     "TopicDescription", "TopicPartition", "TopicSchema", "UnhealthyPartition", "User", "__version__",
 ]  # fmt: skip
 __all__ += ["AsyncQueueWorker", "Job", "QueueWorker", "job_headers"]

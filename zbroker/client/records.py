@@ -240,7 +240,7 @@ class TopicDescription(msgspec.Struct, frozen=True):
     The value takes effect as soon as every partition has at least `insync_later` in-sync replicas.
     """
     schema: TopicSchema | None = None
-    """The schema's `text`, `encoding` and `mode`; None if the topic has no schema."""
+    """The schema's `text`, `encoding` and `mode`; None if the topic has no schema. May be a `ProtobufSchema`."""
 
 
 class SchemaMisfit(msgspec.Struct, frozen=True):

@@ -10,7 +10,7 @@ from __future__ import annotations
 import msgspec
 
 from zbroker.errors import UnsupportedVersion
-from zbroker.protocol.messages import Ancestor, TopicSchema, User
+from zbroker.protocol.messages import Ancestor, ProtobufSchema, TopicSchema, User
 from zbroker.queue_settings import QueueSettings
 from zbroker.topics import TopicSettings
 
@@ -112,11 +112,12 @@ class KafkaConfigsChanged(msgspec.Struct, tag_field="kind", tag="kafka_configs_c
     configs: dict[str, str]
 
 
-class SchemaChanged(msgspec.Struct, tag_field="kind", tag="schema_changed", frozen=True):
-    """A topic's new schema, or None if it was removed."""
+class SchemaChanged(msgspec.Struct, tag_field="kind", tag="schema_changed", frozen=True, omit_defaults=True):
+    """A topic's new schema, of one kind or the other. Both are None if it was removed."""
 
     topic_id: str
     schema: TopicSchema | None
+    protobuf: ProtobufSchema | None = None
 
 
 class TopicDeleted(msgspec.Struct, tag_field="kind", tag="topic_deleted", frozen=True):

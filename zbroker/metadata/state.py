@@ -54,7 +54,7 @@ from zbroker.metadata.records import (
     VotersChanged,
 )
 from zbroker.protocol.features import FEATURE_LEVEL
-from zbroker.protocol.messages import Ancestor, ClusterEvent, TopicSchema, User
+from zbroker.protocol.messages import Ancestor, ClusterEvent, ProtobufSchema, TopicSchema, User
 from zbroker.topics import TopicSettings, is_bookkeeping
 
 MAX_DELETION_REQUESTS = 1000
@@ -132,6 +132,8 @@ class TopicState(msgspec.Struct):
         pending_min_insync: the new `min_insync`, once every partition has so many replicas in sync; 0 if no change is
             pending.
         ancestors: the topics that it continues after restores, the oldest first.
+        schema: the JSON Schema that its leaders check.
+        protobuf: its Protobuf schema, which only clients use. A topic has at most one of the two.
     """
 
     topic_id: str
@@ -145,6 +147,7 @@ class TopicState(msgspec.Struct):
     kafka_configs: dict[str, str] = {}
     ancestors: tuple[Ancestor, ...] = ()
     schema: TopicSchema | None = None
+    protobuf: ProtobufSchema | None = None
 
 
 class ClusterState:
@@ -266,6 +269,7 @@ class ClusterState:
                 self.changed_partitions.add(record.topic_id)
             case SchemaChanged():
                 self.topics[record.topic_id].schema = record.schema
+                self.topics[record.topic_id].protobuf = record.protobuf
                 self.changed_partitions.add(record.topic_id)
             case TopicDeleted():
                 self._topic_deleted(record)

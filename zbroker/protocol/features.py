@@ -116,6 +116,10 @@ ADDED: dict[str, int] = {
     "ProducerIdReserved": RESERVED_PRODUCER_LEVEL,
     "ReserveProducerId": RESERVED_PRODUCER_LEVEL,
     "SnapshotState.reserved_producer_id": RESERVED_PRODUCER_LEVEL,
+    "AlterTopic.protobuf": 11,
+    "ProtobufSchema": 11,
+    "SchemaChanged.protobuf": 11,
+    "TopicState.protobuf": 11,
 }
 """The level of everything that was added since: of a struct by its name, and of a field as `Struct.field`."""
 

@@ -18,7 +18,7 @@ from zbroker.mqtt_shared.patterns import has_pattern
 from zbroker.protocol.features import BASE_LEVEL, FLEET_USERS_LEVEL
 
 PROTOCOL_VERSION = 1
-FEATURES = ("queues", "produce_if", "transactions", "queue_changes", "schemas", "mqtt")
+FEATURES = ("queues", "produce_if", "transactions", "queue_changes", "schemas", "mqtt", "protobuf")
 """What a node names in `hello`, and nodes of older releases do not."""
 NO_TOPICS = "(none)"
 """Stands for an empty subscription, since an empty list means "as before". No topic can have this name."""
@@ -109,8 +109,8 @@ class HelloReply(Message, tag_field="op", tag="hello"):
     features: Annotated[
         list[str],
         Meta(
-            description="`queues`, `produce_if`, `transactions`, `queue_changes`, `schemas`; those the client named, "
-            "if any"
+            description="`queues`, `produce_if`, `transactions`, `queue_changes`, `schemas`, `mqtt`, `protobuf`; "
+            "those the client named, if any"
         ),
     ] = []
     max_frame_bytes: Annotated[int, Meta(description="largest frame the node takes, bytes")] = 0
@@ -203,6 +203,20 @@ class TopicSchema(msgspec.Struct, frozen=True):
     mode: Annotated[SchemaMode, Meta(description="warn: values that do not fit are stored, and counted")] = "refuse"
 
 
+class ProtobufSchema(TopicSchema, frozen=True, kw_only=True):
+    """The Protobuf message that a topic's values are. Nodes check no value. `text` describes the decoded fields."""
+
+    encoding: Annotated[Literal["protobuf"], Meta(description="how the values are encoded")] = "protobuf"  # type: ignore[assignment]
+    mode: Annotated[Literal["unchecked"], Meta(description="nodes store any value")] = "unchecked"  # type: ignore[assignment]
+    message: Annotated[str, Meta(description="the message's full name")]
+    descriptors: Annotated[bytes, Meta(description="a `FileDescriptorSet` with the message and the types in it")]
+
+
+def split_schema(schema: TopicSchema | None) -> tuple[TopicSchema | None, ProtobufSchema | None]:
+    """Returns a schema as the fields `schema` and `protobuf`. Releases before 0.11 cannot decode a third encoding."""
+    return (None, schema) if isinstance(schema, ProtobufSchema) else (schema, None)
+
+
 class Topic(msgspec.Struct, omit_defaults=True, kw_only=True):
     """A topic, or the error code that says why it cannot be described."""
 
@@ -221,7 +235,15 @@ class Topic(msgspec.Struct, omit_defaults=True, kw_only=True):
     error: Annotated[str | None, Meta(description="error code, when the topic could not be described")] = None
     kafka_configs: KafkaConfigs = {}
     ancestors: Ancestors = ()
-    schema: Annotated[TopicSchema | None, Meta(description="nil if the topic has none")] = None
+    json_schema: Annotated[TopicSchema | None, Meta(description="nil if the topic has no JSON Schema")] = msgspec.field(
+        default=None, name="schema"
+    )
+    protobuf: Annotated[ProtobufSchema | None, Meta(description="in place of `schema`, if values are Protobuf")] = None
+
+    @property
+    def schema(self) -> TopicSchema | None:
+        """The topic's schema, of either kind."""
+        return self.protobuf or self.json_schema
 
 
 class Queue(msgspec.Struct, omit_defaults=True, kw_only=True):
@@ -1189,6 +1211,7 @@ class AlterTopic(Message, tag_field="op", tag="alter_topic"):
     kafka_configs: Annotated[dict[str, str | None], Meta(description="those that change; nil removes one")] = {}
     schema: Annotated[TopicSchema | None, Meta(description="the new schema; nil leaves it as it is")] = None
     remove_schema: Annotated[bool, Meta(description="the topic is to have no schema")] = False
+    protobuf: Annotated[ProtobufSchema | None, Meta(description="the new schema, in place of `schema`")] = None
 
 
 class AlterTopicReply(Message, tag_field="op", tag="alter_topic"):

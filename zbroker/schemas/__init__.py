@@ -1,4 +1,4 @@
-"""The JSON Schemas of topics. Pure, and shared by nodes and clients.
+"""The schemas of topics. Pure, and shared by nodes and clients.
 
 - `cost`: which schemas a node takes, and how long a check can last.
 - `checker`: whether a value fits, and why not.
@@ -7,6 +7,7 @@
 - `fields`: a schema's fields as columns.
 - `encodings`: whether a client's encoding contradicts a schema.
 - `inference`: a schema from values.
+- `protobuf`: a Protobuf schema and its decoder, from `descriptors` and `protobuf_decoder`. Only clients use these.
 
 Importing these modules does not import `jsonschema_rs`. The first `Checker` does.
 """

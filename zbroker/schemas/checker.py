@@ -21,6 +21,7 @@ from zbroker.schemas.cost import Analysis, check_draft, check_literals
 from zbroker.schemas.typed_decoder import typed_decoder
 
 SCHEMA_BYTES_MAX = 32 << 10
+DESCRIPTORS_BYTES_MAX = 64 << 10
 VALUE_BYTES_MAX = 64 << 10
 VALUE_US_MAX = 12_000
 """What the check of one value may cost by the estimate of `cost`, apart from decoding."""
@@ -185,6 +186,15 @@ def parse_document(text: str) -> dict[str, Any]:
         return _decode_document(text)
     except _UNREADABLE as error:
         raise InvalidSchema(f"a schema is a JSON object, and this is none: {error}") from None
+
+
+def check_descriptors_size(descriptors: bytes) -> None:
+    """Raises `InvalidSchema` if a Protobuf schema's descriptor set is too large."""
+    if len(descriptors) > DESCRIPTORS_BYTES_MAX:
+        raise InvalidSchema(
+            f"the message's types take {len(descriptors):,} bytes, and a topic takes {DESCRIPTORS_BYTES_MAX:,}; make "
+            "the descriptor set from a copy of the .proto file without the fields that no reader needs"
+        )
 
 
 def _hide_alternatives(subschema: dict[str, Any]) -> None:

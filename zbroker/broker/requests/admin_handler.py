@@ -441,5 +441,5 @@ def _describe_topic(state: ClusterState, topic: TopicState) -> messages.Topic:
     return messages.Topic(
         name=topic.name, topic_id=topic.topic_id, partitions=partitions, settings=topic.settings.to_strings(),
         restored_from=topic.restored_from, restoring=topic.restoring, insync_later=topic.pending_min_insync,
-        kafka_configs=topic.kafka_configs, ancestors=topic.ancestors, schema=topic.schema,
+        kafka_configs=topic.kafka_configs, ancestors=topic.ancestors, json_schema=topic.schema, protobuf=topic.protobuf,
     )  # fmt: skip

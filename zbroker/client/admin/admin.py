@@ -27,6 +27,7 @@ from zbroker.client.admin import (
 )
 from zbroker.client.admin.operations import OffsetSpec, Operation, Result, VoterAction
 from zbroker.client.admin.requests import AdminRequest, AdminRequests
+from zbroker.client.admin.schema_operations import Encoding, SchemaSource
 from zbroker.client.admin.user_operations import Grants, new_user
 from zbroker.client.base_client import BaseClient, parse_server_argument, require
 from zbroker.client.consumer.consumer_settings import check_choice, parse_start
@@ -238,41 +239,49 @@ class Admin(BaseAdmin):
     def set_schema(
         self,
         topic: str,
-        schema: Mapping[str, Any] | type,
+        schema: SchemaSource,
         *,
-        encoding: SchemaEncoding = "json",
+        encoding: Encoding = "json",
+        message: str | None = None,
         mode: SchemaMode = "refuse",
         force: bool = False,
     ) -> None:
-        """Sets a topic's JSON Schema. The partition leaders check every new value against the schema.
+        """Sets a topic's schema.
+
+        The partition leaders check every new value against a JSON Schema. A Protobuf schema only tells readers how to
+        decode the values, and needs the extra `protobuf`.
 
         Args:
-            schema: a dict, or the class of a msgspec Struct or of a pydantic model.
-            encoding: how the values are encoded: `"json"` or `"msgpack"`.
+            schema: a dict, or the class of a msgspec Struct or of a pydantic model. For Protobuf, the path or the
+                bytes of a descriptor set from `protoc --include_imports --descriptor_set_out`.
+            encoding: how the values are encoded: `"json"`, `"msgpack"` or `"protobuf"`.
+            message: the name of the Protobuf message, such as `"plant.Oven"`, if the descriptor set has several.
             mode: `"refuse"` rejects values that do not fit the schema, and `"warn"` stores them. In both modes, the
-                cluster reports values that do not fit in `cluster().findings`.
+                cluster reports values that do not fit in `cluster().findings`. With Protobuf, nodes store any value.
             force: set the schema without checking the topic's last 1,000 records. Without `force`, the mode `"refuse"`
                 requires that all these records fit the schema.
 
         Raises:
             InvalidSchema: the schema is invalid or too costly to check, or recent records do not fit it.
-            UnsupportedVersion: a node is down or runs a version before 0.6; the error names it.
+            UnsupportedVersion: a node is down or runs a version before 0.6, or before 0.11 for Protobuf; the error
+                names it.
         """
-        checked = schema_operations.topic_schema(schema, encoding, mode)
+        checked = schema_operations.topic_schema(schema, encoding, mode, message)
         return self._run(schema_operations.set_schema(topic, checked, force), timeout_each_step=True)
 
     def schema(self, topic: str) -> dict[str, Any] | None:
         """Returns a topic's JSON Schema, or None if the topic has no schema.
 
-        For the schema's encoding and mode, use `describe_topic(topic).schema`.
+        For Protobuf, the JSON Schema describes the decoded fields. For the schema's encoding, mode and message, use
+        `describe_topic(topic).schema`.
         """
         return self._run(schema_operations.get_schema(topic))
 
     def check_schema(
-        self, topic: str, schema: Mapping[str, Any] | type, *, encoding: SchemaEncoding = "json"
+        self, topic: str, schema: SchemaSource, *, encoding: Encoding = "json", message: str | None = None
     ) -> SchemaCheck:
         """Checks a topic's last 1,000 records against a schema, and changes nothing. May raise `InvalidSchema`."""
-        checked = schema_operations.topic_schema(schema, encoding)
+        checked = schema_operations.topic_schema(schema, encoding, message=message)
         return self._run(schema_operations.check_schema(topic, checked), timeout_each_step=True)
 
     def infer_schema(self, topic: str, *, encoding: SchemaEncoding = "json") -> dict[str, Any]:

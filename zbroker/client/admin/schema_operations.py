@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Mapping, Sequence
-from typing import Any, get_args
+from pathlib import Path
+from typing import Any, Literal, get_args
 
 import msgspec
 
@@ -16,22 +18,35 @@ from zbroker.client.logger import log
 from zbroker.client.records import Record, SchemaCheck, SchemaMisfit
 from zbroker.errors import InvalidSchema, OffsetOutOfRange, ZBrokerError
 from zbroker.protocol import messages
-from zbroker.protocol.messages import SchemaEncoding, SchemaMode, TopicSchema
+from zbroker.protocol.messages import ProtobufSchema, SchemaEncoding, SchemaMode, TopicSchema
 from zbroker.protocol.unreadable import find_gap
 from zbroker.schemas import inference
 from zbroker.schemas.checker import VALUE_BYTES_MAX, checker_of, parse_document
 from zbroker.schemas.encodings import has_packed_numbers
 from zbroker.schemas.mistakes import check_mistakes, ignored_keywords
 from zbroker.schemas.models import model_schema
+from zbroker.schemas.protobuf import ProtobufChecker, protobuf_schema
 
 RECENT_RECORDS = 1000
 EXAMPLES = 3
 
+Encoding = Literal["json", "msgpack", "protobuf"]
+SchemaSource = Mapping[str, Any] | type | bytes | str | os.PathLike[str]
 
-def topic_schema(schema: Any, encoding: SchemaEncoding, mode: SchemaMode = "refuse") -> TopicSchema:
-    """Returns a dict, a msgspec Struct or a pydantic model as a schema that nodes take. Raises `InvalidSchema`."""
-    require(encoding in get_args(SchemaEncoding), f"encoding is 'json' or 'msgpack', not {encoding!r}")
+
+def topic_schema(
+    schema: Any, encoding: Encoding, mode: SchemaMode = "refuse", message: str | None = None
+) -> TopicSchema:
+    """Returns a dict, a msgspec Struct, a pydantic model or a descriptor set as a schema that nodes take.
+
+    Raises:
+        InvalidSchema: it is no schema, or not one for that encoding.
+    """
+    require(encoding in get_args(Encoding), f"encoding is 'json', 'msgpack' or 'protobuf', not {encoding!r}")
     require(mode in get_args(SchemaMode), f"mode is 'refuse' or 'warn', not {mode!r}")
+    if encoding == "protobuf":
+        return protobuf_schema(_descriptor_set_of(schema), message)
+    require(message is None, "message names a Protobuf message; also pass encoding='protobuf'")
     try:
         text = msgspec.json.encode(_document_of(schema)).decode()
     except (TypeError, ValueError, RuntimeError, msgspec.MsgspecError) as error:
@@ -42,28 +57,44 @@ def topic_schema(schema: Any, encoding: SchemaEncoding, mode: SchemaMode = "refu
     return found
 
 
+def _descriptor_set_of(schema: Any) -> bytes:
+    if isinstance(schema, bytes):
+        return schema
+    if not isinstance(schema, str | os.PathLike):
+        raise InvalidSchema(f"a Protobuf schema is the path or the bytes of a descriptor set, not {repr(schema)[:100]}")
+    try:
+        return Path(schema).read_bytes()
+    except (OSError, ValueError) as error:
+        raise InvalidSchema(f"the descriptor set cannot be read: {str(error)[:300]}") from None
+
+
 def _document_of(schema: Any) -> dict[str, Any]:
     if isinstance(schema, Mapping):
         return dict(schema)
     if isinstance(schema, type) and (document := model_schema(schema)) is not None:
         return document
+    advice = "; for a descriptor set, pass encoding='protobuf'" if isinstance(schema, bytes | str | os.PathLike) else ""
     raise InvalidSchema(
-        f"a schema is a dict, or the class of a msgspec Struct or a pydantic model, not {repr(schema)[:100]}"
+        f"a schema is a dict, or the class of a msgspec Struct or a pydantic model, not {repr(schema)[:100]}{advice}"
     )
 
 
 def set_schema(name: str, schema: TopicSchema, force: bool) -> Operation[None]:
     """See `Admin.set_schema`."""
     _, topic = yield from find_topic(name, "manage")
-    if schema.mode == "refuse" and not force:
+    if schema.mode != "warn" and not force:
         found = yield from check_schema(name, schema)
         if found.misfits:
+            other_way = "" if isinstance(schema, ProtobufSchema) else " begin with mode='warn',"
             raise InvalidSchema(
-                f"{found}; correct the schema, begin with mode='warn', or pass force=True",
+                f"{found}; correct the schema,{other_way} or pass force=True",
                 checked=found.checked,
                 misfits=found.misfits,
             )
-    message = messages.AlterTopic(name=name, topic_id=topic.topic_id, request_id=new_request_id(), schema=schema)
+    json_schema, protobuf = messages.split_schema(schema)
+    message = messages.AlterTopic(
+        name=name, topic_id=topic.topic_id, request_id=new_request_id(), schema=json_schema, protobuf=protobuf
+    )
     yield from ask(message, messages.AlterTopicReply)
     for warning in ignored_keywords(parse_document(schema.text)):
         log.warning("in the schema of topic %s, %s", name, warning)
@@ -109,7 +140,9 @@ def get_schema(name: str) -> Operation[dict[str, Any] | None]:
 def check_schema(name: str, schema: TopicSchema) -> Operation[SchemaCheck]:
     """See `Admin.check_schema`."""
     records = yield from _recent_records(name)
-    checker = checker_of(schema)
+    checker = ProtobufChecker(schema) if isinstance(schema, ProtobufSchema) else checker_of(schema)
+    if isinstance(schema, ProtobufSchema):  # a value that was cut would not parse
+        records = [record for record in records if len(record.value or b"") <= VALUE_BYTES_MAX]
     misfits = [records[index] for index in checker.misfits([record.value for record in records])]
     examples = []
     for record in misfits[-EXAMPLES:]:
@@ -121,7 +154,7 @@ def check_schema(name: str, schema: TopicSchema) -> Operation[SchemaCheck]:
 
 def infer_schema(name: str, encoding: SchemaEncoding) -> Operation[dict[str, Any]]:
     """See `Admin.infer_schema`."""
-    topic_schema({}, encoding)
+    require(encoding in get_args(SchemaEncoding), f"a schema is inferred from 'json' or 'msgpack', not {encoding!r}")
     values = [record.value for record in (yield from _recent_records(name)) if record.value is not None]
     if not values:
         raise InvalidSchema(f"topic {name!r} has no values to infer a schema from; write some records first")

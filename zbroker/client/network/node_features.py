@@ -29,6 +29,8 @@ def feature_of(message: messages.Request) -> str:
         return "rates"
     if isinstance(message, messages.DeclareQueue) and message.removed_topics:
         return "removing topics"
+    if isinstance(message, messages.AlterTopic) and message.protobuf:
+        return "protobuf"
     if isinstance(message, messages.AlterTopic) and (message.schema or message.remove_schema):
         return "schemas"
     return "queues" if getattr(message, "queue", "") else _BY_OPERATION.get(type(message), "")

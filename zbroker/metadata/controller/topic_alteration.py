@@ -32,7 +32,8 @@ def alter_topic(state: ClusterState, request: AlterTopic) -> list[MetadataRecord
     """
     topics.check_not_internal(request.name)
     topic = find_topic(state, request.name, request.topic_id)
-    if not (request.settings or request.restored or request.kafka_configs or request.schema or request.remove_schema):
+    changes_schema = request.schema or request.protobuf or request.remove_schema
+    if not (request.settings or request.restored or request.kafka_configs or changes_schema):
         raise InvalidSetting(f"no setting of topic {request.name!r} was named to change")
     defaults = topics.parse_settings(state.topic_defaults or {})
     # The settings once all replicas are in place.

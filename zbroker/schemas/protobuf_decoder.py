@@ -1,0 +1,263 @@
+"""Turns a Protobuf message into fields with JSON's types, and says which types these are.
+
+Google's library parses the bytes. Its `MessageToDict` is not used, because it writes 64-bit integers as text, and
+takes a field of another type for a missing field. `docs/reference/schemas.md` has the table of types.
+
+Needs the extra `protobuf`. Import this module through `zbroker.schemas.protobuf`, which says so.
+"""
+
+from __future__ import annotations
+
+import json
+import struct
+from base64 import b64encode
+from collections.abc import Callable
+from functools import partial
+from typing import Any, NamedTuple
+
+import msgspec
+from google.protobuf.descriptor import Descriptor, FieldDescriptor
+from google.protobuf.descriptor_pb2 import FieldDescriptorProto, FileDescriptorSet
+from google.protobuf.message import DecodeError
+from google.protobuf.message_factory import GetMessageClass
+from google.protobuf.unknown_fields import UnknownFieldSet
+
+from zbroker.schemas.descriptors import find_message, messages_in, pool_of, read_set
+
+_Convert = Callable[[Any], Any]
+
+_TIMESTAMP = "google.protobuf.Timestamp"
+_WRAPPERS = frozenset(
+    f"google.protobuf.{kind}Value"
+    for kind in ("Double", "Float", "Int64", "UInt64", "Int32", "UInt32", "Bool", "String", "Bytes")
+)
+_ONLY_FIELD = {
+    **dict.fromkeys(_WRAPPERS, "value"),
+    "google.protobuf.Struct": "fields",
+    "google.protobuf.ListValue": "values",
+}
+"""Types that stand for their only field."""
+_ANY_JSON = "google.protobuf.Value"
+_JSON_TYPES = {
+    FieldDescriptor.CPPTYPE_BOOL: "boolean",
+    FieldDescriptor.CPPTYPE_DOUBLE: "number",
+    FieldDescriptor.CPPTYPE_FLOAT: "number",
+    FieldDescriptor.CPPTYPE_ENUM: "string",
+    FieldDescriptor.CPPTYPE_STRING: "string",
+}
+"""All other scalars are integers."""
+_FLOAT = struct.Struct("f")
+_encode_json = msgspec.json.encode
+_skip_json = msgspec.json.Decoder(msgspec.Raw).decode
+
+
+class _Field(NamedTuple):
+    """How to read one field. `default` is its value if it is not set, or None to leave it out."""
+
+    name: str
+    has_presence: bool
+    convert: _Convert | None
+    default: Any
+    is_required: bool
+
+
+class Decoder:
+    """Decodes the values of one message type. Threads may share it.
+
+    Raises:
+        InvalidSchema: the descriptor set is faulty, or lacks the message.
+    """
+
+    def __init__(self, descriptors: bytes, message: str) -> None:
+        files = read_set(descriptors)
+        descriptor = find_message(files, message)
+        self._name = descriptor.full_name
+        self._readers: dict[str, _Convert] = {}
+        self._read = self._reader_of(descriptor)
+        _make_enums_integers(files)
+        self._parse = GetMessageClass(pool_of(files).FindMessageTypeByName(self._name)).FromString
+
+    def decode(self, value: bytes) -> dict[str, Any]:
+        """Returns a value's fields. Raises `ValueError` with a sentence if the value is no such message."""
+        try:
+            message = self._parse(value)
+            if len(UnknownFieldSet(message)) and not message.ListFields() and _is_json(value):
+                raise ValueError("it is text")  # `55.49` parses as an unknown field, and all known fields would be 0
+            fields: dict[str, Any] = self._read(message)
+        except (DecodeError, UnicodeDecodeError, RecursionError):
+            cause = "it is JSON" if _is_json(value) else "it does not parse"
+            raise ValueError(f"the value is no Protobuf message {self._name}: {cause}") from None
+        except ValueError as error:
+            raise ValueError(f"the value is no Protobuf message {self._name}: {error}") from None
+        return fields
+
+    def as_json(self, value: bytes) -> bytes:
+        """Returns a value's fields as JSON, with `NaN` and `Infinity`. Raises `ValueError` as `decode` does."""
+        fields = self.decode(value)
+        text = _encode_json(fields)
+        if b"null" in text:  # msgspec writes it for NaN and infinity
+            return json.dumps(fields, ensure_ascii=False, separators=(",", ":")).encode()
+        return text
+
+    def _reader_of(self, descriptor: Descriptor) -> _Convert:
+        """Returns the function that gives all fields of a message."""
+        if descriptor.full_name not in self._readers:
+            fields: list[_Field] = []
+            names = {field.number: field.name for field in descriptor.fields}
+            # The reader is stored before its fields are known, since a message can contain itself.
+            self._readers[descriptor.full_name] = partial(_read_message, fields, names)
+            fields += map(self._field_of, descriptor.fields)
+        return self._readers[descriptor.full_name]
+
+    def _field_of(self, field: FieldDescriptor) -> _Field:
+        if entry := _map_entry_of(field):
+            convert = self._converter_of(entry.fields_by_name["value"])
+            return _Field(field.name, False, partial(_read_map, convert), None, False)
+        convert = self._converter_of(field)
+        if field.is_repeated:
+            return _Field(field.name, False, partial(_read_list, convert) if convert else list, None, False)
+        default = None
+        if field.has_default_value and field.containing_oneof is None:
+            default = convert(field.default_value) if convert else field.default_value
+        return _Field(field.name, field.has_presence, convert, default, field.is_required)
+
+    def _converter_of(self, field: FieldDescriptor) -> _Convert | None:
+        """Returns the function that gives one element of a field JSON's type, or None if it has that type."""
+        if field.enum_type is not None:
+            # Of several names for a number, the first counts.
+            names = {value.number: value.name for value in reversed(list(field.enum_type.values))}
+            return lambda number: names.get(number) or str(number)
+        if field.message_type is None:
+            return _SCALARS.get(field.type)
+        name = field.message_type.full_name
+        read = self._reader_of(field.message_type)
+        if name == _TIMESTAMP:
+            return partial(_read_timestamp, read)
+        if name == _ANY_JSON:
+            return partial(_read_any_json, read)
+        if name in _ONLY_FIELD:
+            only = _ONLY_FIELD[name]
+            return lambda message: read(message)[only]
+        return read
+
+
+def json_schema(message: Descriptor, depth: int, outer: tuple[str, ...] = ()) -> dict[str, Any]:
+    """Returns the JSON Schema of a message's decoded fields, down to a depth, and until a message contains itself."""
+    if depth == 0 or message.full_name in outer:
+        return {"type": "object"}
+    path = (*outer, message.full_name)
+    properties = {field.name: _field_schema(field, depth - 1, path) for field in message.fields}
+    return {"type": "object", "properties": properties}
+
+
+def _field_schema(field: FieldDescriptor, depth: int, outer: tuple[str, ...]) -> dict[str, Any]:
+    if field.is_repeated:
+        return {"type": "object" if _map_entry_of(field) else "array"}
+    inner = field.message_type
+    if inner is None:
+        return {"type": _JSON_TYPES.get(field.cpp_type, "integer")}
+    if inner.full_name == _TIMESTAMP:
+        return {"type": "string", "format": "date-time"}
+    if inner.full_name == _ANY_JSON:
+        return {}
+    if inner.full_name in _ONLY_FIELD:
+        return _field_schema(inner.fields[0], depth, outer)
+    return json_schema(inner, depth, outer)
+
+
+def _make_enums_integers(files: FileDescriptorSet) -> None:
+    """Changes enum fields to integers, which have the same bytes. In proto2, the parser would drop unknown numbers."""
+    for _, message in messages_in(files):
+        for field in message.field:
+            if field.type == FieldDescriptorProto.TYPE_ENUM:
+                field.type = FieldDescriptorProto.TYPE_INT32
+                field.ClearField("type_name")
+                field.ClearField("default_value")
+
+
+def _map_entry_of(field: FieldDescriptor) -> Descriptor | None:
+    entry = field.message_type
+    return entry if entry is not None and entry.GetOptions().map_entry else None
+
+
+def _read_message(fields: list[_Field], names: dict[int, str], message: Any) -> dict[str, Any]:
+    for unknown in UnknownFieldSet(message):
+        if unknown.field_number in names:  # the parser has set it aside, and it would read as 0
+            raise ValueError(
+                f"its field {unknown.field_number} does not have the type of {names[unknown.field_number]}"
+            )
+    found = {}
+    for name, has_presence, convert, default, is_required in fields:
+        if not has_presence or message.HasField(name):
+            value = getattr(message, name)
+            found[name] = value if convert is None else convert(value)
+        elif is_required:
+            raise ValueError(f"it lacks the required field {name}")
+        elif default is not None:
+            found[name] = default
+    return found
+
+
+def _read_list(convert: _Convert, values: Any) -> list[Any]:
+    return list(map(convert, values))
+
+
+def _read_map(convert: _Convert | None, entries: Any) -> dict[str, Any]:
+    """Returns a map with text as keys. They are sorted, because the library's order changes from run to run."""
+    return {_key_text(key): convert(entries[key]) if convert else entries[key] for key in sorted(entries, key=_order)}
+
+
+def _order(key: str | bytes | int) -> str | int:
+    return _read_text(key) if isinstance(key, bytes) else key
+
+
+def _key_text(key: str | bytes | int) -> str:
+    return str(key).lower() if isinstance(key, int) else _read_text(key)
+
+
+def _read_timestamp(read: _Convert, message: Any) -> str:
+    read(message)  # for its check of the fields' types
+    try:
+        text: str = message.ToJsonString()
+    except ValueError:
+        raise ValueError(f"its Timestamp of {message.seconds} s and {message.nanos} ns is out of range") from None
+    return text
+
+
+def _read_any_json(read: _Convert, message: Any) -> Any:
+    fields = read(message)
+    fields.pop("null_value", None)
+    return next(iter(fields.values()), None)
+
+
+def _read_float(number: float) -> float:
+    """Returns the shortest decimal that is the same 32-bit float: 21.1, and not 21.100000381469727."""
+    for digits in ("%.6g", "%.7g", "%.8g", "%.9g"):
+        short = float(digits % number)
+        if _FLOAT.unpack(_FLOAT.pack(short))[0] == number:
+            return short
+    return number
+
+
+def _read_text(text: str | bytes) -> str:
+    """Returns a string field as text. In proto2, the library gives bytes if they are not UTF-8."""
+    return text if isinstance(text, str) else text.decode("utf-8", "backslashreplace")
+
+
+def _read_bytes(data: bytes) -> str:
+    return b64encode(data).decode()
+
+
+def _is_json(value: bytes) -> bool:
+    try:
+        _skip_json(value)
+    except (msgspec.DecodeError, ValueError, RecursionError):
+        return False
+    return not value[:1].isspace()  # a space is also the tag of field 4
+
+
+_SCALARS: dict[int, _Convert] = {
+    FieldDescriptor.TYPE_FLOAT: _read_float,
+    FieldDescriptor.TYPE_STRING: _read_text,
+    FieldDescriptor.TYPE_BYTES: _read_bytes,
+}
