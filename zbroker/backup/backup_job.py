@@ -240,8 +240,8 @@ class BackupJob:
             self._manifest.topics.append(saved)
         saved.settings, saved.kafka_configs = dict(topic.settings), dict(topic.kafka_configs)
         saved.ancestors = ancestors_of(topic)
-        if saved.schema != topic.schema:
-            saved.schema = topic.schema
+        if (saved.schema, saved.protobuf) != (topic.json_schema, topic.protobuf):
+            saved.schema, saved.protobuf = topic.json_schema, topic.protobuf
             self._manifest.choose_format()
         self.report.topics += 1
         for part in topic.partitions:

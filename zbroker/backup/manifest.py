@@ -17,7 +17,7 @@ import msgspec
 
 from zbroker.errors import BackupError, UnsupportedVersion
 from zbroker.protocol.batch import crc32c
-from zbroker.protocol.messages import Ancestor, TopicSchema, User
+from zbroker.protocol.messages import Ancestor, ProtobufSchema, TopicSchema, User
 from zbroker.security.rights import uses_mqtt
 from zbroker.version import __version__, written_by
 
@@ -26,7 +26,9 @@ UNFINISHED = "manifest.tmp"
 LOCK = "lock"
 LOCK_BY_NAME = "lock.held"
 TOPICS = "topics"
-FORMAT = 4
+FORMAT = 5
+"""That of a backup with Protobuf schemas. An older tool would drop them, and readers would see only bytes."""
+FORMAT_WITHOUT_PROTOBUF = 4
 """That of a backup with MQTT users. An older tool would drop their passwords and rights."""
 FORMAT_WITHOUT_MQTT = 3
 """That of a backup with schemas. An older tool would restore topics that take anything."""
@@ -89,6 +91,7 @@ class SavedTopic(msgspec.Struct):
     kafka_configs: dict[str, str] = {}
     ancestors: tuple[Ancestor, ...] = ()
     schema: TopicSchema | None = None
+    protobuf: ProtobufSchema | None = None
 
 
 class SavedOffset(msgspec.Struct, omit_defaults=True):
@@ -169,6 +172,8 @@ class Manifest(msgspec.Struct):
         if any(topic.schema is not None for topic in self.topics):
             needed = FORMAT_WITHOUT_MQTT
         if any(map(uses_mqtt, self.users or ())):
+            needed = FORMAT_WITHOUT_PROTOBUF
+        if any(topic.protobuf is not None for topic in self.topics):
             needed = FORMAT
         if needed != self.format:
             self.format, self.software = needed, __version__

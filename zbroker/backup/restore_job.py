@@ -434,13 +434,14 @@ class _RestoreJob:
     def _open_topic(self, plan: _Plan, topic: messages.Topic, notes: list[str]) -> None:
         """Opens a filled topic to all clients, in one step with setting its schema."""
         wanted = {"max_batch": plan.topic.settings["max_batch"]}
-        if plan.saved.schema is not None:
+        if schema := plan.saved.protobuf or plan.saved.schema:
             try:
-                self._client.end_restore(topic, wanted, plan.saved.schema)
+                self._client.end_restore(topic, wanted, schema)
                 return
             except (UnsupportedVersion, InvalidSchema) as error:  # an old or absent node must not hold up a restore
+                effect = "readers do not decode its values" if plan.saved.protobuf else "takes any value"
                 notes.append(
-                    f"topic {topic.name} is restored without its schema, and takes any value ({error}); "
+                    f"topic {topic.name} is restored without its schema, and {effect} ({error}); "
                     "the schema is in the backup's manifest.json, and `zbroker schema set` sets it"
                 )
         self._client.end_restore(topic, wanted)

@@ -14,9 +14,14 @@ import yaml
 from zbroker._util.encodings import detect_encoding
 from zbroker._util.text import format_count
 from zbroker.config.yaml_loader import Loader
+from zbroker.schemas import PROTOC
 
 FILE_BYTES_MAX = 1 << 20
+DESCRIPTOR_FILE_BYTES_MAX = 16 << 20
+"""A descriptor set may have a whole company's types, with their comments. A topic keeps only those that it needs."""
 
+_DESCRIPTOR_SET = re.compile(rb"\n[\x80-\xff]{0,3}[\0-\x7f]\n.[ -~]+\.proto[\x12\x1a\x22\x2a]", re.DOTALL)
+"""The beginning of a set: the length and the name of its first file, and the tag of that file's next field."""
 _TAG = "tag:yaml.org,2002:"
 _SCALARS = {
     "null": "~|null|Null|NULL|",
@@ -43,15 +48,30 @@ class _SchemaLoader(Loader):
         return node
 
 
-def read_schema(name: str) -> dict[str, Any]:
-    """Returns the schema in a file, or in standard input for `-`. Raises `ValueError`."""
+def read_descriptor_set(name: str) -> bytes:
+    """Returns the bytes of a file, or of standard input for `-`. Raises `ValueError`."""
+    return _read_file(name, DESCRIPTOR_FILE_BYTES_MAX)
+
+
+def _read_file(name: str, limit: int) -> bytes:
     try:
         with contextlib.nullcontext(sys.stdin.buffer) if name == "-" else open(name, "rb") as file:
-            data = file.read(FILE_BYTES_MAX + 1)
+            data = file.read(limit + 1)
     except OSError as error:
         raise ValueError(f"{name} cannot be read: {error.strerror}") from None
-    if len(data) > FILE_BYTES_MAX:
-        raise ValueError(f"{name} has more than {format_count(FILE_BYTES_MAX, 'byte')}; is it a schema?")
+    if len(data) > limit:
+        raise ValueError(f"{name} has more than {format_count(limit, 'byte')}; is it a schema?")
+    return data
+
+
+def read_schema(name: str) -> dict[str, Any]:
+    """Returns the JSON Schema in a file, or in standard input for `-`. Raises `ValueError`."""
+    data = _read_file(name, FILE_BYTES_MAX)
+    if name.endswith(".proto") or _DESCRIPTOR_SET.match(data):
+        raise ValueError(
+            f"{name} is for Protobuf, and no JSON Schema; use the descriptor set from `{PROTOC}` with "
+            "--encoding protobuf, or with `schema_encoding: protobuf` in YAML"
+        )
     try:
         text = data.decode(detect_encoding(data)).removeprefix("\ufeff")
         document = parse_schema(text, is_json=name.endswith(".json"))

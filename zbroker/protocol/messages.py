@@ -202,6 +202,11 @@ class TopicSchema(msgspec.Struct, frozen=True):
     encoding: Annotated[SchemaEncoding, Meta(description="how the values are encoded")] = "json"
     mode: Annotated[SchemaMode, Meta(description="warn: values that do not fit are stored, and counted")] = "refuse"
 
+    @property
+    def summary(self) -> str:
+        """The schema's options in a few words."""
+        return f"mode {self.mode}, encoding {self.encoding}"
+
 
 class ProtobufSchema(TopicSchema, frozen=True, kw_only=True):
     """The Protobuf message that a topic's values are. Nodes check no value. `text` describes the decoded fields."""
@@ -210,6 +215,11 @@ class ProtobufSchema(TopicSchema, frozen=True, kw_only=True):
     mode: Annotated[Literal["unchecked"], Meta(description="nodes store any value")] = "unchecked"  # type: ignore[assignment]
     message: Annotated[str, Meta(description="the message's full name")]
     descriptors: Annotated[bytes, Meta(description="a `FileDescriptorSet` with the message and the types in it")]
+
+    @property
+    def summary(self) -> str:
+        """The schema's options in a few words."""
+        return f"encoding protobuf, message {self.message}"
 
 
 def split_schema(schema: TopicSchema | None) -> tuple[TopicSchema | None, ProtobufSchema | None]:

@@ -11,3 +11,6 @@
 
 Importing these modules does not import `jsonschema_rs`. The first `Checker` does.
 """
+
+PROTOC = "protoc --include_imports --descriptor_set_out=NAME.desc NAME.proto"
+"""The command that makes a descriptor set, for error messages."""

@@ -17,11 +17,12 @@ from google.protobuf.descriptor_pool import DescriptorPool
 from google.protobuf.message import DecodeError
 
 from zbroker.errors import InvalidSchema
+from zbroker.schemas import PROTOC
 
-PROTOC = "protoc --include_imports --descriptor_set_out=NAME.desc NAME.proto"
 NAMES_SHOWN = 10
 
 _SOURCE = re.compile(rb"^\s*(syntax\s*=|edition\s*=|message\s+\w+\s*\{)", re.MULTILINE)
+_JSON_SCHEMA = re.compile(rb"\A\s*\{|^(type|properties):", re.MULTILINE)
 
 
 def read_set(data: bytes) -> FileDescriptorSet:
@@ -32,7 +33,8 @@ def read_set(data: bytes) -> FileDescriptorSet:
         files = {}
     if not files or "" in files:
         found = "the source of a .proto file, not a descriptor set" if _SOURCE.search(data) else "no descriptor set"
-        raise InvalidSchema(f"this is {found}; make a descriptor set with `{PROTOC}`")
+        other_way = "; a JSON Schema needs the encoding json or msgpack" if _JSON_SCHEMA.search(data) else ""
+        raise InvalidSchema(f"this is {found}; make a descriptor set with `{PROTOC}`{other_way}")
     ordered = FileDescriptorSet()
 
     def add(name: str) -> None:

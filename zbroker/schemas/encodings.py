@@ -7,7 +7,7 @@ MessagePack number 10 is a blank line.
 from __future__ import annotations
 
 from zbroker.errors import SerializationError
-from zbroker.protocol.messages import TopicSchema
+from zbroker.protocol.messages import ProtobufSchema, TopicSchema
 from zbroker.schemas.fields import WHOLE_VALUE, allows_integer, schema_fields
 
 ENCODINGS = ("json", "msgpack")
@@ -18,6 +18,16 @@ def contradicts(serializer: object, schema: TopicSchema | None) -> bool:
     if schema is None or serializer not in ENCODINGS:
         return False
     return serializer != schema.encoding and allows_integer(schema)
+
+
+def protobuf_mismatch(serializer: object, schema: TopicSchema | None) -> str:
+    """Returns a sentence if a serializer writes JSON or MessagePack and a schema asks for Protobuf, else nothing."""
+    if not isinstance(schema, ProtobufSchema) or serializer not in ENCODINGS:
+        return ""
+    return (
+        f'the topic\'s values are the Protobuf message {schema.message}, which serializer="{serializer}" does not '
+        "write; send the bytes from the message's SerializeToString()"
+    )
 
 
 def has_packed_numbers(schema: TopicSchema | None) -> bool:

@@ -48,7 +48,8 @@ def sample(kind, *, full=True):
 def with_defaults(value):
     """A message as maps and lists, with the fields that are not sent."""
     if isinstance(value, msgspec.Struct):
-        return {name: with_defaults(field) for name, field in msgspec.structs.asdict(value).items()}
+        fields = zip(value.__struct_encode_fields__, msgspec.structs.astuple(value), strict=True)
+        return {name: with_defaults(field) for name, field in fields}
     if isinstance(value, list | tuple):
         return [with_defaults(item) for item in value]
     return value

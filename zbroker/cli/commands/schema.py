@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from base64 import b64encode
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -15,14 +16,17 @@ from zbroker.errors import Forbidden
 
 if TYPE_CHECKING:
     from zbroker import Admin, SchemaCheck
-    from zbroker.protocol.messages import SchemaEncoding, SchemaMode
+    from zbroker.client.admin.schema_operations import Encoding
+    from zbroker.protocol.messages import SchemaEncoding, SchemaMode, TopicSchema
 
 _topic_argument = click.argument("name", metavar="TOPIC", type=TopicName())
 _file_argument = click.argument("file", type=click.Path(dir_okay=False, allow_dash=True))
-_encoding_option = click.option(
-    "--encoding",
-    type=click.Choice(["json", "msgpack"]),
-    help="How the values are encoded. Default: as for the topic's present schema, or json.",
+_ENCODING_HELP = "How the values are encoded. Default: as for the topic's present schema, or json."
+_encoding_option = click.option("--encoding", type=click.Choice(["json", "msgpack", "protobuf"]), help=_ENCODING_HELP)
+_message_option = click.option(
+    "--message",
+    metavar="NAME",
+    help="The Protobuf message, such as plant.Oven. Default: as for the topic's present schema, or the only message.",
 )
 
 
@@ -31,19 +35,28 @@ _encoding_option = click.option(
     epilog=epilog("zbroker schema infer readings > reading.json", "zbroker schema set readings reading.json"),
 )
 def schema() -> None:
-    """Validate a topic's values against a JSON Schema."""
+    """Validate a topic's values against a JSON Schema, or decode them as Protobuf."""
 
 
 @schema.command(epilog=epilog("zbroker schema infer readings > reading.json"))
 @_topic_argument
-@_encoding_option
+@click.option("--encoding", type=click.Choice(["json", "msgpack"]), help=_ENCODING_HELP)
 @with_admin
 def infer(admin: Admin, name: str, encoding: SchemaEncoding | None) -> None:
     """Print a schema that fits the topic's last 1,000 records.
 
     If a field only rarely has some type, that type is treated as a mistake, and the affected records are listed.
     """
-    encoding = encoding or _present_encoding(admin, name)
+    from zbroker.protocol.messages import ProtobufSchema
+
+    if encoding is None:
+        present = _present_schema(admin, name)
+        if isinstance(present, ProtobufSchema):
+            raise click.ClickException(
+                f"topic {name} has Protobuf values, from which no schema can be inferred; "
+                f"`{command_line('schema show', name)}` prints their fields"
+            )
+        encoding = "json" if present is None else present.encoding
     document = admin.infer_schema(name, encoding=encoding)
     _print_document(document)
     print_info(str(admin.check_schema(name, document, encoding=encoding)))
@@ -51,37 +64,56 @@ def infer(admin: Admin, name: str, encoding: SchemaEncoding | None) -> None:
 
 @schema.command(
     "set",
-    epilog=epilog("zbroker schema set readings reading.json --mode warn", "zbroker schema set readings reading.yaml"),
+    epilog=epilog(
+        "zbroker schema set readings reading.json --mode warn",
+        "zbroker schema set readings reading.yaml",
+        "zbroker schema set ovens ovens.desc --encoding protobuf --message plant.Oven",
+    ),
 )
 @_topic_argument
 @_file_argument
 @_encoding_option
+@_message_option
 @click.option(
     "--mode",
     type=click.Choice(["refuse", "warn"]),
-    default="refuse",
-    show_default=True,
-    help="Whether records that do not fit are refused, or stored. Both raise the finding schema_violations.",
+    help="Whether records that do not fit are refused, or stored. Both raise the finding schema_violations. "
+    "Default: refuse.",
 )
 @click.option("--force", is_flag=True, help="Do not check the topic's last records first.")
 @with_admin
 def set_schema(
-    admin: Admin, name: str, file: str, encoding: SchemaEncoding | None, mode: SchemaMode, force: bool
+    admin: Admin,
+    name: str,
+    file: str,
+    encoding: Encoding | None,
+    message: str | None,
+    mode: SchemaMode | None,
+    force: bool,
 ) -> None:
-    """Give a topic the schema in a JSON or YAML file.
+    """Give a topic the schema in a JSON or YAML file, or in a Protobuf descriptor set.
 
     The last 1,000 records are checked first. With --mode refuse, they must all fit. The command refuses a file with a
     misspelled keyword or with the same key twice, and a document that would check nothing, such as a sample record.
+
+    A descriptor set comes from `protoc --include_imports --descriptor_set_out`. Readers then decode the topic's values.
+    Nodes do not check Protobuf values.
     """
-    document = _read_document(file)
-    encoding = encoding or _present_encoding(admin, name)
+    chosen = _read_schema(admin, name, file, encoding, message)
+    is_protobuf = chosen["encoding"] == "protobuf"
+    if is_protobuf and mode is not None:
+        raise click.UsageError("nodes do not check Protobuf values; leave out --mode")
     if not force:
-        found = _try_records(admin, name, document, encoding)
-        if found.misfits and mode == "refuse":
-            raise click.ClickException(f"{found}; correct the schema, begin with --mode warn, or use --force")
+        found = _try_records(admin, name, chosen)
+        if found.misfits and mode != "warn":
+            other_way = "" if is_protobuf else " begin with --mode warn,"
+            raise click.ClickException(f"{found}; correct the schema,{other_way} or use --force")
         print_info(str(found))
     log_to_stderr()
-    admin.set_schema(name, document, encoding=encoding, mode=mode, force=True)
+    admin.set_schema(name, **chosen, mode=mode or "refuse", force=True)
+    if is_protobuf:
+        print_info(f"readers now decode the values of topic {name} as Protobuf; nodes store any value")
+        return
     if mode == "warn":
         print_info(f"topic {name} stores records that do not fit, and `zbroker cluster status` names their writers")
         return
@@ -99,8 +131,11 @@ def set_schema(
 def show(admin: Admin, name: str, as_json: bool) -> None:
     """Print a topic's schema.
 
-    The mode and the encoding go to standard error. --json prints them in one object with the schema.
+    The mode and the encoding go to standard error. --json prints them in one object with the schema. For Protobuf, the
+    schema describes the decoded fields, and --json adds the message's name and the descriptor set in Base64.
     """
+    from zbroker.protocol.messages import ProtobufSchema
+
     found = admin.describe_topic(name).schema
     if found is None:
         raise click.ClickException(
@@ -108,29 +143,34 @@ def show(admin: Admin, name: str, as_json: bool) -> None:
         )
     document = json.loads(found.text)
     if as_json:
-        print_json({"topic": name, "encoding": found.encoding, "mode": found.mode, "schema": document})
+        shown = {"topic": name, "encoding": found.encoding, "mode": found.mode, "schema": document}
+        if isinstance(found, ProtobufSchema):
+            shown |= {"message": found.message, "descriptors": b64encode(found.descriptors).decode()}
+        print_json(shown)
         return
     _print_document(document)
-    print_info(f"mode {found.mode}, encoding {found.encoding}")
+    print_info(found.summary)
 
 
 @schema.command(epilog=epilog("zbroker schema check readings reading.json"))
 @_topic_argument
 @_file_argument
 @_encoding_option
+@_message_option
 @json_option
 @with_admin
-def check(admin: Admin, name: str, file: str, encoding: SchemaEncoding | None, as_json: bool) -> None:
+def check(admin: Admin, name: str, file: str, encoding: Encoding | None, message: str | None, as_json: bool) -> None:
     """Check the topic's last 1,000 records against a schema.
 
     This changes nothing. The exit status is 1 if any records do not fit.
     """
     from zbroker.schemas.mistakes import ignored_keywords
 
-    document = _read_document(file)
-    found = admin.check_schema(name, document, encoding=encoding or _present_encoding(admin, name))
-    for warning in ignored_keywords(document):
-        print_error(warning, kind="warning")
+    chosen = _read_schema(admin, name, file, encoding, message)
+    found = admin.check_schema(name, **chosen)
+    if chosen["encoding"] != "protobuf":
+        for warning in ignored_keywords(chosen["schema"]):
+            print_error(warning, kind="warning")
     if as_json:
         print_json(found)
     if found.misfits:
@@ -148,18 +188,17 @@ def remove(admin: Admin, name: str) -> None:
     print_info(f"topic {name} has no schema now")
 
 
-def _try_records(admin: Admin, name: str, document: dict[str, Any], encoding: SchemaEncoding) -> SchemaCheck:
+def _try_records(admin: Admin, name: str, chosen: dict[str, Any]) -> SchemaCheck:
     try:
-        return admin.check_schema(name, document, encoding=encoding)
+        return admin.check_schema(name, **chosen)
     except Forbidden as error:
         raise click.ClickException(f"{error}; or use --force, which reads no records") from None
 
 
-def _present_encoding(admin: Admin, name: str) -> SchemaEncoding:
+def _present_schema(admin: Admin, name: str) -> TopicSchema | None:
     from zbroker.client.admin.partition_history import find_topic
 
-    present = find_topic(admin, name).schema
-    return "json" if present is None else present.encoding
+    return find_topic(admin, name).schema
 
 
 def _print_document(document: dict[str, Any]) -> None:
@@ -167,11 +206,19 @@ def _print_document(document: dict[str, Any]) -> None:
     click.echo(json.dumps(document, indent=2))
 
 
-def _read_document(name: str) -> dict[str, Any]:
-    """Returns the schema in a file."""
-    from zbroker.config.schema_file import read_schema
+def _read_schema(admin: Admin, name: str, file: str, encoding: Encoding | None, message: str | None) -> dict[str, Any]:
+    """Returns the arguments of `Admin.check_schema` for a file. Options that are left out stay as the topic has them."""
+    from zbroker.config.schema_file import read_descriptor_set, read_schema
+    from zbroker.protocol.messages import ProtobufSchema
 
+    present = _present_schema(admin, name) if encoding in (None, "protobuf") else None
+    encoding = encoding or ("json" if present is None else present.encoding)
+    if encoding != "protobuf" and message is not None:
+        raise click.UsageError("--message names a Protobuf message; add --encoding protobuf")
+    if message is None and isinstance(present, ProtobufSchema):
+        message = present.message
+    read = read_descriptor_set if encoding == "protobuf" else read_schema
     try:
-        return read_schema(name)
+        return {"schema": read(file), "encoding": encoding, "message": message}
     except ValueError as error:
         raise click.ClickException(str(error)) from None

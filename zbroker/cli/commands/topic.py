@@ -210,7 +210,7 @@ def describe(admin: Admin, name: str, as_json: bool) -> None:
     if found.restoring:
         facts.append(("closed", "a backup is being restored; if that was interrupted, `zbroker restore` continues"))
     if found.schema is not None:
-        facts.append(("schema", f"mode {found.schema.mode}, encoding {found.schema.encoding}; see `zbroker schema`"))
+        facts.append(("schema", f"{found.schema.summary}; see `zbroker schema`"))
     if found.insync_later:
         facts.append(
             (

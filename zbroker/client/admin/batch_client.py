@@ -177,11 +177,12 @@ class BatchClient(Admin):
     ) -> None:
         """Finishes a topic's restore: applies the given settings, and lets all clients use the topic.
 
-        Passing a `schema` requires feature level 7.
+        Passing a `schema` requires feature level 7, or 11 for Protobuf.
         """
+        json_schema, protobuf = messages.split_schema(schema)
         message = messages.AlterTopic(
             name=topic.name, topic_id=topic.topic_id, request_id=new_request_id(),
-            settings=encode_settings(settings), restored=True, schema=schema,
+            settings=encode_settings(settings), restored=True, schema=json_schema, protobuf=protobuf,
             kafka_configs=dict(topic.kafka_configs),  # or a setting that changes would take its config with it
         )  # fmt: skip
         self._run(ask(message, messages.AlterTopicReply))

@@ -45,6 +45,7 @@ def topic_schema(
     require(encoding in get_args(Encoding), f"encoding is 'json', 'msgpack' or 'protobuf', not {encoding!r}")
     require(mode in get_args(SchemaMode), f"mode is 'refuse' or 'warn', not {mode!r}")
     if encoding == "protobuf":
+        require(mode != "warn", "nodes do not check Protobuf values, so they cannot warn; leave out mode")
         return protobuf_schema(_descriptor_set_of(schema), message)
     require(message is None, "message names a Protobuf message; also pass encoding='protobuf'")
     try:

@@ -54,7 +54,7 @@ from zbroker.errors import BufferFull, InvalidRequest, InvalidTopic, WaitTimedOu
 from zbroker.protocol.batch import MAX_UNCOMPRESSED
 from zbroker.protocol.compression import CODECS, Compression
 from zbroker.protocol.messages import TopicSchema
-from zbroker.schemas.encodings import contradicts
+from zbroker.schemas.encodings import contradicts, protobuf_mismatch
 from zbroker.security.keys import KeyOption, find_key
 
 if TYPE_CHECKING:
@@ -567,8 +567,10 @@ def _check_outbox(path: object, size: int, acks: str, transactional_id: str | No
 
 
 def _warn_of_other_encoding(serializer: str, topic: str, schema: TopicSchema) -> None:
-    """Warns if numbers would be misread. `send` cannot refuse them, because it does not wait for the schema."""
-    if contradicts(serializer, schema):
+    """Warns if values would be misread. `send` cannot refuse them, because it does not wait for the schema."""
+    if mismatch := protobuf_mismatch(serializer, schema):
+        log.warning("readers cannot decode what the producer serializes for topic %r: %s", topic, mismatch)
+    elif contradicts(serializer, schema):
         log.warning(
             'the producer has serializer="%s", but the schema of topic %r needs serializer="%s"; some plain numbers '
             "fit anyway and are misread, because 5 in JSON is 53 in MessagePack",

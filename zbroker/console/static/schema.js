@@ -11,12 +11,17 @@ export function labelOf(name) {
   return unit ? `${title || name} (${unit})` : title || name;
 }
 
+function summaryOf({ encoding, mode, message }) {
+  if (encoding === "protobuf") return `Values are the Protobuf message ${message}. Nodes store any value. Readers see these fields:`;
+  return `Values are ${encoding === "json" ? "JSON" : "MessagePack"}. Those that do not fit ${MODES[mode]}.`;
+}
+
 export function SchemaCard({ schema }) {
   if (!schema) return null;
   return html`
     <${Card} title="Schema">
       <div class="body">
-        <p>Values are ${schema.encoding === "json" ? "JSON" : "MessagePack"}. Those that do not fit ${MODES[schema.mode]}.</p>
+        <p>${summaryOf(schema)}</p>
         <pre tabindex="0">${state.cluster.schema_text}</pre>
       </div>
     <//>`;

@@ -13,6 +13,7 @@ from zbroker.deploy.resources.key_files import KeyFiles
 from zbroker.deploy.resources.user_entries import password_advice
 from zbroker.errors import InvalidSchema
 from zbroker.mqtt_shared.routes import OWN_TOPICS
+from zbroker.protocol.messages import ProtobufSchema, TopicSchema
 from zbroker.security.keys import KeyFile
 
 
@@ -85,12 +86,21 @@ class Application:
 
 def _check_records(client: BatchClient, change: TopicChange) -> None:
     schema = change.topic.schema
-    if not change.changes_schema or schema is None or schema.mode != "refuse":
+    if not change.changes_schema or schema is None or schema.mode == "warn":
         return
     with change.topic.errors("schema"):
-        found = client.check_schema(change.topic.name, json.loads(schema.text), encoding=schema.encoding)
+        found = client.check_schema(change.topic.name, **_arguments_of(schema))
         if found.misfits:
-            raise InvalidSchema(f"{found}; correct the schema, or begin with `schema_mode: warn`")
+            is_protobuf = isinstance(schema, ProtobufSchema)
+            other_way = "set it with `zbroker schema set --force`" if is_protobuf else "begin with `schema_mode: warn`"
+            raise InvalidSchema(f"{found}; correct the schema, or {other_way}")
+
+
+def _arguments_of(schema: TopicSchema) -> dict[str, Any]:
+    """Returns the arguments with which `Admin` makes the same schema again, apart from its mode."""
+    if isinstance(schema, ProtobufSchema):
+        return {"schema": schema.descriptors, "encoding": "protobuf", "message": schema.message}
+    return {"schema": json.loads(schema.text), "encoding": schema.encoding}
 
 
 def _change_topic(client: BatchClient, change: TopicChange) -> None:
@@ -101,7 +111,6 @@ def _change_topic(client: BatchClient, change: TopicChange) -> None:
     elif settings:
         client.alter_topic(name, **settings)
     if change.changes_schema and schema:
-        document = json.loads(schema.text)
-        client.set_schema(name, document, encoding=schema.encoding, mode=schema.mode, force=True)
+        client.set_schema(name, **_arguments_of(schema), mode="warn" if schema.mode == "warn" else "refuse", force=True)
     elif change.changes_schema:
         client.remove_schema(name)

@@ -16,7 +16,7 @@ from zbroker.deploy.resources.user_entries import user_differences
 from zbroker.errors import ConfigError
 from zbroker.mqtt_shared.routes import OWN_TOPICS, routed_topics
 from zbroker.protocol import messages
-from zbroker.protocol.messages import TopicSchema, User
+from zbroker.protocol.messages import ProtobufSchema, TopicSchema, User
 from zbroker.queue_settings import QueueSettings
 from zbroker.security.rights import ALL_RIGHTS
 
@@ -175,6 +175,8 @@ def _changed_lines(subject: str, old: Settings, new: Settings) -> list[str]:
 
 
 def _meaning(schema: TopicSchema | None) -> object:
+    if isinstance(schema, ProtobufSchema):
+        return schema
     # As text, because 1 equals true in Python.
     return schema and (json.dumps(json.loads(schema.text), sort_keys=True), schema.encoding, schema.mode)
 

@@ -10,16 +10,17 @@ from typing import Any, cast, get_args
 import msgspec
 
 from zbroker import queue_settings, topics
-from zbroker.client.admin.schema_operations import topic_schema
+from zbroker.client.admin.schema_operations import Encoding, topic_schema
 from zbroker.config import paths, yaml
-from zbroker.config.schema_file import parse_schema, read_schema
+from zbroker.config.schema_file import parse_schema, read_descriptor_set, read_schema
 from zbroker.config.yaml import YamlValue
 from zbroker.deploy.resources.user_entries import read_users
 from zbroker.errors import ZBrokerError
 from zbroker.mqtt_shared.routes import Route
-from zbroker.protocol.messages import SchemaEncoding, SchemaMode, TopicSchema, User
+from zbroker.protocol.messages import SchemaMode, TopicSchema, User
+from zbroker.schemas.protobuf import protobuf_schema
 
-_SCHEMA_KEYS = ("schema", "schema_mode", "schema_encoding")
+_SCHEMA_KEYS = ("schema", "schema_mode", "schema_encoding", "schema_message")
 
 
 class Entry(msgspec.Struct, frozen=True, kw_only=True):
@@ -135,6 +136,11 @@ def _schema(fields: Mapping[str, YamlValue]) -> TopicSchema | None:
         for key in sorted(fields.keys() & _SCHEMA_KEYS[1:]):
             fields[key].fail(f"found {key!r} without a schema; remove it, or add a 'schema'")
         return None
+    encoding = _word(fields.get("schema_encoding"), get_args(Encoding), "json")
+    if encoding == "protobuf":
+        return _protobuf_schema(item, fields)
+    if "schema_message" in fields:
+        fields["schema_message"].fail("found 'schema_message', which is for Protobuf; add `schema_encoding: protobuf`")
     try:
         if item.is_mapping:
             document = parse_schema(item.as_yaml(), is_json=False)
@@ -142,9 +148,19 @@ def _schema(fields: Mapping[str, YamlValue]) -> TopicSchema | None:
             document = read_schema(str(paths.file_path(item, "a schema, the path of its file, or none")))
     except ValueError as error:
         item.fail(" ".join(str(error).split()))
-    encoding = _word(fields.get("schema_encoding"), get_args(SchemaEncoding), "json")
     mode = _word(fields.get("schema_mode"), get_args(SchemaMode), "refuse")
     return cast(TopicSchema, _checked(item, topic_schema, document, encoding, mode))
+
+
+def _protobuf_schema(item: YamlValue, fields: Mapping[str, YamlValue]) -> TopicSchema:
+    if "schema_mode" in fields:
+        fields["schema_mode"].fail("found 'schema_mode', but nodes do not check Protobuf values; remove it")
+    message = fields["schema_message"].text("a message's name") if "schema_message" in fields else None
+    try:
+        descriptors = read_descriptor_set(str(paths.file_path(item, "the path of a descriptor set, or none")))
+    except ValueError as error:
+        item.fail(str(error))
+    return cast(TopicSchema, _checked(item, protobuf_schema, descriptors, message))
 
 
 def _word(item: YamlValue | None, words: Sequence[str], default: str) -> object:

@@ -15,12 +15,12 @@ import msgspec
 from zbroker.client.producer.partitioner import crc32
 from zbroker.client.records import Headers
 from zbroker.client.serializers import ToBytes
-from zbroker.errors import InvalidRecord, MessageTooLarge
+from zbroker.errors import InvalidRecord, MessageTooLarge, SerializationError
 from zbroker.protocol import messages
 from zbroker.protocol.batch import HEADER_SIZE, PayloadRecord, encode_batch
 from zbroker.protocol.timestamps import TIMESTAMP_MAX
 from zbroker.schemas.checker import checker_of
-from zbroker.schemas.encodings import check_encoding, contradicts
+from zbroker.schemas.encodings import check_encoding, contradicts, protobuf_mismatch
 from zbroker.streams.codec import Partial, new_packer, unpack
 from zbroker.streams.events import NO_TIME, Events, EventsFailed, Origin, apply
 from zbroker.streams.lineage import has_windows, last_steps
@@ -104,12 +104,15 @@ class Sink:
         """Returns the pipeline's serializer, with a check if its encoding contradicts the topic's schema."""
         pipeline = self._stage.pipeline
         schema = self._topics[topic].schema
-        if not contradicts(pipeline.encoding, schema):
+        mismatch = protobuf_mismatch(pipeline.encoding, schema)
+        if not mismatch and not contradicts(pipeline.encoding, schema):
             return pipeline.serialize
 
         def serialize(result: Any) -> bytes | None:
             value = pipeline.serialize(result)
             if type(result) is not bytes:  # the application has encoded such a result itself
+                if mismatch and value is not None:
+                    raise SerializationError(f"the result cannot go to topic {topic}: {mismatch}")
                 check_encoding(value, pipeline.encoding, schema, "serializer")
             return value
 
