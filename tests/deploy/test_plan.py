@@ -7,6 +7,7 @@ from unittest.mock import Mock
 
 import pytest
 from msgspec.structs import replace
+from support.protobuf import OVENS
 
 from zbroker.client.records import ClusterDescription, Finding, NodeDescription, ServiceDescription, UnhealthyPartition
 from zbroker.config.cluster_folders import parse_node, write_folders
@@ -16,6 +17,7 @@ from zbroker.deploy.folder import Folder
 from zbroker.deploy.model import Contents, DeployError, Record
 from zbroker.deploy.package import Package, read_package
 from zbroker.deploy.plan import choose_serial, describe, make_plan, needs_restart_request, omission_risks
+from zbroker.deploy.resources.file import read_resources
 from zbroker.security.keys import KeyFile, KeyPair, cluster_key
 
 OLD, NEW = KeyPair(), KeyPair()
@@ -60,11 +62,11 @@ class Site:
     def folder(self):
         return Folder(self.path, self.contents)
 
-    def plan(self, *, is_rollback=False, live=None):
+    def plan(self, *, is_rollback=False, live=None, extras=frozenset()):
         if is_rollback:
             releases = survey.previous_releases(self.found)
         else:
-            releases = survey.folder_releases(self.folder(), self.package, self.found, self.contents)
+            releases = survey.folder_releases(self.folder(), self.package, self.found, self.contents, extras)
         nodes = [survey.pair(name, self.found[name], release, self.contents) for name, release in releases.items()]
         return make_plan(nodes, self.contents, is_rollback=is_rollback, live=live)
 
@@ -88,6 +90,20 @@ def site(tmp_path):
 
 def actions(plan):
     return [{step.node.name: step.restart or step.services for step in steps} for steps in plan.rounds]
+
+
+def test_a_protobuf_topic_brings_the_extra_to_the_nodes_with_services(tmp_path):
+    def planned_extras(topic):
+        (tmp_path / "resources.yaml").write_text(f"topics: {{ovens: {topic}}}")
+        plan = site.plan(extras=read_resources(tmp_path / "resources.yaml").reader_extras)
+        return [step.node.release.environment.extras for step in plan.steps]
+
+    site = Site(tmp_path)
+    (tmp_path / "shared/cluster.yaml").write_text(SERVICES.replace("nodes: all", "nodes: [a]").replace("[b]", "[a]"))
+    (tmp_path / "ovens.desc").write_bytes(OVENS)
+    assert planned_extras("{schema: {type: object}}") == [("sql",), ()]
+    protobuf = "{schema: ovens.desc, schema_encoding: protobuf, schema_message: Oven}"
+    assert planned_extras(protobuf) == [("protobuf", "sql"), ()]
 
 
 def test_the_first_run_starts_all_nodes_together_and_leaves_out_services_without_keys(tmp_path):

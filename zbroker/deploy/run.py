@@ -55,7 +55,8 @@ class Deployment:
         with contextlib.ExitStack() as stack:
             self._connect(folder, stack)
             found = self._look(folder)
-            nodes = self._pair(folder, package, found)
+            extras = provision.wanted.reader_extras if provision else frozenset()
+            nodes = self._pair(folder, package, found, extras)
             # The key of a running node works both before and after one step of a rotation.
             keys = [node.found.key for node in nodes if node.is_running and node.found]
             key = keys[0] if keys else nodes[0].wanted.key
@@ -65,7 +66,7 @@ class Deployment:
             if provision and not provision.wanted.is_empty:
                 installed = {path for each in found.values() for path in each.files}
                 provision.preview(admin if before.has_controller else None, installed)
-                nodes = self._pair(folder, package, found)  # with the keys of new services
+                nodes = self._pair(folder, package, found, extras)  # with the keys of new services
             for name in sorted({name for node in nodes for name in node.release.left_out}):
                 self._terminal.warn(
                     f"the service {name} is left out until its key exists; list its user in {RESOURCES}"
@@ -164,11 +165,13 @@ class Deployment:
             self._terminal.say(line)
         return found
 
-    def _pair(self, folder: Folder, package: Package | None, found: Mapping[str, survey.Installation]) -> list[Node]:
+    def _pair(
+        self, folder: Folder, package: Package | None, found: Mapping[str, survey.Installation], extras: frozenset[str]
+    ) -> list[Node]:
         if package is None:
             releases = survey.previous_releases(found)
         else:
-            releases = survey.folder_releases(folder, package, found, self._contents)
+            releases = survey.folder_releases(folder, package, found, self._contents, extras)
         return [survey.pair(name, found[name], release, self._contents) for name, release in releases.items()]
 
     def _omitted(self, folder: Folder) -> dict[str, Outline | None]:

@@ -49,9 +49,13 @@ def look(session: Session, node: str, folder: Folder, contents: Contents) -> Ins
 
 
 def folder_releases(
-    folder: Folder, package: Package, found: Mapping[str, Installation], contents: Contents
+    folder: Folder,
+    package: Package,
+    found: Mapping[str, Installation],
+    contents: Contents,
+    service_extras: frozenset[str] = frozenset(),
 ) -> dict[str, Release]:
-    """Returns the releases that a folder describes."""
+    """Returns the releases that a folder describes. Each node that may run a service also gets `service_extras`."""
     outlines = {node: read_outline(node, files, contents) for node, files in folder.files.items()}
     left_out = {
         name
@@ -68,9 +72,8 @@ def folder_releases(
         _check_own_settings(folder, node, installation)
         files = without_services(folder.files[node], left_out, contents)
         current = installation.record.current
-        environment = package.environment(
-            outlines[node].extras, files, contents, current.environment if current else None
-        )
+        extras = outlines[node].extras | (service_extras if outlines[node].services else frozenset())
+        environment = package.environment(extras, files, contents, current.environment if current else None)
         unit = systemd_unit.adapt(folder.units[node], environment.path, notifies=package.notifies_systemd)
         releases[node] = Release(files, unit, environment, tuple(sorted(left_out)))
     return releases

@@ -17,7 +17,7 @@ from zbroker.config.yaml import YamlValue
 from zbroker.deploy.resources.user_entries import read_users
 from zbroker.errors import ZBrokerError
 from zbroker.mqtt_shared.routes import Route
-from zbroker.protocol.messages import SchemaMode, TopicSchema, User
+from zbroker.protocol.messages import ProtobufSchema, SchemaMode, TopicSchema, User
 from zbroker.schemas.protobuf import protobuf_schema
 
 _SCHEMA_KEYS = ("schema", "schema_mode", "schema_encoding", "schema_message")
@@ -72,6 +72,12 @@ class Resources(msgspec.Struct, frozen=True):
     def is_empty(self) -> bool:
         """Whether nothing is wanted."""
         return not self.topics and not self.queues and self.users is None and self.mqtt_routes is None
+
+    @property
+    def reader_extras(self) -> frozenset[str]:
+        """The extras that a program needs to read the topics' fields."""
+        has_protobuf = any(isinstance(topic.schema, ProtobufSchema) for topic in self.topics)
+        return frozenset(["protobuf"] if has_protobuf else [])
 
 
 def read_resources(path: Path) -> Resources:
