@@ -186,7 +186,7 @@ class InvalidTopic(ZBrokerError):
 
 
 class InvalidSchema(ZBrokerError):
-    """A schema is not a valid JSON Schema, is too costly to check, or does not match the topic's recent records."""
+    """A schema is no valid JSON Schema or descriptor set, is too costly to check, or does not match recent records."""
 
     code = "invalid_schema"
 

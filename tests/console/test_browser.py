@@ -7,6 +7,7 @@ import re
 import pytest
 from console.visitors import HOSTILE, Person
 from support.patience import PATIENCE
+from support.protobuf import OVENS
 
 from zbroker import Admin, Consumer, Producer
 from zbroker.testing.console import ConsoleProcess
@@ -72,6 +73,9 @@ def test_a_schema_is_shown_and_names_columns_and_axes(
     person.follow("Schema")
     person.sees("8944500102198304826", "pre")
     person.sees('"unit": "°C"', "pre")
+    admin.set_schema(topic, OVENS, encoding="protobuf", message="plant.Oven", force=True)
+    person.sees("Values are the Protobuf message plant.Oven", "p")
+    person.sees('"cycles"', "pre")
 
 
 def test_a_plots_lines_have_their_means_and_keep_their_colours(

@@ -3,11 +3,12 @@
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from released.releases import THIRD
+from released.releases import SIXTH, THIRD
 from released.test_rolling_upgrade import TODAY, MixedCluster
 from schemas.readings import SCHEMA, bad, readings
 from support.bridges import count, fill, values
 from support.patience import PATIENCE
+from support.protobuf import OVEN_SCHEMA, OVENS, oven
 
 from zbroker import Admin
 from zbroker.backup import backup, restore
@@ -61,6 +62,49 @@ def test_an_old_producer_reports_what_is_not_stored_and_goes_on(install, node):
     assert set(bad(sent)) <= set(failed)
     assert sent[-1] not in failed
     assert values(node.servers, "readings") == [value for value in sent if value not in failed]
+
+
+PROTOBUF_CLIENT = """
+import sys, zbroker
+from zbroker.backup import restore
+with zbroker.Admin(sys.argv[1]) as admin, zbroker.Producer(sys.argv[1]) as producer:
+    producer.send("ovens", b"\\x18\\x01").result(60)
+    print([topic.schema for topic in admin.topics()], admin.alter_topic("ovens", retention="1d").schema)
+try:
+    restore(sys.argv[1], sys.argv[2])
+except zbroker.errors.UnsupportedVersion as error:
+    print(error)
+"""
+
+
+def test_an_old_client_sees_no_protobuf_schema_and_refuses_its_backup(install, node, tmp_path):
+    with Admin(node.servers) as admin:
+        admin.create_topic("ovens")
+        admin.set_schema("ovens", OVENS, encoding="protobuf", message="Oven")
+        backup(node.servers, tmp_path / "backup")
+        seen, refusal = (
+            install(SIXTH).python("-c", PROTOBUF_CLIENT, node.servers, tmp_path / "backup").stdout.splitlines()
+        )
+        assert seen == "[None] None"
+        assert "has format 5" in refusal
+        assert admin.describe_topic("ovens").schema == OVEN_SCHEMA
+    assert values(node.servers, "ovens") == [oven("cycles: 1")]
+
+
+def test_a_protobuf_schema_waits_for_an_old_node(install, tmp_path):
+    cluster = MixedCluster(tmp_path / "mixed", 2, session_timeout="5s")
+    try:
+        cluster.spawn("node1", TODAY)
+        cluster.spawn("node2", install(SIXTH).folder)
+        wait_for(cluster._all_serve, 60)
+        cluster.admin.create_topic("ovens")
+        for asked in cluster.nodes.values():
+            with Admin(asked.servers) as admin, pytest.raises(UnsupportedVersion, match="node2"):
+                admin.set_schema("ovens", OVENS, encoding="protobuf", message="Oven", force=True)
+        cluster.admin.set_schema("ovens", SCHEMA)
+        assert cluster.admin.cluster().feature_level < 11
+    finally:
+        cluster.close()
 
 
 @pytest.mark.soak

@@ -9,6 +9,7 @@ from schemas.readings import SCHEMA
 from support.patience import PATIENCE
 
 from zbroker import Admin
+from zbroker.cli.root import cli
 from zbroker.testing.nodes import running_node
 
 _names = itertools.count()
@@ -29,6 +30,18 @@ def servers(shared_node):
 def admin(servers):
     with Admin(servers, PATIENCE) as admin:
         yield admin
+
+
+@pytest.fixture
+def run(servers, capsys):
+    """Runs a command in this process. Returns its status, its output and what it said."""
+
+    def run(*arguments):
+        with pytest.raises(SystemExit) as end:
+            cli.main([*map(str, arguments), "--servers", servers], prog_name="zbroker")
+        return end.value.code, *capsys.readouterr()
+
+    return run
 
 
 @pytest.fixture

@@ -16,25 +16,12 @@ from support.sql import open_sink, write_all
 
 from zbroker import Admin, AsyncAdmin, InvalidSchema, Producer, TopicSchema, ZBrokerError
 from zbroker.backup import backup, restore
-from zbroker.cli.root import cli
 from zbroker.errors import AppFailed, InvalidRecord
 from zbroker.schemas.checker import Checker
 from zbroker.streams import App
 from zbroker.testing.nodes import wait_for
 
 pytestmark = pytest.mark.processes
-
-
-@pytest.fixture
-def run(servers, capsys):
-    """Runs a command in this process. Returns its status, its output and what it said."""
-
-    def run(*arguments):
-        with pytest.raises(SystemExit) as end:
-            cli.main([*map(str, arguments), "--servers", servers], prog_name="zbroker")
-        return end.value.code, *capsys.readouterr()
-
-    return run
 
 
 def test_from_records_to_a_schema_and_back(run, servers, admin, plain, tmp_path):

@@ -75,7 +75,7 @@ def find_message(files: FileDescriptorSet, name: str | None) -> Descriptor:
     if wanted:
         problem += f" named {name!r}"
     listed = ", ".join(choices[:NAMES_SHOWN]) + (", …" if len(choices) > NAMES_SHOWN else "")
-    raise InvalidSchema(f"{problem}; choose one with --message, or message= in Python and YAML: {listed}")
+    raise InvalidSchema(f"{problem}; choose one with --message (message= in Python, schema_message in YAML): {listed}")
 
 
 def pool_of(files: FileDescriptorSet) -> DescriptorPool:

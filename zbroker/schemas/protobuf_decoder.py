@@ -55,6 +55,7 @@ class _Field(NamedTuple):
     """How to read one field. `default` is its value if it is not set, or None to leave it out."""
 
     name: str
+    attribute: str
     has_presence: bool
     convert: _Convert | None
     default: Any
@@ -74,7 +75,7 @@ class Decoder:
         self._name = descriptor.full_name
         self._readers: dict[str, _Convert] = {}
         self._read = self._reader_of(descriptor)
-        _make_enums_integers(files)
+        _adapt_for_parsing(files)
         self._parse = GetMessageClass(pool_of(files).FindMessageTypeByName(self._name)).FromString
 
     def decode(self, value: bytes) -> dict[str, Any]:
@@ -110,16 +111,17 @@ class Decoder:
         return self._readers[descriptor.full_name]
 
     def _field_of(self, field: FieldDescriptor) -> _Field:
+        names = field.name, _attribute_of(field)
         if entry := _map_entry_of(field):
             convert = self._converter_of(entry.fields_by_name["value"])
-            return _Field(field.name, False, partial(_read_map, convert), None, False)
+            return _Field(*names, False, partial(_read_map, convert), None, False)
         convert = self._converter_of(field)
         if field.is_repeated:
-            return _Field(field.name, False, partial(_read_list, convert) if convert else list, None, False)
+            return _Field(*names, False, partial(_read_list, convert) if convert else list, None, False)
         default = None
         if field.has_default_value and field.containing_oneof is None:
             default = convert(field.default_value) if convert else field.default_value
-        return _Field(field.name, field.has_presence, convert, default, field.is_required)
+        return _Field(*names, field.has_presence, convert, default, field.is_required)
 
     def _converter_of(self, field: FieldDescriptor) -> _Convert | None:
         """Returns the function that gives one element of a field JSON's type, or None if it has that type."""
@@ -165,14 +167,20 @@ def _field_schema(field: FieldDescriptor, depth: int, outer: tuple[str, ...]) ->
     return json_schema(inner, depth, outer)
 
 
-def _make_enums_integers(files: FileDescriptorSet) -> None:
-    """Changes enum fields to integers, which have the same bytes. In proto2, the parser would drop unknown numbers."""
+def _adapt_for_parsing(files: FileDescriptorSet) -> None:
+    """Gives fields their attributes' names, and changes enums to integers. The bytes of a message stay the same."""
     for _, message in messages_in(files):
         for field in message.field:
-            if field.type == FieldDescriptorProto.TYPE_ENUM:
+            field.name = _attribute_of(field)
+            if field.type == FieldDescriptorProto.TYPE_ENUM:  # in proto2, the parser would drop unknown numbers
                 field.type = FieldDescriptorProto.TYPE_INT32
                 field.ClearField("type_name")
                 field.ClearField("default_value")
+
+
+def _attribute_of(field: FieldDescriptor | FieldDescriptorProto) -> str:
+    """Returns a field's attribute in a parsed message. A name such as `HasField` would hide a method."""
+    return field.name if field.name[0].islower() else f"renamed_field_{field.number}"
 
 
 def _map_entry_of(field: FieldDescriptor) -> Descriptor | None:
@@ -187,9 +195,9 @@ def _read_message(fields: list[_Field], names: dict[int, str], message: Any) -> 
                 f"its field {unknown.field_number} does not have the type of {names[unknown.field_number]}"
             )
     found = {}
-    for name, has_presence, convert, default, is_required in fields:
-        if not has_presence or message.HasField(name):
-            value = getattr(message, name)
+    for name, attribute, has_presence, convert, default, is_required in fields:
+        if not has_presence or message.HasField(attribute):
+            value = getattr(message, attribute)
             found[name] = value if convert is None else convert(value)
         elif is_required:
             raise ValueError(f"it lacks the required field {name}")

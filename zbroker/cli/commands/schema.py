@@ -207,7 +207,7 @@ def _print_document(document: dict[str, Any]) -> None:
 
 
 def _read_schema(admin: Admin, name: str, file: str, encoding: Encoding | None, message: str | None) -> dict[str, Any]:
-    """Returns the arguments of `Admin.check_schema` for a file. Options that are left out stay as the topic has them."""
+    """Returns the arguments of `Admin.check_schema` for a file. Missing options stay as the topic has them."""
     from zbroker.config.schema_file import read_descriptor_set, read_schema
     from zbroker.protocol.messages import ProtobufSchema
 

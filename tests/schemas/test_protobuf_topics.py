@@ -1,0 +1,163 @@
+"""A Protobuf schema on a real node: commands, `Admin`, writers, `resources.yaml` and backups."""
+
+import asyncio
+import base64
+import json
+from pathlib import Path
+
+import pytest
+from support.bridges import fill, values
+from support.patience import PATIENCE
+from support.protobuf import OVEN_FILE, OVEN_SCHEMA, OVENS, descriptor_set, oven
+
+from zbroker import Admin, AsyncAdmin, InvalidSchema, Producer
+from zbroker.backup import backup, restore
+from zbroker.errors import InvalidRecord, InvalidRequest
+from zbroker.streams import App
+from zbroker.testing.nodes import wait_for
+
+pytestmark = pytest.mark.processes
+
+PROTOBUF = {"encoding": "protobuf", "message": "plant.Oven"}
+OPTIONS = ("--encoding", "protobuf", "--message", "plant.Oven")
+NEWER = descriptor_set(OVEN_FILE.replace('"Oven"', '"Oven" field { name: "fan" number: 20 type: TYPE_BOOL }'))
+
+
+@pytest.fixture
+def file(tmp_path):
+    (tmp_path / "ovens.desc").write_bytes(OVENS)
+    return tmp_path / "ovens.desc"
+
+
+def test_the_commands_set_show_change_and_remove_it(run, servers, admin, plain, file):
+    fill(servers, plain, [oven("cycles: 1"), b"", None, oven(f'name: "{"x" * 70_000}"')])
+    assert run("schema", "check", plain, file, *OPTIONS)[0] == 0
+    assert run("schema", "set", plain, file, *OPTIONS)[0] == 0
+    assert admin.describe_topic(plain).schema == OVEN_SCHEMA
+    assert "encoding protobuf, message plant.Oven" in run("topic", "describe", plain)[1]
+    assert run("topic", "describe", plain, "--json")[0] == 0
+    _, out, said = run("schema", "show", plain)
+    assert json.loads(out)["properties"]["cycles"] == {"type": "integer"}
+    assert "message plant.Oven" in said
+    shown = json.loads(run("schema", "show", plain, "--json")[1])
+    assert (shown["message"], base64.b64decode(shown["descriptors"])) == ("plant.Oven", OVEN_SCHEMA.descriptors)
+    assert "no schema can be inferred" in run("schema", "infer", plain)[2]
+    file.write_bytes(NEWER)
+    assert run("schema", "set", plain, file)[0] == 0
+    assert "fan" in admin.schema(plain)["properties"]
+    assert run("schema", "remove", plain)[0] == 0
+    assert admin.schema(plain) is None
+
+
+@pytest.mark.parametrize(
+    ("name", "options", "problem"),
+    [
+        ("ovens.proto", OPTIONS, "`protoc --include_imports --descriptor_set_out="),
+        ("ovens.proto", (), "`protoc --include_imports --descriptor_set_out="),
+        ("ovens.desc", (), "--encoding protobuf"),
+        ("ovens.desc", OPTIONS[2:], "add --encoding protobuf"),
+        ("ovens.desc", OPTIONS[:2], "plant.Door, plant.Oven"),
+        ("ovens.desc", (*OPTIONS, "--mode", "refuse"), "leave out --mode"),
+        ("gone.desc", OPTIONS, "gone.desc cannot be read"),
+    ],
+)
+def test_a_wrong_command_gets_a_way_out(run, admin, plain, file, name, options, problem):
+    file.with_suffix(".proto").write_text('syntax = "proto3";\nmessage Oven {}\n')
+    status, _, said = run("schema", "set", plain, file.with_name(name), *options)
+    assert status != 0
+    assert problem in said
+    assert admin.schema(plain) is None
+
+
+def test_recent_misfits_need_force(run, servers, admin, plain, file):
+    fill(servers, plain, [oven("cycles: 1"), b"\x10\x05"])
+    status, _, said = run("schema", "set", plain, file, *OPTIONS)
+    assert status == 1
+    assert "does not have the type of celsius; correct the schema, or use --force" in said
+    with pytest.raises(InvalidSchema, match="correct the schema, or pass force=True"):
+        admin.set_schema(plain, file, **PROTOBUF)
+    assert run("schema", "set", plain, file, *OPTIONS, "--force")[0] == 0
+
+
+def test_admin_takes_a_path_or_bytes(servers, admin, plain, file):
+    async def set_it():
+        async with AsyncAdmin(servers) as other:
+            await other.set_schema(plain, str(file), **PROTOBUF)
+
+    asyncio.run(set_it())
+    assert admin.describe_topic(plain).schema == OVEN_SCHEMA
+    assert admin.check_schema(plain, OVENS, **PROTOBUF).misfits == 0
+    with pytest.raises(InvalidSchema, match="pass encoding='protobuf'"):
+        admin.set_schema(plain, file)
+    with pytest.raises(InvalidSchema, match="cannot be read"):
+        admin.set_schema(plain, Path("gone.desc"), **PROTOBUF)
+    with pytest.raises(InvalidRequest, match="leave out mode"):
+        admin.set_schema(plain, file, mode="warn", **PROTOBUF)
+
+
+def test_one_kind_of_schema_replaces_the_other_and_nodes_check_only_json(servers, admin, topic):
+    def is_stored():
+        with Producer(servers) as producer:
+            return not isinstance(producer.send(topic, b"\xff").exception(PATIENCE), InvalidRecord)
+
+    admin.set_schema(topic, OVENS, **PROTOBUF)
+    wait_for(is_stored, PATIENCE)
+    admin.set_schema(topic, {"type": "object"}, force=True)
+    assert admin.describe_topic(topic).schema.encoding == "json"
+    wait_for(lambda: not is_stored(), PATIENCE)
+
+
+def test_a_producer_warns_of_json(servers, admin, plain, caplog):
+    admin.set_schema(plain, OVENS, **PROTOBUF)
+    fill(servers, plain, [oven("cycles: 1")])
+    with Producer(servers, serializer="json") as producer:
+        producer.send(plain, {"cycles": 1}).result(PATIENCE)
+    wait_for(lambda: "SerializeToString" in caplog.text, PATIENCE, "the warning")
+    assert caplog.text.count("SerializeToString") == 1
+
+
+def test_an_app_writes_only_bytes_into_the_topic(servers, admin, plain, tmp_path):
+    output, errors = (admin.create_topic(f"{plain}-{name}").name for name in ("out", "errors"))
+    admin.set_schema(output, OVENS, **PROTOBUF)
+    fill(servers, plain, [b"1", b"2"])
+    app = App(plain, servers, state_dir=tmp_path, on_error=errors)
+    app.stream(plain).map(lambda number: oven("cycles: 1") if number == 1 else {"cycles": 2}).to(output)
+    app.run(until_end=True)
+    assert (values(servers, output), values(servers, errors)) == ([oven("cycles: 1")], [b"2"])
+
+
+def test_resources_declare_it(run, servers, admin, file):
+    def apply(keys="schema_encoding: protobuf, schema_message: Oven"):
+        file.with_name("resources.yaml").write_text(f"topics:\n  declared: {{schema: ovens.desc, {keys}}}")
+        return " ".join(map(str, run("apply", file.with_name("resources.yaml"))))
+
+    assert "+ topic declared with a schema" in apply()
+    assert admin.describe_topic("declared").schema == OVEN_SCHEMA
+    assert "topic declared" not in apply()
+    file.write_bytes(NEWER)
+    assert "~ topic declared: schema" in apply()
+    assert "fan" in admin.schema("declared")["properties"]
+    fill(servers, "declared", [oven('name: "a"')])
+    assert "`zbroker schema set --force`" in apply("schema_encoding: protobuf, schema_message: Door")
+    assert "`schema_encoding: protobuf`" in apply("")
+    assert "add `schema_encoding: protobuf`" in apply("schema_message: Oven")
+    assert "schema_message" in apply("schema_encoding: protobuf")
+    assert "nodes do not check" in apply("schema_encoding: protobuf, schema_mode: refuse")
+
+
+def test_it_survives_a_backup_and_a_restart(servers, admin, plain, node, tmp_path):
+    def saved_format():
+        backup(servers, tmp_path / "backup", [plain])
+        return json.loads((tmp_path / "backup" / "manifest.json").read_text())["backup"]["format"]
+
+    fill(servers, plain, [oven("cycles: 1")])
+    assert saved_format() == 1
+    admin.set_schema(plain, OVENS, **PROTOBUF)
+    assert saved_format() == 5
+    restore(node.servers, tmp_path / "backup")
+    node.stop()
+    node.start()
+    with Admin(node.servers) as other:
+        assert other.describe_topic(plain).schema == OVEN_SCHEMA
+    admin.remove_schema(plain)
+    assert saved_format() == 1
