@@ -12,7 +12,7 @@ from zbroker._util.text import escape_text
 from zbroker.client.records import Record
 from zbroker.formats.cells import FORMULA
 from zbroker.formats.record_json import VALUE, RawFields
-from zbroker.formats.record_table import OWN_COLUMNS, SchemaOf, as_text, fields_of, schema_for, text_of
+from zbroker.formats.record_table import OWN_COLUMNS, SchemaOf, as_text, fields_of, no_schema, text_of
 from zbroker.formats.rows import Note, shown
 from zbroker.formats.values import plain_text
 
@@ -53,7 +53,7 @@ class CsvWriter:
         mark: bool,
         terminal: bool,
         flatten: bool = False,
-        schema_of: SchemaOf | None = None,
+        schema_of: SchemaOf = no_schema,
     ) -> None:
         self._fields = list(dict.fromkeys(fields))
         self._is_chosen = bool(fields)
@@ -101,7 +101,7 @@ class CsvWriter:
         return ("\ufeff" * self._mark + ",".join(cells) + "\n").encode()
 
     def _fields_of(self, record: Record) -> RawFields:
-        schema = schema_for(record, self._schema_of)
+        schema = self._schema_of(record.topic)
         value = record.value
         # With the line end that an instrument sends, a spreadsheet would take a number for text.
         if value and value[:2] != b'{"' and (number := _PLAIN_NUMBER.fullmatch(plain_text(value, schema))):

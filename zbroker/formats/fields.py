@@ -84,8 +84,7 @@ class FieldReader:
             if len(value) > DECODED_BYTES_MAX:
                 return self._read_large(value)
             try:
-                is_packed = schema is not None and values.is_messagepack(value, schema)
-                found = values.decode_leniently(value, schema=schema) if is_packed else _decode_json(value)
+                found = _decode_json(value if schema is None else values.as_json(value, schema))
             except UNREADABLE:
                 found = values.decode_leniently(value, schema=schema)
         except UNREADABLE:

@@ -25,7 +25,7 @@ from zbroker.formats.record_table import (
     as_text,
     fields_of,
     kind_of,
-    schema_for,
+    no_schema,
     schema_types,
     text_of,
 )
@@ -71,7 +71,7 @@ class ParquetWriter:
         *,
         with_topic: bool,
         flatten: bool = False,
-        schema_of: SchemaOf | None = None,
+        schema_of: SchemaOf = no_schema,
     ) -> None:
         self._flatten = flatten
         self._schema_of = schema_of
@@ -99,7 +99,7 @@ class ParquetWriter:
         rows: list[Row] = []
         for record in records:
             fields = {}
-            schema = schema_for(record, self._schema_of)
+            schema = self._schema_of(record.topic)
             for name, raw in fields_of(record, schema, flatten=self._flatten).items():
                 if not self._is_chosen or name in self._kinds:
                     kinds = self._kinds.setdefault(name, set())

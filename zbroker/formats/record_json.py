@@ -14,7 +14,7 @@ from typing import Any, TypeVar
 import msgspec
 
 from zbroker.client.records import Record
-from zbroker.formats.values import STANDARD_DECODER, UNREADABLE, decode, escaped_text, json_of
+from zbroker.formats.values import STANDARD_DECODER, UNREADABLE, as_json, decode, escaped_text, json_of
 from zbroker.protocol.messages import TopicSchema
 
 VALUE = "_value"
@@ -98,7 +98,7 @@ def fields_of(value: bytes | None, schema: TopicSchema | None = None) -> dict[st
 def raw_object_of(value: bytes, schema: TopicSchema | None = None) -> RawFields | None:
     """Returns the fields of an object or a map, each as the JSON that was written, or None for any other value."""
     try:
-        return _decode_raw_fields(value)
+        return _decode_raw_fields(value if schema is None else as_json(value, schema))
     except UNREADABLE:
         pass
     text = json_of(value, schema)

@@ -9,14 +9,7 @@ import msgspec
 from zbroker.client.records import Record
 from zbroker.formats import record_json
 from zbroker.formats.record_json import VALUE, RawFields
-from zbroker.formats.values import (
-    MESSAGEPACK_MAPS,
-    UNREADABLE,
-    depends_on_schema,
-    escaped_text,
-    plain_text,
-    repaired_json,
-)
+from zbroker.formats.values import MESSAGEPACK_MAPS, UNREADABLE, escaped_text, plain_text, repaired_json
 from zbroker.protocol.messages import TopicSchema
 from zbroker.schemas.fields import ColumnType, column_types, schema_fields
 
@@ -36,11 +29,8 @@ def as_text(data: bytes | None) -> str | None:
     return None if data is None else escaped_text(data)
 
 
-def schema_for(record: Record, schema_of: SchemaOf | None) -> TopicSchema | None:
-    """Returns the schema that decodes a record. It is looked up only if it matters, since that can take a request."""
-    if schema_of is not None and record.value and depends_on_schema(record.value):
-        return schema_of(record.topic)
-    return None
+def no_schema(_topic: str) -> None:
+    """The `SchemaOf` of a reader that knows no schemas."""
 
 
 def fields_of(record: Record, schema: TopicSchema | None = None, *, flatten: bool) -> RawFields:

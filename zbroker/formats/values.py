@@ -11,7 +11,8 @@ The first row that applies decides:
 
 So records from before a schema keep their meaning. Only a single digit is both JSON and MessagePack.
 
-A reader may try a fast decoder of standard JSON first, unless `is_messagepack` holds. It never holds for a JSON object.
+A reader may try a fast decoder of standard JSON first, on the result of `as_json`. If that decoder refuses, the other
+functions of this module decide.
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ from __future__ import annotations
 import codecs
 import json
 import re
+from collections.abc import Iterable
 from datetime import datetime
 from typing import Any
 
@@ -43,6 +45,7 @@ _STRING_OR_NOT_FINITE = re.compile(
 )
 _BINARY_INTEGER = re.compile(rb"[^\0]\0+|(?=.{4}\Z|.{8}\Z)[-0-9\s]+\0\0+", re.DOTALL)
 _decode_json = msgspec.json.Decoder().decode
+_skip_json = msgspec.json.Decoder(msgspec.Raw).decode
 _decode_msgpack = msgspec.msgpack.Decoder().decode
 _skip_msgpack = msgspec.msgpack.Decoder(msgspec.Raw).decode
 
@@ -64,17 +67,44 @@ def _with_escaped_bytes(text: str, prefix: bytes) -> str:
     return rb"\udc".join(parts).decode()
 
 
-def depends_on_schema(value: bytes) -> bool:
-    """Returns whether a schema can change a value's meaning. In MessagePack, an ASCII byte is a whole value."""
-    return len(value) == 1 or value >= b"\x80"
+def as_json(value: bytes, schema: TopicSchema | None) -> bytes:
+    """Returns the bytes that a JSON decoder may be given for a value. Without a schema, they are the value.
+
+    The decoder either finds the value's meaning in them, or refuses them.
+
+    >>> as_json(b"5", None), as_json(b"5", TopicSchema("{}", "msgpack"))
+    (b'5', b'53')
+    """
+    if len(value) == 1 and value.isdigit() and is_messagepack(value, schema):
+        return b"%d" % value[0]
+    return value
+
+
+def are_json(stored: Iterable[bytes | None]) -> bool:
+    """Returns whether values are clearly JSON or tombstones. Others may be the first of a new encoding.
+
+    A reader asks for the topic's newest schema before it decodes those others.
+
+    >>> are_json([b"21.5", None]), are_json([b"5"]), are_json([b""])
+    (True, False, False)
+    """
+    try:
+        for value in stored:
+            if value is not None:
+                _skip_json(value)
+                if len(value) == 1:
+                    return False
+    except UNREADABLE:
+        return False
+    return True
 
 
 def is_messagepack(value: bytes, schema: TopicSchema | None) -> bool:
     """Returns whether a topic's schema says that a value is MessagePack, and the value is."""
-    if schema is None or schema.encoding != "msgpack" or not depends_on_schema(value):
+    if schema is None or schema.encoding != "msgpack":
         return False
-    if value < b"\x80":  # or it is a character from before the schema
-        return allows_integer(schema)
+    if value < b"\x80":  # such a byte is a whole value, or a character from before the schema
+        return len(value) == 1 and allows_integer(schema)
     try:
         _skip_msgpack(value)
     except UNREADABLE:

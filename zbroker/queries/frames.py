@@ -17,7 +17,7 @@ from zbroker.client.records import Record
 from zbroker.errors import InvalidRequest
 from zbroker.formats.message_parts import frames_column, further_parts
 from zbroker.formats.record_json import VALUE, rename_reserved
-from zbroker.formats.record_table import EXACT_IN_FLOAT, OWN_COLUMNS, SchemaOf, as_text, schema_for
+from zbroker.formats.record_table import EXACT_IN_FLOAT, OWN_COLUMNS, SchemaOf, as_text, no_schema
 from zbroker.formats.row_versions import newest_versions
 from zbroker.formats.values import MESSAGEPACK_MAPS, decode, decode_leniently, escaped_text
 from zbroker.protocol.messages import TopicSchema
@@ -49,7 +49,7 @@ def to_pandas(records: Iterable[Record]) -> Any:
         pandas = importlib.import_module("pandas")
     except ImportError:
         raise InvalidRequest("to_pandas needs pandas; install it with `pip install pandas`") from None
-    schema_of = None
+    schema_of: SchemaOf = no_schema
     if isinstance(records, BaseConsumer):
         _check_consumer(records)
         schema_of = schema_lookup(records)
@@ -82,13 +82,13 @@ def _check_consumer(consumer: BaseConsumer) -> None:
         raise InvalidRequest("to_pandas cannot wait for an AsyncConsumer; pass [record async for record in consumer]")
 
 
-def _fields(record: Record, schema_of: SchemaOf | None) -> dict[str, Any]:
+def _fields(record: Record, schema_of: SchemaOf) -> dict[str, Any]:
     """Returns the fields of a record's bytes, or of what a deserializer has made of them."""
     value = record.value
     if value is None:
         return {}
     if isinstance(value, bytes):
-        return _stored_fields(value, schema_for(record, schema_of))
+        return _stored_fields(value, schema_of(record.topic))
     if is_model(type(value)):
         value = from_model(value, "python")
     elif isinstance(value, msgspec.Struct):

@@ -21,7 +21,7 @@ from zbroker.client.topic_patterns import is_pattern
 from zbroker.errors import Forbidden, InvalidRequest, ServersUnreachable, ShuttingDown, ZBrokerError
 from zbroker.formats.message_parts import describe_omission
 from zbroker.formats.times import now_ms
-from zbroker.formats.values import depends_on_schema
+from zbroker.formats.values import are_json
 from zbroker.security.keys import KeyFile
 from zbroker.serving.reading import aside
 from zbroker.topics import check_name
@@ -249,7 +249,7 @@ class WebApp:
         headers = {"etag": etag_of(record.offset, record.value)}
         if names(request.headers.get("if-none-match", ""), record):
             return Response(status_code=304, headers=headers)
-        schema = await login.schema_of(name) if depends_on_schema(record.value) else None
+        schema = login.known_schema(name) if are_json([record.value]) else await login.schema_of(name)
         line = await aside(partial(encode_record, record, schema, as_text=as_text))
         return Response(line + b"\n", headers=headers, media_type=JSON)
 

@@ -204,6 +204,10 @@ class Login:
     async def schema_of(self, name: str) -> TopicSchema | None:
         """Returns a topic's schema as of this call, or None if the user sees no such topic. Raises `ZBrokerError`."""
         await self.refresh()
+        return self.known_schema(name)
+
+    def known_schema(self, name: str) -> TopicSchema | None:
+        """Returns a topic's schema as of the last refresh."""
         topic = self.topics.get(name)
         return None if topic is None else topic.schema
 

@@ -18,9 +18,8 @@ from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 from zbroker.formats.datetimes import parse_datetime
 from zbroker.formats.record_json import NAME_MAX, VALUE, fields_of, flatten, rename_reserved
-from zbroker.formats.record_table import SchemaOf
+from zbroker.formats.record_table import SchemaOf, no_schema
 from zbroker.formats.row_versions import row_in
-from zbroker.formats.values import depends_on_schema
 
 if TYPE_CHECKING:
     from zbroker import Record
@@ -141,7 +140,7 @@ class Columns:
         key: Sequence[str] = (),
         with_row: bool = False,
         types_of: Callable[[str], Mapping[str, ColumnType]] = lambda _topic: {},
-        schema_of: SchemaOf = lambda _topic: None,
+        schema_of: SchemaOf = no_schema,
     ) -> None:
         self._rules = rules
         self._warn = warn
@@ -213,9 +212,7 @@ class Columns:
         return row._replace(null_columns=[name for name in nulls if name in self._columns])
 
     def _fields_of(self, record: Record) -> dict[str, Any]:
-        value = record.value
-        schema = self._schema_of(record.topic) if value and depends_on_schema(value) else None
-        fields = rename_reserved(fields_of(value, schema), self._reserved)
+        fields = rename_reserved(fields_of(record.value, self._schema_of(record.topic)), self._reserved)
         if self._flattens:
             return dict(flatten(fields, name_max=min(self._rules.name_max, NAME_MAX)))
         return fields

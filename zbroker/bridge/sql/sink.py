@@ -40,6 +40,7 @@ from zbroker.client.topic_patterns import is_pattern
 from zbroker.errors import UnknownTopic
 from zbroker.formats.message_parts import USE_ARCHIVE, OmittedParts
 from zbroker.formats.row_versions import has_rows, row_in
+from zbroker.formats.values import are_json
 from zbroker.protocol.messages import TopicSchema
 from zbroker.schemas.fields import ColumnType, column_types
 
@@ -154,7 +155,8 @@ class SqlSink(Sink):
             self._columns = None
         if monotonic() >= self._read_at + COLUMNS_KEPT_S:
             self._columns = None
-        self._schema_of.cache_clear()  # these records may be the first of a new encoding
+        if not are_json([record.value for record in records]):
+            self._schema_of.cache_clear()
         columns = self._columns or self._read_columns()
         batch = self._convert(records, columns)
         if batch.misfits and self._columns_are_old():
@@ -183,6 +185,7 @@ class SqlSink(Sink):
         settings = self._job.settings
         name = self._table.name
         self._columns = None
+        self._schema_of.cache_clear()
         with self._database.transaction() as connection:
             self._table.read(connection, for_updates=bool(self._key))
             self._versions.read(connection)

@@ -66,6 +66,7 @@ DISTANCE_FACTOR = 8
 """How many times further back `--last` reads if it has not found enough records."""
 
 TopicPartition = tuple[str, int]
+Schemas = dict[str, "TopicSchema | None"]
 
 
 def _read_start(text: str) -> Start:
@@ -214,12 +215,11 @@ def consume(
         partitions = _find_partitions(admin, topics, start, partition)
         if group is None and (isinstance(start, tuple) or (start == "earliest" and until is not None)):
             _warn_of_expiry(admin, partitions, start, until)
-        schema_of = cache(partial(_find_schema, servers, timeout))
+        schemas = _find_schemas(admin, partitions) if parquet or as_csv else {}
         if parquet:
-            schemas = [admin.describe_topic(name).schema for name in dict.fromkeys(name for name, _ in partitions)]
-            output = _to_parquet(parquet, fields, _may_be_several(topics), flatten, schemas, schema_of)
+            output = _to_parquet(parquet, fields, _may_be_several(topics), flatten, schemas)
         elif as_csv:
-            output = _to_csv(fields, _may_be_several(topics), flatten, schema_of)
+            output = _to_csv(fields, _may_be_several(topics), flatten, schemas.get)
     has_end = until_end or until is not None
     if parquet or (as_csv and has_end and group is None):  # a group commits only what has been written
         output = _newest_versions_only(output)
@@ -234,6 +234,7 @@ def consume(
             has_end=has_end,
             topics=topics,
             unreadable=unreadable,
+            schemas=schemas if parquet or as_csv else None,
         )
         begin: Any = "latest" if start is None else start
         if last is not None:
@@ -332,10 +333,11 @@ def _warning_of_parts(format_records: FormatRecords, output: str, advice: str = 
     return checked
 
 
-def _find_schema(servers: str, timeout: float, topic: str) -> TopicSchema | None:
-    """Returns a topic's schema. A pattern can match the topic long after the command's start."""
-    with open_admin(servers, timeout) as admin:
-        return admin.describe_topic(topic).schema
+def _find_schemas(admin: Admin, partitions: Iterable[TopicPartition]) -> Schemas:
+    """Returns the schemas with which the command starts."""
+    from zbroker.client.admin.partition_history import find_topic
+
+    return {name: find_topic(admin, name).schema for name in dict.fromkeys(name for name, _ in partitions)}
 
 
 def _may_be_several(topics: Sequence[str]) -> bool:
@@ -366,12 +368,7 @@ def _to_csv(fields: Sequence[str], with_topic: bool, flatten: bool, schema_of: S
 
 @contextmanager
 def _to_parquet(
-    path: Path,
-    fields: Sequence[str],
-    with_topic: bool,
-    flatten: bool,
-    schemas: Iterable[TopicSchema | None],
-    schema_of: SchemaOf,
+    path: Path, fields: Sequence[str], with_topic: bool, flatten: bool, schemas: Schemas
 ) -> Iterator[FormatRecords]:
     try:
         from zbroker.formats.parquet_output import ParquetWriter, TooManyColumns
@@ -379,9 +376,9 @@ def _to_parquet(
         raise click.ClickException(missing_extra("--parquet", "arrow")) from None
     check_output_file("--parquet", path)
     with closing(
-        ParquetWriter(path.resolve(), fields, with_topic=with_topic, flatten=flatten, schema_of=schema_of)
+        ParquetWriter(path.resolve(), fields, with_topic=with_topic, flatten=flatten, schema_of=schemas.get)
     ) as writer:
-        for schema in schemas:
+        for schema in schemas.values():
             writer.declare(schema)
 
         def finish() -> None:
@@ -480,6 +477,7 @@ class ConsumeLoop:
         idle_timeout: seconds without a record after which a loop that has an end calls `check_servers`.
         has_end: whether the consumer ends by itself. Otherwise it waits for servers as long as they are away.
         topics: what a message on a terminal says that the loop waits for.
+        schemas: those that the format reads, by topic. The loop keeps them as new as its consumer's.
     """
 
     def __init__(
@@ -492,7 +490,9 @@ class ConsumeLoop:
         has_end: bool,
         topics: Sequence[str],
         unreadable: UnreadableRecords | None = None,
+        schemas: Schemas | None = None,
     ) -> None:
+        self._schemas = schemas
         self._unreadable = unreadable or UnreadableRecords()
         self.remaining = max_records
         self._format = format_records
@@ -540,6 +540,7 @@ class ConsumeLoop:
         while self.remaining is None or self.remaining > 0:
             records = self._poll(consumer)
             if records:
+                self._update_schemas(consumer, records)
                 self.write(records)
                 quiet_since = time.monotonic()
                 continue
@@ -553,6 +554,13 @@ class ConsumeLoop:
             if self._has_end and time.monotonic() - quiet_since >= self._idle_timeout:
                 self._check_servers()
                 quiet_since = time.monotonic()
+
+    def _update_schemas(self, consumer: Consumer, records: Sequence[Record]) -> None:
+        from zbroker.client.consumer.consumer import schema_lookup
+
+        if self._schemas is not None:
+            schema_of = schema_lookup(consumer)
+            self._schemas.update((topic, schema_of(topic)) for topic in {record.topic for record in records})
 
     def _poll(self, consumer: Consumer) -> list[Record]:
         limit = POLL_MAX_RECORDS if self.remaining is None else min(self.remaining, POLL_MAX_RECORDS)
