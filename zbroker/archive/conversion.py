@@ -33,7 +33,7 @@ from zbroker.formats.message_parts import further_parts
 from zbroker.formats.record_json import VALUE
 from zbroker.formats.record_table import EXACT_IN_FLOAT, OWN_COLUMNS, as_text, fields_of
 from zbroker.formats.row_versions import has_rows
-from zbroker.formats.values import UNREADABLE, plain_text
+from zbroker.formats.values import UNREADABLE, as_json, is_protobuf, plain_text
 from zbroker.protocol.messages import TopicSchema
 
 CELLS_MAX = 500_000
@@ -92,7 +92,9 @@ class Converter:
         self._add_columns = add_columns
         self._declared = declared
         self._raw = raw
-        self._schema = schema
+        self._protobuf = schema if is_protobuf(schema) else None
+        self._schema = None if self._protobuf else schema
+        """What still applies to the values that `_decode` passes on."""
         self._null_fields: set[str] = set()
         """Fields that have no column because they were always null."""
         self._compile()
@@ -128,6 +130,8 @@ class Converter:
 
     def _decode(self, records: Sequence[Record]) -> tuple[list[Any], dict[int, Fields]]:
         """Returns a row for each record, and by their index the fields of those records whose row is left empty."""
+        if self._protobuf:  # in no other topic does `as_json` return an object that was not stored
+            records = [self._as_json(record) for record in records]
         decode_row = self._decode_row
         try:
             return [decode_row(record.value) for record in records], {}
@@ -141,6 +145,11 @@ class Converter:
             except UNREADABLE:
                 slow[index] = self._fields_of(record)
         return rows, slow
+
+    def _as_json(self, record: Record) -> Record:
+        if record.value is None:
+            return record
+        return msgspec.structs.replace(record, value=as_json(record.value, self._protobuf))
 
     def _fields_of(self, record: Record) -> Fields:
         if record.value and record.value[:1] in _NUMBER_STARTS:  # it is no object, which is slow to find out

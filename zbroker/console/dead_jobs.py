@@ -6,8 +6,10 @@ from functools import partial
 from time import monotonic
 from typing import Any
 
+import msgspec
+
 from zbroker.console.client import ConsoleClient
-from zbroker.console.forms import KEY_PREVIEW_BYTES, Row, preview, visible
+from zbroker.console.forms import KEY_PREVIEW_BYTES, Row, row_of, visible
 from zbroker.console.reading import Emit, read_one
 from zbroker.errors import ZBrokerError
 from zbroker.serving.reading import aside
@@ -51,7 +53,8 @@ class DeadJobs:
     async def _read(self, topic: str, partition: int, offset: int) -> Row | None:
         try:
             record = await read_one(self._client, topic, partition, offset)
+            schema = (await self._client.find(topic)).schema
+            row = await aside(partial(row_of, record, schema, KEY_PREVIEW_BYTES))
         except ZBrokerError:  # the job's button tries again, and says why
             return None
-        key, value = [await aside(partial(preview, data, KEY_PREVIEW_BYTES)) for data in (record.key, record.value)]
-        return Row(partition, offset, record.timestamp, key, value, len(record.headers), [])
+        return msgspec.structs.replace(row, cells=[])

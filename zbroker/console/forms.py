@@ -18,7 +18,8 @@ import msgspec
 from zbroker.client.records import Record
 from zbroker.errors import InvalidRequest
 from zbroker.formats import fields
-from zbroker.formats.values import decode_leniently, is_messagepack, json_of
+from zbroker.formats.page_values import CONVERTED_BYTES_MAX
+from zbroker.formats.values import as_json, decode_leniently, is_messagepack, is_protobuf, json_of
 from zbroker.protocol.messages import TopicSchema
 
 PREVIEW_BYTES = 4 << 10
@@ -83,13 +84,28 @@ class Row(msgspec.Struct, frozen=True):
     cells: list[Cell]
 
 
-def row_of(record: Record, schema: TopicSchema | None = None) -> Row:
+def row_of(record: Record, schema: TopicSchema | None = None, limit: int = PREVIEW_BYTES) -> Row:
     """A record with the beginning of its key and value."""
     key = preview(record.key, KEY_PREVIEW_BYTES)
-    value = preview(record.value, PREVIEW_BYTES, schema)
-    return Row(
-        record.partition, record.offset, record.timestamp, key, value, len(record.headers), cells_of(record.value)
-    )
+    if record.value is not None and (message := _message_in(record.value, schema, INDENT_BYTES_MAX)):
+        value: Shown | None = _shown_message(message.decode(), len(record.value), limit)
+        cells = cells_of(message)
+    else:
+        value = preview(record.value, limit, schema)
+        cells = cells_of(record.value)
+    return Row(record.partition, record.offset, record.timestamp, key, value, len(record.headers), cells)
+
+
+def _message_in(data: bytes, schema: TopicSchema | None, size_max: int) -> bytes | None:
+    """Returns the JSON of a value that is its topic's Protobuf message, unless the value is too large."""
+    if not is_protobuf(schema) or len(data) > size_max:
+        return None
+    text = as_json(data, schema)
+    return None if text is data else text
+
+
+def _shown_message(text: str, size: int, limit: int) -> Shown:
+    return Shown("Protobuf", visible(text[:limit]), size, len(text) > limit)
 
 
 def cells_of(value: bytes | None) -> list[Cell]:
@@ -179,6 +195,9 @@ def all_forms(data: bytes | None, limit: int, schema: TopicSchema | None = None)
     }
     if is_messagepack(data, schema):
         texts = {form: texts[form] for form in ("MessagePack", "hex")}
+    elif message := _message_in(data, schema, CONVERTED_BYTES_MAX):
+        text = _attempt(lambda: _from_json(message, may_indent=len(message) <= INDENT_BYTES_MAX))
+        texts = {"Protobuf": text or message.decode(), "hex": texts["hex"]}  # NaN is no standard JSON
     return [
         Shown(form, visible(text[:limit]), len(data), len(text) > limit)
         for form, text in texts.items()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from itertools import islice
 from typing import Annotated, Literal
 
@@ -13,6 +14,7 @@ from zbroker.console.forms import to_bytes, visible
 from zbroker.errors import InvalidRequest, UnknownPartition
 from zbroker.formats.fields import MISSING, FieldReader, flatten, look_up
 from zbroker.formats.filters import parse_filter
+from zbroker.formats.values import as_json, is_protobuf
 from zbroker.protocol.messages import TopicSchema
 from zbroker.serving.parameters import parse_number
 
@@ -76,7 +78,8 @@ class Query(msgspec.Struct, frozen=True):
         if (key := self._key()) is not None:
             records = [record for record in records if record.key == key]
         if part := self.contains.encode():
-            records = [record for record in records if _contains(record, part)]
+            contains = partial(_message_contains, schema) if is_protobuf(schema) else _contains
+            records = [record for record in records if contains(record, part)]
         if self.where.strip():
             test, names = parse_filter(self.where)
             read = FieldReader(names).read
@@ -103,6 +106,11 @@ def _contains(record: Record, part: bytes) -> bool:
     return bool(record.headers) and any(
         part in b"%b=%b" % (name.encode(), value or b"") for name, value in record.headers
     )
+
+
+def _message_contains(schema: TopicSchema, record: Record, part: bytes) -> bool:
+    """Returns whether a record has some text, as it is stored or as the console shows its Protobuf message."""
+    return _contains(record, part) or (record.value is not None and part in as_json(record.value, schema))
 
 
 def parse_positions(text: str) -> Positions:

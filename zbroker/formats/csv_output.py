@@ -14,7 +14,7 @@ from zbroker.formats.cells import FORMULA
 from zbroker.formats.record_json import VALUE, RawFields
 from zbroker.formats.record_table import OWN_COLUMNS, SchemaOf, as_text, fields_of, no_schema, text_of
 from zbroker.formats.rows import Note, shown
-from zbroker.formats.values import plain_text
+from zbroker.formats.values import is_protobuf, plain_text
 
 WARNINGS_MAX = 20
 
@@ -104,7 +104,8 @@ class CsvWriter:
         schema = self._schema_of(record.topic)
         value = record.value
         # With the line end that an instrument sends, a spreadsheet would take a number for text.
-        if value and value[:2] != b'{"' and (number := _PLAIN_NUMBER.fullmatch(plain_text(value, schema))):
+        number = value and value[:2] != b'{"' and _PLAIN_NUMBER.fullmatch(plain_text(value, schema))
+        if number and not is_protobuf(schema):  # `81` is also the field 7 with the value 49
             return {VALUE: msgspec.Raw(number[1].encode())}
         return fields_of(record, schema, flatten=self._flatten)
 

@@ -1,4 +1,4 @@
-"""The fields of a value in JSON or MessagePack, for filters and plots. Pure.
+"""The fields of a value in JSON, MessagePack or Protobuf, for filters and plots. Pure.
 
 `oven.celsius` names a field inside another. A value that is no object, such as `21.5`, has the one field `value`.
 It can also be called `_value`, as in exports.
@@ -73,18 +73,20 @@ class FieldReader:
         self._outline: type[msgspec.Struct] | None = None
 
     def read(self, value: bytes | None, schema: TopicSchema | None = None) -> dict[Any, Any]:
-        r"""Returns a value's fields; none if it is neither JSON nor MessagePack.
+        r"""Returns a value's fields; none if it has no meaning.
 
         >>> [FieldReader().read(value) for value in (b'{"a": NaN}', b"\x81\xa1a\x01", b"21.5\n", b"on")]
         [{'a': nan}, {'a': 1}, {'value': 21.5}, {}]
         """
+        if schema is not None and value is not None:
+            value = values.as_json(value, schema)
         if not value:
             return {}
         try:
             if len(value) > DECODED_BYTES_MAX:
                 return self._read_large(value)
             try:
-                found = _decode_json(value if schema is None else values.as_json(value, schema))
+                found = _decode_json(value)
             except UNREADABLE:
                 found = values.decode_leniently(value, schema=schema)
         except UNREADABLE:

@@ -34,7 +34,11 @@ def show(value: bytes, schema: TopicSchema | None) -> tuple[bytes | None, bool]:
     >>> [show(value, None) for value in (b"1.1", b"1.10", b"[nan]", b"on")]
     [(b'1.1', False), (b'1.10', True), (b'[null]', True), (None, False)]
     """
-    text = None if schema is not None and values.is_messagepack(value, schema) else _compacted(value)
+    if schema is not None and len(value) <= CONVERTED_BYTES_MAX:
+        decoded = values.as_json(value, schema)
+        if decoded is not value:
+            return show(decoded, None)[0], True
+    text = _compacted(value)
     if text and len(text) <= 2 * DEPTH_MAX:  # the ordinary record, which is too short to be too deep
         if text[0] == _BRACE:
             return text, looks_like_bytes(text)

@@ -88,6 +88,8 @@ def fields_of(value: bytes | None, schema: TopicSchema | None = None) -> dict[st
     """
     if value is None:
         return {}
+    if schema is not None:
+        value = as_json(value, schema)
     try:
         found = decode(value, schema)
     except ValueError:
@@ -98,7 +100,7 @@ def fields_of(value: bytes | None, schema: TopicSchema | None = None) -> dict[st
 def raw_object_of(value: bytes, schema: TopicSchema | None = None) -> RawFields | None:
     """Returns the fields of an object or a map, each as the JSON that was written, or None for any other value."""
     try:
-        return _decode_raw_fields(value if schema is None else as_json(value, schema))
+        return _decode_raw_fields(value)
     except UNREADABLE:
         pass
     text = json_of(value, schema)

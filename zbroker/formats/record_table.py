@@ -9,7 +9,7 @@ import msgspec
 from zbroker.client.records import Record
 from zbroker.formats import record_json
 from zbroker.formats.record_json import VALUE, RawFields
-from zbroker.formats.values import MESSAGEPACK_MAPS, UNREADABLE, escaped_text, plain_text, repaired_json
+from zbroker.formats.values import MESSAGEPACK_MAPS, UNREADABLE, as_json, escaped_text, plain_text, repaired_json
 from zbroker.protocol.messages import TopicSchema
 from zbroker.schemas.fields import ColumnType, column_types, schema_fields
 
@@ -42,6 +42,8 @@ def fields_of(record: Record, schema: TopicSchema | None = None, *, flatten: boo
     value = record.value
     if value is None:
         return {}
+    if schema is not None:
+        value = as_json(value, schema)
     found = record_json.raw_object_of(value, schema)
     fields = record_json.rename_reserved(found or {}, _RESERVED)
     if found is None:

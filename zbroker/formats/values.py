@@ -4,6 +4,7 @@ The first row that applies decides:
 
 | the value | its meaning |
 |---|---|
+| the Protobuf message of the topic's schema | its fields |
 | MessagePack, in a topic whose schema has that encoding | its content |
 | a map in MessagePack | that map |
 | JSON, also as devices print it: see `repaired_json` | its content |
@@ -11,8 +12,8 @@ The first row that applies decides:
 
 So records from before a schema keep their meaning. Only a single digit is both JSON and MessagePack.
 
-A reader may try a fast decoder of standard JSON first, on the result of `as_json`. If that decoder refuses, the other
-functions of this module decide.
+Every reader begins with `as_json`, which applies the first row. The reader may give the result to a fast decoder of
+standard JSON. If that decoder refuses, the other functions of this module decide; they take the same result.
 """
 
 from __future__ import annotations
@@ -22,12 +23,13 @@ import json
 import re
 from collections.abc import Iterable
 from datetime import datetime
-from typing import Any
+from typing import Any, TypeGuard
 
 import msgspec
 
-from zbroker.protocol.messages import TopicSchema
+from zbroker.protocol.messages import ProtobufSchema, TopicSchema
 from zbroker.schemas.fields import allows_integer
+from zbroker.schemas.protobuf import decoder_of
 
 MESSAGEPACK_MAPS = frozenset(bytes([first]) for first in (*range(0x80, 0x90), 0xDE, 0xDF))
 """The first byte of a map. No JSON begins with these bytes."""
@@ -70,14 +72,48 @@ def _with_escaped_bytes(text: str, prefix: bytes) -> str:
 def as_json(value: bytes, schema: TopicSchema | None) -> bytes:
     """Returns the bytes that a JSON decoder may be given for a value. Without a schema, they are the value.
 
-    The decoder either finds the value's meaning in them, or refuses them.
+    The decoder either finds the value's meaning in them, or refuses them. They may have `NaN` and `Infinity`.
 
     >>> as_json(b"5", None), as_json(b"5", TopicSchema("{}", "msgpack"))
     (b'5', b'53')
+
+    Raises:
+        ZBrokerError: the schema is for Protobuf, and its extra is missing or its descriptor set is faulty.
     """
+    if type(schema) is ProtobufSchema:
+        try:
+            return decoder_of(schema).as_json(value)
+        except ValueError:
+            return value
     if len(value) == 1 and value.isdigit() and is_messagepack(value, schema):
         return b"%d" % value[0]
     return value
+
+
+def is_protobuf(schema: TopicSchema | None) -> TypeGuard[ProtobufSchema]:
+    """Returns whether a schema says that values are Protobuf."""
+    return type(schema) is ProtobufSchema
+
+
+def why_no_message(value: bytes, schema: TopicSchema | None) -> str:
+    """Returns why a stored value is not its topic's Protobuf message. Empty if it is, or if it is read as JSON."""
+    if is_protobuf(schema):
+        try:
+            decoder_of(schema).decode(value)
+        except ValueError as error:
+            return str(error) if json_of(value) is None else ""
+    return ""
+
+
+def readable(value: bytes, schema: TopicSchema | None) -> bytes:
+    r"""Returns a stored value as JSON if it is Protobuf or MessagePack, and else as it is.
+
+    >>> readable(b"\x81\xa1a\x01", None), readable(b"1.10\n", None)
+    (b'{"a":1}', b'1.10\n')
+    """
+    value = as_json(value, schema)
+    text = json_of(value, schema) if _is_packed(value, schema) else None
+    return value if text is None else text.encode()
 
 
 def are_json(stored: Iterable[bytes | None]) -> bool:
@@ -179,6 +215,11 @@ def encode(text: bytes, schema: TopicSchema | None) -> bytes:
     """Returns standard JSON in a topic's encoding. Raises `ValueError` if that encoding cannot hold it."""
     if schema is None or schema.encoding == "json":
         return msgspec.json.format(text, indent=-1)
+    if is_protobuf(schema):
+        raise ValueError(
+            f"value: the topic's schema asks for the Protobuf message {schema.message}, which zbroker only decodes; "
+            'send the bytes of a message, in JSON as {"value": {"base64": "…"}}'
+        )
     try:
         return msgspec.msgpack.encode(_decode_json(text))
     except UNREADABLE as error:

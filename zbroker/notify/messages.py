@@ -13,7 +13,8 @@ from typing import TYPE_CHECKING, Literal, NamedTuple
 from msgspec.structs import replace
 
 from zbroker._util.text import command_line, escape_text, format_count
-from zbroker.formats.values import is_messagepack, plain_text
+from zbroker.errors import ZBrokerError
+from zbroker.formats.values import readable
 from zbroker.notify.alarm_sentences import Cleared, Raised, describe_alarm, local_time, parse_alarm
 from zbroker.protocol.messages import TopicSchema
 
@@ -60,10 +61,13 @@ def show_bytes(data: bytes, size_max: int) -> str:
 
 
 def as_readable(record: Record, schema: TopicSchema | None) -> Record:
-    """Returns a record with JSON in place of a value that is MessagePack by its topic's schema."""
-    if not record.value or not is_messagepack(record.value, schema):
+    """Returns a record with JSON in place of a value that its topic's schema has in another encoding."""
+    if record.value is None or schema is None:
         return record
-    return replace(record, value=plain_text(record.value, schema).encode())
+    try:
+        return replace(record, value=readable(record.value, schema))
+    except ZBrokerError as error:  # the alarm must go out all the same
+        return replace(record, value=f"(not decoded: {error}) ".encode() + record.value)
 
 
 class Line(NamedTuple):

@@ -19,7 +19,7 @@ from zbroker.formats.message_parts import frames_column, further_parts
 from zbroker.formats.record_json import VALUE, rename_reserved
 from zbroker.formats.record_table import EXACT_IN_FLOAT, OWN_COLUMNS, SchemaOf, as_text, no_schema
 from zbroker.formats.row_versions import newest_versions
-from zbroker.formats.values import MESSAGEPACK_MAPS, decode, decode_leniently, escaped_text
+from zbroker.formats.values import MESSAGEPACK_MAPS, as_json, decode, decode_leniently, escaped_text
 from zbroker.protocol.messages import TopicSchema
 
 _RESERVED = frozenset(OWN_COLUMNS)
@@ -35,9 +35,10 @@ def to_pandas(records: Iterable[Record]) -> Any:
 
     The columns are `_key`, `_timestamp` (in UTC), `_partition`, `_offset`, and one for each field of the values. A
     value without fields is in `_value`. If the records come from several topics, `_topic` comes first. Values that no
-    deserializer has decoded are read as JSON or MessagePack, or else as text. Binary values stay bytes. If records
-    have the further parts of a ZeroMQ message, the last column is `_frames`, with a list of bytes or None. If
-    a window's result was corrected, only its newest version gets a row.
+    deserializer has decoded are read as JSON or MessagePack, or else as text. Binary values stay bytes. A topic's
+    Protobuf schema applies if `records` is the consumer itself. If records have the further parts of a ZeroMQ message,
+    the last column is `_frames`, with a list of bytes or None. If a window's result was corrected, only its newest
+    version gets a row.
 
     Args:
         records: a `Consumer` with `until_end` or `until`, or records such as the result of `poll`.
@@ -100,6 +101,8 @@ def _fields(record: Record, schema_of: SchemaOf) -> dict[str, Any]:
 
 def _stored_fields(value: bytes, schema: TopicSchema | None) -> dict[str, Any]:
     """Returns the fields of a value's bytes. A binary value, and a binary field of MessagePack, stay bytes."""
+    if schema is not None:
+        value = as_json(value, schema)
     try:
         found = decode(value, schema)
     except ValueError:

@@ -163,7 +163,8 @@ class App:
                 `… | None`.
             time: a field name or a function that gives a record's event time. The time can be in ms since the epoch, an
                 ISO 8601 string or a `datetime`. Defaults to the record's timestamp.
-            deserializer: `"json"`, `"msgpack"`, or a function that decodes the bytes.
+            deserializer: `"json"`, `"msgpack"`, or a function that decodes the bytes. `"json"` also reads a topic with
+                a Protobuf schema.
         """
         nullable = type(None) in get_args(value_type)
         read_time = None if time is None else Function(getter(time, way_out="")).check(1)

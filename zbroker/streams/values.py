@@ -27,8 +27,9 @@ from zbroker.client.python_values import from_model, from_pandas
 from zbroker.client.python_values import from_numpy as from_numpy
 from zbroker.client.python_values import is_numpy as is_numpy
 from zbroker.client.serializers import Deserializer, Serializer, ToBytes, make_serializer, to_bytes
-from zbroker.errors import InvalidApp
-from zbroker.formats.values import repaired_json
+from zbroker.errors import InvalidApp, SerializationError
+from zbroker.formats.values import as_json, repaired_json, why_no_message
+from zbroker.protocol.messages import TopicSchema
 from zbroker.streams.pydantic_types import adapter, is_field_type, is_model, is_secret, needs_pydantic
 
 TEXT_TYPES = (IPv4Address, IPv6Address, IPv4Network, IPv6Network, PurePath, Fraction, complex, ZoneInfo)
@@ -127,6 +128,14 @@ def decoder(value_type: Any, deserializer: Deserializer) -> Callable[[bytes], An
     except (TypeError, NameError) as error:
         advice = "; for such a union, declare it as a pydantic model" if "union" in str(error) else ""
         raise InvalidApp(f"values cannot be decoded as {value_type!r}: {error}{advice}") from None
+
+
+def decode_message(decode_json: Callable[[bytes], Any], schema: TopicSchema, raw: bytes) -> Any:
+    """Returns a value of a Protobuf topic as a JSON decoder returns its fields, or raises `SerializationError`."""
+    text = as_json(raw, schema)
+    if text is raw and (cause := why_no_message(raw, schema)):
+        raise SerializationError(cause)
+    return decode_json(text)
 
 
 def encoding_of(decode: Callable[[bytes], Any], deserializer: Deserializer) -> str | None:

@@ -33,7 +33,8 @@ def encode_record(record: Record, schema: TopicSchema | None = None, *, as_text:
         "timestamp": record.timestamp,
     }
     _put_text(fields, "key", "key_base64", record.key)
-    structure, needs_stored = page_values.show(record.value, schema) if record.value and not as_text else (None, False)
+    value = None if as_text else record.value
+    structure, needs_stored = (None, False) if value is None else page_values.show(value, schema)
     if structure:
         fields["value"] = msgspec.Raw(structure)
     else:

@@ -17,16 +17,17 @@ from zbroker.protocol.messages import Topic
 
 
 def target_warnings(target: Topic, encodings: Collection[str]) -> Iterator[str]:
-    """Yields how a topic changes replayed records. `encodings` are those of the files with plain values."""
+    """Yields how a topic changes replayed records. `encodings` are those of the files in which they matter."""
     if stamps_records(target):
         yield (
             f"topic {target.name} has timestamp=append, so the records get the time of their replay; "
             "to keep their times, replay into a topic with timestamp=create"
         )
     for encoding in sorted(set(encodings) - {encoding_of(target)}):
+        effect = "gives them no fields" if encoding == "protobuf" else "changes plain numbers"
         yield (
             f"values were archived as {encoding}, but topic {target.name} is read as {encoding_of(target)}, which "
-            f"changes plain numbers; give that topic a schema with `zbroker schema set --encoding {encoding}`"
+            f"{effect}; give that topic a schema with `zbroker schema set --encoding {encoding}`"
         )
 
 

@@ -155,7 +155,7 @@ class ParquetSource(Source):
             column = source.schema.names.index("_timestamp")
             ranges = [source.metadata.row_group(at).column(column).statistics for at in range(source.num_row_groups)]
             groups = [at for at, one in enumerate(ranges) if self._period.overlaps(one.min_raw, one.max_raw)]
-            if groups and footer.encoding and VALUE in source.schema_arrow.names:
+            if groups and footer.encoding and (footer.encoding == "protobuf" or VALUE in source.schema_arrow.names):
                 self._encodings.add(footer.encoding)
             if groups and "_raw" not in source.schema_arrow.names:
                 raise BridgeError(

@@ -20,6 +20,7 @@ from zbroker.formats.datetimes import parse_datetime
 from zbroker.formats.record_json import NAME_MAX, VALUE, fields_of, flatten, rename_reserved
 from zbroker.formats.record_table import SchemaOf, no_schema
 from zbroker.formats.row_versions import row_in
+from zbroker.formats.values import why_no_message
 
 if TYPE_CHECKING:
     from zbroker import Record
@@ -235,6 +236,8 @@ class Columns:
             return name
         if len(self._columns) + len(row.new_columns) >= rules.width_max:
             raise Misfit(f"the field {field!r} needs a new column, and a table has at most {rules.width_max}")
+        if field == VALUE and (cause := why_no_message(row.record.value or b"", self._schema_of(row.record.topic))):
+            raise Misfit(cause)
         kind = _KINDS.get(type(fields[field]), "text")
         if declared := self._types_of(row.record.topic).get(field):
             kind = _SCHEMA_KINDS.get(declared, "text")

@@ -84,6 +84,7 @@ def _read_start(text: str) -> Start:
         "zbroker consume sales --from -1h --until-end --json",
         "zbroker consume sales --from 2024-05-31T08:00 --until 2024-05-31T09:00",
         "zbroker consume sales --from earliest --until-end --csv > sales.csv",
+        "zbroker consume ovens --decode",
         "zbroker consume sales --group invoices --from earliest",
         "zbroker consume 'sensors.*' --format '%t %v\\n'",
         r"zbroker consume sales clicks --from earliest --format '%t %p %o %T %k %v %h\n'",
@@ -130,6 +131,7 @@ def _read_start(text: str) -> Start:
 )
 @separator_option("Write the key and SEP before each value.")
 @click.option("--null", is_flag=True, help="End each record with a NUL byte, not with a newline.")
+@click.option("--decode", is_flag=True, help="Write Protobuf and MessagePack values as JSON. Tables always do.")
 @click.option("--json", "as_json", is_flag=True, help="Write records as JSON objects, one per line.")
 @click.option("--arrival", is_flag=True, help="Add to --json when the node got each record, in ms since the epoch.")
 @click.option(
@@ -164,6 +166,7 @@ def consume(
     isolation: Isolation,
     separator: bytes | None,
     null: bool,
+    decode: bool,
     as_json: bool,
     arrival: bool,
     form: str | None,
@@ -209,17 +212,21 @@ def consume(
     check_separator(separator, null)
     terminal.check_output()
     topics = tuple(dict.fromkeys(topics))
-    output: AbstractContextManager[FormatRecords] = nullcontext(_choose_format(separator, null, as_json, form, arrival))
+    lines = _choose_format(separator, null, as_json, form, arrival)
+    reads_fields = bool(decode or as_csv or parquet)
     log_to_stderr()
     with open_admin(servers, timeout) as admin:  # this also checks that a server answers and has the topics
         partitions = _find_partitions(admin, topics, start, partition)
         if group is None and (isinstance(start, tuple) or (start == "earliest" and until is not None)):
             _warn_of_expiry(admin, partitions, start, until)
-        schemas = _find_schemas(admin, partitions) if parquet or as_csv else {}
+        schemas = _find_schemas(admin, partitions) if reads_fields else {}
+        output: AbstractContextManager[FormatRecords]
         if parquet:
             output = _to_parquet(parquet, fields, _may_be_several(topics), flatten, schemas)
         elif as_csv:
             output = _to_csv(fields, _may_be_several(topics), flatten, schemas.get)
+        else:
+            output = nullcontext(_decoding(lines, schemas.get) if decode else lines)
     has_end = until_end or until is not None
     if parquet or (as_csv and has_end and group is None):  # a group commits only what has been written
         output = _newest_versions_only(output)
@@ -234,7 +241,7 @@ def consume(
             has_end=has_end,
             topics=topics,
             unreadable=unreadable,
-            schemas=schemas if parquet or as_csv else None,
+            schemas=schemas if reads_fields else None,
         )
         begin: Any = "latest" if start is None else start
         if last is not None:
@@ -331,6 +338,28 @@ def _warning_of_parts(format_records: FormatRecords, output: str, advice: str = 
         return format_records(listed)
 
     return checked
+
+
+def _decoding(format_records: FormatRecords, schema_of: SchemaOf) -> FormatRecords:
+    """Returns a format that gets values as JSON. It warns of each topic's first value that is no Protobuf message."""
+    from msgspec.structs import replace
+
+    from zbroker.formats.values import readable, why_no_message
+
+    warned: set[str] = set()
+
+    def decoded(record: Record) -> Record:
+        if record.value is None:
+            return record
+        schema = schema_of(record.topic)
+        value = readable(record.value, schema)
+        if value is record.value and record.topic not in warned and (cause := why_no_message(value, schema)):
+            warned.add(record.topic)
+            place = f"topic {record.topic}, partition {record.partition}, offset {record.offset}"
+            print_error(f"{place}: {cause}; such values are written as they are stored", kind="warning")
+        return replace(record, value=value)
+
+    return lambda records: format_records(list(map(decoded, records)))
 
 
 def _find_schemas(admin: Admin, partitions: Iterable[TopicPartition]) -> Schemas:

@@ -6,6 +6,7 @@ import codecs
 from bisect import bisect_left
 from collections import deque
 from collections.abc import Callable
+from functools import partial
 from itertools import repeat
 from math import inf
 from operator import is_
@@ -15,11 +16,14 @@ import msgspec
 
 from zbroker.client.held_back import open_transaction
 from zbroker.errors import AppFailed, Diverged, InvalidRecord, OffsetOutOfRange, ZBrokerError
+from zbroker.formats.values import as_json, is_protobuf
 from zbroker.protocol.batch import APPEND_TIME, PayloadRecord
 from zbroker.protocol.chunks import Batch, complete_end
+from zbroker.protocol.messages import ProtobufSchema
 from zbroker.protocol.timestamps import LIKELY_SECONDS, TIMESTAMP_MAX
 from zbroker.protocol.unreadable import find_gap
 from zbroker.schemas.encodings import check_encoding, contradicts
+from zbroker.schemas.protobuf import decoder_of
 from zbroker.streams.codec import unpack
 from zbroker.streams.events import NO_TIME, Events, Origin
 from zbroker.streams.functions import Function, event_time
@@ -29,7 +33,7 @@ from zbroker.streams.task.scheduler import TOPIC_GONE, Scheduler
 from zbroker.streams.task.sink import SERIAL_HEADER, Serial
 from zbroker.streams.task.watermarks import Marker
 from zbroker.streams.topology import Source, StageInput
-from zbroker.streams.values import decode_all
+from zbroker.streams.values import decode_all, decode_message
 
 FETCH_WAIT_MS = 2000
 HELD_BACK_WARNING = 3.0
@@ -310,8 +314,16 @@ class Input:
 
     def _decode(self, rows: Events, errors: dict[Origin, Exception]) -> Events:
         source = self.planned.source
-        values = source and decode_all(self._decoder_of(source), [origin.value for origin in rows.origins])
-        rows.values, rows.unchanged, rows.isolated = values or self._decode_each(rows, errors), True, True
+        schema = self.partition.topic.schema
+        if source is not None and source.encoding == "json" and is_protobuf(schema):
+            values = None
+            rows.values = self._decode_messages(source, schema, rows, errors)
+            rows.unchanged = source.is_table
+        else:
+            values = source and decode_all(self._decoder_of(source), [origin.value for origin in rows.origins])
+            rows.values = values or self._decode_each(rows, errors, source and self._decoder_of(source))
+            rows.unchanged = True
+        rows.isolated = True
         if source is None:
             rows.watermarks = [origin.watermark for origin in rows.origins]
         elif source.time is not None:
@@ -331,10 +343,29 @@ class Input:
 
         return decode
 
-    def _decode_each(self, rows: Events, errors: dict[Origin, Exception]) -> list[Any]:
+    def _decode_messages(
+        self, source: Source, schema: ProtobufSchema, rows: Events, errors: dict[Origin, Exception]
+    ) -> list[Any]:
+        """Returns the values of a Protobuf topic. No later step knows the schema, so none may decode the stored bytes.
+
+        A stream's values therefore count as changed. A table's rows are kept as bytes, and so get their JSON here.
+        """
+        try:
+            decoder_of(schema)
+        except ZBrokerError as error:  # no record is to blame
+            raise failure(f"topic {source.topic} cannot be decoded: {error}") from None
+        values = self._decode_each(rows, errors, partial(decode_message, source.decode, schema))
+        if source.is_table:
+            for index, origin in enumerate(rows.origins):
+                if origin.value is not None and origin not in errors:
+                    rows.origins[index] = msgspec.structs.replace(origin, value=as_json(origin.value, schema))
+        return values
+
+    def _decode_each(
+        self, rows: Events, errors: dict[Origin, Exception], decode: Callable[[bytes], Any] | None
+    ) -> list[Any]:
         source, decoders = self.planned.source, self._decoders
         null = None if source is None or source.nullable else NO_VALUE
-        decode = source and self._decoder_of(source)
         values: list[Any] = []
         for origin in rows.origins:
             try:
