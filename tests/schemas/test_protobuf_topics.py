@@ -3,18 +3,24 @@
 import asyncio
 import base64
 import json
+import os
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 from support.bridges import fill, values
 from support.patience import PATIENCE
 from support.protobuf import OVEN_FILE, OVEN_SCHEMA, OVENS, descriptor_set, oven
 
-from zbroker import Admin, AsyncAdmin, InvalidSchema, Producer
+from zbroker import Admin, AsyncAdmin, InvalidSchema, Producer, TopicSchema
 from zbroker.backup import backup, restore
+from zbroker.client.admin.operations import ask
 from zbroker.errors import InvalidRecord, InvalidRequest
+from zbroker.protocol.messages import AlterTopic, AlterTopicReply
 from zbroker.streams import App
-from zbroker.testing.nodes import wait_for
+from zbroker.testing.nodes import running_node, wait_for
 
 pytestmark = pytest.mark.processes
 
@@ -143,6 +149,35 @@ def test_resources_declare_it(run, servers, admin, file):
     assert "add `schema_encoding: protobuf`" in apply("schema_message: Oven")
     assert "schema_message" in apply("schema_encoding: protobuf")
     assert "nodes do not check" in apply("schema_encoding: protobuf, schema_mode: refuse")
+
+
+def test_a_node_needs_no_extra(tmp_path, monkeypatch):
+    (tmp_path / "hidden/google").mkdir(parents=True)
+    (tmp_path / "hidden/google/__init__.py").write_text("raise ImportError")
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path / "hidden"), prepend=os.pathsep)
+    (tmp_path / "node").mkdir()
+    with running_node(tmp_path / "node") as node, Admin(node.servers, PATIENCE) as admin:
+        admin.create_topic("ovens")
+        admin.set_schema("ovens", OVENS, **PROTOBUF)
+        fill(node.servers, "ovens", [oven("cycles: 1")])
+        monkeypatch.setenv("ZBROKER_SERVERS", node.servers)
+        command = [sys.executable, "-m", "zbroker", "schema"]
+        shown = subprocess.run([*command, "show", "ovens"], capture_output=True, text=True)
+        assert "cycles" in shown.stdout
+        refused = subprocess.run([*command, "set", "ovens", "-"], input=OVENS, capture_output=True)
+        assert b"needs the extra `protobuf`; install it with" in refused.stderr
+
+
+def test_a_node_refuses_what_would_burden_all_clients(admin, plain):
+    def alter(**fields):
+        admin._run(ask(AlterTopic(name=plain, **fields), AlterTopicReply))
+
+    with pytest.raises(InvalidSchema, match="a topic takes 65,536"):
+        alter(protobuf=replace(OVEN_SCHEMA, descriptors=bytes(70_000)))
+    with pytest.raises(InvalidSchema, match="a schema is a JSON object"):
+        alter(protobuf=replace(OVEN_SCHEMA, text="["))
+    with pytest.raises(InvalidRequest, match="either a JSON Schema or a Protobuf schema"):
+        alter(protobuf=OVEN_SCHEMA, schema=TopicSchema("{}"))
 
 
 def test_it_survives_a_backup_and_a_restart(servers, admin, plain, node, tmp_path):
