@@ -227,7 +227,7 @@ WITHOUT_IMPORTS = FileDescriptorSet(file=FileDescriptorSet.FromString(OVENS).fil
         (OVENS, None, "several messages; .*--message.*: plant.Door, plant.Oven$"),
         (descriptor_set(f'name: "e.proto" {ENUM}'), None, "has no message; give protoc"),
         (set_with(of_message("Missing")), "M", "is faulty .*Missing"),
-        (set_with("type: TYPE_BOOL", name="x" * 70_000), "M", "a topic takes 65,536"),
+        (set_with("type: TYPE_BOOL", name="x" * 33_000), "M", "a topic takes 32,768"),
     ],
     ids=lambda value: value[:20] if isinstance(value, str) else "",
 )

@@ -168,12 +168,18 @@ def test_a_node_needs_no_extra(tmp_path, monkeypatch):
         assert b"needs the extra `protobuf`; install it with" in refused.stderr
 
 
+def test_the_largest_schema_fits_into_a_request(admin, plain):
+    fields = "".join(f'field {{ name: "f{number:0120}" number: {number} type: TYPE_BOOL }}' for number in range(1, 247))
+    admin.set_schema(plain, descriptor_set(f'name: "m" message_type {{ name: "M" {fields} }}'), encoding="protobuf")
+    assert len(admin.describe_topic(plain).schema.descriptors) > 32_000
+
+
 def test_a_node_refuses_what_would_burden_all_clients(admin, plain):
     def alter(**fields):
         admin._run(ask(AlterTopic(name=plain, **fields), AlterTopicReply))
 
-    with pytest.raises(InvalidSchema, match="a topic takes 65,536"):
-        alter(protobuf=replace(OVEN_SCHEMA, descriptors=bytes(70_000)))
+    with pytest.raises(InvalidSchema, match="a topic takes 32,768"):
+        alter(protobuf=replace(OVEN_SCHEMA, descriptors=bytes(33_000)))
     with pytest.raises(InvalidSchema, match="a schema is a JSON object"):
         alter(protobuf=replace(OVEN_SCHEMA, text="["))
     with pytest.raises(InvalidRequest, match="either a JSON Schema or a Protobuf schema"):

@@ -21,7 +21,7 @@ from zbroker.schemas.cost import Analysis, check_draft, check_literals
 from zbroker.schemas.typed_decoder import typed_decoder
 
 SCHEMA_BYTES_MAX = 32 << 10
-DESCRIPTORS_BYTES_MAX = 64 << 10
+DESCRIPTORS_BYTES_MAX = 32 << 10
 VALUE_BYTES_MAX = 64 << 10
 VALUE_US_MAX = 12_000
 """What the check of one value may cost by the estimate of `cost`, apart from decoding."""

@@ -25,6 +25,8 @@ if TYPE_CHECKING:
 
 TYPED_LEVELS_MAX = 8
 """Levels of nested messages whose types a schema's text lists. Deeper fields are decoded all the same."""
+TEXT_BYTES_MAX = 24 << 10
+"""With the largest descriptor set, a schema still fits into the 64 KiB of a request."""
 
 
 def require_extra() -> None:
@@ -96,6 +98,8 @@ def _fields_text(message: Descriptor) -> str:
     text = '{"type":"object"}'
     for depth in range(1, TYPED_LEVELS_MAX + 1):
         deeper = msgspec.json.encode(json_schema(message, depth)).decode()
+        if len(deeper) > TEXT_BYTES_MAX:
+            break
         try:
             Analysis(parse_document(deeper))
         except InvalidSchema:

@@ -189,7 +189,7 @@ def _map_entry_of(field: FieldDescriptor) -> Descriptor | None:
 
 
 def _read_message(fields: list[_Field], names: dict[int, str], message: Any) -> dict[str, Any]:
-    for unknown in UnknownFieldSet(message):
+    for unknown in UnknownFieldSet(message):  # type: ignore[attr-defined]
         if unknown.field_number in names:  # the parser has set it aside, and it would read as 0
             raise ValueError(
                 f"its field {unknown.field_number} does not have the type of {names[unknown.field_number]}"
