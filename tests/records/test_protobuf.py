@@ -312,7 +312,7 @@ def test_filters_and_plots_see_the_same_fields(plant, topic):
         "at > '2026-03-03T08:00:00Z'": ["full"],
     }
     for where, keys in wanted.items():
-        assert [record["key"] for record in plant.page(topic, where=where)["records"]] == keys
+        assert [record["key"] for record in plant.page(topic, filter=where)["records"]] == keys
         assert [row["key"]["text"] for row in plant.visitor.page(topic, where=where)["rows"]] == keys[::-1]
     assert [row["key"]["text"] for row in plant.visitor.page(topic, contains="HEATING")["rows"]] == ["full"]
     with plant.visitor.stream("topic", name=topic, plot="true", field="celsius", by="none", period="all") as events:

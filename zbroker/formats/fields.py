@@ -78,15 +78,17 @@ class FieldReader:
         >>> [FieldReader().read(value) for value in (b'{"a": NaN}', b"\x81\xa1a\x01", b"21.5\n", b"on")]
         [{'a': nan}, {'a': 1}, {'value': 21.5}, {}]
         """
-        if schema is not None and value is not None:
+        is_packed = False
+        if schema is not None and schema.encoding != "json" and value is not None:
             value = values.as_json(value, schema)
+            is_packed = value >= b"\x80"  # the JSON decoder's refusal would be slow
         if not value:
             return {}
         try:
             if len(value) > DECODED_BYTES_MAX:
                 return self._read_large(value)
             try:
-                found = _decode_json(value)
+                found = values.decode_leniently(value, schema=schema) if is_packed else _decode_json(value)
             except UNREADABLE:
                 found = values.decode_leniently(value, schema=schema)
         except UNREADABLE:

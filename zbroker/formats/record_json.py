@@ -14,7 +14,7 @@ from typing import Any, TypeVar
 import msgspec
 
 from zbroker.client.records import Record
-from zbroker.formats.values import STANDARD_DECODER, UNREADABLE, as_json, decode, escaped_text, json_of
+from zbroker.formats.values import STANDARD_DECODER, UNREADABLE, decode, escaped_text, json_of
 from zbroker.protocol.messages import TopicSchema
 
 VALUE = "_value"
@@ -88,8 +88,6 @@ def fields_of(value: bytes | None, schema: TopicSchema | None = None) -> dict[st
     """
     if value is None:
         return {}
-    if schema is not None:
-        value = as_json(value, schema)
     try:
         found = decode(value, schema)
     except ValueError:

@@ -12,8 +12,9 @@ The first row that applies decides:
 
 So records from before a schema keep their meaning. Only a single digit is both JSON and MessagePack.
 
-Every reader begins with `as_json`, which applies the first row. The reader may give the result to a fast decoder of
-standard JSON. If that decoder refuses, the other functions of this module decide; they take the same result.
+`decode` and `readable` apply all rows. A reader with a fast decoder of standard JSON gives it the result of `as_json`,
+which applies the first row. If that decoder refuses, the same result goes to `decode_leniently`, `json_of` or
+`plain_text`, which apply the other rows.
 """
 
 from __future__ import annotations
@@ -149,7 +150,7 @@ def is_messagepack(value: bytes, schema: TopicSchema | None) -> bool:
 
 
 def decode(value: bytes, schema: TopicSchema | None = None) -> Any:
-    r"""Returns a value's content in JSON's types. All its text can be encoded as UTF-8.
+    r"""Returns a stored value's content in JSON's types. All its text can be encoded as UTF-8.
 
     >>> decode(b"5"), decode(b"5", TopicSchema("{}", "msgpack")), decode(b"[-inf, ovf]\0")
     (5, 53, [-inf, nan])
@@ -157,7 +158,10 @@ def decode(value: bytes, schema: TopicSchema | None = None) -> Any:
     Raises:
         ValueError: the value has no meaning, or JSON's types would lose a part of it.
     """
-    is_declared = schema is not None and is_messagepack(value, schema)
+    is_declared = False
+    if schema is not None and schema.encoding != "json":
+        is_declared = is_messagepack(value, schema)
+        value = value if is_declared else as_json(value, schema)
     if not is_declared:
         try:
             return _decode_json(value)

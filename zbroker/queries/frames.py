@@ -19,7 +19,7 @@ from zbroker.formats.message_parts import frames_column, further_parts
 from zbroker.formats.record_json import VALUE, rename_reserved
 from zbroker.formats.record_table import EXACT_IN_FLOAT, OWN_COLUMNS, SchemaOf, as_text, no_schema
 from zbroker.formats.row_versions import newest_versions
-from zbroker.formats.values import MESSAGEPACK_MAPS, as_json, decode, decode_leniently, escaped_text
+from zbroker.formats.values import MESSAGEPACK_MAPS, decode, decode_leniently, escaped_text, is_protobuf
 from zbroker.protocol.messages import TopicSchema
 
 _RESERVED = frozenset(OWN_COLUMNS)
@@ -101,15 +101,13 @@ def _fields(record: Record, schema_of: SchemaOf) -> dict[str, Any]:
 
 def _stored_fields(value: bytes, schema: TopicSchema | None) -> dict[str, Any]:
     """Returns the fields of a value's bytes. A binary value, and a binary field of MessagePack, stay bytes."""
-    if schema is not None:
-        value = as_json(value, schema)
     try:
         found = decode(value, schema)
     except ValueError:
         return {VALUE: value if _is_binary(value) else escaped_text(value)}
     if type(found) is not dict:
         return {VALUE: found}
-    if value[:1] in MESSAGEPACK_MAPS:
+    if value[:1] in MESSAGEPACK_MAPS and not is_protobuf(schema):
         packed = decode_leniently(value, schema=schema)
         found |= {name: packed[name] for name in found if isinstance(packed.get(name), bytes)}
     return found

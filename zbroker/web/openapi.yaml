@@ -417,7 +417,7 @@ components:
         timestamp: {type: integer, description: Milliseconds since the epoch}
         key: {type: [string, "null"]}
         key_base64: {type: string, description: In place of `key` if that is not UTF-8}
-        value: {description: "JSON and MessagePack as JSON, other text as a string, null for a tombstone"}
+        value: {description: "JSON, MessagePack and Protobuf as JSON, other text as a string, null for a tombstone"}
         value_text: {type: string, description: "The stored text, where parsing `value` may change it, as for 1.10"}
         value_base64: {type: string, description: In place of `value` or `value_text` for bytes that are not UTF-8}
         object_base64: {type: string, description: The stored bytes of an object that JSON cannot show exactly}
