@@ -417,8 +417,8 @@ def test_a_missing_extra_stops_an_app_but_no_notification(plant, monkeypatch):
     monkeypatch.setitem(sys.modules, "google.protobuf.descriptor", None)
     decoder_of.cache_clear()
     app = App("bare", on_error=plant.admin.create_topic("bare-errors", partitions=1).name, tasks=1)
-    with pytest.raises(AppFailed, match=r"topic proto cannot be decoded.*\[protobuf\]"):
+    with pytest.raises(AppFailed, match=r"topic proto cannot be decoded.*extra `protobuf`"):
         results_of(plant, app, app.stream("proto"))
     assert stored(plant.servers, "bare-errors") == []
     shown = as_readable(Record("proto", 0, 0, 0, None, b"81", ()), schema).value
-    assert re.fullmatch(rb"\(not decoded: .*\[protobuf\].*\) 81", shown)
+    assert re.fullmatch(rb"\(not decoded: .*extra `protobuf`.*\) 81", shown)
