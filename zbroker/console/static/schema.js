@@ -1,7 +1,7 @@
 // A topic's schema, and the titles and units of its fields (see `schema_fields` in schemas/fields.py).
 import { html } from "./preact.js";
 import { Card } from "./parts.js";
-import { state } from "./store.js";
+import { state, useFeed } from "./store.js";
 
 const MODES = { refuse: "are refused", warn: "are stored, and raise a finding" };
 
@@ -16,7 +16,8 @@ function summaryOf({ encoding, mode, message }) {
   return `Values are ${encoding === "json" ? "JSON" : "MessagePack"}. Those that do not fit ${MODES[mode]}.`;
 }
 
-export function SchemaCard({ schema }) {
+export function SchemaCard({ name, schema }) {
+  useFeed({ page: "topic", name });
   if (!schema) return null;
   return html`
     <${Card} title="Schema">

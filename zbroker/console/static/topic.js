@@ -264,6 +264,6 @@ export function TopicPage({ query }) {
         </span>`}
     </div>
     ${tab === "plot" ? html`<${PlotCard} query=${query} />`
-      : tab === "schema" && topic?.schema ? html`<${SchemaCard} schema=${topic.schema} />`
+      : tab === "schema" && topic?.schema ? html`<${SchemaCard} name=${name} schema=${topic.schema} />`
       : tab ? html`<${PartitionsCard} name=${name} topic=${topic} />` : html`<${RecordsCard} query=${query} partitions=${partitions} />`}`;
 }
