@@ -11,6 +11,8 @@ from pathlib import Path
 import pytest
 from support.tools import need
 
+from zbroker.mqtt_shared.routes import Route, topic_for
+
 SPARKPLUG = Path(__file__).parents[2] / "examples" / "sparkplug"
 INT8, INT32, INT64, UINT32, FLOAT, BOOLEAN, DATA_SET = 1, 3, 4, 7, 9, 11, 16
 
@@ -60,6 +62,12 @@ def test_a_value_has_the_type_of_its_birth(test, kind, field, expected):
     send(test, "NBIRTH/a", {"name": "x", "alias": 5, "type": kind})
     send(test, "NDATA/a", {"alias": 5, **field})
     assert [value for _, _, value in results(test)] == expected
+
+
+def test_the_route_takes_all_but_the_state_of_hosts():
+    (line,) = re.findall(r"mqtt_routes:\n +(.*)", (SPARKPLUG / "README.md").read_text(encoding="utf-8"))
+    topics = "spBv1.0/hall/NBIRTH/a", "spBv1.0/hall/DDATA/a/oven", "spBv1.0/STATE/scada"
+    assert [topic_for([Route(*line.split(": "))], topic) for topic in topics] == ["sparkplug", "sparkplug", "mqtt"]
 
 
 @pytest.mark.keyless("a reader has no key")

@@ -169,7 +169,7 @@ def test_a_node_needs_no_extra(tmp_path, monkeypatch):
 
 
 def test_the_largest_schema_fits_into_a_request(admin, plain):
-    fields = "".join(f'field {{ name: "f{number:0120}" number: {number} type: TYPE_BOOL }}' for number in range(1, 247))
+    fields = "".join(f'field {{ name: "f{number:0120}" number: {number} type: TYPE_BOOL }}' for number in range(1, 252))
     admin.set_schema(plain, descriptor_set(f'name: "m" message_type {{ name: "M" {fields} }}'), encoding="protobuf")
     assert len(admin.describe_topic(plain).schema.descriptors) > 32_000
 
