@@ -279,11 +279,17 @@ def stream_app(plant, topic):
     return in_order_of_readings(results_of(plant, app, app.stream(topic)))
 
 
-def joined_behind_a_repartition(plant, topic):
+def table_join(plant, topic):
     app = App(f"join-{topic}", tasks=2)
     pairs = results_of(plant, app, app.stream(topic).join(app.table(topic)).map(lambda pair: [pair.left, pair.right]))
     assert [left for left, _ in pairs] == [right for _, right in pairs]
     return in_order_of_readings([left for left, _ in pairs])
+
+
+def behind_a_repartition(plant, topic):
+    app = App(f"rekey-{topic}", tasks=2)
+    pairs = app.stream(topic).key(lambda _fields: "full").join(app.table(topic))
+    return results_of(plant, app, pairs.map(lambda pair: pair.left))
 
 
 def notification(plant, topic):
@@ -294,7 +300,7 @@ def notification(plant, topic):
 READERS = (
     consume_decoded, consume_last_as_json, consume_as_csv, consume_as_parquet, data_frame, console_rows,
     console_details, http_page, http_csv, live_query, archive_without_cluster, sql_sink, stream_app,
-    joined_behind_a_repartition, notification,
+    table_join, behind_a_repartition, notification,
 )  # fmt: skip
 
 

@@ -320,8 +320,9 @@ class Input:
             rows.values = self._decode_messages(source, schema, rows, errors)
             rows.unchanged = source.is_table
         else:
-            values = source and decode_all(self._decoder_of(source), [origin.value for origin in rows.origins])
-            rows.values = values or self._decode_each(rows, errors, source and self._decoder_of(source))
+            decode = None if source is None else self._decoder_of(source)
+            values = decode and decode_all(decode, [origin.value for origin in rows.origins])
+            rows.values = values or self._decode_each(rows, errors, decode)
             rows.unchanged = True
         rows.isolated = True
         if source is None:
