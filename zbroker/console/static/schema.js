@@ -1,7 +1,7 @@
 // A topic's schema, and the titles and units of its fields (see `schema_fields` in schemas/fields.py).
 import { html } from "./preact.js";
 import { Card } from "./parts.js";
-import { state } from "./store.js";
+import { state, useFeed } from "./store.js";
 
 const MODES = { refuse: "are refused", warn: "are stored, and raise a finding" };
 
@@ -11,12 +11,18 @@ export function labelOf(name) {
   return unit ? `${title || name} (${unit})` : title || name;
 }
 
-export function SchemaCard({ schema }) {
+function summaryOf({ encoding, mode, message }) {
+  if (encoding === "protobuf") return `Values are the Protobuf message ${message}. Nodes store any value. Readers see these fields:`;
+  return `Values are ${encoding === "json" ? "JSON" : "MessagePack"}. Those that do not fit ${MODES[mode]}.`;
+}
+
+export function SchemaCard({ name, schema }) {
+  useFeed({ page: "topic", name });
   if (!schema) return null;
   return html`
     <${Card} title="Schema">
       <div class="body">
-        <p>Values are ${schema.encoding === "json" ? "JSON" : "MessagePack"}. Those that do not fit ${MODES[schema.mode]}.</p>
+        <p>${summaryOf(schema)}</p>
         <pre tabindex="0">${state.cluster.schema_text}</pre>
       </div>
     <//>`;
