@@ -35,6 +35,7 @@ from zbroker.formats.record_table import EXACT_IN_FLOAT, OWN_COLUMNS, as_text, f
 from zbroker.formats.row_versions import has_rows
 from zbroker.formats.values import UNREADABLE, as_json, is_protobuf, plain_text
 from zbroker.protocol.messages import TopicSchema
+from zbroker.schemas.foreign_values import ForeignFormat, format_of
 
 CELLS_MAX = 500_000
 """The most cells of a table, so that memory does not grow with the number of columns."""
@@ -73,6 +74,7 @@ class Converter:
         has_ambiguous_keys: whether a table has `_raw_key` without `raw`, since `_key` does not identify a key.
         part_bytes: the largest size of a record's further parts. None if no record has had such parts.
         has_rows: whether a record was a window's result.
+        foreign_format: the format that the first values seem to have, if readers do not take it apart.
     """
 
     def __init__(
@@ -89,6 +91,8 @@ class Converter:
         self.has_ambiguous_keys = False
         self.part_bytes: int | None = None
         self.has_rows = False
+        self.foreign_format: ForeignFormat | None = None
+        self._has_sample = False
         self._add_columns = add_columns
         self._declared = declared
         self._raw = raw
@@ -101,6 +105,9 @@ class Converter:
 
     def tables(self, records: Sequence[Record], generation: int) -> Iterator[pa.Table]:
         """Yields records of one partition as tables. A table may lack columns in which it has no value."""
+        if not self._has_sample and any(record.value for record in records):
+            self._has_sample = True
+            self.foreign_format = format_of((record.value for record in records), self._schema)
         if not self.layout.columns and len(records) > SAMPLE_RECORDS:  # or all records would take the slow path
             self._learn_fields(self._decode(records[:SAMPLE_RECORDS])[1])
         rows, slow = self._decode(records)

@@ -119,7 +119,7 @@ class BridgeRun:
     def warn_seldom(self, subject: str, sentence: str, every: float = WAITING_REPORT_S) -> None:
         """Warns, unless there was a warning about the same subject in the last `every` seconds."""
         now = monotonic()
-        if now >= self._warned_at.get(subject, -inf) + every:
+        if subject not in self._warned_at or now >= self._warned_at[subject] + every:
             self._warned_at[subject] = now
             self.warn(sentence)
 

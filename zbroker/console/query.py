@@ -16,6 +16,7 @@ from zbroker.formats.fields import MISSING, FieldReader, flatten, look_up
 from zbroker.formats.filters import parse_filter
 from zbroker.formats.values import as_json, is_protobuf
 from zbroker.protocol.messages import TopicSchema
+from zbroker.schemas.foreign_values import with_advice
 from zbroker.serving.parameters import parse_number
 
 POSITIONS_MAX = 4096
@@ -93,7 +94,8 @@ class Query(msgspec.Struct, frozen=True):
             if all(look_up(one, name) is MISSING for one in found):
                 names = [*dict.fromkeys(other[:60] for one in found for other, _ in islice(flatten(one), 12))][:12]
                 others = f"it has {', '.join(names)}" if names else "its values are not objects in JSON or MessagePack"
-                return visible(f"A sample of the records has no field {name}; {others}.")
+                sentence = f"A sample of the records has no field {name}; {others}"
+                return visible(with_advice(sentence, (record.value for record in sample), schema) + ".")
         return ""
 
     def _key(self) -> bytes | None:

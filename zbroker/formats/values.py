@@ -29,6 +29,7 @@ import msgspec
 
 from zbroker.protocol.messages import ProtobufSchema, TopicSchema
 from zbroker.schemas.fields import allows_integer
+from zbroker.schemas.foreign_values import looks_like as looks_like
 from zbroker.schemas.protobuf import decoder_of
 
 MESSAGEPACK_MAPS = frozenset(bytes([first]) for first in (*range(0x80, 0x90), 0xDE, 0xDF))

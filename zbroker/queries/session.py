@@ -46,6 +46,7 @@ from zbroker.queries.statement import (
 from zbroker.queries.topic_table import OnProgress, Selection, TableLoader, TopicTable, describe_outage, load_tables
 from zbroker.queries.views import needed_files, select_records, with_arrival_if_named
 from zbroker.queries.zone_names import set_time_zone
+from zbroker.schemas.foreign_values import ADVICE
 from zbroker.topics import closest_names
 
 MEMORY_BYTES = 512 << 20
@@ -277,6 +278,7 @@ class QuerySession:
                 raise InvalidRequest(mismatch.message(self._nodes)) from None
             columns = [
                 f"; {topic} has the columns {_listed(table.layout.star_names())}"
+                + (f"; {ADVICE[table.foreign_format]}" if table.foreign_format else "")
                 for topic, table in self._tables.items()
             ]
             raise InvalidRequest(first_line(error).rstrip("!.") + "".join(columns)) from None

@@ -35,6 +35,7 @@ from zbroker.protocol import messages
 from zbroker.queries.corrections import corrected_layout
 from zbroker.queries.live_files import LiveFiles
 from zbroker.queries.scope import Scope
+from zbroker.schemas.foreign_values import ForeignFormat
 
 SAMPLE_RECORDS = 100
 ATTEMPTS = 3
@@ -80,6 +81,7 @@ class TopicTable:
         misfits: by column, those in the temporary files.
         part_bytes: the largest size of a record's further parts in the temporary files. None without such parts.
         has_rows: whether the temporary files have a window's result.
+        foreign_format: the format that their values seem to have, if readers do not take it apart.
         declared: the types in the topic's present schema.
         retyped: those of the declared types that differ from their columns' types.
         corrections: the type to which each declared field with misfits is converted.
@@ -101,6 +103,7 @@ class TopicTable:
     misfits: Counter[str] = field(default_factory=Counter)
     part_bytes: int | None = None
     has_rows: bool = False
+    foreign_format: ForeignFormat | None = None
     declared: dict[str, ColumnType] = field(default_factory=dict)
     retyped: dict[str, ColumnType] = field(default_factory=dict)
     corrections: dict[str, ColumnType] = field(default_factory=dict)
@@ -357,6 +360,7 @@ class TableLoader:
         table.misfits = converter.misfits
         table.part_bytes = converter.part_bytes
         table.has_rows = converter.has_rows
+        table.foreign_format = converter.foreign_format
         with_misfits = set(converter.misfits)
         if self._selection.since is not None or self._selection.until is not None:
             learner = Converter(table.layout, add_columns, declared, raw=False, schema=topic.schema)

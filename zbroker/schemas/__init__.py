@@ -6,6 +6,7 @@
 - `mistakes`: misspelt keywords, which JSON Schema would ignore.
 - `fields`: a schema's fields as columns.
 - `encodings`: whether a client's encoding contradicts a schema.
+- `foreign_values`: the advice for values in a format that readers do not take apart.
 - `inference`: a schema from values.
 - `protobuf`: a Protobuf schema and its decoder, from `descriptors` and `protobuf_decoder`. Only clients use these.
 

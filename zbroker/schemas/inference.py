@@ -12,6 +12,7 @@ from zbroker.errors import InvalidSchema
 from zbroker.protocol.batch import DECODE_ERRORS
 from zbroker.protocol.messages import SchemaEncoding, TopicSchema
 from zbroker.schemas.checker import ENCODING_NAMES, VALUE_BYTES_MAX, Checker, checker_of
+from zbroker.schemas.foreign_values import ADVICE, format_of
 
 DRAFT = "https://json-schema.org/draft/2020-12/schema"
 RARE_SHARE = 0.05
@@ -39,9 +40,11 @@ def infer_schema(values: Sequence[bytes], encoding: SchemaEncoding) -> dict[str,
             with contextlib.suppress(ValueError, *DECODE_ERRORS):
                 decoded.append(msgspec.to_builtins(decode(value), str_keys=True))
     if 2 * len(decoded) <= len(values):
+        foreign = format_of(values)
+        advice = ADVICE[foreign] if foreign else "choose another encoding (json or msgpack)"
         raise InvalidSchema(
             f"only {len(decoded):,} of the last {len(values):,} values are {ENCODING_NAMES[encoding]} of at most "
-            f"{VALUE_BYTES_MAX >> 10} KiB; choose another encoding (json or msgpack)"
+            f"{VALUE_BYTES_MAX >> 10} KiB; {advice}"
         )
     for depth in range(DEPTH_MAX, 0, -1):
         document = {"$schema": DRAFT, **_describe(decoded, depth)}

@@ -42,6 +42,7 @@ from zbroker.client.positions import Position
 from zbroker.errors import UnknownGroup
 from zbroker.formats.times import now_ms
 from zbroker.protocol.unreadable import describe_unreadable
+from zbroker.schemas.foreign_values import ADVICE
 
 CLOCK_TOLERANCE_S = 60.0
 COLUMN_WARNING_S = 3600.0
@@ -319,6 +320,9 @@ class PartitionArchiver:
             return False
         self._job.messages += count
         self._report_columns(converter.layout, len(layout.columns), converter.misfits)
+        # Said only with a new archive's first columns. Other binary data, such as pictures, is archived on purpose.
+        if not layout.columns and converter.foreign_format and converter.foreign_format != "binary":
+            self._warn_once(f"topic {layout.topic}: {ADVICE[converter.foreign_format]}")
         return True
 
     def _report_columns(self, layout: Layout, known: int, misfits: Counter[str]) -> None:

@@ -43,6 +43,7 @@ from zbroker.formats.row_versions import has_rows, row_in
 from zbroker.formats.values import are_json
 from zbroker.protocol.messages import TopicSchema
 from zbroker.schemas.fields import ColumnType, column_types
+from zbroker.schemas.foreign_values import ADVICE, JSON_NULL, NULL_ADVICE, looks_like, with_advice
 
 COLUMNS_TRUSTED_S = 1.0
 """Older columns are read again before a record is found not to fit, since the owner may have changed them."""
@@ -173,6 +174,7 @@ class SqlSink(Sink):
             return 0
         self._note_commit(batch)
         self._omitted.check(done)
+        self._warn_of_debezium(batch)
         if len(done) == len(records):
             self._limit = None
         elif len(batch.rows) == self._limit:
@@ -231,6 +233,20 @@ class SqlSink(Sink):
         warning = f"{describe(place_of(record))}: the field {name!r} {what}"
         self._job.warn_seldom(f"column {name}", warning, VALUE_WARNING_S)
 
+    def _warn_of_debezium(self, batch: Batch) -> None:
+        """Warns of values that fit the table, and yet make it differ from the table that Debezium reads."""
+        records = [row.record for row in batch.rows]
+        if batch.added and looks_like(records[0].value) == "envelope":
+            self._job.warn_seldom("envelope", f"{describe(place_of(records[0]))}: {ADVICE['envelope']}", inf)
+        if self._key and (null := next((record for record in records if record.value == JSON_NULL), None)):
+            self._job.warn_seldom("null", f"{describe(place_of(null))} does not delete its row: {NULL_ADVICE}", inf)
+
+    def _explain(self, misfit: Misfit, record: Record) -> str:
+        """Returns why a record does not fit, with the advice for its format."""
+        if self._key and record.value == JSON_NULL:
+            return f"{misfit}; {NULL_ADVICE}"
+        return with_advice(str(misfit), [record.value], self._schema_of(record.topic))
+
     def _convert(self, records: Sequence[Record], columns: Columns) -> Batch:
         """Returns the first records, as many as go into one transaction. Without `--errors-to`, a misfit is alone."""
         batch = Batch()
@@ -240,9 +256,10 @@ class SqlSink(Sink):
                     raise Misfit(reason)
                 row = columns.row(record)
             except Misfit as misfit:
+                reason = self._refused.get(place_of(record)) or self._explain(misfit, record)
                 if self._errors is None:
-                    return batch if batch.rows else Batch(misfits=[(record, str(misfit))])
-                batch.misfits.append((record, str(misfit)))
+                    return batch if batch.rows else Batch(misfits=[(record, reason)])
+                batch.misfits.append((record, reason))
                 if self._limit is not None and len(batch.misfits) == REFUSED_AT_ONCE:
                     break
                 continue

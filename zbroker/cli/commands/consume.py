@@ -228,6 +228,8 @@ def consume(
         else:
             output = nullcontext(_decoding(lines, schemas.get) if decode else lines)
     has_end = until_end or until is not None
+    if (parquet or as_csv) and not (fields and all(name.startswith("_") for name in fields)):
+        output = _warning_of_foreign_values(output, schemas)
     if parquet or (as_csv and has_end and group is None):  # a group commits only what has been written
         output = _newest_versions_only(output)
     if has_end and (cause := _why_empty(start, until, has_position=group is not None, has_topics=bool(partitions))):
@@ -338,6 +340,27 @@ def _warning_of_parts(format_records: FormatRecords, output: str, advice: str = 
         return format_records(listed)
 
     return checked
+
+
+@contextmanager
+def _warning_of_foreign_values(
+    output: AbstractContextManager[FormatRecords], schemas: Schemas
+) -> Iterator[FormatRecords]:
+    """Yields a table's format, which also warns if a topic's first values are in a format that hides their fields."""
+    from zbroker.schemas.foreign_values import ADVICE, format_of
+
+    sampled: set[str] = set()
+
+    def checked(records: Iterable[Record]) -> bytes:
+        listed = list(records)
+        for topic in sorted({record.topic for record in listed if record.value} - sampled):
+            sampled.add(topic)
+            if found := format_of((one.value for one in listed if one.topic == topic), schemas.get(topic)):
+                print_error(f"topic {topic}: {ADVICE[found]}", kind="warning")
+        return format_records(listed)
+
+    with output as format_records:
+        yield checked
 
 
 def _decoding(format_records: FormatRecords, schema_of: SchemaOf) -> FormatRecords:

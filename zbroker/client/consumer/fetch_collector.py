@@ -24,6 +24,7 @@ from zbroker.errors import Diverged, OffsetOutOfRange, SerializationError, ZBrok
 from zbroker.protocol.chunks import Batch
 from zbroker.protocol.messages import TopicSchema
 from zbroker.schemas.encodings import check_encoding, contradicts
+from zbroker.schemas.foreign_values import with_advice
 
 MAX_UNPACKED_BYTES = 8 << 20
 """Bytes, decompressed, after which a call unpacks no further batch: records may take a thousand times what their topic
@@ -270,9 +271,11 @@ class FetchCollector:
             except Exception as problem:
                 if found:
                     break  # they are handed out first
+                cause = f"{type(problem).__name__}: {problem}"
+                if isinstance(self._encoding, str):  # else the application's own function knows the format
+                    cause = with_advice(cause, [record.value], schema)
                 raise SerializationError(
-                    f"the record at offset {offset} of {topic}/{partition} cannot be deserialized: "
-                    f"{type(problem).__name__}: {problem}",
+                    f"the record at offset {offset} of {topic}/{partition} cannot be deserialized: {cause}",
                     topic=topic, partition=partition, first=offset, next=offset + 1,
                 ) from problem  # fmt: skip
             found.append(Record(topic, partition, offset, record.timestamp, key, value, record.headers, record.arrival))

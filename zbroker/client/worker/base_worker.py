@@ -31,6 +31,7 @@ from zbroker.client.worker.worker_loop import CLOSE_TIMEOUT, Demand, OnDone, Wor
 from zbroker.errors import ClientClosed, InvalidRequest, ZBrokerError, clone_error
 from zbroker.queue_settings import QUEUE_TOPICS_MAX, check_queue_name, settings_to_send
 from zbroker.schemas.encodings import ENCODINGS, check_encoding
+from zbroker.schemas.foreign_values import with_advice
 from zbroker.security.keys import KeyFile, KeyOption, find_key
 from zbroker.topics import check_name
 from zbroker.units import Address
@@ -177,6 +178,8 @@ class BaseWorker(BaseClient):
                     setattr(job, field, decode(data))
             except Exception as error:
                 text = f"the {field} cannot be deserialized: {error_text(error)}"
+                if field == "value" and isinstance(self._encoding, str):
+                    text = with_advice(text, [job.value], self._loop.metadata.schema_of(job.topic))
                 log.warning("%r is rejected: %s", job, text)
                 job.reject(text)
                 return False

@@ -10,6 +10,7 @@ from typing import Any
 
 import msgspec
 
+from zbroker.schemas.foreign_values import ADVICE, looks_like
 from zbroker.streams.codec import Partial, unpack
 from zbroker.streams.events import Origin
 from zbroker.streams.values import without_mark
@@ -42,6 +43,8 @@ def describe_cause(origin: Origin, error: Exception) -> str:
     text = str(error)
     if type(error) is KeyError and len(error.args) == 1 and text == repr(error.args[0]) and " " not in text:
         text = f"there is no field or key {text}"
+        if looks_like(origin.value) == "envelope":
+            text += f"; {ADVICE['envelope']}"
     elif isinstance(error, msgspec.ValidationError) and (path := re.search(r" - at `\$(.+)`$", text)):
         with contextlib.suppress(LookupError, TypeError, ValueError, RecursionError, msgspec.DecodeError):
             text += f", which is {_field(origin.value or b'', path[1])!r:.{VALUE_MAX}}"

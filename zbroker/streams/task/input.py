@@ -23,6 +23,7 @@ from zbroker.protocol.messages import ProtobufSchema
 from zbroker.protocol.timestamps import LIKELY_SECONDS, TIMESTAMP_MAX
 from zbroker.protocol.unreadable import find_gap
 from zbroker.schemas.encodings import check_encoding, contradicts
+from zbroker.schemas.foreign_values import ADVICE, JSON_NULL, NULL_ADVICE, format_of
 from zbroker.schemas.protobuf import decoder_of
 from zbroker.streams.codec import unpack
 from zbroker.streams.events import NO_TIME, Events, Origin
@@ -376,8 +377,18 @@ class Input:
             except Exception as error:
                 if source is None or not _is_blank(origin, error):
                     errors[origin] = error
+                    self._add_advice(origin, error)
                 values.append(NO_VALUE)
         return values
+
+    def _add_advice(self, origin: Origin, error: Exception) -> None:
+        """Notes why a value is not what the app expects, unless the app's own function has refused the value."""
+        if self.planned.source is None or self.planned.source.encoding is None:
+            return
+        if origin.value == JSON_NULL:
+            error.add_note(NULL_ADVICE)
+        elif foreign := format_of([origin.value], self.partition.topic.schema):
+            error.add_note(ADVICE[foreign])
 
 
 def _is_blank(origin: Origin, error: Exception) -> bool:
