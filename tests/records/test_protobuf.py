@@ -312,7 +312,7 @@ def test_filters_and_plots_see_the_same_fields(plant, topic):
         "at > '2026-03-03T08:00:00Z'": ["full"],
     }
     for where, keys in wanted.items():
-        assert [record["key"] for record in plant.page(topic, where=where)["records"]] == keys
+        assert [record["key"] for record in plant.page(topic, filter=where)["records"]] == keys
         assert [row["key"]["text"] for row in plant.visitor.page(topic, where=where)["rows"]] == keys[::-1]
     assert [row["key"]["text"] for row in plant.visitor.page(topic, contains="HEATING")["rows"]] == ["full"]
     with plant.visitor.stream("topic", name=topic, plot="true", field="celsius", by="none", period="all") as events:
@@ -417,8 +417,8 @@ def test_a_missing_extra_stops_an_app_but_no_notification(plant, monkeypatch):
     monkeypatch.setitem(sys.modules, "google.protobuf.descriptor", None)
     decoder_of.cache_clear()
     app = App("bare", on_error=plant.admin.create_topic("bare-errors", partitions=1).name, tasks=1)
-    with pytest.raises(AppFailed, match=r"topic proto cannot be decoded.*\[protobuf\]"):
+    with pytest.raises(AppFailed, match=r"topic proto cannot be decoded.*extra `protobuf`"):
         results_of(plant, app, app.stream("proto"))
     assert stored(plant.servers, "bare-errors") == []
     shown = as_readable(Record("proto", 0, 0, 0, None, b"81", ()), schema).value
-    assert re.fullmatch(rb"\(not decoded: .*\[protobuf\].*\) 81", shown)
+    assert re.fullmatch(rb"\(not decoded: .*extra `protobuf`.*\) 81", shown)
