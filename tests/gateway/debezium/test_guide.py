@@ -124,15 +124,16 @@ def test_the_copy_equals_postgresql_through_a_crash_of_the_node(tmp_path):
             (tmp_path / name).write_text(re.sub("|".join(changes), lambda old: str(changes[old[0]]), BLOCKS[kind]))
         reader = stack.enter_context(contextlib.closing(Reader(tmp_path, node.servers, changes, no_proxy="*")))
 
-        def copy_table(table):
-            reader.type(add_connector)
-            topic = f"shop.public.{table}"
+        def copy_table(prefix, table):
+            reader.type(add_connector.replace("connectors/shop", f"connectors/{prefix}"))
+            topic = f"{prefix}.public.{table}"
             wait_for(lambda: topic in [one.name for one in node.admin.topics()], RECOVERY_S, topic)
-            reader.type(start_bridge.replace("orders", table).replace("--group copy", f"--group {table}"))
+            command = start_bridge.replace("shop.public.orders", topic).replace("orders", table)
+            reader.type(command.replace("--group copy", f"--group {table}"))
 
         log = reader.type(start_worker)
         wait_for(lambda: "Kafka Connect started" in log.read_text(), RECOVERY_S, "Connect to start")
-        copy_table("orders")
+        copy_table("shop", "orders")
         assert_becomes_equal(source, copy, "orders", COLUMNS)
         assert reader.type(show_copy).read_text() == shown
         wait_for(lambda: has_stored_end_of_snapshot(node), PATIENCE, "Connect to store Debezium's position")
@@ -146,11 +147,11 @@ def test_the_copy_equals_postgresql_through_a_crash_of_the_node(tmp_path):
 
         # The guide's variant for a key of several columns.
         settings = json.loads((tmp_path / "shop.json").read_text())
-        settings |= {"table.include.list": "public.lines", "slot.name": "lines", "transforms": "row"}
+        settings |= {"table.include.list": "public.lines", "slot.name": "store", "topic.prefix": "store"}
+        settings["transforms"] = "row"
         del settings["key.converter"]
         (tmp_path / "shop.json").write_text(json.dumps(settings))
-        add_connector = add_connector.replace("connectors/shop", "connectors/lines")
-        copy_table("lines")
+        copy_table("store", "lines")
         run_script(source, "delete from lines where line = 2; update lines set pieces = 8 where line = 3")
         assert_becomes_equal(source, copy, "lines", dict.fromkeys(("id", "line", "pieces"), int))
 
