@@ -105,7 +105,8 @@ class MemoryCluster:
 
     def alter_topic(self, name, schema=None, **settings):
         self.topics[name].settings.update(settings)
-        self.topics[name].schema = messages.TopicSchema(schema) if schema else self.topics[name].schema
+        if schema:
+            self.topics[name].json_schema = messages.TopicSchema(schema)
         self.version += 1
 
     def restore(self):

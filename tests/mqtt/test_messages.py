@@ -211,7 +211,7 @@ def test_a_late_attempt_of_a_refused_batch_cannot_pass_for_the_next_batch(new_ri
     client.send(packets.publish("plant/1", "misfit"))
     rig.run(0.2)
     client.expect(PUBACK)
-    rig.cluster.topics["readings"].schema = None
+    rig.cluster.topics["readings"].json_schema = None
     rig.cluster._produce(*attempts[0])
     client.publish("plant/1", "1")
     assert rig.values("readings") == [b"1"]
