@@ -26,7 +26,7 @@ LOAD = Path(__file__).with_name("load")
 HOME = Path(os.environ.get("ZBROKER_BENCH_PEERS", Path(__file__).with_name(".installed")))
 NATS_SERVER = "github.com/nats-io/nats-server/v2@v2.15.2"
 CLIENTS = {
-    "kafka": "confluent-kafka==2.16.1",
+    "kafka": "confluent-kafka==2.16.1 msgspec",
     "nats": "nats-py==2.16.0",
     "rabbitmq": "rstream==1.1.1",
     "redis": "redis[hiredis]==8.1.0",

@@ -53,7 +53,7 @@ class Kafka:
         Client(
             "confluent-kafka",
             load_command("confluent", python_of("kafka")),
-            JAVA | {"failover", "failover_read", "first", "again", "crowd"},
+            JAVA | {"failover", "failover_read", "first", "again", "crowd", "send_readings"},
             python=True,
         ),
     )

@@ -22,7 +22,7 @@ LOAD = load_command("zb", sys.executable)
 ACTIONS = frozenset(
     {
         "live", "latency_produce", "latency_consume", "failover", "failover_read", "first",
-        "again", "crowd", "produce_topics", "transact", "produce_readings",
+        "again", "crowd", "produce_topics", "transact", "produce_readings", "send_readings",
     }
 )  # fmt: skip
 

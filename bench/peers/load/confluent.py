@@ -6,19 +6,36 @@ second between fetches, which is how its users get throughput out of it.
 
 from __future__ import annotations
 
+import asyncio
 import itertools
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import partial
 from typing import Any
 
+import msgspec
 from confluent_kafka import Consumer, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient, NewTopic
+from confluent_kafka.aio import AIOProducer
 
 from bench.harness import load
 from bench.harness.load import LoadArgs
+from bench.peers.load import readings
 
 TUNED = {"fetch.queue.backoff.ms": 5, "queued.min.messages": 1_000_000, "fetch.wait.max.ms": 100}
 QUIET = {"log_level": 0}
+QUEUED_MAX = 400_000
+"""With so many records in the producer's queue, there is still room for all readings."""
+
+
+def producer_settings(args: LoadArgs) -> dict[str, Any]:
+    """Returns the settings of every producer that is measured for its rate."""
+    return {
+        "bootstrap.servers": args.servers, "acks": "all", "linger.ms": args.get("linger", 5),
+        "batch.size": args.get("batch", 262144), "message.max.bytes": 4 << 20, "enable.idempotence": True,
+        "compression.type": args.get("compression", "none"),
+        "queue.buffering.max.messages": 500_000, "queue.buffering.max.kbytes": 65536,
+    }  # fmt: skip
 
 
 class Sender:
@@ -26,14 +43,7 @@ class Sender:
 
     def __init__(self, args: LoadArgs, **options: Any) -> None:
         self.failed = 0
-        self.client = Producer(
-            {
-                "bootstrap.servers": args.servers, "acks": "all", "linger.ms": args.get("linger", 5),
-                "batch.size": args.get("batch", 262144), "message.max.bytes": 4 << 20, "enable.idempotence": True,
-                "compression.type": args.get("compression", "none"),
-                "queue.buffering.max.messages": 500_000, "queue.buffering.max.kbytes": 65536, **options,
-            }
-        )  # fmt: skip
+        self.client = Producer(producer_settings(args) | options)
 
     def done(self, error: Any, _message: Any) -> None:
         """A record's outcome."""
@@ -82,6 +92,58 @@ def produce(args: LoadArgs) -> dict[str, Any]:
         sender.flush()
         laps.done(rounds * len(values))
     return laps.result
+
+
+def send_readings(args: LoadArgs) -> dict[str, Any]:
+    """Sends JSON with a text key and a timestamp. Without a callback, only failures get a delivery report."""
+    if args.call == "asyncio":
+        return _send_readings_async(args)
+    sender = Sender(args, **{"delivery.report.only.error": args.call == "plain"})
+    client, delivered, topic, encode = sender.client, sender.done, args.topic, msgspec.json.Encoder().encode
+
+    def send_all() -> None:
+        if args.call == "plain":
+            for key, value, timestamp in readings.READINGS:
+                client.produce(topic, encode(value), key=key, timestamp=timestamp)
+        else:
+            for key, value, timestamp in readings.READINGS:
+                client.produce(topic, encode(value), key=key, timestamp=timestamp, on_delivery=delivered)
+        client.poll(0)
+        while len(client) > QUEUED_MAX:
+            client.poll(0.001)
+
+    return readings.measure(args, send_all, sender.flush, partial(_read_from, args))
+
+
+def _send_readings_async(args: LoadArgs) -> dict[str, Any]:
+    """Sends through `AIOProducer`, whose deliveries can be awaited like zbroker's. It takes no timestamps."""
+    topic, encode = args.topic, msgspec.json.Encoder().encode
+
+    async def connect() -> AIOProducer:
+        return AIOProducer(producer_settings(args))
+
+    async def send_all() -> None:
+        for key, value, _ in readings.READINGS:
+            await client.produce(topic, encode(value), key=key)
+        while len(client) > QUEUED_MAX:
+            await client.poll(0.001)
+
+    with asyncio.Runner() as runner:
+        client = runner.run(connect())
+        lap = readings.measure(
+            args, lambda: runner.run(send_all()), lambda: runner.run(client.flush()), partial(_read_from, args)
+        )
+        runner.run(client.close())
+    return lap
+
+
+def _read_from(args: LoadArgs, offset: int) -> list[tuple[bytes, bytes]]:
+    """Returns the keys and the values from an offset to the topic's end."""
+    client = consumer(args, **QUIET)
+    place = TopicPartition(args.topic, 0, offset)
+    client.assign([place])
+    _, end = client.get_watermark_offsets(place, timeout=20)
+    return [(message.key(), message.value()) for message in client.consume(end - offset, timeout=20)]
 
 
 def transact(args: LoadArgs) -> dict[str, Any]:
@@ -327,6 +389,6 @@ if __name__ == "__main__":
             "produce": produce, "consume": consume, "live": live, "latency_produce": latency_produce,
             "latency_consume": latency_consume, "failover": failover, "failover_read": failover_read,
             "first": first, "again": first, "crowd": crowd, "transact": transact,
-            "first_records": first_records, "admin": admin,
+            "first_records": first_records, "admin": admin, "send_readings": send_readings,
         }
     )  # fmt: skip

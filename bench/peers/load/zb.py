@@ -11,6 +11,7 @@ from typing import Any
 
 from bench.harness import load
 from bench.harness.load import LoadArgs
+from bench.peers.load import readings
 from zbroker import Admin, AsyncConsumer, AsyncProducer, Consumer, Producer, ZBrokerError
 
 POLL = 5000
@@ -61,6 +62,45 @@ def produce_readings(args: LoadArgs) -> dict[str, Any]:
             client.flush()
             laps.done(rounds * len(values))
     return laps.result
+
+
+def send_readings(args: LoadArgs) -> dict[str, Any]:
+    """Sends JSON with a text key and a timestamp, as the manual does."""
+    topic, errors = args.topic, []
+
+    def delivered(_metadata: Any, error: ZBrokerError | None) -> None:
+        if error is not None:
+            errors.append(error)
+
+    def send_all() -> None:
+        for key, value, timestamp in readings.READINGS:
+            client.send(topic, value, key=key, timestamp=timestamp)
+
+    def send_all_with_callback() -> None:
+        for key, value, timestamp in readings.READINGS:
+            client.send(topic, value, key=key, timestamp=timestamp, on_delivery=delivered)
+
+    async def send_all_async() -> None:
+        for key, value, timestamp in readings.READINGS:
+            await client.send(topic, value, key=key, timestamp=timestamp)
+
+    def read_from(offset: int) -> list[tuple[bytes, bytes]]:
+        if errors:
+            raise errors[0]
+        with Consumer(args.servers, topic, start=offset, until_end=True) as consumer:
+            return [(record.key, record.value) for record in consumer]
+
+    if args.call == "asyncio":
+        client = AsyncProducer(args.servers, serializer="json")
+        with asyncio.Runner() as runner:
+            lap = readings.measure(
+                args, lambda: runner.run(send_all_async()), lambda: runner.run(client.flush()), read_from
+            )
+            runner.run(client.close())
+        return lap
+    with Producer(args.servers, serializer="json") as client:
+        once = send_all if args.call == "plain" else send_all_with_callback
+        return readings.measure(args, once, client.flush, read_from)
 
 
 def _sender(client: Producer, args: LoadArgs, topics: list[str], values: list[bytes]) -> Callable[[], Any]:
@@ -292,5 +332,6 @@ if __name__ == "__main__":
             "live": live, "latency_produce": latency_produce, "latency_consume": latency_consume,
             "failover": failover, "failover_read": failover_read, "first": first, "again": again,
             "first_records": first_records, "crowd": crowd, "transact": transact, "produce_readings": produce_readings,
+            "send_readings": send_readings,
         }
     )  # fmt: skip
