@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from zbroker.protocol.batch import HEADER_SIZE, encode_batch, finish_batch, validate_batch
-from zbroker.protocol.column_encoder import RUN_LENGTH_MIN, encode_columns
+from zbroker.protocol.column_encoder import RUN_LENGTH_MIN, TimestampRuns, encode_columns
 
 BYTES = st.none() | st.binary(max_size=40)
 HEADERS = st.lists(st.tuples(st.text(max_size=8), BYTES), max_size=2).map(tuple)
@@ -24,11 +24,15 @@ def rows_of(values: Any, keys: Any, headers: Any, runs: Any) -> list[Any]:
         delta for (first, delta), (end, _) in pairwise(bounds)
         for _ in range(min(end, len(values)) - min(first, len(values)))
     ]  # fmt: skip
-    return [(delta, keys and keys[at], values[at], headers[at] if headers else ()) for at, delta in enumerate(deltas)]
+    return [
+        (delta - deltas[0], keys and keys[at], values[at], headers[at] if headers else ())
+        for at, delta in enumerate(deltas)
+    ]
 
 
 def same(values: Any, keys: Any, headers: Any, runs: Any, *, same_length: bool) -> None:
-    by_columns = encode_columns(values, keys, headers, runs, same_length=same_length, size_hint=len(values))
+    times = TimestampRuns.of(dict(runs), len(values))
+    by_columns = encode_columns(values, keys, headers, times, same_length=same_length, size_hint=len(values))
     by_rows = encode_batch(rows_of(values, keys, headers, runs), base_timestamp=0, max_timestamp=0)
     assert by_columns[HEADER_SIZE:] == by_rows[HEADER_SIZE:]
     finished = finish_batch(by_columns, len(values), base_timestamp=0, max_timestamp=0)

@@ -78,7 +78,7 @@ def make_serializer(choice: Serializer, what: str) -> ToBytes | None:
             encoded = encode(value)
         except Exception as error:
             raise SerializationError(f"the {what} cannot be serialized: {type(error).__name__}: {error}") from error
-        return to_bytes(encoded, f"serialized {what}")
+        return encoded if type(encoded) is bytes else to_bytes(encoded, f"serialized {what}")
 
     return serialize
 

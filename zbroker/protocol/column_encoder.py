@@ -7,15 +7,14 @@ record, so that `bytes.join` can put the bytes between two values.
 
 from __future__ import annotations
 
+from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Sequence
 from itertools import chain, repeat
+from operator import sub
 
 import msgspec
 
 from zbroker.protocol.batch import HEADER_SIZE, Headers, PayloadRecord, array_head
-
-TimestampRuns = Sequence[tuple[int, int]]
-"""(index, timestamp delta in ms): the delta of the records from this index up to the next run. The first index is 0."""
 
 RUN_LENGTH_MIN = 8
 """Average number of records in a run from which on `bytes.join` is faster."""
@@ -27,6 +26,33 @@ _HEADER_ROOM = bytes(HEADER_SIZE)
 
 _encode = msgspec.msgpack.Encoder().encode
 _encode_into = msgspec.msgpack.Encoder().encode_into
+
+
+class TimestampRuns(msgspec.Struct, gc=False):
+    """The timestamps of a batch. A run is one or more consecutive records that share a timestamp."""
+
+    starts: Sequence[int]
+    """The index of each run's first record, ascending from 0."""
+    times: Sequence[int]
+
+    @classmethod
+    def of(cls, marks: dict[int, int], count: int) -> TimestampRuns:
+        """Returns the runs of the first `count` records. `marks` has the runs' timestamps by their starts."""
+        starts, times = list(marks), list(marks.values())
+        end = bisect_left(starts, count)
+        del starts[end:], times[end:]
+        return cls(starts, times)
+
+    def at(self, index: int) -> int:
+        """Returns the timestamp of the record at an index."""
+        return self.times[bisect_right(self.starts, index) - 1]
+
+    def expand(self, count: int) -> Iterable[int]:
+        """Returns a timestamp for each of the batch's `count` records."""
+        if len(self.times) == count:
+            return self.times
+        lengths = map(sub, [*self.starts[1:], count], self.starts)
+        return chain.from_iterable(map(repeat, self.times, lengths))
 
 
 def encode_columns(
@@ -44,23 +70,20 @@ def encode_columns(
         values: at least one.
         keys: one for each value; None: no record has a key.
         headers: one for each value; None: no record has headers.
-        runs: the records' timestamps.
+        runs: the records' timestamps. The first timestamp must become the batch's base timestamp.
         same_length: no value is None, and all have the same length.
         size_hint: about how many bytes the payload needs.
     """
     count = len(values)
-    if same_length and keys is None and headers is None and len(runs) * RUN_LENGTH_MIN <= count:
-        return _join_values(values, runs)  # type: ignore[arg-type]
+    base = runs.times[0]
+    deltas = TimestampRuns(runs.starts, [time - base for time in runs.times])
+    if same_length and keys is None and headers is None and len(runs.starts) * RUN_LENGTH_MIN <= count:
+        return _join_values(values, deltas)  # type: ignore[arg-type]
     payload = bytearray(HEADER_SIZE + size_hint)
-    deltas: Iterable[int]
-    if 1 < len(runs) == count and [first for first, _ in runs] == list(range(count)):  # each record has its own time
-        deltas = [delta for _, delta in runs]
-    else:
-        deltas = chain.from_iterable(repeat(delta, end - first) for first, end, delta in _iter_runs(runs, count))
     rows = list(
         map(
             PayloadRecord,
-            deltas,
+            deltas.expand(count),
             repeat(None) if keys is None else keys,
             values,
             repeat(()) if headers is None else headers,
@@ -70,21 +93,13 @@ def encode_columns(
     return payload
 
 
-def _join_values(values: Sequence[bytes], runs: TimestampRuns) -> bytearray:
+def _join_values(values: Sequence[bytes], deltas: TimestampRuns) -> bytearray:
     count, before = len(values), _binary_head(len(values[0] or b""))
     parts: list[bytes] = [_HEADER_ROOM, array_head(count)]
-    for first, end, delta in _iter_runs(runs, count):
+    for first, end, delta in zip(deltas.starts, [*deltas.starts[1:], count], deltas.times, strict=True):
         head = b"".join((_RECORD, _encode(delta), _NIL, before))
         parts += head, (_NO_HEADERS + head).join(values[first:end]), _NO_HEADERS
     return bytearray().join(parts)
-
-
-def _iter_runs(runs: TimestampRuns, count: int) -> Iterable[tuple[int, int, int]]:
-    """(first, end, delta) of each run that has records."""
-    ends = [*(first for first, _ in runs[1:]), count]
-    for (first, delta), end in zip(runs, ends, strict=True):
-        if first < min(end, count):
-            yield first, min(end, count), delta
 
 
 def _binary_head(length: int) -> bytes:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import gc
 import itertools
 import random
@@ -9,6 +10,7 @@ import sys
 import threading
 import weakref
 from collections.abc import Callable, Iterator
+from datetime import UTC, datetime
 from time import monotonic
 from types import FrameType
 from typing import Any
@@ -23,12 +25,13 @@ from zbroker.client.producer.accumulator import CLOCK_REFRESH, Accumulator
 from zbroker.client.producer.batch_appender import (
     COARSE_CLOCK_BYTES,
     EXACT_CLOCK_RECORDS,
-    KeyedRecord,
     PreparedRecords,
     open_appender,
 )
 from zbroker.client.producer.delivery import Delivery, ProducerBatch
-from zbroker.errors import BufferFull, ClientClosed, InvalidRequest
+from zbroker.client.producer.producer_loop import run_callbacks
+from zbroker.client.serializers import make_serializer
+from zbroker.errors import BufferFull, ClientClosed, InvalidRequest, InvalidTimestamp, InvalidTopic, SerializationError
 
 START = 1_700_000_000.0
 LIMIT = 1 << 20
@@ -99,7 +102,7 @@ def content(batch: ProducerBatch, index: int) -> tuple[Any, ...]:
 
 
 PLAIN = st.binary(max_size=12)
-KEYED = st.builds(KeyedRecord, st.binary(max_size=4), PLAIN)
+SINGLE = st.tuples(PLAIN, st.none() | st.binary(max_size=4), st.none() | st.integers(1, 2_000_000_000_000))
 HEADERS = st.just(()) | st.just((("h", b"1"),))
 ROWS = st.builds(
     lambda values, with_keys, headers, timestamp: PreparedRecords(
@@ -113,44 +116,93 @@ ROWS = st.builds(
 
 
 @pytest.mark.slow
-@example(given_to=[b"a", b"bb"])
-@given(given_to=st.lists(PLAIN | KEYED | ROWS, min_size=1, max_size=12))
+@example(given_to=[(b"a", None, None), (b"bb", None, None)])
+@given(given_to=st.lists(SINGLE | ROWS, min_size=1, max_size=12))
 def test_a_pen_puts_in_whatever_it_is_given(given_to: list[Any]) -> None:
     clock = Clock()
     batch = ProducerBatch(an_accumulator(clock), "t", 0, limit=LIMIT, opened_at=0.0, wall_clock=clock.wall)
     open_appender(batch)
     expected: list[tuple[Any, ...]] = []
     for record in given_to:
-        delivery = batch.append(record)
+        delivery = batch.appender(*record, None) if isinstance(record, tuple) else batch.append_prepared(record)
         assert delivery._index == len(expected)
         now = int((START + clock.now) * 1000)
         if isinstance(record, PreparedRecords):
             keys = record.keys or [None] * len(record.values)
             stamp = record.timestamp or now
             expected += [(value, key, record.headers, stamp) for value, key in zip(record.values, keys, strict=True)]
-        elif isinstance(record, KeyedRecord):
-            expected.append((record.value, record.key, (), now))
         else:
-            expected.append((record, None, (), now))
+            value, key, stamp = record
+            expected.append((value, key, (), stamp or now))
         clock.now += 0.001
     batch.seal()
     batch.done = True
     found = [(*content(batch, at), batch.metadata(at).timestamp) for at in range(batch.count)]
     assert found == expected
-    assert batch.timestamp_deltas() == [batch.timestamp_delta_of(at) for at in range(batch.count)]
+    assert batch.all_metadata() == [batch.metadata(at) for at in range(batch.count)]
     lengths = {None if value is None else len(value) for value, *_ in expected}
     assert batch.keys is not None or batch.mixed_lengths or (len(lengths) == 1 and None not in lengths)
     counted = sum(16 + len(value or b"") for value, *_ in expected)
     assert batch.size >= counted
 
 
-@pytest.mark.parametrize("record", ["text", None, 5, bytearray(b"x"), KeyedRecord("k", b""), KeyedRecord(b"k", None)])
-def test_a_pen_refuses_what_has_to_be_looked_at(record: Any) -> None:
+@pytest.mark.parametrize("serializer", [None, "json"])
+@pytest.mark.parametrize("batch_bytes", [300, 100_000])
+def test_records_are_the_same_with_and_without_the_lock(serializer, batch_bytes, monkeypatch) -> None:
+    def outcome() -> list[Any]:
+        rng, told = random.Random(1), []
+        producer = a_producer(Clock(), batch_bytes=batch_bytes)
+        producer._serialize = make_serializer(serializer, "value")
+        producer._accumulator.set_partitions("t", 3, LIMIT)
+        for number in range(600):
+            producer.send(
+                "t",
+                rng.choice([b"bytes", "text", "Zürich", "", bytearray(b"x"), None]),
+                key=rng.choice([None, b"", b"k", "oven-1", "Öfen", memoryview(b"m")]),
+                timestamp=rng.choice([None, None, 0, 1_600_000_000_000 + number, datetime(2026, 3, 2, tzinfo=UTC)]),
+                headers=rng.choice([(), (), (), {"unit": "K"}]),
+                on_delivery=rng.choice([None, lambda metadata, _, number=number: told.append((number, metadata))]),
+            )
+        batches = sealed(producer._accumulator)
+        for batch in batches:
+            batch.encode(0, 1, with_crc=True)
+            batch.base_offset = 7
+            run_callbacks(producer._accumulator, batch)
+        assert len(told) > 200
+        return [told, [(batch.partition, batch.encoded) for batch in batches]]
+
+    without_lock = outcome()
+    monkeypatch.setattr(accumulating, "LOCK_FREE", False)
+    assert outcome() == without_lock
+
+
+def test_the_usual_send_takes_no_lock() -> None:
     producer = a_producer(Clock())
-    append(producer._accumulator, b"first")
-    appender = producer._appenders["t"]
-    assert appender(record) is None
-    assert appender(b"second")._index == 1  # type: ignore[union-attr]
+    producer._serialize = make_serializer("json", "value")
+    producer.send("t", {"celsius": 180}, key="oven-1")
+    producer._accumulator.lock = None
+    delivery = producer.send("t", {"celsius": 181}, key="oven-1", timestamp=1_600_000_000_000, on_delivery=void2)
+    assert content(delivery._batch, delivery._index) == (b'{"celsius":181}', b"oven-1", ())
+
+
+@pytest.mark.parametrize(
+    ("arguments", "error"),
+    [
+        ({"value": 5}, SerializationError),
+        ({"key": 5}, SerializationError),
+        ({"key": "\ud800"}, SerializationError),
+        ({"timestamp": 1_700_000_000}, InvalidTimestamp),
+        ({"timestamp": 1_700_000_000_000_000}, InvalidTimestamp),
+        ({"timestamp": 1_700_000_000_000.0}, InvalidRequest),
+        ({"topic": ["t"]}, InvalidTopic),
+    ],
+)
+def test_a_refused_record_leaves_the_open_batch_unchanged(arguments, error) -> None:
+    producer = a_producer(Clock())
+    producer.send("t", b"first")
+    with pytest.raises(error):
+        producer.send(**{"topic": "t", "value": b"refused"} | arguments)
+    assert producer.send("t", b"second")._index == 1
 
 
 def test_a_full_batch_is_followed_by_another() -> None:
@@ -224,9 +276,9 @@ def test_a_second_sender_that_comes_between_gets_another_batch() -> None:
 
 
 @pytest.mark.parametrize("set_hook", [sys.settrace, sys.setprofile])
-@pytest.mark.parametrize("key", [None, b"k", "text"])
-def test_another_thread_may_send_wherever_a_debugger_stops_an_appender(set_hook, key) -> None:
-    """The other thread takes the lock for a text key."""
+@pytest.mark.parametrize("options", [{}, {"key": b"k"}, {"partition": 0}])
+def test_another_thread_may_send_wherever_a_debugger_stops_an_appender(set_hook, options) -> None:
+    """The other thread takes the lock if it names the partition."""
 
     def try_at(nth: int) -> bool:
         producer = a_producer(Clock())
@@ -235,7 +287,7 @@ def test_another_thread_may_send_wherever_a_debugger_stops_an_appender(set_hook,
 
         def hook(frame, _event, _argument):
             if frame.f_code.co_filename.endswith("batch_appender.py") and next(events) == nth:
-                in_time(lambda: made.update({b"inner": producer.send("t", b"inner", key)}))
+                in_time(lambda: made.update({b"inner": producer.send("t", b"inner", **options)}))
             return hook
 
         set_hook(hook)
@@ -268,6 +320,43 @@ def test_a_batch_sealed_while_its_pen_is_at_work_waits_for_nobody(key: bytes | N
     assert [batch.values for batch in accumulator.sealed] == [[b"before"]]
     assert [batch.values for batch in sealed(accumulator)] == [[b"before"], [b"late"]]
     assert late._batch.values[late._index] == b"late"
+
+
+@pytest.mark.parametrize("interrupts", [False, True])
+def test_a_timestamp_and_a_callback_stay_with_their_record_wherever_the_batch_is_sealed(interrupts) -> None:
+    own = 1_800_000_000_000
+
+    def try_at(nth: int) -> bool:
+        producer = a_producer(Clock())
+        accumulator, lines, told = producer._accumulator, itertools.count(1), []
+        producer.send("t", b"before")
+
+        def hook(frame, _event, _argument):
+            if frame.f_code.co_qualname == "open_appender.<locals>.append" and next(lines) == nth:
+                if interrupts:
+                    raise KeyboardInterrupt
+                sealed(accumulator)
+            return hook
+
+        sys.settrace(hook)
+        try:
+            with contextlib.suppress(KeyboardInterrupt):
+                producer.send("t", b"own", "k", timestamp=own, on_delivery=lambda data, _: told.append(data.timestamp))
+        finally:
+            sys.settrace(None)
+        producer.send("t", b"after")
+        records = []
+        for batch in sealed(accumulator):
+            records += zip(batch.values, batch.timestamps(), strict=True)
+            run_callbacks(accumulator, batch)
+        assert told == [own] or (interrupts and not told)
+        assert records == [(b"before", START * 1000), *[(b"own", own)] * len(told), (b"after", START * 1000)]
+        return next(lines) > nth
+
+    nth = 1
+    while try_at(nth):
+        nth += 1
+    assert nth > 15
 
 
 class Sealing(list[Any]):
@@ -386,8 +475,7 @@ def test_a_handler_may_send_wherever_it_comes_between(topic: str, batch_bytes: i
         for value, delivery in made.items():
             batch, index = delivery._batch, delivery._index
             assert batch.values[index] == value
-            assert batch.callbacks is not None
-            assert index in dict(batch.callbacks)
+            assert index in batch.callbacks
             assert topic == "t" or (batch.chosen_partitions is not None and index in batch.chosen_partitions)
         assert set(batches) == set(accumulator.incomplete)
         accumulator.finish(batches)
@@ -448,7 +536,7 @@ def test_a_handler_does_not_wait_for_the_send_that_it_interrupts() -> None:
 
     def send() -> None:
         clock.interrupts = wait
-        producer.send("t", b"interrupted", "key")
+        producer.send("t", b"interrupted", partition=0)
 
     in_time(send)
     assert [type(error) for error in raised] == [InvalidRequest, InvalidRequest, BufferFull]
@@ -558,6 +646,10 @@ def test_threads_that_send_and_seal_at_once_lose_and_double_nothing() -> None:
 # Timestamps ---
 
 
+def deltas(batch: ProducerBatch) -> list[int]:
+    return [timestamp - int(START * 1000) for timestamp in batch.timestamps()]
+
+
 def stamps(producer: Producer, count: int, clock: Clock, pause: float) -> list[int]:
     """How old, in ms, each record's timestamp is that is sent after a pause."""
     sent = []
@@ -597,8 +689,8 @@ def test_a_pause_makes_no_timestamp_old() -> None:
     assert wanted <= clock.now + CLOCK_REFRESH
     delivery = producer.send("t", b"y")
     (batch,) = sealed(accumulator)
-    assert batch.timestamp_delta_of(delivery._index) == 200
-    assert batch.timestamp_delta_of(delivery._index - 1) == 0
+    assert deltas(batch)[delivery._index] == 200
+    assert deltas(batch)[delivery._index - 1] == 0
 
 
 def test_a_clock_that_is_set_back_changes_nothing() -> None:
@@ -613,7 +705,7 @@ def test_a_clock_that_is_set_back_changes_nothing() -> None:
     producer.send("t", b"fourth", timestamp=int(START * 1000))
     producer.send("t", b"fifth")
     (batch,) = sealed(producer._accumulator)
-    assert batch.timestamp_deltas() == [0, 2000, 2000, -10_000, 2000]
+    assert deltas(batch) == [10_000, 12_000, 12_000, 0, 12_000]
 
 
 def test_a_timestamp_of_ones_own_is_that_records_alone() -> None:
@@ -629,7 +721,7 @@ def test_a_timestamp_of_ones_own_is_that_records_alone() -> None:
     producer.send("t", b"then", timestamp=int(START * 1000) - 7)
     producer.send("t", b"now")
     (batch,) = sealed(producer._accumulator)
-    assert batch.timestamp_deltas() == [0, -7, 0, 7, 0, *[0] * EXACT_CLOCK_RECORDS, -7, 0]
+    assert deltas(batch) == [0, -7, 0, 7, 0, *[0] * EXACT_CLOCK_RECORDS, -7, 0]
 
 
 def void(_what: Any) -> None:

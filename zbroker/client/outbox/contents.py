@@ -54,9 +54,8 @@ class Chunk(msgspec.Struct):
     @classmethod
     def of(cls, batch: ProducerBatch) -> Chunk:
         """Returns the chunk for a sealed batch of the producer's buffer."""
-        times = [batch.base_ms + delta for delta in batch.timestamp_deltas()]
         keys = batch.keys or repeat(None)
-        records = list(map(SavedRecord, times, keys, batch.values, batch.headers or repeat(())))
+        records = list(map(SavedRecord, batch.timestamps(), keys, batch.values, batch.headers or repeat(())))
         for index, partition in (batch.chosen_partitions or {}).items():
             records[index].partition = partition
         data = msgspec.msgpack.encode(records)

@@ -192,8 +192,7 @@ class Accumulator:
                         batch.chosen_partitions = batch.chosen_partitions or {}
                         batch.chosen_partitions[index] = partition
                     if on_delivery is not None:
-                        batch.callbacks = batch.callbacks or []
-                        batch.callbacks.append((index, on_delivery))
+                        batch.callbacks[index] = on_delivery
                     return delivery
             self.wait_for_free_bytes(deadline)
 
@@ -235,7 +234,7 @@ class Accumulator:
         while True:
             index = self._choose_partition(batches, key, partition)
             batch = batches.by_partition[index]
-            appender = batch.appender
+            appender = batch.append_prepared
             if batch.sealed or appender is None:
                 is_lone = not (self._open_batches or self.sealed) and len(records.values) == 1
                 delivery = None
@@ -383,7 +382,8 @@ class Accumulator:
         batch = self.new_batch(batches.topic, partition if batches.partitions_known else UNKNOWN_PARTITION, limit)
         batch.reserved_bytes = min(limit, self.buffer_bytes)
         open_appender(batch)
-        delivery = batch.append(records)
+        assert batch.append_prepared is not None
+        delivery = batch.append_prepared(records)
         # From here until the batch is registered everywhere nothing is called, so no signal's handler can run.
         if self.free_bytes < batch.reserved_bytes or self.full_reason or not batches.by_partition[partition].sealed:
             return None
@@ -551,26 +551,21 @@ class Accumulator:
                 self._seal(batch)
         self.keyless_appenders.pop(batches.topic, None)
 
-    def divide(
-        self, batch: ProducerBatch, groups: Iterable[tuple[int, Sequence[int]]], deltas: Sequence[int]
-    ) -> list[ProducerBatch]:
+    def divide(self, batch: ProducerBatch, groups: Iterable[tuple[int, Sequence[int]]]) -> list[ProducerBatch]:
         """Puts a sealed batch's records into new batches.
 
         Args:
             groups: of each new batch the partition, and the indexes of its records.
-            deltas: the records' timestamps, counted from the batch's `base_ms`.
         """
+        if batch.encoded is not None:
+            batch.decode()
         moved_to: list[tuple[ProducerBatch, int]] = [(batch, 0)] * batch.count
         children: list[ProducerBatch] = []
         for partition, indexes in groups:
-            child = batch.select(partition, indexes, deltas)
+            child = batch.select(partition, indexes)
             for at, index in enumerate(indexes):
                 moved_to[index] = (child, at)
             children.append(child)
-        for index, function in batch.callbacks or ():
-            child, at = moved_to[index]
-            child.callbacks = child.callbacks or []
-            child.callbacks.append((at, function))
         with self.lock:
             for child in children:
                 self.incomplete[child] = None

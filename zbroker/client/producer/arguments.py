@@ -11,7 +11,7 @@ from zbroker.client.logger import log
 from zbroker.client.python_values import FRAME_ADVICE, is_frame, to_python
 from zbroker.client.serializers import ToBytes, to_bytes
 from zbroker.errors import InvalidRequest
-from zbroker.protocol.timestamps import LIKELY_SECONDS, check_timestamp
+from zbroker.protocol.timestamps import CLOCK_SET_MS, LIKELY_SECONDS, TIMESTAMP_MAX, check_timestamp
 from zbroker.units import to_milliseconds
 
 
@@ -26,6 +26,8 @@ def checked_partition(given: Any) -> int:
 def checked_timestamp(given: Any) -> int:
     """Returns a record's time in ms since the epoch, or raises `InvalidRequest` or `InvalidTimestamp`."""
     timestamp = given if type(given) is int else _convert_time(given)
+    if timestamp is not None and CLOCK_SET_MS <= timestamp <= TIMESTAMP_MAX:
+        return timestamp
     if timestamp is None or timestamp < 0:
         raise InvalidRequest(
             "a timestamp is milliseconds since the epoch, a whole number from 0 on, or a datetime with a time zone, "
@@ -36,7 +38,7 @@ def checked_timestamp(given: Any) -> int:
 
 
 def _convert_time(given: Any) -> int | None:
-    time = to_python(given)
+    time = given if type(given) is datetime else to_python(given)
     if not isinstance(time, datetime):
         return time if isinstance(time, int) and not isinstance(time, bool) else None
     if time.utcoffset() is None:

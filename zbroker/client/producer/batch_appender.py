@@ -7,18 +7,12 @@ no thread ever waits for an appender.
 An appender must not be a generator. Python lets a second thread resume a generator while a debugger traces its `yield`,
 and then crashes.
 
-================= ==================================== ===================================================
-argument          appends                              returns
-================= ==================================== ===================================================
-bytes             a value without key or headers       its `Delivery`
-`KeyedRecord`     a value with a key                   its `Delivery`; None if one of the two is not bytes
-`PreparedRecords` records of any kind, the lock held   the `Delivery` of the first
-anything else     nothing                              None
-================= ==================================== ===================================================
+A batch has two appenders, which share the token. `ProducerBatch.appender` takes one record without headers, whose
+arguments are already checked and converted. `ProducerBatch.append_prepared` takes records of any kind, under the lock.
 
 An appender raises `BatchEnded` if its batch is full or sealed. After any exception, even `KeyboardInterrupt`, the token
-is gone, and the batch is sent with what it has. Keys and headers are added before their value, and surplus ones do not
-count.
+is gone, and the batch is sent with what it has. A record's value is added last, and a key, headers, a timestamp or a
+callback without a value do not count.
 
 Timestamps: the appender reads the clock for each of a batch's first records, and after that every few records. It reads
 it as well once the client's thread has set `ProducerBatch.must_check`, so that timestamps are at most a few
@@ -30,11 +24,11 @@ from __future__ import annotations
 import sys
 from collections import deque
 from collections.abc import Sequence
-from typing import Any
+from itertools import repeat
 
 import msgspec
 
-from zbroker.client.producer.delivery import Delivery, ProducerBatch
+from zbroker.client.producer.delivery import Delivery, OnDelivery, ProducerBatch
 from zbroker.client.records import Headers
 
 RECORD_OVERHEAD = 16
@@ -46,13 +40,6 @@ COARSE_CLOCK_BYTES = 8192
 
 LOCK_FREE: bool = getattr(sys, "_is_gil_enabled", lambda: True)()
 """Whether appenders may be used without the lock. Sealing relies on the GIL to order it with an append."""
-
-
-class KeyedRecord(msgspec.Struct, gc=False):
-    """A value with its key, both as the application gave them."""
-
-    key: Any
-    value: Any
 
 
 class PreparedRecords(msgspec.Struct, gc=False):
@@ -83,111 +70,93 @@ class BatchEnded(Exception):
         self.delivery = delivery
 
 
-def closed_appender(_record: Any) -> None:
-    """The appender of a sealed batch: appends nothing."""
-    return
+def closed_appender(*_record: object) -> None:
+    """Appends nothing, in place of the appender of a sealed batch."""
 
 
 def open_appender(batch: ProducerBatch) -> None:
-    """Gives a batch its appender; see the module."""
-    values, max_bytes = batch.values, batch.max_bytes
+    """Gives a batch its appenders; see the module."""
+    values, marks, callbacks = batch.values, batch.timestamp_marks, batch.callbacks
     keys: list[bytes | None] | None = None
-    headers: list[Headers] | None = None  # never without keys
     index = size = next_check = 0
     length = -1
     token = deque([None])
 
-    def append_records(record: Any) -> Delivery | None:
-        nonlocal keys, headers, index, size, next_check, length
+    def append(value: bytes, key: bytes | None, timestamp: int | None, on_delivery: OnDelivery | None) -> Delivery:
+        nonlocal keys, index, size, next_check, length
         token.pop()
-        if type(record) is bytes:
-            added = len(record)
-            size += added + RECORD_OVERHEAD
-            if size >= next_check:
-                if size >= max_bytes and index:
-                    raise BatchEnded
-                batch.mark_time(index)
-                if index >= EXACT_CLOCK_RECORDS:
-                    next_check = min(size + COARSE_CLOCK_BYTES, max_bytes)
-                    if not batch.coarse_clock:
-                        batch.owner.on_coarse_clock(batch)
-                batch.size = size if size > next_check else next_check
-            if added != length:
-                if index:
-                    batch.mixed_lengths = True
-                length = added
-            if keys is not None:
-                keys.append(None)
-                if headers is not None:
-                    headers.append(())
-            values.append(record)
-            if batch.must_check:
-                batch.must_check = False
-                if batch.sealed:
-                    raise BatchEnded(Delivery(batch, index))
-                batch.mark_time(index)
-            delivery = Delivery(batch, index)
-            index += 1
-        elif type(record) is KeyedRecord:
-            key, value = record.key, record.value
-            if type(key) is not bytes or type(value) is not bytes:
-                token.append(None)
-                return None
-            size += len(key) + len(value) + RECORD_OVERHEAD
-            if size >= next_check:
-                if size >= max_bytes and index:
-                    raise BatchEnded
-                batch.mark_time(index)
-                if index >= EXACT_CLOCK_RECORDS:
-                    next_check = min(size + COARSE_CLOCK_BYTES, max_bytes)
-                    if not batch.coarse_clock:
-                        batch.owner.on_coarse_clock(batch)
-                batch.size = size if size > next_check else next_check
-            if keys is None:
-                keys = batch.keys = [None] * index
-            keys.append(key)
-            if headers is not None:
-                headers.append(())
-            values.append(value)
-            if batch.must_check:
-                batch.must_check = False
-                if batch.sealed:
-                    raise BatchEnded(Delivery(batch, index))
-                batch.mark_time(index)
-            delivery = Delivery(batch, index)
-            index += 1
-        elif type(record) is PreparedRecords:
-            new = record.values
-            size += record.size
-            if size >= max_bytes and index:
+        added = len(value) if key is None else len(value) + len(key)
+        size += added + RECORD_OVERHEAD
+        if size >= next_check:
+            if size >= batch.max_bytes and index:
                 raise BatchEnded
-            if record.timestamps is not None:
-                batch.mark_timestamps(index, record.timestamps)
-            elif record.timestamp is None:
+            if timestamp is None:
                 batch.mark_time(index)
-            else:
-                batch.mark_timestamp(index, record.timestamp)
-            next_check = 0
-            batch.size = size
-            if record.length < 0 or (index and record.length != length):
+            if index >= EXACT_CLOCK_RECORDS:
+                next_check = min(size + COARSE_CLOCK_BYTES, batch.max_bytes)
+                if not batch.coarse_clock:
+                    batch.owner.on_coarse_clock(batch)
+            batch.size = size if size > next_check else next_check
+        if keys is not None:
+            keys.append(key)
+        elif key is not None:
+            keys = batch.keys = [*repeat(None, index), key]
+        elif added != length:
+            if index:
                 batch.mixed_lengths = True
-            length = record.length
-            if record.headers and headers is None:
-                headers = batch.headers = [()] * index
-            if keys is None and (record.keys is not None or headers is not None):
-                keys = batch.keys = [None] * index
-            if keys is not None:
-                keys += [None] * len(new) if record.keys is None else record.keys
-            if headers is not None:
-                headers += [record.headers] * len(new)
-            values.extend(new)
+            length = added
+        if timestamp is not None:
+            marks[index] = timestamp
+            batch.next_tick = None
+        elif batch.next_tick is None:
+            batch.mark_time(index)
+        if on_delivery is not None:
+            callbacks[index] = on_delivery
+        values.append(value)
+        delivery = Delivery(batch, index)
+        if batch.must_check:
+            batch.must_check = False
             if batch.sealed:
-                raise BatchEnded(Delivery(batch, index))
-            delivery = Delivery(batch, index)
-            index += len(new)
-        else:
-            delivery = None
+                raise BatchEnded(delivery)
+            if timestamp is None:
+                batch.mark_time(index)
+        index += 1
         token.append(None)
         return delivery
 
-    batch.appender = append_records
+    def append_prepared(records: PreparedRecords) -> Delivery:
+        nonlocal keys, index, size, next_check, length
+        token.pop()
+        count = len(records.values)
+        size += records.size
+        if size >= batch.max_bytes and index:
+            raise BatchEnded
+        if records.timestamps is not None:
+            batch.mark_timestamps(index, records.timestamps)
+        elif records.timestamp is not None:
+            batch.mark_timestamps(index, (records.timestamp,))
+        else:
+            batch.mark_time(index)
+        next_check = 0
+        batch.size = size
+        if records.length < 0 or (index and records.length != length):
+            batch.mixed_lengths = True
+        length = records.length
+        if keys is None and records.keys is not None:
+            keys = batch.keys = [None] * index
+        if keys is not None:
+            keys += [None] * count if records.keys is None else records.keys
+        if records.headers:
+            headers = batch.headers = batch.headers or []
+            headers += [()] * (index - len(headers))
+            headers += [records.headers] * count
+        values.extend(records.values)
+        delivery = Delivery(batch, index)
+        if batch.sealed:
+            raise BatchEnded(delivery)
+        index += count
+        token.append(None)
+        return delivery
+
+    batch.appender = append
+    batch.append_prepared = append_prepared

@@ -23,10 +23,9 @@ under the lock whether the record's index is below `count`.
 from __future__ import annotations
 
 import threading
-from bisect import bisect_right
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from operator import itemgetter
+from itertools import repeat
 from time import monotonic
 from typing import Any, Protocol
 
@@ -37,11 +36,13 @@ from zbroker.client.latch import Latch, check_timeout, wait_timed_out
 from zbroker.client.records import Headers, RecordMetadata
 from zbroker.errors import WaitTimedOut, ZBrokerError, clone_error
 from zbroker.protocol.batch import NO_PRODUCER, decode_records, finish_batch, read_header
-from zbroker.protocol.column_encoder import encode_columns
+from zbroker.protocol.column_encoder import TimestampRuns, encode_columns
 
 OnDelivery = Callable[[RecordMetadata | None, ZBrokerError | None], Any]
-Appender = Callable[[Any], "Delivery | None"]
-"""Puts records into one batch; see `batch_appender`."""
+Appender = Callable[[bytes, bytes | None, int | None, OnDelivery | None], "Delivery | None"]
+"""Appends a value with its key, timestamp and callback to one batch; see `batch_appender`."""
+
+_NO_RUNS = TimestampRuns((), ())
 
 
 class BatchOwner(Protocol):
@@ -95,12 +96,12 @@ class ProducerBatch:
     """Records of one partition that are sent together. Application threads use it through `Delivery` only."""
 
     __slots__ = (
-        "__weakref__", "append_time", "appender", "attempts", "base_ms", "base_offset", "callbacks",
-        "chosen_partitions", "coarse_clock", "count", "deadline", "done", "durability", "encoded", "epoch", "error",
-        "expedited", "headers", "keys", "latch", "listeners", "max_bytes", "maybe_appended", "mixed_lengths",
+        "__weakref__", "append_prepared", "append_time", "appender", "attempts", "base_offset", "callbacks",
+        "chosen_partitions", "clock_ms", "coarse_clock", "count", "deadline", "done", "durability", "encoded", "epoch",
+        "error", "expedited", "headers", "keys", "latch", "listeners", "max_bytes", "maybe_appended", "mixed_lengths",
         "moved_to", "must_check", "next_tick", "opened_at", "owner", "partition", "reserved_bytes", "sealed",
-        "send_order", "sequence", "size", "timestamp_delta", "timestamp_marks", "timestamp_runs", "topic",
-        "unreported", "values", "wall_clock",
+        "send_order", "sequence", "size", "timestamp_marks", "timestamp_runs", "topic", "unreported", "values",
+        "wall_clock",
     )  # fmt: skip
 
     def __init__(
@@ -121,23 +122,25 @@ class ProducerBatch:
         self.keys: list[bytes | None] | None = None
         """At least one per value, once any record has a key."""
         self.headers: list[Headers] | None = None
-        """The same for headers."""
+        """The same for headers. While the batch is open, the list ends at the last record with headers."""
         self.mixed_lengths = False
         """Whether the values differ in length, or some are None."""
-        self.timestamp_marks: list[tuple[int, int]] = []
-        """(index, timestamp minus `base_ms`): for the records from that index on. The last one at an index counts."""
-        self.timestamp_runs: tuple[tuple[int, int], ...] = ()
+        self.timestamp_marks: dict[int, int] = {}
+        """By ascending index, the timestamp of the records from that index on."""
+        self.timestamp_runs = _NO_RUNS
         """`timestamp_marks` of the sealed batch."""
         self.appender: Appender | None = None
-        """Adds records while the batch is open."""
+        """Adds a record while the batch is open."""
+        self.append_prepared: Callable[[Any], Delivery] | None = None
+        """Adds `PreparedRecords` while the batch is open, and returns the delivery of the first record."""
         self.max_bytes = limit
         self.size = 0
         """Upper bound of the bytes that its records take."""
         self.wall_clock = wall_clock
-        self.base_ms = int(wall_clock() * 1000)
-        self.timestamp_delta = 0
-        self.next_tick = 0.0
-        """Wall clock time, in seconds, from which on `timestamp_delta` is out of date."""
+        self.clock_ms = int(wall_clock() * 1000)
+        """The latest time that the wall clock has shown."""
+        self.next_tick: float | None = None
+        """Wall clock time, in seconds, from which on the last mark is out of date; None if no clock made that mark."""
         self.opened_at = opened_at
         self.deadline = 0.0
         self.reserved_bytes = 0
@@ -150,8 +153,8 @@ class ProducerBatch:
         self.expedited = False
         self.chosen_partitions: dict[int, int] | None = None
         """By index, the partitions that `send` was given while the topic's partitions were not known."""
-        self.callbacks: list[tuple[int, OnDelivery]] | None = None
-        """(index, `on_delivery`) pairs."""
+        self.callbacks: dict[int, OnDelivery] = {}
+        """By index, the records' `on_delivery`."""
 
         self.count = 0
         self.encoded: bytearray | None = None
@@ -190,51 +193,45 @@ class ProducerBatch:
     def mark_time(self, index: int) -> None:
         """Gives the records from an index on the current time. Ignores a clock that was set back."""
         wall_clock = self.wall_clock()
-        if wall_clock >= self.next_tick:
+        if self.next_tick is None or wall_clock >= self.next_tick:
             milliseconds = int(wall_clock * 1000)
             self.next_tick = (milliseconds + 1) / 1000
-            self.timestamp_delta = max(self.timestamp_delta, milliseconds - self.base_ms)
-            self.timestamp_marks.append((index, self.timestamp_delta))
+            self.clock_ms = max(self.clock_ms, milliseconds)
+            self.timestamp_marks[index] = self.clock_ms
 
-    def mark_timestamp(self, index: int, timestamp: int) -> None:
-        """Gives the records from an index on their own timestamp, until `mark_time` is called."""
-        self.next_tick = 0.0
-        self.timestamp_marks.append((index, timestamp - self.base_ms))
-
-    def mark_timestamps(self, index: int, timestamps: Sequence[int]) -> None:
-        """Gives each record from an index on a timestamp of its own."""
-        self.next_tick, base = 0.0, self.base_ms
-        self.timestamp_marks += enumerate([timestamp - base for timestamp in timestamps], index)
-
-    def append(self, records: Any) -> Delivery:
-        """Appends checked records to an open batch. The lock is held. Raises as appenders do."""
-        assert self.appender is not None
-        delivery = self.appender(records)
-        assert delivery is not None
-        return delivery
+    def mark_timestamps(self, index: int, timestamps: Iterable[int]) -> None:
+        """Gives the records from an index on these timestamps. The last timestamp holds until the next mark."""
+        self.next_tick = None
+        self.timestamp_marks.update(enumerate(timestamps, index))
 
     def seal(self) -> None:
         """Ends appends. The lock is held. An append that is running notices by itself."""
         self.sealed = True
         self.must_check = True
         self.values = self.values[:]
-        self.count = len(self.values)
-        self.timestamp_runs = tuple(self.timestamp_marks)  # after the values, since an appender adds marks first
-        self.appender = None
+        self.count = count = len(self.values)
+        # The rest is copied after the values, since an appender adds the value last.
+        self.timestamp_runs = TimestampRuns.of(self.timestamp_marks.copy(), count)
+        self.callbacks = self.callbacks.copy()
+        self.callbacks.pop(count, None)
+        if self.headers is not None:
+            self.headers += [()] * (count - len(self.headers))
+        self.appender = self.append_prepared = None
 
-    def select(self, partition: int, indexes: Sequence[int], deltas: Sequence[int]) -> ProducerBatch:
-        """A sealed batch with some of the records. `deltas`: all records' timestamps minus `base_ms`."""
+    def select(self, partition: int, indexes: Sequence[int]) -> ProducerBatch:
+        """Returns a sealed batch with some of this sealed batch's records."""
         part = ProducerBatch(
             self.owner, self.topic, partition,
             limit=self.max_bytes, opened_at=self.opened_at, wall_clock=self.wall_clock,
         )  # fmt: skip
-        part.base_ms, part.deadline, part.expedited = self.base_ms, self.deadline, self.expedited
+        part.deadline, part.expedited = self.deadline, self.expedited
         part.values = [self.values[index] for index in indexes]
         part.keys = self.keys and [self.keys[index] for index in indexes]
         part.headers = self.headers and [self.headers[index] for index in indexes]
         part.mixed_lengths, part.size = self.mixed_lengths, self.size
         part.maybe_appended = self.maybe_appended
-        part.timestamp_marks = [(at, deltas[index]) for at, index in enumerate(indexes)]
+        part.mark_timestamps(0, map(self.timestamp_runs.at, indexes))
+        part.callbacks = {at: self.callbacks[index] for at, index in enumerate(indexes) if index in self.callbacks}
         part.seal()
         part.reserved_bytes = self.reserved_bytes * part.count // self.count
         return part
@@ -246,29 +243,25 @@ class ProducerBatch:
             with_crc: False if `set_producer` will follow, which writes the CRC.
         """
         count, runs = self.count, self.timestamp_runs
-        base_shift = self.timestamp_delta_of(0)
         payload = encode_columns(
-            self.values, self.keys and self.keys[:count], self.headers and self.headers[:count],
-            [(first, delta - base_shift) for first, delta in runs] if base_shift else runs,
+            self.values, self.keys and self.keys[:count], self.headers and self.headers[:count], runs,
             same_length=not self.mixed_lengths, size_hint=self.size,
         )  # fmt: skip
         self.encoded = finish_batch(
-            payload, count, base_timestamp=self.base_ms + base_shift,
-            max_timestamp=self.base_ms + max(delta for first, delta in runs if first < count), codec=codec,
+            payload, count, base_timestamp=runs.times[0], max_timestamp=max(runs.times), codec=codec,
             producer_id=producer_id if self.sequence >= 0 else NO_PRODUCER, producer_epoch=self.epoch,
             base_sequence=self.sequence, with_crc=with_crc,
         )  # fmt: skip
         self.drop_records()
         return len(self.encoded)
 
-    def decode(self) -> list[int]:
-        """Restores the records from the encoded batch; returns their timestamps minus `base_ms`."""
+    def decode(self) -> None:
+        """Restores the records from the encoded batch."""
         assert self.encoded is not None
         header = read_header(self.encoded)
         rows = [row for row in decode_records(self.encoded, 0, header) if row is not None]
         self.keys, self.values = [row[1] for row in rows], [row[2] for row in rows]
         self.headers, self.mixed_lengths = [row[3] for row in rows], True
-        return [row[0] + header.base_timestamp - self.base_ms for row in rows]
 
     def reset_attempts(self) -> None:
         """Treats the batch as never sent, because it is certainly not in the log."""
@@ -282,25 +275,23 @@ class ProducerBatch:
         """Frees the records, which are encoded or no longer needed."""
         self.values = []
         self.keys = self.headers = None
+        self.timestamp_marks = {}
 
-    def timestamp_delta_of(self, index: int) -> int:
-        """The timestamp of the record at an index, minus `base_ms`."""
-        return self.timestamp_runs[bisect_right(self.timestamp_runs, index, key=_first) - 1][1]
+    def timestamps(self) -> Iterable[int]:
+        """Returns the timestamp of each record of the sealed batch."""
+        return self.timestamp_runs.expand(self.count)
 
-    def timestamp_deltas(self) -> list[int]:
-        """Every record's timestamp minus `base_ms`."""
-        ends = [*(first for first, _ in self.timestamp_runs[1:]), self.count]
-        found: list[int] = []
-        for (first, delta), end in zip(self.timestamp_runs, ends, strict=True):
-            found += [delta] * (min(end, self.count) - first)
-        return found
+    def all_metadata(self) -> list[RecordMetadata]:
+        """Returns the `metadata` of every record, several times as fast as a call for each record."""
+        count, first = self.count, self.base_offset
+        offsets = range(first, first + count) if first >= 0 else repeat(-1, count)
+        times = self.timestamps() if self.append_time is None else repeat(self.append_time)
+        topics, partitions, durabilities = repeat(self.topic), repeat(self.partition), repeat(self.durability)
+        return list(map(RecordMetadata, topics, partitions, offsets, times, durabilities))
 
     def metadata(self, index: int) -> RecordMetadata:
-        """The metadata of the record at an index, once the batch is done."""
-        if self.append_time is None:
-            timestamp = self.base_ms + self.timestamp_delta_of(index)
-        else:
-            timestamp = self.append_time
+        """Returns the metadata of the record at an index, once the batch is done."""
+        timestamp = self.timestamp_runs.at(index) if self.append_time is None else self.append_time
         offset = self.base_offset + index if self.base_offset >= 0 else -1
         return RecordMetadata(self.topic, self.partition, offset, timestamp, self.durability)
 
@@ -346,9 +337,6 @@ def unsettled(batches: Iterable[ProducerBatch]) -> Iterator[ProducerBatch]:
             yield batch
         if batch.moved_to is not None:
             pending += dict.fromkeys(child for child, _ in batch.moved_to)
-
-
-_first = itemgetter(0)
 
 
 class Delivery(msgspec.Struct, gc=False, eq=False):

@@ -39,7 +39,7 @@ from zbroker.client.producer.arguments import (
     to_bytes_list,
     warn_of_unordered,
 )
-from zbroker.client.producer.batch_appender import BatchEnded, KeyedRecord
+from zbroker.client.producer.batch_appender import BatchEnded
 from zbroker.client.producer.bulk_send import BulkSend
 from zbroker.client.producer.delivery import Appender, Delivery, DeliveryGroup, OnDelivery, unsettled
 from zbroker.client.producer.late_attempts import LateAttempts
@@ -212,9 +212,8 @@ class Producer(BaseClient):
         super().__init__(connection)
         self._max_block = 0.0 if not block_on_full else max_block
         self._delivery_timeout = delivery_timeout
-        plain = self._serialize is None and self._serialize_key is None
-        self._topics = self._accumulator.unlocked_topics if plain else {}
-        self._appenders: dict[str, Appender] = self._accumulator.keyless_appenders if plain else {}
+        self._topics = accumulator.unlocked_topics
+        self._appenders: dict[str, Appender] = accumulator.keyless_appenders
         self._transactions: Transactions | None = None
         if manager is not None:
             self._transactions = Transactions(self, manager, thread_waiter(), accumulator.stall_reason)
@@ -267,27 +266,37 @@ class Producer(BaseClient):
             SerializationError: the key or the value cannot be encoded.
             ClientClosed: the producer was closed, or the process has forked.
         """
-        if partition is None and timestamp is None and on_delivery is None and not headers:
+        if self._serialize is not None:
+            value = self._serialize(value)
+        elif type(value) is not bytes:
+            value = to_bytes(value)
+        if key is not None:
+            if self._serialize_key is not None:
+                key = self._serialize_key(key)
+            elif type(key) is str and key.isascii():  # saves a call, and cannot fail
+                key = key.encode()
+            elif type(key) is not bytes:
+                key = to_bytes(key, "key")
+        if timestamp is not None:
+            timestamp = checked_timestamp(timestamp)
+        if partition is None and value is not None and not headers:
             try:
                 if key is None:
-                    delivery = self._appenders[topic](value)
+                    append = self._appenders[topic]
                 else:
                     batches = self._topics[topic]
-                    delivery = batches.appenders[crc32(key) % batches.partition_count](KeyedRecord(key, value))
+                    append = batches.appenders[crc32(key) % batches.partition_count]
+                delivery = append(value, key, timestamp, on_delivery)
                 if delivery is not None:
                     return delivery
             except BatchEnded as end:
                 if end.delivery is not None and self._accumulator.contains(end.delivery):
                     return end.delivery
-            except (LookupError, TypeError, ValueError):
-                pass  # the topic is new, the key is not bytes, or another thread is using the appender
+            except (LookupError, TypeError):
+                pass  # the topic is new or not a str, or another thread is using the appender
         # The slower path, which handles every case.
         self._check_open()
-        partition, timestamp = check_destination(topic, partition, timestamp)
-        if type(value) is not bytes or self._serialize is not None:
-            value = to_bytes(value) if self._serialize is None else self._serialize(value)
-        if key is not None and (type(key) is not bytes or self._serialize_key is not None):
-            key = to_bytes(key, "key") if self._serialize_key is None else self._serialize_key(key)
+        partition = check_destination(topic, partition)
         self._start()
         headers = checked_headers(headers) if headers else ()
         return self._accumulator.append(
@@ -337,7 +346,8 @@ class Producer(BaseClient):
         times: Iterable[int | datetime] | None,
     ) -> BulkSend:  # fmt: skip
         self._check_open()
-        partition, timestamp = check_destination(topic, partition, timestamp)
+        partition = check_destination(topic, partition)
+        timestamp = None if timestamp is None else checked_timestamp(timestamp)
         if times is not None and timestamp is not None:
             raise InvalidRequest("send_many takes timestamp or timestamps, not both")
         warn_of_unordered(values, keys, times)
@@ -543,16 +553,11 @@ class GaplessProducer(Producer):
         super().__init__(servers, **options)
 
 
-def check_destination(
-    topic: str, partition: int | None, timestamp: int | datetime | None
-) -> tuple[int | None, int | None]:
-    """Returns the partition and the timestamp as numbers. Refuses an argument that is certainly wrong."""
+def check_destination(topic: str, partition: int | None) -> int | None:
+    """Returns the partition as a number. Refuses a topic or a partition that is certainly wrong."""
     if not isinstance(topic, str) or not topic or len(topic) > 249:
         raise InvalidTopic(f"a topic is a name of 1 to 249 characters, not {topic!r}")
-    return (
-        None if partition is None else checked_partition(partition),
-        None if timestamp is None else checked_timestamp(timestamp),
-    )
+    return None if partition is None else checked_partition(partition)
 
 
 def _check_outbox(path: object, size: int, acks: str, transactional_id: str | None) -> None:

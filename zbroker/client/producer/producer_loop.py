@@ -8,7 +8,7 @@ and the topic's later batches wait behind them.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Sequence
 from types import CoroutineType
 
 from zbroker.client.logger import log
@@ -25,7 +25,7 @@ from zbroker.client.producer.partitioner import crc32
 from zbroker.client.producer.producer_identity import ProducerIdentity
 from zbroker.client.producer.sender import Sender, SenderContext, SenderSettings
 from zbroker.client.producer.transaction_manager import TransactionManager, TransactionState, abort_reason
-from zbroker.client.records import TopicPartition
+from zbroker.client.records import RecordMetadata, TopicPartition
 from zbroker.errors import ClientClosed, KeyRefused, TransactionAborted, UnknownPartition, ZBrokerError, clone_error
 from zbroker.protocol.messages import ProduceReply
 
@@ -325,7 +325,7 @@ class ProducerLoop(LoopHandler):
         groups: dict[int, list[int]] = {}
         for index, place in enumerate(places):
             groups.setdefault(place, []).append(index)
-        for child in self._accumulator.divide(batch, groups.items(), batch.timestamp_deltas()):
+        for child in self._accumulator.divide(batch, groups.items()):
             if child.partition >= count:
                 self._context.fail(child, _no_partition(child, view))
             else:
@@ -334,16 +334,15 @@ class ProducerLoop(LoopHandler):
 
 def run_callbacks(accumulator: Accumulator, batch: ProducerBatch) -> None:
     """Calls the `on_delivery` of each record that has one."""
-    callbacks, batch.callbacks = batch.callbacks or [], None
+    callbacks, batch.callbacks = batch.callbacks, {}
+    failure = batch.error
+    metadata: Sequence[RecordMetadata | None] = batch.all_metadata() if failure is None else [None] * batch.count
     not_run = 0
-    for index, function in callbacks:
-        accumulator.running_callback = function
+    for index in sorted(callbacks):
+        function = accumulator.running_callback = callbacks[index]
         try:
-            if batch.error is not None:
-                result = function(None, batch.error)
-            else:
-                result = function(batch.metadata(index), None)
-            if isinstance(result, CoroutineType):
+            result = function(metadata[index], failure)
+            if type(result) is CoroutineType:
                 result.close()
                 not_run += 1
         except BaseException as error:  # SystemExit, too: other records need this thread

@@ -81,6 +81,7 @@ from zbroker.errors import (
 )
 from zbroker.protocol import messages
 from zbroker.protocol.batch import encode_batch, set_producer
+from zbroker.protocol.column_encoder import TimestampRuns
 from zbroker.protocol.violation import Violation
 from zbroker.units import Address
 
@@ -403,8 +404,8 @@ class Sender:
     def predict_request(self, batch: ProducerBatch, record: PreparedRecords) -> tuple[bytes, bytearray]:
         """Seals an empty batch with one record. Returns the head and the body that it would be sent with next."""
         context = self._context
-        timestamp = batch.base_ms if record.timestamp is None else record.timestamp
-        batch.sealed, batch.count, batch.timestamp_runs = True, 1, ((0, timestamp - batch.base_ms),)
+        timestamp = batch.clock_ms if record.timestamp is None else record.timestamp
+        batch.sealed, batch.count, batch.timestamp_runs = True, 1, TimestampRuns((0,), (timestamp,))
         batch.encoded = body = encode_batch(
             [(0, record.keys[0] if record.keys else None, record.values[0], record.headers)],
             base_timestamp=timestamp, max_timestamp=timestamp, codec=context.settings.codec, size_hint=record.size,
@@ -554,7 +555,7 @@ class Sender:
         """Divides a batch that is too large for the node into two, with the same sequences."""
         middle, partition = batch.count // 2, self.tp.partition
         halves = [(partition, list(range(middle))), (partition, list(range(middle, batch.count)))]
-        children = self._context.accumulator.divide(batch, halves, batch.decode())
+        children = self._context.accumulator.divide(batch, halves)
         sequence = batch.sequence
         for child in children:
             if self._context.settings.idempotent:
@@ -606,7 +607,7 @@ class Sender:
         children = [batch]
         if len(parts) > 1:
             groups = [(self.tp.partition, part) for part in parts]
-            children = self._context.accumulator.divide(batch, groups, batch.decode())
+            children = self._context.accumulator.divide(batch, groups)
         errors = misfit_errors(self.tp.topic, refusal)
         for child, error in zip(children, errors[: len(misfits)], strict=False):
             self._context.fail(child, with_unknown_outcome(error) if refusal.outcome_unknown else error)
