@@ -25,8 +25,8 @@ from zbroker.client.producer.accumulator import CLOCK_REFRESH, Accumulator
 from zbroker.client.producer.batch_appender import (
     COARSE_CLOCK_BYTES,
     EXACT_CLOCK_RECORDS,
+    BatchAppender,
     PreparedRecords,
-    open_appender,
 )
 from zbroker.client.producer.delivery import Delivery, ProducerBatch
 from zbroker.client.producer.producer_loop import run_callbacks
@@ -121,10 +121,14 @@ ROWS = st.builds(
 def test_a_pen_puts_in_whatever_it_is_given(given_to: list[Any]) -> None:
     clock = Clock()
     batch = ProducerBatch(an_accumulator(clock), "t", 0, limit=LIMIT, opened_at=0.0, wall_clock=clock.wall)
-    open_appender(batch)
+    batch.appender = BatchAppender(batch)
     expected: list[tuple[Any, ...]] = []
     for record in given_to:
-        delivery = batch.appender(*record, None) if isinstance(record, tuple) else batch.append_prepared(record)
+        delivery = (
+            batch.appender.append(*record, None)
+            if isinstance(record, tuple)
+            else batch.appender.append_prepared(record)
+        )
         assert delivery._index == len(expected)
         now = int((START + clock.now) * 1000)
         if isinstance(record, PreparedRecords):
@@ -332,7 +336,7 @@ def test_a_timestamp_and_a_callback_stay_with_their_record_wherever_the_batch_is
         producer.send("t", b"before")
 
         def hook(frame, _event, _argument):
-            if frame.f_code.co_qualname == "open_appender.<locals>.append" and next(lines) == nth:
+            if frame.f_code.co_qualname == "BatchAppender.append" and next(lines) == nth:
                 if interrupts:
                     raise KeyboardInterrupt
                 sealed(accumulator)
@@ -380,7 +384,7 @@ def test_a_record_that_was_in_when_its_batch_was_sealed_is_not_sent_again(
     batch = append(accumulator, b"not looked at here")._batch
     values = batch.values = Sealing()
     values.batch, values.accumulator = batch, accumulator
-    open_appender(batch)
+    batch.appender = BatchAppender(batch)
     accumulator._publish_appender(accumulator.topics["t"], 0)
     delivery = producer.send("t", b"once", key)
     assert (delivery._batch, delivery._index) == (batch, 0)

@@ -26,10 +26,10 @@ from zbroker.client.latch import ON_CLIENT_THREAD, Latch, on_client_thread, wait
 from zbroker.client.producer.batch_appender import (
     LOCK_FREE,
     RECORD_OVERHEAD,
+    BatchAppender,
     BatchEnded,
     PreparedRecords,
     closed_appender,
-    open_appender,
 )
 from zbroker.client.producer.delivery import Appender, Delivery, OnDelivery, ProducerBatch
 from zbroker.client.producer.partitioner import crc32
@@ -234,7 +234,7 @@ class Accumulator:
         while True:
             index = self._choose_partition(batches, key, partition)
             batch = batches.by_partition[index]
-            appender = batch.append_prepared
+            appender = batch.appender
             if batch.sealed or appender is None:
                 is_lone = not (self._open_batches or self.sealed) and len(records.values) == 1
                 delivery = None
@@ -245,12 +245,10 @@ class Accumulator:
                     continue  # a signal's handler has opened one meanwhile
                 return delivery
             try:
-                return appender(records)
+                return appender.append_prepared(records)
             except BatchEnded as end:
                 if end.delivery is not None and self.contains(end.delivery):
                     return end.delivery
-            except IndexError:
-                pass
             # The batch is full, its appender was interrupted, or another thread is using the appender.
             self._seal(batch)
             self.wake(0.0)
@@ -341,9 +339,9 @@ class Accumulator:
         """Publishes the appender of a partition's batch for use without the lock."""
         appender = batches.by_partition[partition].appender
         if appender is not None and LOCK_FREE:
-            batches.appenders[partition] = appender
+            batches.appenders[partition] = appender.append
             if batches.sticky_batch is batches.by_partition[partition]:
-                self.keyless_appenders[batches.topic] = appender
+                self.keyless_appenders[batches.topic] = appender.append
 
     def _choose_partition(self, batches: TopicBatches, key: bytes | None, partition: int | None) -> int:
         if not batches.partitions_known:
@@ -381,9 +379,8 @@ class Accumulator:
         limit = max(min(self.batch_bytes, max(share, BATCH_BYTES_MIN), batches.record_max + 1), records.size + 1)
         batch = self.new_batch(batches.topic, partition if batches.partitions_known else UNKNOWN_PARTITION, limit)
         batch.reserved_bytes = min(limit, self.buffer_bytes)
-        open_appender(batch)
-        assert batch.append_prepared is not None
-        delivery = batch.append_prepared(records)
+        batch.appender = BatchAppender(batch)
+        delivery = batch.appender.append_prepared(records)
         # From here until the batch is registered everywhere nothing is called, so no signal's handler can run.
         if self.free_bytes < batch.reserved_bytes or self.full_reason or not batches.by_partition[partition].sealed:
             return None

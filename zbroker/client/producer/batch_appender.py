@@ -1,14 +1,11 @@
 """Appends records to an open batch, as fast as Python can.
 
-An appender is a closure, which takes a token for each call instead of waiting for a lock. A second thread or a signal's
-handler finds no token, and gets an `IndexError`. The accumulator then seals the batch and opens another batch, so that
-no thread ever waits for an appender.
+An appender takes a token for each call instead of waiting for a lock. It does so by deleting an attribute, which is
+atomic, and cheaper than any call. A second thread or a signal's handler finds no token, and gets `BatchEnded`. The
+accumulator then seals the batch and opens another batch, so that no thread ever waits for an appender.
 
 An appender must not be a generator. Python lets a second thread resume a generator while a debugger traces its `yield`,
 and then crashes.
-
-A batch has two appenders, which share the token. `ProducerBatch.appender` takes one record without headers, whose
-arguments are already checked and converted. `ProducerBatch.append_prepared` takes records of any kind, under the lock.
 
 An appender raises `BatchEnded` if its batch is full or sealed. After any exception, even `KeyboardInterrupt`, the token
 is gone, and the batch is sent with what it has. A record's value is added last, and a key, headers, a timestamp or a
@@ -22,7 +19,6 @@ milliseconds old.
 from __future__ import annotations
 
 import sys
-from collections import deque
 from collections.abc import Sequence
 from itertools import repeat
 
@@ -62,8 +58,8 @@ class BatchEnded(Exception):
     """A batch takes no more records.
 
     Attributes:
-        delivery: None if the batch is full. If the batch was sealed during the append, this is the record's delivery,
-            and `Accumulator.contains` tells whether the batch has the record.
+        delivery: None if the batch is full or in use. If the batch was sealed during the append, this is the record's
+            delivery, and `Accumulator.contains` tells whether the batch has the record.
     """
 
     def __init__(self, delivery: Delivery | None = None) -> None:
@@ -74,89 +70,115 @@ def closed_appender(*_record: object) -> None:
     """Appends nothing, in place of the appender of a sealed batch."""
 
 
-def open_appender(batch: ProducerBatch) -> None:
-    """Gives a batch its appenders; see the module."""
-    values, marks, callbacks = batch.values, batch.timestamp_marks, batch.callbacks
-    keys: list[bytes | None] | None = None
-    index = size = next_check = 0
-    length = -1
-    token = deque([None])
+class BatchAppender:
+    """Appends records to one batch; see the module.
 
-    def append(value: bytes, key: bytes | None, timestamp: int | None, on_delivery: OnDelivery | None) -> Delivery:
-        nonlocal keys, index, size, next_check, length
-        token.pop()
+    It keeps its own references to the batch's columns, so that a late append cannot change the sealed batch's copies.
+    """
+
+    __slots__ = (
+        "_batch", "_callbacks", "_index", "_keys", "_length", "_marks", "_next_check", "_size", "_token", "_values",
+    )  # fmt: skip
+
+    def __init__(self, batch: ProducerBatch) -> None:
+        self._batch = batch
+        self._values = batch.values
+        self._keys = batch.keys
+        self._marks = batch.timestamp_marks
+        self._callbacks = batch.callbacks
+        self._index = 0
+        self._size = 0
+        self._next_check = 0
+        """The size from which on the batch's limit and the clock are checked again."""
+        self._length = -1
+        """The length of the last value, as long as no record has a key."""
+        self._token = True
+
+    def append(
+        self, value: bytes, key: bytes | None, timestamp: int | None, on_delivery: OnDelivery | None
+    ) -> Delivery:
+        """Appends a record without headers. The caller has checked the arguments, and need not hold the lock."""
+        try:
+            del self._token
+        except AttributeError:
+            raise BatchEnded from None
+        batch = self._batch
+        index = self._index
         added = len(value) if key is None else len(value) + len(key)
-        size += added + RECORD_OVERHEAD
-        if size >= next_check:
-            if size >= batch.max_bytes and index:
-                raise BatchEnded
+        self._size += added + RECORD_OVERHEAD
+        if self._size >= self._next_check:
+            self._check_size()
             if timestamp is None:
                 batch.mark_time(index)
-            if index >= EXACT_CLOCK_RECORDS:
-                next_check = min(size + COARSE_CLOCK_BYTES, batch.max_bytes)
-                if not batch.coarse_clock:
-                    batch.owner.on_coarse_clock(batch)
-            batch.size = size if size > next_check else next_check
-        if keys is not None:
-            keys.append(key)
+        if self._keys is not None:
+            self._keys.append(key)
         elif key is not None:
-            keys = batch.keys = [*repeat(None, index), key]
-        elif added != length:
+            self._keys = batch.keys = [*repeat(None, index), key]
+        elif added != self._length:
             if index:
                 batch.mixed_lengths = True
-            length = added
+            self._length = added
         if timestamp is not None:
-            marks[index] = timestamp
+            self._marks[index] = timestamp
             batch.next_tick = None
         elif batch.next_tick is None:
             batch.mark_time(index)
         if on_delivery is not None:
-            callbacks[index] = on_delivery
-        values.append(value)
-        delivery = Delivery(batch, index)
+            self._callbacks[index] = on_delivery
+        self._values.append(value)
         if batch.must_check:
             batch.must_check = False
             if batch.sealed:
-                raise BatchEnded(delivery)
+                raise BatchEnded(Delivery(batch, index))
             if timestamp is None:
                 batch.mark_time(index)
-        index += 1
-        token.append(None)
-        return delivery
+        self._index = index + 1
+        self._token = True
+        return Delivery(batch, index)
 
-    def append_prepared(records: PreparedRecords) -> Delivery:
-        nonlocal keys, index, size, next_check, length
-        token.pop()
-        count = len(records.values)
-        size += records.size
-        if size >= batch.max_bytes and index:
+    def _check_size(self) -> None:
+        """Raises `BatchEnded` if the new record does not fit. Otherwise sets the size at which to check again."""
+        batch, size = self._batch, self._size
+        if size >= batch.max_bytes and self._index:
             raise BatchEnded
+        if self._index >= EXACT_CLOCK_RECORDS:
+            size = self._next_check = min(size + COARSE_CLOCK_BYTES, batch.max_bytes)
+            if not batch.coarse_clock:
+                batch.owner.on_coarse_clock(batch)
+        batch.size = size
+
+    def append_prepared(self, records: PreparedRecords) -> Delivery:
+        """Appends records of any kind, and returns the delivery of the first record. The lock is held."""
+        try:
+            del self._token
+        except AttributeError:
+            raise BatchEnded from None
+        batch, index, count = self._batch, self._index, len(records.values)
+        self._size += records.size
+        if self._size >= batch.max_bytes and index:
+            raise BatchEnded
+        batch.size = self._size
+        self._next_check = 0
         if records.timestamps is not None:
             batch.mark_timestamps(index, records.timestamps)
         elif records.timestamp is not None:
             batch.mark_timestamps(index, (records.timestamp,))
         else:
             batch.mark_time(index)
-        next_check = 0
-        batch.size = size
-        if records.length < 0 or (index and records.length != length):
+        if records.length < 0 or (index and records.length != self._length):
             batch.mixed_lengths = True
-        length = records.length
-        if keys is None and records.keys is not None:
-            keys = batch.keys = [None] * index
-        if keys is not None:
-            keys += [None] * count if records.keys is None else records.keys
+        self._length = records.length
+        if self._keys is None and records.keys is not None:
+            self._keys = batch.keys = [None] * index
+        if self._keys is not None:
+            self._keys += [None] * count if records.keys is None else records.keys
         if records.headers:
             headers = batch.headers = batch.headers or []
             headers += [()] * (index - len(headers))
             headers += [records.headers] * count
-        values.extend(records.values)
-        delivery = Delivery(batch, index)
+        self._values.extend(records.values)
         if batch.sealed:
-            raise BatchEnded(delivery)
-        index += count
-        token.append(None)
-        return delivery
-
-    batch.appender = append
-    batch.append_prepared = append_prepared
+            raise BatchEnded(Delivery(batch, index))
+        self._index = index + count
+        self._token = True
+        return Delivery(batch, index)

@@ -27,7 +27,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import repeat
 from time import monotonic
-from typing import Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol
 
 import msgspec
 
@@ -37,6 +37,9 @@ from zbroker.client.records import Headers, RecordMetadata
 from zbroker.errors import WaitTimedOut, ZBrokerError, clone_error
 from zbroker.protocol.batch import NO_PRODUCER, decode_records, finish_batch, read_header
 from zbroker.protocol.column_encoder import TimestampRuns, encode_columns
+
+if TYPE_CHECKING:
+    from zbroker.client.producer.batch_appender import BatchAppender
 
 OnDelivery = Callable[[RecordMetadata | None, ZBrokerError | None], Any]
 Appender = Callable[[bytes, bytes | None, int | None, OnDelivery | None], "Delivery | None"]
@@ -96,7 +99,7 @@ class ProducerBatch:
     """Records of one partition that are sent together. Application threads use it through `Delivery` only."""
 
     __slots__ = (
-        "__weakref__", "append_prepared", "append_time", "appender", "attempts", "base_offset", "callbacks",
+        "__weakref__", "append_time", "appender", "attempts", "base_offset", "callbacks",
         "chosen_partitions", "clock_ms", "coarse_clock", "count", "deadline", "done", "durability", "encoded", "epoch",
         "error", "expedited", "headers", "keys", "latch", "listeners", "max_bytes", "maybe_appended", "mixed_lengths",
         "moved_to", "must_check", "next_tick", "opened_at", "owner", "partition", "reserved_bytes", "sealed",
@@ -129,10 +132,8 @@ class ProducerBatch:
         """By ascending index, the timestamp of the records from that index on."""
         self.timestamp_runs = _NO_RUNS
         """`timestamp_marks` of the sealed batch."""
-        self.appender: Appender | None = None
-        """Adds a record while the batch is open."""
-        self.append_prepared: Callable[[Any], Delivery] | None = None
-        """Adds `PreparedRecords` while the batch is open, and returns the delivery of the first record."""
+        self.appender: BatchAppender | None = None
+        """Adds records while the batch is open."""
         self.max_bytes = limit
         self.size = 0
         """Upper bound of the bytes that its records take."""
@@ -216,7 +217,7 @@ class ProducerBatch:
         self.callbacks.pop(count, None)
         if self.headers is not None:
             self.headers += [()] * (count - len(self.headers))
-        self.appender = self.append_prepared = None
+        self.appender = None
 
     def select(self, partition: int, indexes: Sequence[int]) -> ProducerBatch:
         """Returns a sealed batch with some of this sealed batch's records."""

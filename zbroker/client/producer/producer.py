@@ -292,8 +292,8 @@ class Producer(BaseClient):
             except BatchEnded as end:
                 if end.delivery is not None and self._accumulator.contains(end.delivery):
                     return end.delivery
-            except (LookupError, TypeError):
-                pass  # the topic is new or not a str, or another thread is using the appender
+            except (KeyError, TypeError):
+                pass  # the topic has no open batch, or is not a str
         # The slower path, which handles every case.
         self._check_open()
         partition = check_destination(topic, partition)
