@@ -1,10 +1,13 @@
 # A node in a container. From the top of the repository: docker build -t zbroker -f examples/docker/Dockerfile .
 FROM python:3.13-slim
 
+# Optional features, such as: --build-arg EXTRAS=web,notify
+ARG EXTRAS=""
+
 COPY pyproject.toml setup.cfg README.md LICENSE /source/
 COPY zbroker /source/zbroker
 # If you mount a folder of the host at /data, it must belong to this user: chown 5550 FOLDER
-RUN pip install --no-cache-dir /source \
+RUN pip install --no-cache-dir "/source${EXTRAS:+[$EXTRAS]}" \
     && rm -r /source \
     && useradd --uid 5550 --no-create-home zbroker \
     && install -d -o zbroker -g zbroker /data

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+import subprocess
 from pathlib import Path
 
 import pytest
@@ -31,6 +33,13 @@ def test_each_service_has_a_configuration_that_fits_it(name: str, tmp_path: Path
         outside = read.this_node.advertised.port
         assert published == {"5550": str(outside), "5551": str(outside + 1)}
         assert str(read.http) in (FOLDER / "Dockerfile").read_text(encoding="utf-8")
+
+
+@pytest.mark.parametrize(("extras", "installed"), [("", "/source"), ("web,notify", "/source[web,notify]")])
+def test_the_image_installs_the_chosen_extras(extras: str, installed: str) -> None:
+    text = (FOLDER / "Dockerfile").read_text(encoding="utf-8")
+    argument = re.search(r"(?ms)^FROM .*^ARG EXTRAS=.*pip install --no-cache-dir (\S+)", text)[1]
+    assert subprocess.check_output(f"printf %s {argument}", shell=True, env={"EXTRAS": extras}, text=True) == installed
 
 
 def test_the_image_has_what_the_package_is_built_from() -> None:
