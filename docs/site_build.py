@@ -22,7 +22,7 @@ def write_project(folder: Path) -> None:
     """Writes all pages, and a configuration that adds the navigation and the source's path to mkdocs.yml."""
     api = site_reference.api_pages()
     commands = site_reference.command_pages()
-    shutil.copytree(ROOT / "docs", folder / "docs", ignore=shutil.ignore_patterns("*.py", "__pycache__"))
+    shutil.copytree(ROOT / "docs", folder / "docs", ignore=shutil.ignore_patterns("*.py", "*.md", "__pycache__"))
     for name, text in (site_pages.pages() | api | commands).items():
         page = folder / "docs" / name
         page.parent.mkdir(parents=True, exist_ok=True)

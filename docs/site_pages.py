@@ -1,6 +1,6 @@
 """Makes the site's pages of the repository's pages, which are written to be read in the repository.
 
-It adds the README, takes the navigation from the README's table of pages, and gives each file or folder that a page
+It adds the README, takes the navigation from the table in docs/README.md, and gives each file or folder that a page
 links to outside docs/ a page of its own. It changes no file.
 """
 
@@ -11,6 +11,7 @@ import re
 from pathlib import Path
 
 ROOT = Path(__file__).parents[1]
+INDEX = ROOT / "docs/README.md"
 CODE_OR_LINK = re.compile(
     r"```.*?```|`[^`\n]*`|(?:(?<=\]\()|(?<=src=\")|(?<=srcset=\"))(?!\w+:)([^)#\s\"]+)", re.DOTALL
 )
@@ -21,6 +22,8 @@ def site_path(path: Path) -> str:
     """Returns where a file or folder of the repository is in the site."""
     if path == ROOT / "README.md":
         return "index.md"
+    if path == INDEX:
+        return "contents.md"  # Zensical would take a README for a second index.md
     if path.is_relative_to(ROOT / "docs") and path.suffix != ".py":
         return path.relative_to(ROOT / "docs").as_posix()
     name = path.relative_to(ROOT).as_posix().removesuffix(".md")
@@ -60,12 +63,12 @@ def with_site_links(path: Path, linked: list[Path]) -> str:
 
 
 def navigation(api: list[str], commands: list[str]) -> list[object]:
-    """Returns a section for each row of the README's table of pages, and two for the reference."""
-    table = (ROOT / "README.md").read_text(encoding="utf-8").partition("## Documentation")[2]
-    sections: list[object] = [{"Overview": "index.md"}]
+    """Returns a section for each row of the manual's index, and two for the reference."""
+    table = INDEX.read_text(encoding="utf-8")
+    sections: list[object] = [{"Overview": "index.md"}, {"Contents": site_path(INDEX)}]
     for title, cell in re.findall(r"(?m)^\| (.+?) \| (\[.+) \|$", table):
         links = re.findall(r"\[(.+?)\]\((.+?)\)", cell)
-        pages = [{capitalized(text): site_path(ROOT / target)} for text, target in links]
+        pages = [{capitalized(text): site_path((INDEX.parent / target).resolve())} for text, target in links]
         sections.append({capitalized(title): pages})
     return [*sections, {"Python API": api}, {"Commands": commands}]
 

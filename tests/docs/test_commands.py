@@ -1,4 +1,4 @@
-"""Every command block of the README runs as written, but for its node's port, which is a free one.
+"""The README's first steps and the examples' README run as written, on a free port. test_readme.py has the rest.
 
 A block marked ```console is a session: lines that begin with `$ ` are typed, the others are what they print. A block
 marked ```python is run as a script. `<!-- not run: reason -->` before a block exempts it, for a reason that is read
@@ -56,7 +56,7 @@ class Block(NamedTuple):
 def blocks() -> list[Block]:
     found = []
     for page in PAGES:
-        text = page.read_text(encoding="utf-8") if page.exists() else ""
+        text = page.read_text(encoding="utf-8").partition("## Run the tests")[0]
         for match in BLOCK.finditer(text):
             line = text.count("\n", 0, match.start(2)) + 1
             exempt = "not run:" in (match[1] or "")
@@ -197,7 +197,7 @@ def sessions(text: str) -> list[tuple[str, str]]:
 
 # In one test, in the order of the pages: a session may build on the one before it, as for a reader.
 @pytest.mark.long_cases("fresh")
-def test_every_block_of_the_readme_runs_as_written(clone: Clone) -> None:
+def test_the_first_steps_and_the_examples_run_as_written(clone: Clone) -> None:
     ran = 0
     for block in blocks()[1:]:
         if block.exempt:

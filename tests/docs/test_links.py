@@ -37,9 +37,16 @@ def test_anchors(page: Path) -> None:
     assert [f"{file}#{name}" for file, name in links if name not in anchors(page.parent / (file or page))] == []
 
 
-def test_the_readme_leads_to_every_page() -> None:
-    linked = set(LINK.findall((ROOT / "README.md").read_text(encoding="utf-8")))
-    assert sorted({page.relative_to(ROOT).as_posix() for page in ROOT.glob("docs/**/*.md")} - linked) == []
+def test_the_index_leads_to_every_page() -> None:
+    docs = ROOT / "docs"
+    linked = set(LINK.findall((docs / "README.md").read_text(encoding="utf-8")))
+    assert {page.relative_to(docs).as_posix() for page in docs.glob("**/*.md")} - linked == {"README.md"}
+
+
+def test_the_readme_has_few_links_and_leads_to_the_index() -> None:
+    links = re.findall(r"\]\((.+?)\)", (ROOT / "README.md").read_text(encoding="utf-8"))
+    assert "docs/README.md" in links
+    assert len(links) < 70
 
 
 NAMED_PAGE = re.compile(r'(?<![\w/])(?<!checkout / ")(docs/[\w/-]+\.md)(?:#([\w-]+))?')

@@ -108,12 +108,12 @@ class Reader:
                 return self._start(f"{command.removesuffix('&')} --listen 127.0.0.1:{self._ports[str(port)]}")
         if command.endswith("&"):
             return self._start(command.removesuffix("&"))
-        if command.startswith("kill -9"):
+        if re.match(r"kill -9 \d", command):
             command = re.search(r"node1 is process \d+; kill it with `(.*?)`", self._dev_output)[1]
-        if job := re.fullmatch(r"kill %(\d)", command):
+        if job := re.fullmatch(r"kill (-9 )?%(\d)", command):
             jobs = [each for each in self._running if not each.args[-1].startswith("exec zbroker dev")]
-            process = jobs[int(job[1]) - 1]
-            process.terminate()
+            process = jobs[int(job[2]) - 1]
+            process.send_signal(signal.SIGKILL if job[1] else signal.SIGTERM)
             process.wait(PATIENCE)
             return ""
         return self.run(command, status)

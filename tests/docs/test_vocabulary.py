@@ -52,7 +52,7 @@ SPAN = re.compile(r"`([^`]+)`")
 NAME = re.compile(r"[@.]?((?:\w+\.)*[A-Za-z_]\w*)(?:$|\(|\[|=|:(?: |$)|\{)")
 INNER = re.compile(r"(?<![\w.])(\w+)=|\[\"(\w+)\"\]")
 COMMIT = re.compile(r"(?=.*\d)[0-9a-f]{7,8}$")
-FILE = re.compile(r".*\.(?:py|md|ya?ml|json|js|key|pem|toml|cfg|ini|held|sh|txt)$")
+FILE = re.compile(r".*\.(?:py|md|ya?ml|json|m?js|key|pem|toml|cfg|ini|held|sh|txt)$")
 
 
 def spans(text: str) -> list[str]:

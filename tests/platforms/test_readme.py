@@ -53,9 +53,10 @@ def test_the_first_steps(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Non
         text = (ROOT / name).read_text(encoding="utf-8")
         return text.replace(":5550", f":{port}").replace(":5595", f":{port + PORTS_A_NODE}")
 
-    blocks = [(kind, text) for exempt, kind, text in BLOCK.findall(read("README.md")) if not exempt]
-    assert [kind for kind, _ in blocks] == ["console", "console", "python", "powershell"]
-    in_sh, session, script, in_powershell = (text for _, text in blocks)
+    first_steps = read("README.md").partition("## Run the tests")[0]
+    blocks = [(kind, text) for exempt, kind, text in BLOCK.findall(first_steps) if not exempt]
+    assert [kind for kind, _ in blocks] == ["console", "powershell", "console", "python"]
+    in_sh, in_powershell, session, script = (text for _, text in blocks)
     start = re.search(r"zbroker (run \S+)$", in_powershell if WINDOWS else in_sh)[1].split()
 
     monkeypatch.chdir(tmp_path)
@@ -67,5 +68,5 @@ def test_the_first_steps(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Non
         for step in re.split(r"^\$ ", session, flags=re.MULTILINE)[1:]:
             line, _, expected = step.partition("\n")
             assert run(line) == expected
-        records = re.findall(r"b'(.*)' b'(.*)'", run("python first.py"))
-    assert sorted(records) == [("store-7", "17.50"), ("store-7", "8.00"), ("store-9", "3.20")]
+        printed = run("python first.py")
+    assert f"```text\n{printed}```" in first_steps

@@ -186,10 +186,9 @@ def test_a_body_that_is_cut_off_is_not_stored(caller, topic):
     assert caller.post(topic, b"")["offset"] == 0
 
 
-@pytest.mark.parametrize(("page", "name"), [("README.md", "sales"), ("docs/guides/live-pages.md", "ovens")])
-def test_the_curl_lines_of_the_docs(web, topic, page, name):
-    text = (Path(__file__).parents[2] / page).read_text(encoding="utf-8")
-    text = text.replace("localhost:5580", web.url).replace(name, topic)
+def test_the_curl_lines_of_the_docs(web, topic):
+    text = (Path(__file__).parents[2] / "docs/guides/live-pages.md").read_text(encoding="utf-8")
+    text = text.replace("localhost:5580", web.url).replace("ovens", topic)
     post, follow = (shlex.split(line) for line in re.findall(r"^\$ curl (.*)", text, re.MULTILINE))
 
     def curl(*arguments):
