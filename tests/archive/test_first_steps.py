@@ -6,7 +6,7 @@ from click.testing import CliRunner
 
 from zbroker import InvalidRequest, UnknownTopic
 from zbroker.archive.folders import create_archive, open_store
-from zbroker.cli import query_output
+from zbroker.cli.query_results import query_output
 from zbroker.cli.root import cli
 
 

@@ -10,7 +10,7 @@ import pyarrow.parquet as pq
 import pytest
 from click.testing import CliRunner
 
-from zbroker.cli import query_output
+from zbroker.cli.query_results import query_output
 from zbroker.cli.root import cli
 from zbroker.formats import parquet_output
 

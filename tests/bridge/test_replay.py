@@ -19,8 +19,8 @@ from zbroker.bridge import time_merge
 from zbroker.bridge.pacing import Pace, paces_of
 from zbroker.bridge.time_merge import TimeMerge
 from zbroker.cli import parsing
-from zbroker.cli.bridge_file import read_bridges
 from zbroker.cli.commands.bridge import bridge as command
+from zbroker.cli.config_files.bridge_file import read_bridges
 from zbroker.testing.nodes import wait_for
 
 FIRST = 1_700_000_000_000

@@ -12,7 +12,7 @@ from support.patience import PATIENCE
 from zbroker import Admin, Consumer, Producer, ProducerFenced
 from zbroker.backup import backup, backup_job, restore
 from zbroker.cli.commands import produce as command
-from zbroker.cli.file_checkpoints import Checkpoint, Checkpoints
+from zbroker.cli.loading.file_checkpoints import Checkpoint, Checkpoints
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.formats import csv_input
 from zbroker.formats.growing import TEXT_ENDS, whole_lines

@@ -21,7 +21,8 @@ pytestmark = pytest.mark.slow
 KILLED = 1 if WINDOWS else -signal.SIGKILL
 
 OFTEN_COMMITTING = """
-from zbroker.cli import file_loading, file_once, main, root
+from zbroker.cli import main, root
+from zbroker.cli.loading import file_loading, file_once
 import zbroker.cli.commands.produce
 file_loading.READ_SIZE = 4096
 file_once.COMMIT_INTERVAL_S = 0.002

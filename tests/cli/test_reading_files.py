@@ -12,7 +12,7 @@ from datetime import datetime
 
 import pytest
 
-from zbroker.cli import file_loading as load
+from zbroker.cli.loading import file_loading as load
 from zbroker.formats import cells, columns
 from zbroker.formats import row_times as times
 from zbroker.formats.csv_input import CsvReader

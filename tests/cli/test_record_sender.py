@@ -17,7 +17,7 @@ from zbroker.cli.commands.produce import (
     _send_all,
     _send_json,
 )
-from zbroker.cli.record_sender import REPORTED_MAX, RecordFailed, RecordSender
+from zbroker.cli.loading.record_sender import REPORTED_MAX, RecordFailed, RecordSender
 from zbroker.client.logger import log
 from zbroker.client.producer.delivery import DeliveryGroup
 from zbroker.errors import DeliveryTimeout, MessageTooLarge, ZBrokerError

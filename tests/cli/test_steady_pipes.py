@@ -16,10 +16,10 @@ from support.patience import PATIENCE
 from zbroker import Admin
 from zbroker._system import WINDOWS
 from zbroker._system.signals import signal_main_thread
-from zbroker.cli import file_loading, standard_input
 from zbroker.cli.commands import produce
+from zbroker.cli.loading import file_loading, standard_input
+from zbroker.cli.loading.standard_input import stopping_between_chunks
 from zbroker.cli.root import cli
-from zbroker.cli.standard_input import stopping_between_chunks
 from zbroker.testing.nodes import running_node, wait_for
 
 pytestmark = pytest.mark.skipif(WINDOWS, reason="a signal does not end a read there")

@@ -18,7 +18,7 @@ if sys.platform != "linux":
     pytest.skip("the machines run Linux", allow_module_level=True)
 
 from zbroker import config
-from zbroker.cli.service_check import check_services
+from zbroker.cli.config_files.service_check import check_services
 from zbroker.deploy import remote
 from zbroker.node import systemd
 from zbroker.node.services import deployment

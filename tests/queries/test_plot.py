@@ -8,7 +8,7 @@ import duckdb
 import pytest
 
 from zbroker import InvalidRequest
-from zbroker.cli.query_plot import read_chart, with_gaps
+from zbroker.cli.query_results.query_plot import read_chart, with_gaps
 from zbroker.cli.root import cli
 
 

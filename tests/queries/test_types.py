@@ -11,7 +11,8 @@ from hypothesis import strategies as st
 
 from zbroker import InvalidRequest
 from zbroker.archive.columns import Layout
-from zbroker.cli import query_output, terminal
+from zbroker.cli import terminal
+from zbroker.cli.query_results import query_output
 from zbroker.formats.record_table import text_of
 from zbroker.formats.values import escaped_text, repaired_json
 from zbroker.queries.catalog import Catalog

@@ -271,7 +271,7 @@ def read_settings(ctx: click.Context, config: Path | None, options: dict[str, An
     # Absolute, since a file's bridges run in its folder.
     options["key"] = os.path.abspath(os.path.expanduser(key)) if (key := os.environ.get("ZBROKER_KEY")) else ""
     if config is not None:
-        from zbroker.cli.bridge_file import SHARED, read_bridges
+        from zbroker.cli.config_files.bridge_file import SHARED, read_bridges
 
         for name in options.keys() - SHARED:
             if ctx.get_parameter_source(name) is click.core.ParameterSource.COMMANDLINE:

@@ -61,7 +61,7 @@ def check(file: Path, apps: tuple[str, ...], only_services: bool) -> None:
     development.check_config(found)
     service_warnings = []
     if found.services or apps:
-        from zbroker.cli.service_check import check_app_state, check_services
+        from zbroker.cli.config_files.service_check import check_app_state, check_services
 
         service_warnings = check_services(found)
         for name in apps:

@@ -270,7 +270,7 @@ def _note_web_port(nodes: int, port: int) -> None:
 
 
 def _check_services(files: Mapping[str, Path]) -> None:
-    from zbroker.cli.service_check import check_services
+    from zbroker.cli.config_files.service_check import check_services
     from zbroker.config import load
 
     warnings = [warning for file in files.values() for warning in check_services(load(file))]
@@ -295,7 +295,7 @@ def _apply_resources(
         write: writes these files again.
         pids: the nodes' process ids, by the time that the cluster serves.
     """
-    from zbroker.cli.dev_resources import apply_soon, find_resources
+    from zbroker.cli.config_files.dev_resources import apply_soon, find_resources
 
     if (wanted := find_resources(services, mqtt_routes)) is None:
         return

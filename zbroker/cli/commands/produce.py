@@ -23,8 +23,10 @@ import click
 from zbroker import units
 from zbroker._util.text import END_OF_INPUT
 from zbroker.cli.errors import error_sentence
-from zbroker.cli.file_options import check_file_options, file_options
 from zbroker.cli.formatting import format_count, format_size
+from zbroker.cli.loading.file_options import check_file_options, file_options
+from zbroker.cli.loading.record_sender import RecordFailed, RecordSender
+from zbroker.cli.loading.standard_input import stopping_between_chunks, would_wait
 from zbroker.cli.parsing import (
     SECONDS,
     LocalPath,
@@ -38,8 +40,6 @@ from zbroker.cli.parsing import (
     parse_seconds,
     separator_option,
 )
-from zbroker.cli.record_sender import RecordFailed, RecordSender
-from zbroker.cli.standard_input import stopping_between_chunks, would_wait
 from zbroker.cli.terminal import (
     Interrupted,
     ShowProgress,
@@ -56,7 +56,7 @@ from zbroker.formats.times import parse_moment
 
 if TYPE_CHECKING:
     from zbroker import Producer
-    from zbroker.cli.file_once import OnceSender
+    from zbroker.cli.loading.file_once import OnceSender
     from zbroker.formats.record_format import RecordSplitter
     from zbroker.protocol.messages import TopicSchema
 
@@ -298,7 +298,7 @@ def produce(
             producer = connect(outbox=outbox)
             sender = RecordSender(producer, topic, **sending)
         else:
-            from zbroker.cli import file_checkpoints, file_once
+            from zbroker.cli.loading import file_checkpoints, file_once
             from zbroker.client.admin.batch_client import BatchClient
 
             client = clients.enter_context(BatchClient(servers, timeout=delivery_timeout))
@@ -499,7 +499,7 @@ def _send_file(
     show: ShowProgress,
     once: OnceSender | None,
 ) -> None:
-    from zbroker.cli.file_loading import load
+    from zbroker.cli.loading.file_loading import load
     from zbroker.formats.rows import BadInput, ReadOptions
 
     total = _stdin_size()

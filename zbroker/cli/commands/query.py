@@ -112,7 +112,7 @@ def query(
     if sql == "-":
         sql = _read_sql()
 
-    from zbroker.cli import query_output, query_plot
+    from zbroker.cli.query_results import query_output, query_plot
     from zbroker.client.admin.batch_client import BatchClient
     from zbroker.queries.session import QuerySession, explaining_errors
     from zbroker.queries.topic_table import Selection

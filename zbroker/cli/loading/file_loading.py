@@ -11,7 +11,7 @@ from itertools import chain
 from typing import TYPE_CHECKING, BinaryIO, Protocol
 
 from zbroker._system.terminal import wait_for_input
-from zbroker.cli.standard_input import InputStopped, is_file
+from zbroker.cli.loading.standard_input import InputStopped, is_file
 from zbroker.formats.csv_input import CsvReader
 from zbroker.formats.file_text import read_text
 from zbroker.formats.growing import TEXT_ENDS
@@ -21,7 +21,7 @@ from zbroker.formats.values import encode
 from zbroker.protocol.messages import TopicSchema
 
 if TYPE_CHECKING:
-    from zbroker.cli.file_once import OnceSender
+    from zbroker.cli.loading.file_once import OnceSender
 
 READ_SIZE = 1 << 18
 PIPE_CHECKED = 4 << 20

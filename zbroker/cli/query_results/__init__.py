@@ -1,0 +1,1 @@
+"""The results of `zbroker query`, as text, files and plots."""
