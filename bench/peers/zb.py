@@ -21,7 +21,7 @@ from zbroker.testing.nodes import ClusterProcesses
 LOAD = load_command("zb", sys.executable)
 ACTIONS = frozenset(
     {
-        "live", "latency_produce", "latency_consume", "failover", "failover_read", "first",
+        "live", "latency_produce", "latency_consume", "failover", "failover_read", "first", "help",
         "again", "crowd", "produce_topics", "transact", "produce_readings",
     }
 )  # fmt: skip
