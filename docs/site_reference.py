@@ -113,13 +113,13 @@ def command_section(context: click.Context, level: int) -> Iterator[str]:
 
 
 def subcommands(context: click.Context) -> Iterator[click.Context]:
-    """Yields a context for each visible command of a group."""
+    """Yields a context for each command of a group, also for those that its help leaves out."""
     group = context.command
     if not isinstance(group, click.Group):
         return
     for name in group.list_commands(context):
         command = group.get_command(context, name)
-        if command is not None and not command.hidden:
+        if command is not None:
             yield click.Context(command, parent=context, info_name=name, **command.context_settings)
 
 

@@ -109,7 +109,7 @@ def test_raw_bytes_stay_and_only_a_line_without_key_and_value_is_left_out():
         (b'{"value": {"a": NaN}}', "NaN"),
         ('{"value":\xa0"a"}'.encode(), "\\xa0"),
         (b'{"value": {"base64": "YQ==", "type": "png"}}', "unknown field 'type'"),
-        (b'{"celsius": 81.5}', "without --json"),
+        (b'{"celsius": 81.5}', "use --jsonl instead of --json"),
         (b'{"value": {"a": ' + b"[" * 200 + b"]" * 200 + b"}}", "more than 200 levels"),
         (b'{"value": [\n' + b" 1,\n" * LIMIT + b" 1]}", "too large"),
     ],

@@ -29,19 +29,19 @@ def said(line: str) -> str:
         (
             "list",
             (
-                "did you mean `zbroker topic list` or `zbroker table list` or `zbroker group list` "
-                "or `zbroker queue list` or `zbroker transaction list` or `zbroker app list` "
+                "did you mean `zbroker topic list` or `zbroker table list` or `zbroker app list` "
+                "or `zbroker group list` or `zbroker queue list` or `zbroker transaction list` "
                 "or `zbroker service list` or `zbroker user list`?"
             ),
         ),
-        ("status", "did you mean `zbroker cluster status` or `zbroker mqtt status`?"),
+        ("status", "did you mean `zbroker mqtt status` or `zbroker cluster status`?"),
         ("topic delet sales", "did you mean 'delete'?"),
         ("publish sales", "did you mean 'produce'?"),
         ("topic alter sales --retention-size 1GB", "did you mean '--set retention_size=…'?"),
         ("version", "did you mean '--version'?"),
         ("-V", "did you mean '--version'?"),
         ("ping", "did you mean 'cluster status'?"),
-        ("whatever", "expected one of run, dev, topic"),
+        ("whatever", "expected one of dev, console, completion, topic"),
         ("topic colour", "expected one of "),
         ("consume sales --since -1h", "did you mean '--from'?"),
         ("consume sales --from-beginning", "did you mean '--from earliest'?"),
@@ -55,6 +55,11 @@ def said(line: str) -> str:
         ("consume sales --from", "see `zbroker consume --help`"),
         ("--servers a:1 topic list", "put options after the whole command"),
         ("topic delete sales --force", "did you mean '--yes'?"),
+        ("produce sales -k a", "did you mean '--record-key'?"),
+        ("produce sales -K :", "did you mean '--key-separator'?"),
+        ("consume sales -k :", "did you mean '--key-separator'?"),
+        ("consume sales -p 1", "did you mean '--partition'?"),
+        ("topic list -p 5550", "did you mean '--servers'?"),
         ("produce sales hello", "records come on standard input"),
         ("produce sales --csv lab.csv", "TOPIC < FILE"),
         ("consume sales --until-end --csv", "add --from earliest"),

@@ -16,7 +16,8 @@ from click.testing import CliRunner, Result
 from support.shell_completion import complete
 
 from zbroker import __version__
-from zbroker.cli.root import COMMANDS, cli
+from zbroker.cli.command_table import COMMANDS
+from zbroker.cli.root import cli
 from zbroker.security.keys import cluster_key
 from zbroker.testing.nodes import free_ports
 

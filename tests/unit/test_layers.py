@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from zbroker.cli.root import COMMANDS
+from zbroker.cli.command_table import COMMANDS
 
 ROOT = Path(__file__).parents[2]
 PURE = ("broker", "groups", "log", "metadata", "protocol", "replication")

@@ -1,7 +1,9 @@
 """The command line. `commands` has one module for each group of commands.
 
-`root` finds the command and ends the process. Commands share four modules: `parsing` reads what was typed, `formatting`
-makes texts of numbers and tables, `terminal` writes them and handles signals, and `errors` says what to do.
+`root` finds the command and ends the process. Commands share five modules: `parsing` reads what was typed, `help` lays
+out `--help`, `formatting` makes texts of numbers and tables, `terminal` writes them and handles signals, and `errors`
+says what to do.
+
 `zbroker --help` and shell completion are quick: a module imports the client or a node only when its command runs.
 """
 
@@ -12,6 +14,7 @@ def main() -> None:
     """The console script."""
     try:
         import atexit
+        import gc
         import sys
 
         if sys.argv[1:2] == ["run"]:
@@ -20,10 +23,14 @@ def main() -> None:
 
             EarlySignals().install()
 
+        gc.disable()  # imports leave no garbage
         from zbroker.cli.root import cli
         from zbroker.cli.terminal import silence_broken_stderr
     except KeyboardInterrupt:
         raise SystemExit(130) from None
 
+    # No collection, not even the one at exit, needs to search these modules. A command's own objects stay collectable.
+    gc.freeze()
+    gc.enable()
     atexit.register(silence_broken_stderr)
     cli(prog_name="zbroker")

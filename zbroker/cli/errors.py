@@ -3,16 +3,16 @@
 from __future__ import annotations
 
 import contextlib
-import difflib
 import re
 from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 
 import click
 
 from zbroker import errors
 from zbroker._system import WINDOWS
 from zbroker._util.text import quote_word, set_variable
+from zbroker.cli.help import trial_context
 from zbroker.errors import ZBrokerError
 
 OVERRIDABLE = ("--servers", "--key", "--timeout")
@@ -58,6 +58,7 @@ OTHER_COMMANDS = {
 
 OTHER_OPTIONS = {
     "--version": ("-V", "-v"),
+    "--partition": ("--part", "-p"),
     "--servers": ("--bootstrap-server", "--brokers", "--broker", "--server", "--host", "--port", "-b", "-p", "-s"),
     "--from": ("--since", "--offset", "--start", "--after", "-o"),
     "--from earliest": ("--from-beginning", "--beginning"),
@@ -66,14 +67,15 @@ OTHER_OPTIONS = {
     "--max": ("--count", "--limit", "--max-messages", "-c"),
     "--until-end": ("--exit", "--no-follow", "-e"),
     "--group": ("--consumer-group", "--group-id", "-g", "-G"),
+    "--record-key": ("-k",),
+    "--record-header": ("--header", "--headers", "-H"),
     "--key-separator": ("--separator", "--delimiter", "--key", "-K", "-k"),
     "--replicas": ("--replication-factor", "--replication"),
     "--partitions": ("--partition-count",),
-    "--partition": ("--part",),
     "--set": ("--config", "--setting"),
     "--yes": ("--force", "--confirm", "-y"),
 }
-"""Options, each with its names in other tools."""
+"""Options, each with its names in other tools. Of several with one name, the first that a command has is suggested."""
 
 
 # Errors of a command ------------------------------------------------------------------------------
@@ -138,8 +140,10 @@ class CommandGroup(click.Group):
         return super().resolve_command(ctx, args)
 
     def _suggest_command(self, ctx: click.Context, word: str, rest: list[str]) -> str:
-        path, names = ctx.command_path, self.list_commands(ctx)
-        groups = [name for name in names if word in self._subcommands(ctx, name)]
+        import difflib
+
+        path, names = ctx.command_path, _visible_commands(self, ctx)
+        groups = [name for name in names if word in _visible_commands(self.get_command(ctx, name), ctx)]
         command = next((name for name in rest if name in (groups or names)), None)
         if command is not None:
             # The words are in another order: `zbroker create topic sales`, `zbroker sales consume`.
@@ -153,14 +157,17 @@ class CommandGroup(click.Group):
         near = near or difflib.get_close_matches(word.lower(), names, n=1)
         return f", did you mean {near[0]!r}?" if near else f", expected one of {', '.join(names)}"
 
-    def _subcommands(self, ctx: click.Context, name: str) -> Iterable[str]:
-        command = self.get_command(ctx, name)
-        return command.list_commands(ctx) if isinstance(command, click.Group) else ()
+
+def _visible_commands(group: click.Command | None, ctx: click.Context) -> list[str]:
+    """Returns the subcommands that a command's help lists."""
+    if not isinstance(group, click.Group):
+        return []
+    return [name for name in group.list_commands(ctx) if (found := group.get_command(ctx, name)) and not found.hidden]
 
 
 def repeated_options(command: click.Command, arguments: Sequence[str]) -> list[str]:
     """Returns the options of which Click would silently drop a value."""
-    context = click.Context(command, resilient_parsing=True)
+    context = trial_context(command)
     if isinstance(command, click.Group) and arguments and (inner := command.get_command(context, arguments[0])):
         return repeated_options(inner, arguments[1:])
     _, _, given = command.make_parser(context).parse_args(list(arguments))
@@ -198,9 +205,9 @@ def _suggest_option(error: click.NoSuchOption, path: str) -> str:
         return ""
     command = error.ctx.command
     known = {option for param in command.params for option in param.opts}
-    meant = next((option for option, others in OTHER_OPTIONS.items() if name in others), None)
-    if meant is not None and meant.split()[0] in known:
-        return f"no such option {name!r}, did you mean {meant!r}?"
+    meant = [option for option, others in OTHER_OPTIONS.items() if name in others]
+    if offered := [option for option in meant if option.split()[0] in known]:
+        return f"no such option {name!r}, did you mean {offered[0]!r}?"
     if name == "--topic" and any(param.name in ("topic", "topics", "name") for param in command.params):
         return f"no such option {name!r}: the topic is an argument, as in `{path} sales`"
     if name[1:2].isdigit() and any(param.name == "value" for param in command.params):
@@ -216,7 +223,7 @@ def _suggest_option(error: click.NoSuchOption, path: str) -> str:
 def command_path(command: click.Command, arguments: Sequence[str]) -> str:
     """The command that the arguments begin with, such as `zbroker topic create`."""
     words = ["zbroker"]
-    context = click.Context(command)
+    context = trial_context(command)
     for word in arguments:
         found = command.get_command(context, word) if isinstance(command, click.Group) else None
         if found is None:

@@ -342,12 +342,6 @@ def _read_separator(text: str) -> bytes:
     return separator
 
 
-def epilog(*examples: str) -> str:
-    """The end of a command's help: examples of its use."""
-    title = "Example:" if len(examples) == 1 else "Examples:"
-    return "\n".join(["\b", title, *(f"  {example}" for example in examples)])
-
-
 # Checks -------------------------------------------------------------------------------------------
 
 

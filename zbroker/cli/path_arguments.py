@@ -12,6 +12,8 @@ from collections.abc import Iterator, Sequence
 
 import click
 
+from zbroker.cli.help import trial_context
+
 _HOME = re.compile(r"~(?=[/\\]|$)")
 _WILDCARD = re.compile(r"[*?]")
 
@@ -35,7 +37,7 @@ def _may_change(word: str) -> bool:
 
 def _path_values(command: click.Command, arguments: Sequence[str]) -> Iterator[object]:
     """Yields the values of the parameters that are paths."""
-    context = click.Context(command, resilient_parsing=True)
+    context = trial_context(command)
     if isinstance(command, click.Group):
         if arguments and (inner := command.get_command(context, arguments[0])):
             yield from _path_values(inner, arguments[1:])

@@ -23,46 +23,12 @@ import click
 
 from zbroker._system.terminal import SHELL_EXPANDS_PATHS
 from zbroker.cli import terminal
+from zbroker.cli.command_table import COMMANDS, SECTIONS
 from zbroker.cli.errors import CommandGroup, command_path, error_sentence, repeated_options, usage_sentence
-from zbroker.cli.parsing import epilog
+from zbroker.cli.help import HELP_OPTIONS, epilog
 from zbroker.cli.path_arguments import expand_paths
 from zbroker.cli.terminal import print_error, print_stderr
 from zbroker.version import __version__
-
-COMMANDS = {
-    "run": "zbroker.cli.commands.node:run",
-    "dev": "zbroker.cli.commands.node:dev",
-    "topic": "zbroker.cli.commands.topic:topic",
-    "schema": "zbroker.cli.commands.schema:schema",
-    "produce": "zbroker.cli.commands.produce:produce",
-    "outbox": "zbroker.cli.commands.outbox:outbox",
-    "consume": "zbroker.cli.commands.consume:consume",
-    "query": "zbroker.cli.commands.query:query",
-    "table": "zbroker.cli.commands.table:table",
-    "work": "zbroker.cli.commands.work:work",
-    "bridge": "zbroker.cli.commands.bridge:bridge",
-    "group": "zbroker.cli.commands.group:group",
-    "queue": "zbroker.cli.commands.queue:queue",
-    "transaction": "zbroker.cli.commands.transaction:transaction",
-    "app": "zbroker.cli.commands.app:app",
-    "apply": "zbroker.cli.commands.apply:apply",
-    "cluster": "zbroker.cli.commands.cluster:cluster",
-    "service": "zbroker.cli.commands.service:service",
-    "console": "zbroker.cli.commands.console:console",
-    "notify": "zbroker.cli.commands.notify:notify",
-    "web": "zbroker.cli.commands.web:web",
-    "key": "zbroker.cli.commands.key:key",
-    "user": "zbroker.cli.commands.user:user",
-    "plain": "zbroker.cli.commands.plain:plain",
-    "kafka": "zbroker.cli.commands.kafka:kafka",
-    "mqtt": "zbroker.cli.commands.mqtt:mqtt",
-    "backup": "zbroker.cli.commands.backup:backup",
-    "restore": "zbroker.cli.commands.backup:restore",
-    "log": "zbroker.cli.commands.log:log",
-    "config": "zbroker.cli.commands.config:config",
-    "completion": "zbroker.cli.root:completion",
-}
-"""Each command with its module and function, in the order in which `--help` shows them."""
 
 
 class RootGroup(CommandGroup):
@@ -74,9 +40,14 @@ class RootGroup(CommandGroup):
     def get_command(self, _ctx: click.Context, cmd_name: str) -> click.Command | None:
         if cmd_name not in COMMANDS:
             return None
-        module, _, name = COMMANDS[cmd_name].partition(":")
-        command: click.Command = getattr(importlib.import_module(module), name)
+        command: click.Command = getattr(importlib.import_module(COMMANDS[cmd_name]), cmd_name)
         return command
+
+    def format_commands(self, _ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        width = max(map(len, COMMANDS))
+        for heading, rows in SECTIONS.items():
+            with formatter.section(heading):
+                formatter.write_dl([(name.ljust(width), summary) for name, _, summary in rows])
 
     def resolve_command(
         self, ctx: click.Context, args: list[str]
@@ -155,7 +126,7 @@ def _print_usage_error(error: click.UsageError, arguments: Sequence[str]) -> Non
 
 @click.group(
     cls=RootGroup,
-    context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 100},
+    context_settings={"help_option_names": HELP_OPTIONS, "max_content_width": 100},
     epilog=epilog(
         "zbroker dev",
         "zbroker topic create sales --partitions 4",

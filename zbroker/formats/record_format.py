@@ -155,7 +155,7 @@ class InputRecord(msgspec.Struct, frozen=True):
     warning: str = ""
 
 
-VALUES_HINT = "without --json, each whole line is a record's value"
+VALUES_HINT = "to send each whole object as a value, use --jsonl instead of --json"
 
 _decode = msgspec.json.Decoder(JsonRecord).decode
 _decode_page_record = msgspec.json.Decoder(PageRecord).decode

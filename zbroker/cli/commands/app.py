@@ -27,10 +27,10 @@ from zbroker.cli.formatting import (
     format_size,
     format_timestamp,
 )
+from zbroker.cli.help import epilog
 from zbroker.cli.parsing import (
     WholeNumber,
     client_options,
-    epilog,
     json_option,
     key_option,
     wait_for_cluster_option,

@@ -8,7 +8,8 @@ from typing import TYPE_CHECKING
 import click
 
 from zbroker.cli.commands.cluster_deploy import DeployTerminal
-from zbroker.cli.parsing import client_options, epilog
+from zbroker.cli.help import epilog
+from zbroker.cli.parsing import client_options
 from zbroker.cli.terminal import log_to_stderr, print_info
 
 if TYPE_CHECKING:

@@ -10,7 +10,8 @@ from typing import TYPE_CHECKING
 import click
 
 from zbroker.cli.formatting import format_count, format_size, format_timestamp
-from zbroker.cli.parsing import LocalPath, WholeNumber, client_options, epilog, json_option, yes_option
+from zbroker.cli.help import epilog
+from zbroker.cli.parsing import LocalPath, WholeNumber, client_options, json_option, yes_option
 from zbroker.cli.terminal import Interrupted, confirm, print_error, print_info, print_json, progress_bar
 
 if TYPE_CHECKING:

@@ -19,7 +19,8 @@ import click
 from zbroker._util.service_reports import NAME_VARIABLE, REPORTS_VARIABLE, Wait, encode_report
 from zbroker._util.working_folder import working_folder
 from zbroker.cli.errors import error_sentence
-from zbroker.cli.parsing import SECONDS, START, GroupName, ParsedText, TopicName, WholeNumber, client_options, epilog
+from zbroker.cli.help import SectionedCommand, epilog
+from zbroker.cli.parsing import SECONDS, START, GroupName, ParsedText, TopicName, WholeNumber, client_options
 from zbroker.cli.terminal import log_to_stderr, print_error, print_info
 from zbroker.formats.escapes import unescape
 from zbroker.formats.times import now_ms, parse_time
@@ -78,7 +79,7 @@ def _with_plain_upsert(args: list[str]) -> list[str]:
     return completed
 
 
-class _Command(click.Command):
+class _Command(SectionedCommand):
     """A URL in the wrong place is quoted by errors that know nothing of passwords."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
@@ -94,6 +95,14 @@ class _Command(click.Command):
 
 @click.command(
     cls=_Command,
+    sections={
+        "Reading a topic": ("--group", "--from", "--until", "--until-end", "--speed", "--on-diverged"),
+        "Writing a topic": ("--partition", "--to-servers", "--to-key"),
+        "ZeroMQ sockets": ("--bind", "--open", "--hwm", "--subscribe", "--last-values", "--newest"),
+        "SQL databases": ("--table", "--upsert", "--flatten"),
+        "Parquet files": ("--every", "--no-raw"),
+        "Bad records": ("--errors-to", "--retry", "--skip-unreadable"),
+    },
     epilog=epilog(
         "zbroker bridge sub:tcp://127.0.0.1:5556 topic:daq --subscribe temp",
         "zbroker bridge rep:tcp://0.0.0.0:5555 topic:camera --bind --open --hwm 8",
@@ -221,7 +230,7 @@ class _Command(click.Command):
 @client_options
 @click.pass_context
 def bridge(ctx: click.Context, /, config: Path | None, **options: Any) -> None:
-    """Connect a topic to sockets, a cluster, MQTT, a database or Parquet files.
+    """Connect a topic to sockets, a cluster, MQTT, SQL or Parquet.
 
     One of SOURCE and SINK is topic:NAME. The other is topic:NAME, mqtt://HOST/TOPIC, sql:URL, parquet:FOLDER or
     KIND:ADDRESS. KIND is the type of the bridge's own ZeroMQ socket, and ADDRESS begins with tcp:// or ipc://. In a

@@ -27,7 +27,8 @@ from zbroker.cli.formatting import (
     format_timestamp,
     rich_table,
 )
-from zbroker.cli.parsing import SECONDS, NodeName, check_exclusive, epilog, json_option, watch_option, with_admin
+from zbroker.cli.help import epilog
+from zbroker.cli.parsing import SECONDS, NodeName, check_exclusive, json_option, watch_option, with_admin
 from zbroker.cli.terminal import on_terminal, print_info, print_json, print_json_line, print_table, watch
 from zbroker.client.causes import group_by_cause, needs_services
 from zbroker.client.reachability import down_nodes, unreachable_nodes

@@ -11,7 +11,8 @@ import click
 from zbroker._system import WINDOWS
 from zbroker._util.text import escape_text
 from zbroker.cli.errors import error_sentence
-from zbroker.cli.parsing import SECONDS, check_exclusive, epilog
+from zbroker.cli.help import epilog
+from zbroker.cli.parsing import SECONDS, check_exclusive
 from zbroker.cli.terminal import can_ask, print_error, print_line, print_stderr, signals_as_interrupts, stop_client_log
 from zbroker.errors import ZBrokerError
 

@@ -9,7 +9,8 @@ import click
 
 from zbroker._system import WINDOWS
 from zbroker._util.text import command_line, quote_word, set_variable
-from zbroker.cli.parsing import LocalPath, ParsedText, WholeNumber, epilog
+from zbroker.cli.help import epilog
+from zbroker.cli.parsing import LocalPath, ParsedText, WholeNumber
 from zbroker.cli.terminal import print_line
 from zbroker.units import Address, format_size
 

@@ -10,7 +10,8 @@ import click
 from zbroker._util.text import command_line
 from zbroker.cli.errors import CommandGroup
 from zbroker.cli.formatting import format_count
-from zbroker.cli.parsing import LocalPath, epilog
+from zbroker.cli.help import epilog
+from zbroker.cli.parsing import LocalPath
 from zbroker.cli.terminal import print_error, print_info, print_line
 from zbroker.errors import ConfigError, DataFolderError
 from zbroker.machines import better_voters

@@ -8,6 +8,7 @@ import threading
 import click
 
 from zbroker._system.terminal import has_desktop
+from zbroker.cli.help import epilog
 from zbroker.cli.http_options import (
     FILE,
     ServerCommand,
@@ -17,7 +18,7 @@ from zbroker.cli.http_options import (
     is_loopback,
     tls_key_option,
 )
-from zbroker.cli.parsing import ParsedText, client_options, epilog
+from zbroker.cli.parsing import ParsedText, client_options
 from zbroker.cli.terminal import log_to_stderr, print_info
 from zbroker.units import Address, parse_address
 

@@ -19,6 +19,7 @@ import click
 
 from zbroker._util.extras import missing_extra
 from zbroker.cli import terminal
+from zbroker.cli.help import epilog
 from zbroker.cli.parsing import (
     GroupName,
     LocalPath,
@@ -31,7 +32,6 @@ from zbroker.cli.parsing import (
     check_separator,
     choose_partitions,
     client_options,
-    epilog,
     open_admin,
     partition_option,
     separator_option,

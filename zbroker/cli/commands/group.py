@@ -13,13 +13,13 @@ import click
 from zbroker._util.text import command_line
 from zbroker.cli.errors import CommandGroup
 from zbroker.cli.formatting import align_facts, format_count, format_known, format_record_rate, format_seconds
+from zbroker.cli.help import epilog
 from zbroker.cli.parsing import (
     START,
     GroupName,
     TopicName,
     WholeNumber,
     check_exclusive,
-    epilog,
     json_option,
     watch_option,
     with_admin,

@@ -9,7 +9,8 @@ import click
 
 from zbroker._system import node_support
 from zbroker.cli.commands.node import LogFormat, exit_with_node, log_options
-from zbroker.cli.parsing import ParsedText, WholeNumber, client_options, epilog
+from zbroker.cli.help import epilog
+from zbroker.cli.parsing import ParsedText, WholeNumber, client_options
 from zbroker.errors import ConfigError
 from zbroker.units import Address, parse_address, parse_servers
 

@@ -18,7 +18,8 @@ from typing import TYPE_CHECKING
 import click
 
 from zbroker.cli.errors import CommandGroup
-from zbroker.cli.parsing import LocalPath, epilog, with_admin
+from zbroker.cli.help import epilog
+from zbroker.cli.parsing import LocalPath, with_admin
 from zbroker.cli.terminal import print_info
 
 if TYPE_CHECKING:

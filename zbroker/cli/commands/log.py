@@ -15,7 +15,8 @@ import click
 from zbroker._util.text import escape_text
 from zbroker.cli.errors import CommandGroup
 from zbroker.cli.formatting import format_count, format_seconds, format_size, format_timestamp
-from zbroker.cli.parsing import epilog, json_option
+from zbroker.cli.help import epilog
+from zbroker.cli.parsing import json_option
 from zbroker.cli.terminal import on_terminal, print_error, print_json, print_line
 from zbroker.errors import DataDamaged, ZBrokerError
 from zbroker.formats.escapes import escape_json

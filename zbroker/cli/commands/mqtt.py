@@ -10,7 +10,8 @@ from zbroker._util.text import escape_text
 from zbroker.cli.commands.node import LogFormat, exit_with_node, log_options
 from zbroker.cli.errors import CommandGroup
 from zbroker.cli.formatting import align_facts
-from zbroker.cli.parsing import client_options, epilog, json_option, open_admin, with_admin, yes_option
+from zbroker.cli.help import epilog
+from zbroker.cli.parsing import client_options, json_option, open_admin, with_admin, yes_option
 from zbroker.cli.terminal import print_info, print_json, print_table
 from zbroker.errors import UnknownGroup, UnknownTopic
 

@@ -45,8 +45,9 @@ from zbroker._system.node_processes import (
 from zbroker._system.signals import STOP_SIGNALS
 from zbroker._util.signals import handling_signals, not_ignored
 from zbroker._util.text import command_line, escape_text, set_variable
+from zbroker.cli.help import epilog
 from zbroker.cli.http_options import WEB_PORT
-from zbroker.cli.parsing import LocalPath, WholeNumber, epilog
+from zbroker.cli.parsing import LocalPath, WholeNumber
 from zbroker.cli.terminal import print_error, print_info
 from zbroker.errors import ConfigError
 from zbroker.node import development

@@ -13,7 +13,8 @@ from urllib.parse import urlsplit
 import click
 
 from zbroker._util.extras import missing_extra
-from zbroker.cli.parsing import GroupName, ParsedText, TopicName, client_options, epilog, parse_seconds
+from zbroker.cli.help import epilog
+from zbroker.cli.parsing import GroupName, ParsedText, TopicName, client_options, parse_seconds
 from zbroker.cli.terminal import log_to_stderr, print_error, print_info
 
 if TYPE_CHECKING:

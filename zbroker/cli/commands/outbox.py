@@ -10,7 +10,8 @@ from typing import TYPE_CHECKING, NamedTuple
 import click
 
 from zbroker.cli.formatting import format_count, format_known, format_timestamp
-from zbroker.cli.parsing import TopicName, check_exclusive, epilog, json_option, yes_option
+from zbroker.cli.help import epilog
+from zbroker.cli.parsing import TopicName, check_exclusive, json_option, yes_option
 from zbroker.cli.terminal import confirm, print_info, print_json, print_json_line, print_table
 
 if TYPE_CHECKING:

@@ -9,7 +9,8 @@ import click
 
 from zbroker._util.plain_address import NO_SOCKET, PLAIN_PORT, PLAIN_SETTING, open_plain_port
 from zbroker.cli.commands.node import LogFormat, exit_with_node, log_options
-from zbroker.cli.parsing import ParsedText, client_options, epilog
+from zbroker.cli.help import epilog
+from zbroker.cli.parsing import ParsedText, client_options
 from zbroker.units import Address, UnitError, parse_servers
 
 

@@ -24,6 +24,7 @@ from zbroker import units
 from zbroker._util.text import END_OF_INPUT
 from zbroker.cli.errors import error_sentence
 from zbroker.cli.formatting import format_count, format_size
+from zbroker.cli.help import SectionedCommand, epilog
 from zbroker.cli.loading.file_options import check_file_options, file_options
 from zbroker.cli.loading.record_sender import RecordFailed, RecordSender
 from zbroker.cli.loading.standard_input import stopping_between_chunks, would_wait
@@ -35,7 +36,6 @@ from zbroker.cli.parsing import (
     check_exclusive,
     check_separator,
     client_options,
-    epilog,
     open_admin,
     parse_seconds,
     separator_option,
@@ -109,6 +109,30 @@ def _read_input_name(text: str) -> str:
 
 
 @click.command(
+    cls=SectionedCommand,
+    sections={
+        "Input": ("--text", "--csv", "--jsonl", "--json", "--key-separator", "--null"),
+        "For every record": ("--record-key", "--delay", "--not-before"),
+        "With --csv or --jsonl": (
+            "--key-field",
+            "--time-field",
+            "--time-format",
+            "--time-zone",
+            "--in-order",
+            "--encoding",
+        ),
+        "With --csv": (
+            "--delimiter",
+            "--decimal",
+            "--header-line",
+            "--columns",
+            "--skip-rows",
+            "--text-field",
+            "--number-field",
+        ),
+        "Loading an input again": ("--once", "--finished", "--accept-changes"),
+        "Delivery": ("--outbox", "--acks", "--compression", "--on-error", "--delivery-timeout"),
+    },
     epilog=epilog(
         "seq 10 | zbroker produce numbers",
         r"zbroker produce sales --key-separator '\t' < sales.tsv",
@@ -117,12 +141,14 @@ def _read_input_name(text: str) -> str:
         "zbroker produce rooms --csv --record-key room1 --once room1.csv < room1.csv",
         "echo cat.jpg | zbroker produce photos --delay 10s",
         "read-sensor | zbroker produce readings --outbox /var/lib/robot/outbox.db",
-    )
+    ),
 )
 @click.argument("topic", type=TopicName())
 @separator_option("Split each record at the first SEP into key and value.")
 @click.option("--null", is_flag=True, help="Records end with a NUL byte, not with a newline.")
-@click.option("--json", "as_json", is_flag=True, help="Records are JSON objects: one per line, indented, or in a list.")
+@click.option(
+    "--json", "as_json", is_flag=True, help="Each JSON object is a record, with fields such as key and value."
+)
 @click.option("--text", is_flag=True, help="Read text as editors and spreadsheets save it, not bytes.")
 @click.option("--csv", "as_csv", is_flag=True, help="Read a table: each row becomes a JSON object.")
 @click.option("--jsonl", is_flag=True, help="Each JSON object is a value: one per line, indented, or in a list.")

@@ -16,7 +16,8 @@ import click
 from zbroker._util.extras import missing_extra
 from zbroker.archive.locations import check_location
 from zbroker.cli import terminal
-from zbroker.cli.parsing import LocalPath, ParsedText, check_exclusive, check_output_file, client_options, epilog
+from zbroker.cli.help import epilog
+from zbroker.cli.parsing import LocalPath, ParsedText, check_exclusive, check_output_file, client_options
 from zbroker.errors import InvalidRequest
 from zbroker.formats.times import now_ms, parse_time
 from zbroker.formats.zones import parse_zone

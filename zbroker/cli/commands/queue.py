@@ -12,13 +12,13 @@ import click
 from zbroker._util.text import command_line
 from zbroker.cli.errors import CommandGroup
 from zbroker.cli.formatting import align_facts, format_count, format_known, format_timestamp
+from zbroker.cli.help import epilog
 from zbroker.cli.parsing import (
     ParsedText,
     QueueName,
     TopicName,
     WholeNumber,
     client_options,
-    epilog,
     json_option,
     with_admin,
     yes_option,

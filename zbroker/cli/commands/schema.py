@@ -10,7 +10,8 @@ import click
 
 from zbroker._util.text import command_line
 from zbroker.cli.errors import CommandGroup
-from zbroker.cli.parsing import TopicName, epilog, json_option, with_admin
+from zbroker.cli.help import epilog
+from zbroker.cli.parsing import TopicName, json_option, with_admin
 from zbroker.cli.terminal import log_to_stderr, print_error, print_info, print_json
 from zbroker.errors import Forbidden
 

@@ -10,7 +10,8 @@ import click
 from zbroker._util.text import escape_text
 from zbroker.cli.errors import CommandGroup
 from zbroker.cli.formatting import align_facts, format_known, format_seconds, format_timestamp
-from zbroker.cli.parsing import SECONDS, NodeName, epilog, json_option, with_admin
+from zbroker.cli.help import epilog
+from zbroker.cli.parsing import SECONDS, NodeName, json_option, with_admin
 from zbroker.cli.terminal import print_error, print_info, print_json, print_line, print_table
 
 if TYPE_CHECKING:

@@ -16,7 +16,8 @@ from zbroker._system.signals import HANG_UP, STOP_SIGNALS
 from zbroker._util.signals import handling_signals, not_ignored
 from zbroker.cli import terminal
 from zbroker.cli.errors import CommandGroup
-from zbroker.cli.parsing import SECONDS, TopicName, WholeNumber, check_exclusive, client_options, epilog, json_option
+from zbroker.cli.help import epilog
+from zbroker.cli.parsing import SECONDS, TopicName, WholeNumber, check_exclusive, client_options, json_option
 from zbroker.cli.programs import cannot_start, check_program
 
 if TYPE_CHECKING:

@@ -21,6 +21,7 @@ from zbroker.archive.locations import check_location
 from zbroker.cli.commands.cluster import awaited_replicas
 from zbroker.cli.errors import CommandGroup
 from zbroker.cli.formatting import align_facts, format_count, format_known, format_record_rate, format_size
+from zbroker.cli.help import epilog
 from zbroker.cli.parsing import (
     START,
     NodeName,
@@ -30,7 +31,6 @@ from zbroker.cli.parsing import (
     check_offset,
     choose_partitions,
     client_options,
-    epilog,
     json_option,
     open_admin,
     partition_option,

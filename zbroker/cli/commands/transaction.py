@@ -8,7 +8,8 @@ import click
 
 from zbroker.cli.errors import CommandGroup
 from zbroker.cli.formatting import align_facts, format_known, format_seconds
-from zbroker.cli.parsing import TransactionalId, epilog, json_option, with_admin, yes_option
+from zbroker.cli.help import epilog
+from zbroker.cli.parsing import TransactionalId, json_option, with_admin, yes_option
 from zbroker.cli.terminal import confirm, print_info, print_json, print_list
 
 if TYPE_CHECKING:

@@ -16,9 +16,11 @@ from zbroker._system.terminal import is_terminal
 from zbroker._util.encodings import detect_encoding
 from zbroker._util.text import command_line, format_count
 from zbroker.cli.errors import CommandGroup
-from zbroker.cli.parsing import LocalPath, epilog, json_option, with_admin, yes_option
+from zbroker.cli.help import epilog
+from zbroker.cli.parsing import LocalPath, json_option, with_admin, yes_option
 from zbroker.cli.terminal import confirm, print_error, print_info, print_json, print_line, print_table
 from zbroker.deploy.resources.user_entries import expand_apps, needs_key, password_advice, read_users, user_differences
+from zbroker.errors import ConfigError
 
 if TYPE_CHECKING:
     from zbroker import Admin, User
@@ -255,7 +257,7 @@ def _import_passwords(admin: Admin, name: str) -> None:
         raise click.ClickException(f"{format_count(len(found.problems), 'line')} of {name} could not be imported")
 
 
-@user.command(epilog=epilog("zbroker user apply users.yaml --dry-run", "zbroker user apply users.yaml"))
+@user.command(hidden=True, epilog=epilog("zbroker user apply users.yaml --dry-run", "zbroker user apply users.yaml"))
 @click.argument("file", type=click.Path(path_type=Path))
 @click.option("--dry-run", is_flag=True, help="Only show the difference.")
 @yes_option
@@ -266,10 +268,10 @@ def apply(admin: Admin, file: Path, dry_run: bool, yes: bool) -> None:
     FILE is YAML with an entry for each user, such as `robot7: {write: [sensors.*]}`. Users that are not in the file are
     removed. New users get a key file in the current folder, unless they have only `publish` and `subscribe`. Passwords
     stay. The command shows the difference first, and on a terminal it asks.
-    """
-    from zbroker.config import yaml
 
-    wanted, known = read_users(yaml.read(file)), admin.users()
+    Prefer `zbroker apply`, whose file also has topics and queues.
+    """
+    wanted, known = _read_users_file(file), admin.users()
     differences = user_differences(known, wanted)
     for line in differences:
         print_line(line)
@@ -292,3 +294,18 @@ def apply(admin: Admin, file: Path, dry_run: bool, yes: bool) -> None:
         print_info(f"wrote {_key_file(name)}; give it to {name} and to nobody else")
     for advice in password_advice(wanted, present):
         print_info(advice)
+
+
+def _read_users_file(file: Path) -> list[User]:
+    """Returns the users of `user apply`. The error for a file of resources names the command that takes it."""
+    from zbroker.config import yaml
+    from zbroker.deploy.resources.file import SECTIONS
+
+    content = yaml.read(file)
+    try:
+        return read_users(content)
+    except ConfigError:
+        # Only after an error, since a user may be called "topics".
+        if content.is_mapping and content.entries("users").keys() <= set(SECTIONS):
+            content.fail(f"found a file of resources, expected only users; use `{command_line('apply', str(file))}`")
+        raise

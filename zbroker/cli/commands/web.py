@@ -10,6 +10,7 @@ import click
 from click.core import ParameterSource
 
 from zbroker._util.origins import parse_origin
+from zbroker.cli.help import epilog
 from zbroker.cli.http_options import (
     FILE,
     WEB_PORT,
@@ -20,7 +21,7 @@ from zbroker.cli.http_options import (
     is_loopback,
     tls_key_option,
 )
-from zbroker.cli.parsing import ParsedText, client_options, epilog
+from zbroker.cli.parsing import ParsedText, client_options
 from zbroker.cli.terminal import log_to_stderr, print_info
 from zbroker.units import Address, parse_address
 

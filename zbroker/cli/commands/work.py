@@ -22,15 +22,8 @@ from zbroker._util.lease_limit import LEASES_MAX
 from zbroker._util.signals import handling_signals, not_ignored
 from zbroker.cli.commands.queue import set_option
 from zbroker.cli.errors import advising_to_wait
-from zbroker.cli.parsing import (
-    SECONDS,
-    QueueName,
-    TopicName,
-    WholeNumber,
-    client_options,
-    epilog,
-    wait_for_cluster_option,
-)
+from zbroker.cli.help import epilog
+from zbroker.cli.parsing import SECONDS, QueueName, TopicName, WholeNumber, client_options, wait_for_cluster_option
 from zbroker.cli.programs import cannot_start, check_program
 from zbroker.cli.terminal import ReaderGone, is_reader_gone, log_to_stderr, print_error, print_info
 from zbroker.formats.message_parts import OmittedParts

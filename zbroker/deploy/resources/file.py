@@ -22,6 +22,8 @@ from zbroker.schemas.protobuf import protobuf_schema
 
 _SCHEMA_KEYS = ("schema", "schema_mode", "schema_encoding", "schema_message")
 
+SECTIONS = ("topics", "queues", "users")
+
 
 class Entry(msgspec.Struct, frozen=True, kw_only=True):
     """A topic or a queue in the file."""
@@ -82,7 +84,7 @@ class Resources(msgspec.Struct, frozen=True):
 
 def read_resources(path: Path) -> Resources:
     """Returns the content of a file. Raises `ConfigError`, which names the line."""
-    sections = _fields(yaml.read(path, may_be_empty=True), ("topics", "queues", "users"), "topics, queues and users")
+    sections = _fields(yaml.read(path, may_be_empty=True), SECTIONS, "topics, queues and users")
     # A heading whose entries are all commented out must not remove every user.
     sections = {name: value for name, value in sections.items() if not value.is_nothing}
     entries = {
