@@ -1,4 +1,4 @@
-"""`produce --once` and `--record-key` against a real node, with the command in this process."""
+"""`produce --once`, and the options for every record, against a real node, with the command in this process."""
 
 import itertools
 import json
@@ -9,10 +9,10 @@ import pytest
 from click.testing import CliRunner
 from support.patience import PATIENCE
 
-from zbroker import Admin, Consumer, Producer, ProducerFenced
+from zbroker import Admin, Consumer, Producer, ProducerFenced, UnknownPartition
 from zbroker.backup import backup, backup_job, restore
 from zbroker.cli.commands import produce as command
-from zbroker.cli.loading.file_checkpoints import Checkpoint, Checkpoints
+from zbroker.cli.loading.file_checkpoints import LABEL, Checkpoint, Checkpoints
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.formats import csv_input
 from zbroker.formats.growing import TEXT_ENDS, whole_lines
@@ -286,12 +286,67 @@ def test_record_key_is_the_key_of_all_records(topic, form, name):
     assert [record.key for record in topic.records()] == ["Süd 1".encode()] * 3
 
 
+@pytest.mark.parametrize("way", ["direct", "once", "outbox"])
+def test_headers_and_a_partition_apply_in_every_format(admin, tmp_path, way):
+    topic = Topic(admin, partitions=4)
+    keyed = [(b"a:1\nb:2\nc:3\n", ["--key-separator", ":"]), (b"k,n\na,1\n,2\nc,3\n", ["--csv", "--key-field", "k"])]
+    inputs = [*INPUTS.values(), *keyed]
+    outbox = ["--outbox", str(tmp_path / "o.db")] if way == "outbox" else []
+    given = ["--partition=0", "--record-header=ü=°C", "--record-header=a=b=c", "--record-header=a=", *outbox]
+    for number, (data, options) in enumerate(inputs):
+        topic.load(data, *options, *given, name=f"input{number}" if way == "once" else None)
+    topic.load("", *outbox, name=None)  # uploads the rest
+    found = [(one.partition, [pair for pair in one.headers if pair[0] != LABEL]) for one in topic.records()]
+    assert found == [(0, [("ü", "°C".encode()), ("a", b"b=c"), ("a", b"")])] * 3 * len(inputs)
+
+
+def test_options_replace_only_what_they_name_in_a_json_record(admin):
+    topic = Topic(admin, partitions=2)
+    line = json.dumps({"value": "v", "partition": 7, "headers": {"unit": "F", "zbroker-not-before": "5"}})
+    options = "--json", "--partition", "1", "--record-header", "unit=C"
+    topic.load(line, *options, name=None)
+    topic.load(line, *options, "--delay", "1s", name=None)
+    assert [(record.partition, *record.headers) for record in topic.records()] == [
+        (1, ("zbroker-not-before", b"5"), ("unit", b"C")),
+        (1, ("unit", b"C"), ("zbroker-delay", b"1000")),
+    ]
+
+
+def test_a_missing_partition_is_refused_before_any_input(topic):
+    with pytest.raises(UnknownPartition, match="has partition 0 only, and no partition 1"):
+        topic.load("", "--partition", "1", "--on-error", "skip")
+
+
+@pytest.mark.parametrize("name", [None, "logger"])
+def test_a_record_that_its_header_makes_too_large_is_skipped_alone(admin, name):
+    topic = Topic(admin, max_batch="64KiB")
+    options = "--record-header", f"h={'x' * 40_000}", "--on-error", "skip"
+    assert "record 2 skipped" in topic.load(f"1\n{'2' * 40_000}\n3\n", *options, name=name, status=1)
+    assert topic.values() == [1, 3]
+
+
+def test_another_partition_repeats_no_row_when_only_labels_are_left(admin):
+    topic = Topic(admin, partitions=2)
+    topic.load("1\n2\n", "--partition", "1")
+    admin.reset_group(f"once:{topic.name}:logger", "earliest")
+    assert "partition 1 has rows of 'logger'" in topic.load("1\n2\n3\n", "--partition", "0", status=1)
+    topic.load("1\n2\n3\n", "--partition", "1")
+    topic.load("1\n2\n3\n4\n", "--partition", "0")  # with a checkpoint, the partition may change
+    assert sorted((int(one.value), one.partition) for one in topic.records()) == [(1, 1), (2, 1), (3, 1), (4, 0)]
+
+
 @pytest.mark.parametrize(
     ("options", "said"),
     [
         (["--key", "room1"], "use --record-key"),
         (["--csv", "--record-key", "a", "--key-field", "b"], "cannot be used together"),
         (["--record-key", ""], "expected a key"),
+        (["--record-header", "unit:C"], "expected NAME=VALUE"),
+        (["--record-header", "=C"], "expected NAME=VALUE"),
+        (["--record-header", "\udcff=C"], "expected NAME=VALUE"),
+        (["--record-header", f"{LABEL}=a:1"], "use --once"),
+        (["--record-header", "zbroker-delay=10s"], "use --delay"),
+        (["--partition", "-1"], "expected a whole number"),
         (["--finished"], "--finished needs --once"),
         (["--once", "--csv"], "expected a name"),
         (["--once", "a", "--acks", "none"], "cannot be used together"),

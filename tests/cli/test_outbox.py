@@ -65,6 +65,13 @@ def test_an_upload_from_a_misspelt_outbox_is_not_silent(nowhere):
     assert "did not exist" not in run(f"produce rooms --outbox new.db --servers {nowhere}", "21.5\n").stderr
 
 
+def test_records_for_a_missing_partition_are_kept_as_refused(node, nowhere):
+    node.admin.create_topic("narrow")
+    run(f"produce narrow --partition 1 --outbox o.db --servers {nowhere}", "1\n2\n")
+    assert "no partition 1" in run(f"produce narrow --outbox o.db --servers {node.servers} --timeout {PATIENCE}").stderr
+    assert counts() == {"narrow": (0, 2)}
+
+
 def test_empty_input_uploads_and_refused_records_can_be_sent_again(node, nowhere):
     node.admin.create_topics(["a", "b"], 2)
     for topic in "ab":

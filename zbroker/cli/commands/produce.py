@@ -33,8 +33,10 @@ from zbroker.cli.parsing import (
     LocalPath,
     ParsedText,
     TopicName,
+    WholeNumber,
     check_exclusive,
     check_separator,
+    choose_partitions,
     client_options,
     open_admin,
     parse_seconds,
@@ -77,6 +79,9 @@ JSON_OVERHEAD_MAX = 6
 STOP_TIMEOUT_S = 5.0
 """How long records may still be acknowledged after a signal. With `HOLD_S`, that is below Docker's 10 s to a kill."""
 
+OPTIONS_OF_HEADERS = {"zbroker-delay": "--delay", "zbroker-not-before": "--not-before", "zbroker-once": "--once"}
+"""The headers that zbroker itself reads, and that other options set."""
+
 SendRecords = Callable[[RecordSender, int, list[bytes]], None]
 """Sends the records of a chunk. The number is the first record's, counted from 1."""
 
@@ -102,6 +107,15 @@ def _read_record_key(text: str) -> bytes:
     return os.fsencode(text)
 
 
+def _read_record_header(text: str) -> tuple[str, bytes]:
+    name, equals, value = text.partition("=")
+    if not (name and equals and name.isprintable()) or name.startswith("--"):
+        raise ValueError(f"found {text!r}, expected NAME=VALUE, such as unit=celsius")
+    if name in OPTIONS_OF_HEADERS:
+        raise ValueError(f"the header {name} is zbroker's own; use {OPTIONS_OF_HEADERS[name]}")
+    return name, os.fsencode(value)
+
+
 def _read_input_name(text: str) -> str:
     if not text.strip() or not text.isprintable() or text.startswith("--"):
         raise ValueError(f"found {text!r}, expected a name for the input, such as its file's name")
@@ -112,7 +126,7 @@ def _read_input_name(text: str) -> str:
     cls=SectionedCommand,
     sections={
         "Input": ("--text", "--csv", "--jsonl", "--json", "--key-separator", "--null"),
-        "For every record": ("--record-key", "--delay", "--not-before"),
+        "For every record": ("--record-key", "--record-header", "--partition", "--delay", "--not-before"),
         "With --csv or --jsonl": (
             "--key-field",
             "--time-field",
@@ -139,6 +153,7 @@ def _read_input_name(text: str) -> str:
         """echo '{"key": "k", "value": "v", "headers": [["a", "b"]]}' | zbroker produce sales --json""",
         "zbroker produce readings --csv --key-field sensor --time-field time < readings.csv",
         "zbroker produce rooms --csv --record-key room1 --once room1.csv < room1.csv",
+        "echo 21.5 | zbroker produce rooms --record-header unit=celsius --partition 0",
         "echo cat.jpg | zbroker produce photos --delay 10s",
         "read-sensor | zbroker produce readings --outbox /var/lib/robot/outbox.db",
     ),
@@ -153,6 +168,20 @@ def _read_input_name(text: str) -> str:
 @click.option("--csv", "as_csv", is_flag=True, help="Read a table: each row becomes a JSON object.")
 @click.option("--jsonl", is_flag=True, help="Each JSON object is a value: one per line, indented, or in a list.")
 @click.option("--record-key", metavar="TEXT", type=ParsedText(_read_record_key), help="Give all records this key.")
+@click.option(
+    "--record-header",
+    "record_headers",
+    metavar="NAME=VALUE",
+    type=ParsedText(_read_record_header),
+    multiple=True,
+    help="Give all records this header. Can be repeated.",
+)
+@click.option(
+    "--partition",
+    metavar="N",
+    type=WholeNumber(0, 2**31 - 1),
+    help="Send all records to this partition, whatever their keys.",
+)
 @click.option(
     "--once",
     "input_name",
@@ -220,6 +249,8 @@ def produce(
     as_csv: bool,
     jsonl: bool,
     record_key: bytes | None,
+    record_headers: tuple[tuple[str, bytes], ...],
+    partition: int | None,
     input_name: str | None,
     finished: bool,
     accept_changes: bool,
@@ -241,7 +272,8 @@ def produce(
 
     With --json, each input object has a value, and optionally a key, headers, a timestamp and a partition. Write bytes
     that are not UTF-8 as {"base64": …}. Any other object as the value is sent as JSON, and a null value is a tombstone.
-    Encodings are handled as with --text.
+    Encodings are handled as with --text. --record-key and --partition replace an object's own fields, and
+    --record-header replaces its headers of that name.
 
     With --csv and --jsonl, a row or an object is the value, with all its fields. Delimiter, encoding, header and
     decimal mark are detected; ambiguous input is refused. A file is checked before its first record is sent. With
@@ -258,7 +290,8 @@ def produce(
 
     With --outbox, no node has to answer, and the exit status is 0 once the input is saved. The command uploads while it
     runs, and for up to 5 s more; the rest waits for the next command. With empty input it only uploads, until the
-    outbox is empty or the upload has been stuck for --timeout. The topic's schema is not consulted.
+    outbox is empty or the upload has been stuck for --timeout. The topic's schema is not consulted, and
+    --partition is checked only at the upload.
     """
     check_exclusive(json=as_json, null=null)
     check_exclusive(json=as_json, key_separator=separator)
@@ -276,13 +309,13 @@ def produce(
     from zbroker import Producer, job_headers
     from zbroker.schemas.encodings import has_packed_numbers
 
-    headers = job_headers(**(delay or not_before or {}))
+    headers = [*record_headers, *job_headers(**(delay or not_before or {}))]
     log_to_stderr()
     if sys.stdin is None:
         raise click.ClickException("standard input is closed, but records are read from it")
     limit, schema = OUTBOX_RECORD_MAX, None
     if outbox is None:
-        limit, schema = _look_up_topic(servers, topic, timeout, has_times=bool(how["time_fields"]))
+        limit, schema = _look_up_topic(servers, topic, partition, timeout, has_times=bool(how["time_fields"]))
     if can_ask():
         print_info(f"type one record per line; {END_OF_INPUT} ends the input")
     is_file = as_csv or jsonl
@@ -304,6 +337,7 @@ def produce(
         "unit": "line" if is_file else "record",
         "headers": headers,
         "key": record_key,
+        "partition": partition,
         "delivered": "acknowledged" if outbox is None else "saved",
     }
     once: OnceSender | None = None
@@ -344,8 +378,10 @@ def produce(
         print_error(f"nothing was uploaded: the input is empty, and the outbox {outbox} did not exist", kind="warning")
 
 
-def _look_up_topic(servers: str, topic: str, timeout: float, *, has_times: bool) -> tuple[int, TopicSchema | None]:
-    """Returns a topic's `max_batch` and schema. This also checks that a server answers and has the topic."""
+def _look_up_topic(
+    servers: str, topic: str, partition: int | None, timeout: float, *, has_times: bool
+) -> tuple[int, TopicSchema | None]:
+    """Returns a topic's `max_batch` and schema. Raises unless a server answers, and has the topic and partition."""
     from zbroker.errors import Forbidden
     from zbroker.security.rights import forbidden
 
@@ -354,6 +390,7 @@ def _look_up_topic(servers: str, topic: str, timeout: float, *, has_times: bool)
             described = admin.describe_topic(topic)
         except Forbidden as error:  # the user has no right on the topic, and the right to read would not help
             raise forbidden(str(error.details["user"]), "write", topic) from None
+    choose_partitions(described, partition)
     if has_times and described.settings.get("timestamp") == "append":
         print_error(
             f"topic {topic} has timestamp=append, so records get their time of arrival instead of --time-field",

@@ -166,7 +166,9 @@ class OnceSender(RecordSender):
             return
         header = label(self._checkpoints.name, self._rows + 1)
         self._count_rows(numbers)
-        partition = self._checkpoints.partition_for(None) if keys is None else None
+        partition = self._partition
+        if partition is None and keys is None:
+            partition = self._checkpoints.partition_for(None)
         self._send_together(numbers, values, keys, times, [*self._headers, header], partition)
 
     def send(self, number: int, record: InputRecord) -> None:
@@ -194,7 +196,8 @@ class OnceSender(RecordSender):
             super().reject(number, problem)
 
     def _partition_of(self, record: InputRecord, key: bytes | None, count: int | None = None) -> int:
-        return self._checkpoints.partition_for(key, count) if record.partition is None else record.partition
+        chosen = self._chosen_partition(record)
+        return self._checkpoints.partition_for(key, count) if chosen is None else chosen
 
     def _count_rows(self, lines: Sequence[int]) -> None:
         """Counts rows. Raises if the last loaded row is in another line now, since the count would mislead."""
@@ -247,6 +250,12 @@ class OnceSender(RecordSender):
             raise RecordFailed(
                 f"the input has {format_count(self._rows, 'row')}, but more rows of {self._checkpoints.name!r} are "
                 "loaded. Use the options of the earlier loads; if this is a new file, give --once a new name"
+            )
+        if self._start.runs and not self._accepts_changes:  # these rows were sent again, to other partitions
+            raise RecordFailed(
+                f"partition {min(self._start.runs)} has rows of {self._checkpoints.name!r} that this load does not "
+                "send there. Use the --partition and the keys of the earlier loads, or add --accept-changes, which "
+                "may store those rows twice"
             )
 
     def _begin(self) -> None:

@@ -28,7 +28,10 @@ if TYPE_CHECKING:
     from zbroker.formats.record_format import InputRecord
 
 BATCH_OVERHEAD = 1024
-"""Bytes of a batch beside its record's key and value, rounded up."""
+"""Bytes of a batch beside its record's key, value and headers, rounded up."""
+
+HEADER_OVERHEAD = 16
+"""Bytes of a header beside its name and value, rounded up."""
 
 REPORTED_MAX = 10
 """Skipped records that are reported. The others are only counted."""
@@ -58,8 +61,9 @@ class RecordSender:
         skip: whether to leave out a record that is refused. Otherwise it ends the command.
         report: gets a sentence about each skipped record.
         unit: what the numbers of records count, for messages.
-        headers: of `job_headers`, for every record. They take the place of a record's own delay.
+        headers: for every record, in place of its own with these names. A job's delay replaces any other delay.
         key: the key of every record, in place of its own.
+        partition: the partition of every record, in place of its own.
         delivered: what the summary calls a delivered record.
     """
 
@@ -74,11 +78,17 @@ class RecordSender:
         unit: str = "record",
         headers: Sequence[tuple[str, bytes]] = (),
         key: bytes | None = None,
+        partition: int | None = None,
         delivered: str = "acknowledged",
     ) -> None:
         self._delivered = delivered
         self._headers = headers
+        self._replaced_headers = {name for name, _ in headers}
+        if not self._replaced_headers.isdisjoint(JOB_HEADERS):
+            self._replaced_headers.update(JOB_HEADERS)
+        self._headers_size = _size_of(headers) + HEADER_OVERHEAD * len(headers)
         self._key = key
+        self._partition = partition
         self._producer: Producer | Transaction = producer
         self._topic = topic
         self.limit = limit
@@ -100,12 +110,12 @@ class RecordSender:
         keys: Sequence[bytes | None] | None,
         times: Sequence[int] | None = None,
     ) -> None:
-        """Sends records without headers of their own and partitions. `numbers` are the records' numbers."""
+        """Sends records that have no headers or partitions of their own. `numbers` are the records' numbers."""
         if not values:
             return
         keys = self._keys_of(values, keys)
         if self._fit_batches(values, keys):
-            self._send_together(numbers, values, keys, times, self._headers)
+            self._send_together(numbers, values, keys, times, self._headers, self._partition)
         else:
             self._send_each(numbers, values, keys, times)
 
@@ -117,7 +127,7 @@ class RecordSender:
         largest = len(max(values, key=len))
         if keys:
             largest += max(map(len, filter(None, keys)), default=0)
-        return largest + BATCH_OVERHEAD <= self.limit
+        return largest + self._headers_size + BATCH_OVERHEAD <= self.limit
 
     def _send_together(
         self,
@@ -126,7 +136,7 @@ class RecordSender:
         keys: Sequence[bytes | None] | None,
         times: Sequence[int] | None,
         headers: Sequence[tuple[str, bytes]],
-        partition: int | None = None,
+        partition: int | None,
     ) -> None:
         more: dict[str, Any] = {"timestamps": times} if times else {}
         if headers:
@@ -162,17 +172,20 @@ class RecordSender:
             self.note(f"warning: {record.warning}")
         headers: Sequence[tuple[str, bytes | None]] = record.headers
         if self._headers:
-            headers = [*(pair for pair in headers if pair[0] not in JOB_HEADERS), *self._headers]
+            headers = [*(pair for pair in headers if pair[0] not in self._replaced_headers), *self._headers]
         key = record.key if self._key is None else self._key
+        size = len(record.value or b"") + len(key or b"")
+        if headers:
+            size += _size_of(headers)
         try:
-            if len(record.value or b"") + len(key or b"") > self.limit:
+            if size > self.limit:
                 largest = units.format_size(self.limit)
                 raise MessageTooLarge(f"it is too large: topic {self._topic!r} takes at most {largest} (max_batch)")
             delivery = self._producer.send(
                 self._topic,
                 record.value,
                 key,
-                partition=record.partition,
+                partition=self._chosen_partition(record),
                 timestamp=record.timestamp,
                 headers=headers,
             )
@@ -184,6 +197,10 @@ class RecordSender:
             self._skip_or_fail(number, error)
             return
         self._in_flight.append(((number,), delivery))
+
+    def _chosen_partition(self, record: InputRecord) -> int | None:
+        """Returns the partition that the command line or the input gives a record, if any."""
+        return record.partition if self._partition is None else self._partition
 
     def note(self, sentence: str) -> None:
         """Reports something about the input, once."""
@@ -245,6 +262,11 @@ class RecordSender:
             self._report(f"{self._unit} {number} skipped: {problem}")
         elif skipped == REPORTED_MAX + 1:
             self._report("more records are skipped; they are counted at the end")
+
+
+def _size_of(headers: Sequence[tuple[str, bytes | None]]) -> int:
+    """Returns the bytes of the headers' names and values."""
+    return sum(len(name.encode()) + len(value or b"") for name, value in headers)
 
 
 def _outcomes(delivery: Delivery | DeliveryGroup) -> tuple[int, list[tuple[int, ZBrokerError]]]:
