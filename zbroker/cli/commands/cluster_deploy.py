@@ -9,6 +9,7 @@ from typing import Any
 import click
 
 from zbroker._system import WINDOWS
+from zbroker._util.log_limits import LogLimiter
 from zbroker._util.text import escape_text
 from zbroker.cli.errors import error_sentence
 from zbroker.cli.help import epilog
@@ -92,15 +93,14 @@ class DeployTerminal:
 
     def __init__(self, *, yes: bool) -> None:
         self._yes = yes
-        self._warnings: set[str] = set()
+        self._warnings = LogLimiter()
 
     def say(self, text: str) -> None:
         for line in text.splitlines():
             print_line(line)
 
     def warn(self, text: str) -> None:
-        if text not in self._warnings:
-            self._warnings.add(text)
+        if self._warnings.admits(text):
             print_error(text, "warning")
 
     def confirm(self, risks: Sequence[str]) -> None:

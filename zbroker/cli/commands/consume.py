@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from zbroker._util.extras import missing_extra
+from zbroker._util.log_limits import LogLimiter, Trouble
 from zbroker.cli import terminal
 from zbroker.cli.help import epilog
 from zbroker.cli.parsing import (
@@ -290,11 +291,10 @@ def _has_abandoned_partitions(
     ends = ends_of_others(admin, topics, read, until)
     if not ends:
         return False
-    has_warned = False
+    silence = Trouble(grace=REPORT_AFTER_S)
     while (answer := are_abandoned(admin, group, ends, time.monotonic() - began)) is None:
-        if not has_warned and time.monotonic() - began > REPORT_AFTER_S:
+        if silence.note(time.monotonic(), since=began):
             print_error("a member of the group has unread partitions and is silent; waiting", kind="warning")
-            has_warned = True
         time.sleep(MEMBER_CHECK_S)
     return answer
 
@@ -349,12 +349,12 @@ def _warning_of_foreign_values(
     """Yields a table's format, which also warns if a topic's first values are in a format that hides their fields."""
     from zbroker.schemas.foreign_values import ADVICE, format_of
 
-    sampled: set[str] = set()
+    samples = LogLimiter()
 
     def checked(records: Iterable[Record]) -> bytes:
         listed = list(records)
-        for topic in sorted({record.topic for record in listed if record.value} - sampled):
-            sampled.add(topic)
+        topics = {record.topic for record in listed if record.value}
+        for topic in filter(samples.admits, sorted(topics)):
             if found := format_of((one.value for one in listed if one.topic == topic), schemas.get(topic)):
                 print_error(f"topic {topic}: {ADVICE[found]}", kind="warning")
         return format_records(listed)
@@ -369,15 +369,15 @@ def _decoding(format_records: FormatRecords, schema_of: SchemaOf) -> FormatRecor
 
     from zbroker.formats.values import readable, why_no_message
 
-    warned: set[str] = set()
+    warnings = LogLimiter()
 
     def decoded(record: Record) -> Record:
         if record.value is None:
             return record
         schema = schema_of(record.topic)
         value = readable(record.value, schema)
-        if value is record.value and record.topic not in warned and (cause := why_no_message(value, schema)):
-            warned.add(record.topic)
+        may_warn = value is record.value and not warnings.is_repeat(record.topic)
+        if may_warn and (cause := why_no_message(value, schema)) and warnings.admits(record.topic):
             place = f"topic {record.topic}, partition {record.partition}, offset {record.offset}"
             print_error(f"{place}: {cause}; such values are written as they are stored", kind="warning")
         return replace(record, value=value)

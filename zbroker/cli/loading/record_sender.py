@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from zbroker import units
+from zbroker._util.log_limits import LogLimiter
 from zbroker.cli.errors import with_advice
 from zbroker.cli.formatting import format_count
 from zbroker.errors import (
@@ -95,7 +96,7 @@ class RecordSender:
         self.skips = skip
         self._unit = unit
         self._report = report
-        self._noted: set[str] = set()
+        self._notes = LogLimiter()
         self._in_flight: deque[tuple[Sequence[int], Delivery | DeliveryGroup]] = deque()
         self.acknowledged = 0
         self.undelivered = 0
@@ -204,8 +205,7 @@ class RecordSender:
 
     def note(self, sentence: str) -> None:
         """Reports something about the input, once."""
-        if sentence not in self._noted:
-            self._noted.add(sentence)
+        if self._notes.admits(sentence):
             self._report(sentence)
 
     def reject(self, number: int, problem: str) -> None:
