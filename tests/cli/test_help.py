@@ -7,7 +7,7 @@ import sys
 
 import click
 import pytest
-from cli.test_without_a_server import EVERY, invoke, one_sentence
+from cli.test_without_a_server import EVERY, invoke
 
 from zbroker.cli.command_table import SECTIONS
 from zbroker.cli.commands.user import _read_users_file
@@ -86,7 +86,7 @@ def test_each_option_stands_under_one_heading(name, others):
 
 def test_user_apply_is_neither_listed_nor_suggested():
     assert "apply" not in sections_of("user")["Commands"]
-    assert "apply" not in one_sentence(invoke("user", "whatever"), 2)
+    assert "expected one of add, allow, deny," in invoke("user", "whatever").output
 
 
 @pytest.mark.parametrize("text", ["topics: {ovens: {partitions: 2}}", "users: {ada: {read: [ovens]}}"])
@@ -94,9 +94,9 @@ def test_user_apply_names_the_command_for_resources(tmp_path, monkeypatch, text)
     monkeypatch.chdir(tmp_path)
     (tmp_path / "resources.yaml").write_text(text)
     nowhere = f"127.0.0.1:{free_ports(1)}"
-    assert "use `zbroker apply resources.yaml`" in one_sentence(
-        invoke("user", "apply", "resources.yaml", "--servers", nowhere), 1
-    )
+    refused = invoke("user", "apply", "resources.yaml", "--servers", nowhere)
+    assert refused.exit_code == 1
+    assert "use `zbroker apply resources.yaml`" in refused.output
 
 
 def test_a_user_may_be_called_topics(tmp_path):
