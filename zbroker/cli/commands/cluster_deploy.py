@@ -9,9 +9,11 @@ from typing import Any
 import click
 
 from zbroker._system import WINDOWS
+from zbroker._util.log_limits import LogLimiter
 from zbroker._util.text import escape_text
 from zbroker.cli.errors import error_sentence
-from zbroker.cli.parsing import SECONDS, check_exclusive, epilog
+from zbroker.cli.help import epilog
+from zbroker.cli.parsing import SECONDS, check_exclusive
 from zbroker.cli.terminal import can_ask, print_error, print_line, print_stderr, signals_as_interrupts, stop_client_log
 from zbroker.errors import ZBrokerError
 
@@ -91,15 +93,14 @@ class DeployTerminal:
 
     def __init__(self, *, yes: bool) -> None:
         self._yes = yes
-        self._warnings: set[str] = set()
+        self._warnings = LogLimiter()
 
     def say(self, text: str) -> None:
         for line in text.splitlines():
             print_line(line)
 
     def warn(self, text: str) -> None:
-        if text not in self._warnings:
-            self._warnings.add(text)
+        if self._warnings.admits(text):
             print_error(text, "warning")
 
     def confirm(self, risks: Sequence[str]) -> None:

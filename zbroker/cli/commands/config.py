@@ -10,7 +10,8 @@ import click
 from zbroker._util.text import command_line
 from zbroker.cli.errors import CommandGroup
 from zbroker.cli.formatting import format_count
-from zbroker.cli.parsing import LocalPath, epilog
+from zbroker.cli.help import epilog
+from zbroker.cli.parsing import LocalPath
 from zbroker.cli.terminal import print_error, print_info, print_line
 from zbroker.errors import ConfigError, DataFolderError
 from zbroker.machines import better_voters
@@ -61,7 +62,7 @@ def check(file: Path, apps: tuple[str, ...], only_services: bool) -> None:
     development.check_config(found)
     service_warnings = []
     if found.services or apps:
-        from zbroker.cli.service_check import check_app_state, check_services
+        from zbroker.cli.config_files.service_check import check_app_state, check_services
 
         service_warnings = check_services(found)
         for name in apps:

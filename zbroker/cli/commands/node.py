@@ -45,8 +45,9 @@ from zbroker._system.node_processes import (
 from zbroker._system.signals import STOP_SIGNALS
 from zbroker._util.signals import handling_signals, not_ignored
 from zbroker._util.text import command_line, escape_text, set_variable
+from zbroker.cli.help import epilog
 from zbroker.cli.http_options import WEB_PORT
-from zbroker.cli.parsing import LocalPath, WholeNumber, epilog
+from zbroker.cli.parsing import LocalPath, WholeNumber
 from zbroker.cli.terminal import print_error, print_info
 from zbroker.errors import ConfigError
 from zbroker.node import development
@@ -270,7 +271,7 @@ def _note_web_port(nodes: int, port: int) -> None:
 
 
 def _check_services(files: Mapping[str, Path]) -> None:
-    from zbroker.cli.service_check import check_services
+    from zbroker.cli.config_files.service_check import check_services
     from zbroker.config import load
 
     warnings = [warning for file in files.values() for warning in check_services(load(file))]
@@ -295,7 +296,7 @@ def _apply_resources(
         write: writes these files again.
         pids: the nodes' process ids, by the time that the cluster serves.
     """
-    from zbroker.cli.dev_resources import apply_soon, find_resources
+    from zbroker.cli.config_files.dev_resources import apply_soon, find_resources
 
     if (wanted := find_resources(services, mqtt_routes)) is None:
         return

@@ -23,23 +23,25 @@ import click
 from zbroker import units
 from zbroker._util.text import END_OF_INPUT
 from zbroker.cli.errors import error_sentence
-from zbroker.cli.file_options import check_file_options, file_options
 from zbroker.cli.formatting import format_count, format_size
+from zbroker.cli.help import SectionedCommand, epilog
+from zbroker.cli.loading.file_options import check_file_options, file_options
+from zbroker.cli.loading.record_sender import RecordFailed, RecordSender
+from zbroker.cli.loading.standard_input import stopping_between_chunks, would_wait
 from zbroker.cli.parsing import (
     SECONDS,
     LocalPath,
     ParsedText,
     TopicName,
+    WholeNumber,
     check_exclusive,
     check_separator,
+    choose_partitions,
     client_options,
-    epilog,
     open_admin,
     parse_seconds,
     separator_option,
 )
-from zbroker.cli.record_sender import RecordFailed, RecordSender
-from zbroker.cli.standard_input import stopping_between_chunks, would_wait
 from zbroker.cli.terminal import (
     Interrupted,
     ShowProgress,
@@ -56,7 +58,7 @@ from zbroker.formats.times import parse_moment
 
 if TYPE_CHECKING:
     from zbroker import Producer
-    from zbroker.cli.file_once import OnceSender
+    from zbroker.cli.loading.file_once import OnceSender
     from zbroker.formats.record_format import RecordSplitter
     from zbroker.protocol.messages import TopicSchema
 
@@ -76,6 +78,9 @@ JSON_OVERHEAD_MAX = 6
 
 STOP_TIMEOUT_S = 5.0
 """How long records may still be acknowledged after a signal. With `HOLD_S`, that is below Docker's 10 s to a kill."""
+
+OPTIONS_OF_HEADERS = {"zbroker-delay": "--delay", "zbroker-not-before": "--not-before", "zbroker-once": "--once"}
+"""The headers that zbroker itself reads, and that other options set."""
 
 SendRecords = Callable[[RecordSender, int, list[bytes]], None]
 """Sends the records of a chunk. The number is the first record's, counted from 1."""
@@ -102,6 +107,15 @@ def _read_record_key(text: str) -> bytes:
     return os.fsencode(text)
 
 
+def _read_record_header(text: str) -> tuple[str, bytes]:
+    name, equals, value = text.partition("=")
+    if not (name and equals and name.isprintable()) or name.startswith("--"):
+        raise ValueError(f"found {text!r}, expected NAME=VALUE, such as unit=celsius")
+    if name in OPTIONS_OF_HEADERS:
+        raise ValueError(f"the header {name} is zbroker's own; use {OPTIONS_OF_HEADERS[name]}")
+    return name, os.fsencode(value)
+
+
 def _read_input_name(text: str) -> str:
     if not text.strip() or not text.isprintable() or text.startswith("--"):
         raise ValueError(f"found {text!r}, expected a name for the input, such as its file's name")
@@ -109,24 +123,65 @@ def _read_input_name(text: str) -> str:
 
 
 @click.command(
+    cls=SectionedCommand,
+    sections={
+        "Input": ("--text", "--csv", "--jsonl", "--json", "--key-separator", "--null"),
+        "For every record": ("--record-key", "--record-header", "--partition", "--delay", "--not-before"),
+        "With --csv or --jsonl": (
+            "--key-field",
+            "--time-field",
+            "--time-format",
+            "--time-zone",
+            "--in-order",
+            "--encoding",
+        ),
+        "With --csv": (
+            "--delimiter",
+            "--decimal",
+            "--header-line",
+            "--columns",
+            "--skip-rows",
+            "--text-field",
+            "--number-field",
+        ),
+        "Loading an input again": ("--once", "--finished", "--accept-changes"),
+        "Delivery": ("--outbox", "--acks", "--compression", "--on-error", "--delivery-timeout"),
+    },
     epilog=epilog(
         "seq 10 | zbroker produce numbers",
         r"zbroker produce sales --key-separator '\t' < sales.tsv",
         """echo '{"key": "k", "value": "v", "headers": [["a", "b"]]}' | zbroker produce sales --json""",
         "zbroker produce readings --csv --key-field sensor --time-field time < readings.csv",
         "zbroker produce rooms --csv --record-key room1 --once room1.csv < room1.csv",
+        "echo 21.5 | zbroker produce rooms --record-header unit=celsius --partition 0",
         "echo cat.jpg | zbroker produce photos --delay 10s",
         "read-sensor | zbroker produce readings --outbox /var/lib/robot/outbox.db",
-    )
+    ),
 )
 @click.argument("topic", type=TopicName())
 @separator_option("Split each record at the first SEP into key and value.")
 @click.option("--null", is_flag=True, help="Records end with a NUL byte, not with a newline.")
-@click.option("--json", "as_json", is_flag=True, help="Records are JSON objects: one per line, indented, or in a list.")
+@click.option(
+    "--json", "as_json", is_flag=True, help="Each JSON object is a record, with fields such as key and value."
+)
 @click.option("--text", is_flag=True, help="Read text as editors and spreadsheets save it, not bytes.")
 @click.option("--csv", "as_csv", is_flag=True, help="Read a table: each row becomes a JSON object.")
 @click.option("--jsonl", is_flag=True, help="Each JSON object is a value: one per line, indented, or in a list.")
 @click.option("--record-key", metavar="TEXT", type=ParsedText(_read_record_key), help="Give all records this key.")
+@click.option(
+    "--record-header",
+    "record_headers",
+    metavar="NAME=VALUE",
+    type=ParsedText(_read_record_header),
+    multiple=True,
+    help="Give all records this header. Can be repeated.",
+)
+@click.option(
+    "--partition",
+    metavar="N",
+    type=WholeNumber(0, 2**31 - 1),
+    help="Send all records to this partition, whatever their keys.",
+)
 @click.option(
     "--once",
     "input_name",
@@ -194,6 +249,8 @@ def produce(
     as_csv: bool,
     jsonl: bool,
     record_key: bytes | None,
+    record_headers: tuple[tuple[str, bytes], ...],
+    partition: int | None,
     input_name: str | None,
     finished: bool,
     accept_changes: bool,
@@ -215,7 +272,8 @@ def produce(
 
     With --json, each input object has a value, and optionally a key, headers, a timestamp and a partition. Write bytes
     that are not UTF-8 as {"base64": …}. Any other object as the value is sent as JSON, and a null value is a tombstone.
-    Encodings are handled as with --text.
+    Encodings are handled as with --text. --record-key and --partition replace an object's own fields, and
+    --record-header replaces its headers of that name.
 
     With --csv and --jsonl, a row or an object is the value, with all its fields. Delimiter, encoding, header and
     decimal mark are detected; ambiguous input is refused. A file is checked before its first record is sent. With
@@ -232,7 +290,8 @@ def produce(
 
     With --outbox, no node has to answer, and the exit status is 0 once the input is saved. The command uploads while it
     runs, and for up to 5 s more; the rest waits for the next command. With empty input it only uploads, until the
-    outbox is empty or the upload has been stuck for --timeout. The topic's schema is not consulted.
+    outbox is empty or the upload has been stuck for --timeout. The topic's schema is not consulted, and
+    --partition is checked only at the upload.
     """
     check_exclusive(json=as_json, null=null)
     check_exclusive(json=as_json, key_separator=separator)
@@ -250,13 +309,13 @@ def produce(
     from zbroker import Producer, job_headers
     from zbroker.schemas.encodings import has_packed_numbers
 
-    headers = job_headers(**(delay or not_before or {}))
+    headers = [*record_headers, *job_headers(**(delay or not_before or {}))]
     log_to_stderr()
     if sys.stdin is None:
         raise click.ClickException("standard input is closed, but records are read from it")
     limit, schema = OUTBOX_RECORD_MAX, None
     if outbox is None:
-        limit, schema = _look_up_topic(servers, topic, timeout, has_times=bool(how["time_fields"]))
+        limit, schema = _look_up_topic(servers, topic, partition, timeout, has_times=bool(how["time_fields"]))
     if can_ask():
         print_info(f"type one record per line; {END_OF_INPUT} ends the input")
     is_file = as_csv or jsonl
@@ -278,6 +337,7 @@ def produce(
         "unit": "line" if is_file else "record",
         "headers": headers,
         "key": record_key,
+        "partition": partition,
         "delivered": "acknowledged" if outbox is None else "saved",
     }
     once: OnceSender | None = None
@@ -298,7 +358,7 @@ def produce(
             producer = connect(outbox=outbox)
             sender = RecordSender(producer, topic, **sending)
         else:
-            from zbroker.cli import file_checkpoints, file_once
+            from zbroker.cli.loading import file_checkpoints, file_once
             from zbroker.client.admin.batch_client import BatchClient
 
             client = clients.enter_context(BatchClient(servers, timeout=delivery_timeout))
@@ -318,8 +378,10 @@ def produce(
         print_error(f"nothing was uploaded: the input is empty, and the outbox {outbox} did not exist", kind="warning")
 
 
-def _look_up_topic(servers: str, topic: str, timeout: float, *, has_times: bool) -> tuple[int, TopicSchema | None]:
-    """Returns a topic's `max_batch` and schema. This also checks that a server answers and has the topic."""
+def _look_up_topic(
+    servers: str, topic: str, partition: int | None, timeout: float, *, has_times: bool
+) -> tuple[int, TopicSchema | None]:
+    """Returns a topic's `max_batch` and schema. Raises unless a server answers, and has the topic and partition."""
     from zbroker.errors import Forbidden
     from zbroker.security.rights import forbidden
 
@@ -328,6 +390,7 @@ def _look_up_topic(servers: str, topic: str, timeout: float, *, has_times: bool)
             described = admin.describe_topic(topic)
         except Forbidden as error:  # the user has no right on the topic, and the right to read would not help
             raise forbidden(str(error.details["user"]), "write", topic) from None
+    choose_partitions(described, partition)
     if has_times and described.settings.get("timestamp") == "append":
         print_error(
             f"topic {topic} has timestamp=append, so records get their time of arrival instead of --time-field",
@@ -499,7 +562,7 @@ def _send_file(
     show: ShowProgress,
     once: OnceSender | None,
 ) -> None:
-    from zbroker.cli.file_loading import load
+    from zbroker.cli.loading.file_loading import load
     from zbroker.formats.rows import BadInput, ReadOptions
 
     total = _stdin_size()

@@ -16,7 +16,8 @@ import click
 from zbroker._util.extras import missing_extra
 from zbroker.archive.locations import check_location
 from zbroker.cli import terminal
-from zbroker.cli.parsing import LocalPath, ParsedText, check_exclusive, check_output_file, client_options, epilog
+from zbroker.cli.help import epilog
+from zbroker.cli.parsing import LocalPath, ParsedText, check_exclusive, check_output_file, client_options
 from zbroker.errors import InvalidRequest
 from zbroker.formats.times import now_ms, parse_time
 from zbroker.formats.zones import parse_zone
@@ -112,7 +113,7 @@ def query(
     if sql == "-":
         sql = _read_sql()
 
-    from zbroker.cli import query_output, query_plot
+    from zbroker.cli.query_results import query_output, query_plot
     from zbroker.client.admin.batch_client import BatchClient
     from zbroker.queries.session import QuerySession, explaining_errors
     from zbroker.queries.topic_table import Selection
