@@ -4,7 +4,9 @@ The figures are acknowledged records a second, the CPU time of all servers for e
 largest node at the end. At a fixed rate they are latencies, from when a record was due until it was acknowledged.
 `generator cores` is how busy the load generator's only thread was: near 1, it has set the rate, and not the servers.
 
-Each case differs from the first in one respect, but for the four kinds of cluster.
+Each case differs from the first in one respect, but for the four kinds of cluster and the quiet plant. In the
+quiet plant, 200 devices send one record a second each, evenly spaced, to their own topics on three nodes. Its figure
+is the CPU time.
 """
 
 from __future__ import annotations
@@ -22,6 +24,8 @@ CPU, MEMORY, GENERATOR = "CPU µs", "MiB", "generator cores"
 SHARE = 0.4
 """Of the plan's seconds, for each case: there are many, and each has thousands of round trips a second."""
 WARM_MS, JVM_WARM_MS = 400, 1500
+QUIET_WARM_MS = 2000
+"""Two records of each device."""
 
 USUAL = Deployment(1, "interval")
 CLUSTERS = {
@@ -46,6 +50,9 @@ TOPIC_EACH = {
     REPLICATED_TOPICS: "three nodes, fsync always",
 }
 """Further clusters for a fleet in which each device has its own topic."""
+QUIET, QUIET_UNFLUSHED = "quiet plant, fsync always", "quiet plant, fsync never"
+QUIET_PLANTS = {QUIET: Deployment(3, "always"), QUIET_UNFLUSHED: Deployment(3, "never")}
+"""The first has zbroker's default, and the second has the peers' default."""
 NAMES = (*CLUSTERS, *VARIANTS, FLUSHED_TOPICS, REPLICATED_TOPICS)
 """The cases that are published."""
 
@@ -93,9 +100,15 @@ def case(name: str, deployment: Deployment, devices: int = 200, topics: int = 1,
         with environment.topic(topics=topics) as topic:
             servers = leaders(running, topic, topics)
             args = {"servers": servers, "topic": topic, "topics": topics, "devices": devices, **told}
+            if name in QUIET_PLANTS and environment.system.name == "kafka":
+                # At the plant's own rate, the JVM would still be compiling while it is measured.
+                with environment.worker(client, "fleet", **(args | {"rate": 0})) as worker:
+                    warm_up(environment, worker.ready(), name)
             with environment.worker(client, "fleet", **args) as worker:
                 warm_up(environment, worker.ready(), name)
-                if topics > 1 and not environment.plan.quick:
+                if name in QUIET_PLANTS:
+                    worker.go(QUIET_WARM_MS).answer()
+                elif topics > 1 and not environment.plan.quick:
                     warm_up_topics(worker)
                 before = sum(map(cpu_seconds, running.pids))
                 lap = worker.go(int(environment.plan.seconds * SHARE * 1000)).answer()
@@ -120,7 +133,8 @@ def case(name: str, deployment: Deployment, devices: int = 200, topics: int = 1,
 
 
 def cases(plan: Plan) -> list[Case]:
-    """Returns four kinds of cluster, five other fleets, and a topic for each device in three more clusters."""
+    """Returns four kinds of cluster, five other fleets, a topic each in three more clusters, and the quiet plants."""
     found = [case(name, deployment) for name, deployment in CLUSTERS.items()]
     found += [case(name, USUAL, **told) for name, told in VARIANTS.items()]
-    return found + [case(name, CLUSTERS[cluster], topics=200) for name, cluster in TOPIC_EACH.items()]
+    found += [case(name, CLUSTERS[cluster], topics=200) for name, cluster in TOPIC_EACH.items()]
+    return found + [case(name, deployment, topics=200, rate=200) for name, deployment in QUIET_PLANTS.items()]
