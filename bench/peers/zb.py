@@ -16,7 +16,7 @@ from bench.harness.results import commit
 from bench.harness.worker import ROOT
 from bench.peers.base import FSYNC, Client, Deployment, Servers, load_command
 from bench.peers.fleet import devices
-from zbroker.testing.nodes import ClusterProcesses
+from zbroker.testing.nodes import ClusterProcesses, wait_for
 
 LOAD = load_command("zb", sys.executable)
 ACTIONS = frozenset(
@@ -159,9 +159,10 @@ class ZBrokerServers(Servers):
             self._cluster.admin.delete_topic(name)
 
     def leader(self, topic: str) -> int:
-        """Who leads it."""
-        name = self._cluster.leader_of(topic)
-        return list(self._cluster.nodes).index(str(name))
+        """Waits until the preferred replica leads, and returns its number. Any other leader is soon replaced."""
+        preferred = self._cluster.admin.describe_topic(topic).partitions[0].replicas[0]
+        wait_for(lambda: self._cluster.leader_of(topic) == preferred, 60, "the preferred leader")
+        return list(self._cluster.nodes).index(preferred)
 
     def signal(self, node: int, number: int) -> None:
         """Sends a signal to a node's process."""
