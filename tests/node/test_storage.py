@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import select
+import sys
 import threading
 from collections.abc import Iterator
 from pathlib import Path
@@ -11,6 +12,7 @@ from typing import Any
 
 import pytest
 
+from zbroker._system.sleeps import count_sleeps
 from zbroker.log.file_names import LOG, path
 from zbroker.log.storage import Completion, Files, Lane, StorageRequest
 from zbroker.log.torn_writes import without_flush_mark
@@ -51,7 +53,9 @@ class Disk:
 
     def __init__(self, folder: Path) -> None:
         self.now = 1000.0
-        self.storage = ThreadedStorage(RealFiles(folder), clock=lambda: self.now)
+        self.sleeps = 0
+        """Stays 0 on a system that does not count them."""
+        self.storage = ThreadedStorage(RealFiles(folder), clock=lambda: self.now, sleeps=lambda: self.sleeps)
 
     def work(self, lane: Lane = "write", seconds: float = 0.0, **fields: Any) -> Work:
         def passes() -> None:
@@ -190,6 +194,34 @@ def test_inline_requests_pause_longer_after_each_slow_one(disk: Disk) -> None:
     disk.now += INLINE_PAUSE_S * 1.01
     disk.work()
     assert len(disk.here()) == 1, "after a long calm it begins anew"
+
+
+@pytest.mark.parametrize("at_once", [True, False])
+def test_a_busy_processor_is_not_taken_for_a_slow_disk(
+    disk: Disk, monkeypatch: pytest.MonkeyPatch, at_once: bool
+) -> None:
+    def writes_on_the_reactor(*, sleeps: int) -> int:
+        def write(*_: object) -> None:
+            disk.now += 2 * INLINE_MAX_S
+            disk.sleeps += sleeps
+
+        disk.here()
+        disk.sleeps += 1  # between two turns
+        if at_once:
+            monkeypatch.setattr(RealFiles, "write", write)
+            return sum(disk.storage.write_now(folder, 0, 0, b"x") for folder in "abc")
+        for folder in "abc":
+            disk.storage.submit(Work(owner=folder, lane="write", takes=write))
+        return len(disk.here())
+
+    assert [writes_on_the_reactor(sleeps=sleeps) for sleeps in (0, 0, 1, 0)] == [3, 3, 1, 0]
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux counts a thread's sleeps")
+def test_the_system_counts_the_sleeps_of_a_thread() -> None:
+    before = count_sleeps()
+    wait_for(lambda: count_sleeps() > before, 10, "a sleep between two looks")
+    assert any(count_sleeps() == count_sleeps() for _ in range(100))
 
 
 def test_close_runs_inline_requests_first(tmp_path: Path) -> None:

@@ -10,6 +10,9 @@ same, because another program keeps the disk busy, for example, all requests go 
 longer if it happens again soon. A request that fails on the reactor is repeated on a thread, because undoing a write on
 a full disk needs a flush.
 
+Writes also take long if other programs have the processor. Threads would only add work then. A write that waits for
+the disk sleeps, so the time counts only if the reactor has slept, or if the system does not tell.
+
 A log's first small write of a turn needs no request at all (`write_now`). Its later ones wait for the turn's end, so
 that batches which arrive together are written together. If the small writes of a turn have to go to a thread, they go
 together: one thread writes to all those logs, and wakes the reactor once.
@@ -26,6 +29,7 @@ from collections import deque
 from collections.abc import Callable
 from queue import SimpleQueue
 
+from zbroker._system.sleeps import count_sleeps
 from zbroker._system.waiting import Waker
 from zbroker.log import file_names
 from zbroker.log.storage import Completion, Files, Lane, StorageRequest, execute
@@ -47,7 +51,7 @@ LOCKSTEP_FROM = 8
 COMPLETIONS_A_TURN = 128
 """Thousands of logs may be opened or closed together, and clients are served in between."""
 INLINE_MAX_S = 0.01
-"""The most seconds that the reactor spends on quick requests in one turn. An occasional task switch takes less."""
+"""The most seconds that the reactor waits for quick requests in one turn. An occasional task switch takes less."""
 INLINE_PAUSE_S, INLINE_PAUSE_MAX_S = 1.0, 60.0
 """How many seconds the threads run quick requests after some took too long: the first pause, and the longest."""
 
@@ -56,16 +60,25 @@ class ThreadedStorage:
     """Runs disk requests, and collects their completions. Only the reactor's thread may call it."""
 
     def __init__(
-        self, files: Files, clock: Callable[[], float] = time.monotonic, *, file_system: FileSystemFlush | None = None
+        self,
+        files: Files,
+        clock: Callable[[], float] = time.monotonic,
+        *,
+        file_system: FileSystemFlush | None = None,
+        sleeps: Callable[[], int] = count_sleeps,
     ) -> None:
         """
         Args:
             files: the files that the requests work on.
             clock: returns seconds; measures the quick requests.
             file_system: flushes many files at once. Unless it is trusted, `lockstep` gains nothing.
+            sleeps: returns how often the calling thread has slept, or 0 if that is not known.
         """
         self._files = files
         self._clock = clock
+        self._sleeps = sleeps
+        self._sleeps_before = 0
+        """The count before the quick requests that are being timed."""
         self._file_system = file_system
         self._inline: deque[StorageRequest] = deque()
         self._written_now: set[str] = set()
@@ -105,6 +118,8 @@ class ThreadedStorage:
         """See `Storage`."""
         if self._on_threads or folder in self._written_now or (began := self._clock()) < self._inline_paused_until:
             return False
+        if not self._written_now:
+            self._sleeps_before = self._sleeps()
         self._written_now.add(folder)
         try:
             self._files.write(file_names.path(folder, base, file_names.LOG), position, (batch,))
@@ -112,7 +127,8 @@ class ThreadedStorage:
             return False
         self._spent_now += (ended := self._clock()) - began
         if self._spent_now > INLINE_MAX_S:
-            self._pause_inline(began, ended)
+            self._spent_now = 0.0
+            self._pause_if_disk_is_slow(began, ended)
         return True
 
     def fileno(self) -> int:
@@ -130,17 +146,18 @@ class ThreadedStorage:
         if not self._inline:
             return done
         began = self._clock()
-        if began >= self._inline_paused_until:
-            while self._inline and not self._on_threads and self._clock() - began <= INLINE_MAX_S:
-                request = self._inline.popleft()
-                try:
-                    request.run_inline(self._files)
-                except OSError:
-                    self._hand_to_thread([request])
-                else:
-                    done.append(Completion(request))
+        self._sleeps_before = self._sleeps()
+        while self._inline and not self._on_threads and began >= self._inline_paused_until:
+            request = self._inline.popleft()
+            try:
+                request.run_inline(self._files)
+            except OSError:
+                self._hand_to_thread([request])
+            else:
+                done.append(Completion(request))
             if (ended := self._clock()) - began > INLINE_MAX_S:
-                self._pause_inline(began, ended)
+                self._pause_if_disk_is_slow(began, ended)
+                began = ended
         if self._inline:
             self._hand_over_inline()
         return done
@@ -208,8 +225,10 @@ class ThreadedStorage:
         thread.start()
         threads.append(thread)
 
-    def _pause_inline(self, began: float, ended: float) -> None:
-        """After a turn that took too long, sends all requests to threads for a while, longer each time."""
+    def _pause_if_disk_is_slow(self, began: float, ended: float) -> None:
+        """Sends all requests to threads for a while, longer each time, unless the slow requests have never slept."""
+        if 0 < self._sleeps_before == self._sleeps():
+            return
         recent = began < self._inline_paused_until + 10 * self._inline_pause
         self._inline_pause = min(2 * self._inline_pause, INLINE_PAUSE_MAX_S) if recent else INLINE_PAUSE_S
         self._inline_paused_until = ended + self._inline_pause

@@ -1,0 +1,18 @@
+"""Tells a thread that has waited for something from a thread that has only lost the processor."""
+
+from __future__ import annotations
+
+import sys
+
+if sys.platform == "linux":
+    import resource
+
+    def count_sleeps() -> int:
+        """Returns how often the calling thread has blocked, such as on a disk. Some sandboxes always return 0."""
+        return resource.getrusage(resource.RUSAGE_THREAD).ru_nvcsw
+
+else:
+
+    def count_sleeps() -> int:
+        """Returns 0, because the system has no such count for a thread."""
+        return 0
