@@ -99,6 +99,7 @@ class SimulatedNode:
         self.asked: set[tuple[bytes, int]] = set()
         self.reports: list[tuple[str, dict[str, Any]]] = []
         self.transport = StubClientTransport()
+        self.peers: Any = NoPeers()
         self.storage: SimulatedStorage
         self.broker: Broker
 
@@ -115,7 +116,7 @@ class SimulatedNode:
             self.disk, None if self.orderly else self.rng, lambda done: self.broker.on_event(done, self.now)
         )
         self.broker = Broker(
-            self.settings, storage=self.storage, transport=self.transport, peer_transport=NoPeers(),
+            self.settings, storage=self.storage, transport=self.transport, peer_transport=self.peers,
             random=self.rng.random, clock=lambda: self.now * 1000,
             new_id=lambda: f"{next(self.new_ids):032x}",
             report=lambda event, **facts: self.reports.append((event, facts)),

@@ -55,7 +55,7 @@ def test_one_question_serves_all_who_came_before_it_and_nobody_who_came_later() 
     assert harness.told == {"a": None}
     harness.advance(2)
     assert list(harness.told) == ["a", "b", "c"]
-    assert not harness.reads
+    assert not harness.reads.pending
 
 
 def test_a_question_that_may_be_lost_is_asked_again_until_it_is_too_late() -> None:

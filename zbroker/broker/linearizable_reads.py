@@ -51,12 +51,9 @@ class LinearizableReads:
             name: the partition's, for sentences.
         """
         self._name = name
-        self._pending: list[_PendingRead] = []
+        self.pending: list[_PendingRead] = []
         self._round = 0
         """The number of the read round under way, 0 if there is none."""
-
-    def __bool__(self) -> bool:
-        return bool(self._pending)
 
     def add(self, leader: Leader, on_confirmed: OnConfirmed, now: int, timeout: int = CONFIRM_TIMEOUT_MS) -> None:
         """Adds a response. It is given at once where no other replica is in sync.
@@ -64,12 +61,12 @@ class LinearizableReads:
         Args:
             timeout: ms that it waits.
         """
-        self._pending.append(_PendingRead(on_confirmed, now + timeout))
+        self.pending.append(_PendingRead(on_confirmed, now + timeout))
         self.advance(leader, now)
 
     def advance(self, leader: Leader, now: int) -> None:
         """Gives every answer that may be given by now."""
-        while self._pending:
+        while self.pending:
             if leader.newer_epoch > leader.epoch:
                 error = NotLeader(
                     f"another node leads {self._name} since epoch {leader.newer_epoch} at the latest",
@@ -79,7 +76,7 @@ class LinearizableReads:
                 return
             if not self._round:
                 self._round = leader.start_read_round(now)
-                for read in self._pending:
+                for read in self.pending:
                     read.round = self._round
             if leader.confirmed_read_round < self._round:
                 return
@@ -89,13 +86,13 @@ class LinearizableReads:
 
     def on_tick(self, leader: Leader, now: int, allowance: int = 0) -> None:
         """About every 100 ms: asks again, since messages may be lost, and refuses what has waited too long."""
-        if not self._pending:
+        if not self.pending:
             return
         for read in self._take(lambda waiter: waiter.deadline + allowance <= now):
             read.on_confirmed(
                 NotReady(f"the in-sync replicas of {self._name} do not confirm that this node still leads it")
             )
-        if not any(waiter.round for waiter in self._pending):
+        if not any(waiter.round for waiter in self.pending):
             self._round = 0  # no response waits for that round any more
         elif self._round:
             leader.start_read_round(now)
@@ -109,6 +106,6 @@ class LinearizableReads:
 
     def _take(self, applies: Callable[[_PendingRead], bool]) -> list[_PendingRead]:
         """Takes out the responses to which something applies, in order."""
-        taken = [waiter for waiter in self._pending if applies(waiter)]
-        self._pending = [waiter for waiter in self._pending if not applies(waiter)]
+        taken = [waiter for waiter in self.pending if applies(waiter)]
+        self.pending = [waiter for waiter in self.pending if not applies(waiter)]
         return taken

@@ -155,6 +155,8 @@ class Checkpointer:
 
     def segments_to_flush(self, last: int) -> list[int]:
         """Base offsets of the segments that a write to the last one has to flush, in order."""
+        if not self._unflushed:
+            return [last]
         return [*(base for base in self._unflushed if base != last), last]
 
     # What a restart would find ---
@@ -192,10 +194,10 @@ class Checkpointer:
             now: monotonic, ms.
             is_writing: a write is under way.
         """
-        fsync = self._log.settings.fsync
+        has_much = self._bytes_since >= CHECKPOINT_SOON_BYTES or self._batches_since >= CHECKPOINT_BATCHES
         if not self._bytes_since and not self.is_due:
             self._checkpoint_at = now
-        elif self.is_due or self._is_checkpoint_due(now):
+        elif self.is_due or (has_much and self._is_checkpoint_due(now)):
             return "checkpoint"
         if not self._unflushed:
             self._flushed_at = now
@@ -203,6 +205,7 @@ class Checkpointer:
             return None
         if self.is_flush_due:
             return "flush"
+        fsync = self._log.settings.fsync
         if fsync == "always" and not self.defers_flush:
             is_flush_due, enough = not is_writing, UNFLUSHED_MAX
         else:
@@ -213,11 +216,12 @@ class Checkpointer:
     @property
     def next_due(self) -> int | None:
         """When the next flush or checkpoint of an idle log is due, monotonic ms; None where none is."""
-        dues = []
-        if self._log.settings.fsync != "never":
-            dues += [self._next_checkpoint] if self._bytes_since >= CHECKPOINT_SOON_BYTES and self.is_worthwhile else []
-            dues += [self._next_flush] if self._unflushed else []
-        return min(dues, default=None)
+        if self._log.settings.fsync == "never":
+            return None
+        flush = self._next_flush if self._unflushed else None
+        if self._bytes_since < CHECKPOINT_SOON_BYTES or not self.is_worthwhile:
+            return flush
+        return self._next_checkpoint if flush is None else min(flush, self._next_checkpoint)
 
     def _is_checkpoint_due(self, now: int) -> bool:
         if self._bytes_since >= CHECKPOINT_BYTES or self._batches_since >= CHECKPOINT_BATCHES:

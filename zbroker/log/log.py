@@ -86,6 +86,7 @@ from zbroker.protocol.batch import HEADER_SIZE, TRANSACTIONAL, BatchHeader, Buff
 
 Truncation = Truncate | TruncateFully | SaveCleanerState | SetAside | KeepTail | ReadTails
 """The requests that run while nothing is appended, and end in `LogTruncated`."""
+_READS = (Read, Search, MapTimes, SaveTimeMap)
 
 TRANSITIONS: dict[LogState, tuple[LogState, ...]] = {
     "closed": ("opening",),
@@ -122,6 +123,16 @@ class Log:
         full: the last write failed for a full disk or another limit. The log takes nothing until a probe finds room.
         limit_error: the error for that limit, or for the one that keeps the log from being opened.
     """
+
+    # CPython gives each object with over 30 attributes a dict of its own, and hundreds of these miss the cache.
+    __slots__ = (
+        "__weakref__", "_close_requested", "_epochs_unsaved", "_maintenance", "_marked_flushed_offset", "_now",
+        "_probed_at", "_refused_size", "_reopen_at", "_retry_at", "_storage", "_truncation", "_written_epochs",
+        "checkpointer", "cleaner", "damaged", "end_offset", "epochs", "flushed_offset", "folder", "full", "kept_tails",
+        "last_epoch", "last_run_time", "limit_error", "lost", "pending_bytes", "producers", "read_retries", "reader",
+        "removed_until", "retention", "segments", "settings", "size", "start_offset", "state", "tail", "written_offset",
+        "written_run_time",
+    )  # fmt: skip
 
     def __init__(self, folder: str, settings: LogSettings, storage: Storage) -> None:
         self.folder = folder
@@ -461,7 +472,8 @@ class Log:
         segment.end_offset = self.written_offset = self.producers.written_offset = write.end_offset
         if write.size:
             segment.last_run_time = self.written_run_time = write.last_run_time
-            segment.max_timestamp = max(segment.max_timestamp, write.max_timestamp)
+            if write.max_timestamp > segment.max_timestamp:
+                segment.max_timestamp = write.max_timestamp
         self.size += write.size
         self.pending_bytes -= write.size
         self.checkpointer.on_written(segment, write, flushed=flushed)
@@ -514,7 +526,8 @@ class Log:
             now: monotonic, ms.
         """
         self._now = now
-        self.read_retries.on_tick(now)
+        if self.read_retries.waiting or self.read_retries.unreadable:
+            self.read_retries.on_tick(now)
         if self._reopen_at is not None and now >= self._reopen_at:
             self._reopen_at = None
             self._recover()
@@ -859,12 +872,13 @@ class Log:
         Args:
             now: monotonic, ms.
         """
-        self._now = max(self._now, now)
+        if now > self._now:
+            self._now = now
         request = completion.request
         if completion.is_read_error and (delay := self._on_read_error(completion)) is not None:
             return delay
         event: LogEvent | None = None
-        if isinstance(request, Read | Search | MapTimes | SaveTimeMap):
+        if isinstance(request, _READS):
             event = self.reader.on_done(completion)
             if self.cleaner.swap_range is not None:
                 self.proceed()

@@ -81,6 +81,13 @@ class Retention:
         event = LogStartMoved(token, log.start_offset, error)
         log.submit(ImmediateResult(owner=log.folder, lane="read", event=event))
 
+    def may_have_work(self, run_time: int) -> bool:
+        """Returns False if nothing would be deleted or rolled, even if all records were committed and none held."""
+        log = self._log
+        if len(log.segments) > 1 or self.held_until is not None or log.settings.rolls_when_dirty:
+            return True
+        return self._must_roll(log.end_offset, run_time)
+
     def delete_old_segments(
         self, high_watermark: int, run_time: int, floor: int | None = None, stable: int | None = None
     ) -> None:

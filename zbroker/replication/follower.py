@@ -137,7 +137,8 @@ class Follower:
     def on_append_entries(self, message: AppendEntries, batches: Sequence[Frame]) -> None:
         """The leader sends, or asks."""
         assert message.epoch == self.epoch, (message.epoch, self.epoch)
-        self._read_round = max(self._read_round, message.read_round)
+        if message.read_round > self._read_round:
+            self._read_round = message.read_round
         newest = self._session if self._next_probe is None else self._next_probe.session
         if message.session < newest:
             return
@@ -502,7 +503,9 @@ class Follower:
     def _update_watermarks(self, message: AppendEntries) -> None:
         """What a leader whose log agrees says of high watermark and log start."""
         log = self.log
-        self.high_watermark = max(self.high_watermark, min(message.high_watermark, log.end_offset))
+        committed = message.high_watermark if message.high_watermark < log.end_offset else log.end_offset
+        if committed > self.high_watermark:
+            self.high_watermark = committed
         self._leader_high_watermark = message.high_watermark
         self._follow_start(message)
 

@@ -97,7 +97,9 @@ class FollowerProgress(msgspec.Struct):
 
     def caught_up_offset(self, epoch: int, *, flushed: bool) -> int:
         """How far the follower counts as caught up: nowhere, while it has not kept the beginning of the epoch."""
-        return -1 if self.durable_epoch < epoch else self.counted_offset(flushed=flushed)
+        if self.durable_epoch < epoch:
+            return -1
+        return self.flushed if flushed else self.written
 
     def is_unanswered(self, epoch: int, epoch_start: int, *, flushed: bool) -> bool:
         """Whether the follower has not acknowledged something that was sent: batches, the epoch, or a heartbeat."""
@@ -139,7 +141,7 @@ class FollowerProgress(msgspec.Struct):
     def update_reply_timeout(self, now: int) -> None:
         """An answer came, be it to a session that was given up since: what is asked next may take as long."""
         took = now - self.asked_at if self.asked_at > self.heard_at else 0
-        self.reply_timeout = min(max(RESEND_MS, 2 * took), RESEND_MAX_MS)
+        self.reply_timeout = RESEND_MS if 2 * took <= RESEND_MS else min(2 * took, RESEND_MAX_MS)
 
     def update_caught_up(self, now: int, durable: int, end: int) -> None:
         """An answer came: the follower is caught up as of the time at which the leader's log ended where it is now.

@@ -227,8 +227,9 @@ class Leader:
     # Hearing ---
 
     def on_append_entries_reply(self, node: str, incarnation: int, answer: AppendEntriesReply, now: int) -> None:
-        """A follower answered."""
-        self._now = max(self._now, now)
+        """Takes a follower's answer."""
+        if now > self._now:
+            self._now = now
         if answer.status == "stale" and answer.log_epoch > self.epoch:
             self.newer_epoch = max(self.newer_epoch, answer.log_epoch)
         follower = self.followers.get(node)
@@ -243,8 +244,8 @@ class Leader:
         follower.throttle.heard_at = self._now
         if answer.session != follower.session:
             return
-        if answer.read_round <= self._read_round:  # what was never asked confirms nothing
-            follower.acked_read_round = max(follower.acked_read_round, answer.read_round)
+        if follower.acked_read_round < answer.read_round <= self._read_round:  # what was never asked confirms nothing
+            follower.acked_read_round = answer.read_round
         match answer.status:
             case "ok":
                 self._on_ok(follower, answer)
@@ -294,16 +295,25 @@ class Leader:
             self._begin_session(follower, answer.log_end)
 
     def _update_progress(self, follower: FollowerProgress, answer: AppendEntriesReply) -> None:
-        """What an answer says of the part of the log that is known to agree."""
+        """Notes what an answer says of the part of the log that is known to agree."""
         if answer.written and not follower.written:
             follower.throttle.first_write_at = self._now
         # A probe's acceptance says where the logs agree; nothing behind what was sent can be acknowledged.
-        follower.written = max(follower.written, min(answer.written, follower.next_offset))
-        follower.flushed = max(follower.flushed, min(answer.flushed, follower.next_offset))
-        follower.durable_epoch = max(follower.durable_epoch, answer.durable_epoch)
-        follower.acked_high_watermark = max(follower.acked_high_watermark, answer.high_watermark)
+        # Every answer comes here, and `min` and `max` cost several times as much as a comparison.
+        sent = follower.next_offset
+        written = answer.written if answer.written < sent else sent
+        flushed = answer.flushed if answer.flushed < sent else sent
+        if written > follower.written:
+            follower.written = written
+        if flushed > follower.flushed:
+            follower.flushed = flushed
+        if answer.durable_epoch > follower.durable_epoch:
+            follower.durable_epoch = answer.durable_epoch
+        if answer.high_watermark > follower.acked_high_watermark:
+            follower.acked_high_watermark = answer.high_watermark
+        if answer.send_limit > follower.send_limit:
+            follower.send_limit = answer.send_limit
         follower.acked_log_start = answer.log_start
-        follower.send_limit = max(follower.send_limit, answer.send_limit)
         if follower.catch_up_reads:
             follower.release_arrived()
         caught_up = follower.caught_up_offset(self.epoch, flushed=self.settings.flushed)
@@ -313,12 +323,17 @@ class Leader:
 
     def on_tick(self, now: int) -> None:
         """About every 100 ms: repeats what was not answered, and tells followers the high watermark and log start."""
-        self._now = now = max(self._now, now)
+        if now > self._now:
+            self._now = now
+        if not self.followers:
+            return
+        now = self._now
+        log_start = self._log_start
         epoch, flushed = self.epoch, self.settings.flushed
         for node, follower in self.followers.items():
             if follower.caught_up_offset(epoch, flushed=flushed) >= self.log.end_offset:
                 follower.caught_up_at = now
-            silent = now - max(follower.heard_at, follower.asked_at)
+            silent = now - (follower.heard_at if follower.heard_at > follower.asked_at else follower.asked_at)
             if follower.state == "waiting":
                 waits = follower.needs_snapshot or (follower.needs_resync and self._may_lead_next(node))
                 if now >= follower.retry_at and not waits:
@@ -332,13 +347,13 @@ class Leader:
                 elif now - follower.sent_at >= follower.reply_timeout:
                     self._send_append(follower, [], follower.next_offset)
             elif (
-                follower.acked_high_watermark < min(self.high_watermark, follower.next_offset)
-                or follower.acked_log_start < self._log_start
+                self.high_watermark > follower.acked_high_watermark < follower.next_offset
+                or follower.acked_log_start < log_start
             ) and now - follower.sent_at >= (
                 follower.reply_timeout if follower.asked_at > follower.heard_at else REMINDER_MS
             ):
                 self._send_append(follower, [], follower.next_offset)
-            else:
+            elif follower.next_offset < self.log.end_offset:
                 self._send_pending(follower)
 
     @property
@@ -348,22 +363,21 @@ class Leader:
             return self.proposed is None and len(self.isr) == 1
         end = self.log.end_offset
         flushed = self.settings.flushed
-        return (
-            self.high_watermark == end
-            and self.proposed is None
-            and len(self.isr) == 1 + len(self.followers)
-            and all(
-                node in self.isr
+        if self.high_watermark != end or self.proposed is not None or len(self.isr) != 1 + len(self.followers):
+            return False
+        for node, follower in self.followers.items():
+            knows_all = (
+                follower.acked_high_watermark >= end
+                and node in self.isr
                 and follower.state == "streaming"
                 and not follower.is_reading
-                and follower.counted_offset(flushed=flushed) >= end
-                and follower.durable_epoch >= self.epoch
-                and follower.acked_high_watermark >= end
+                and follower.caught_up_offset(self.epoch, flushed=flushed) >= end
                 and follower.acked_log_start >= self._log_start
                 and follower.asked_at <= follower.heard_at
-                for node, follower in self.followers.items()
             )
-        )
+            if not knows_all:
+                return False
+        return True
 
     def heartbeat(self, now: int) -> None:
         """Sends something to every follower, so that it hears its leader and answers."""
@@ -561,8 +575,10 @@ class Leader:
             read_round=self._read_round,
         )  # fmt: skip
         follower.next_offset = following
-        self.sent_beyond = max(self.sent_beyond, following)
-        follower.sent_bytes += sum(map(len, batches))
+        if following > self.sent_beyond:
+            self.sent_beyond = following
+        for batch in batches:
+            follower.sent_bytes += len(batch)
         follower.sent_at = self._now
         if follower.asked_at <= follower.heard_at:
             follower.asked_at = self._now
@@ -589,9 +605,11 @@ class Leader:
         return passed
 
     def _new_high_watermark(self) -> int:
-        """The offset that counts, -1 while the rules of the module do not let it."""
+        """Returns the offset that counts, or -1 while the rules of the module do not let the high watermark move."""
         settings = self.settings
         own = self.log.flushed_offset if settings.flushed else self.log.written_offset
+        if own <= self.high_watermark >= self._known_high_watermark and not settings.by_majority:
+            return -1  # the leader is in the ISR, and has nothing new itself
         offsets = {settings.node: own}
         for node, follower in self.followers.items():
             if follower.durable_epoch >= self.epoch:
@@ -599,9 +617,10 @@ class Leader:
         if settings.by_majority:
             offset = majority_offset(offsets, self.isr)
             return offset if offset > self.epoch_start else -1
-        members = {*self.isr, *self.joining}
-        if not members <= offsets.keys():
-            return -1
+        members = [*self.isr, *self.joining] if self.joining else self.isr
+        for node in members:
+            if node not in offsets:
+                return -1
         offset = in_sync_offset(offsets, members)
         if offset < self.epoch_start:
             return -1
@@ -625,7 +644,7 @@ class Leader:
         """
         if self.settings.by_majority:
             return None
-        if not self.followers and len(self.isr) == 1:
+        if self._has_all_in_sync(now):
             self.awaited = ()
             return None
         outside = [follower for node, follower in self.followers.items() if node in eligible and node not in self.isr]
@@ -639,6 +658,13 @@ class Leader:
         self.proposed = sorted(wanted)
         self.joining = wanted - set(self.isr)
         return self.proposed
+
+    def _has_all_in_sync(self, now: int) -> bool:
+        """Returns whether the ISR consists of the leader and all followers, and none has to leave it."""
+        for node in self.followers:
+            if node not in self.isr or self._must_leave(node, now):
+                return False
+        return len(self.isr) == 1 + len(self.followers)
 
     def on_isr_committed(self, isr: Collection[str]) -> None:
         """The metadata name another ISR; what was proposed is settled with it."""
@@ -662,10 +688,12 @@ class Leader:
         follower = self.followers.get(node)
         if follower is None or follower.needs_resync or follower.disk_full:
             return True
+        lag_max = self.settings.max_lag_ms
+        if now - follower.caught_up_at <= lag_max:
+            return False
         caught_up = follower.caught_up_offset(self.epoch, flushed=self.settings.flushed)
         if follower.state == "streaming" and caught_up >= self.log.end_offset:
             return False
-        lag_max = self.settings.max_lag_ms
         if follower.state != "streaming" and now - follower.throttle.heard_at < lag_max:
             lag_max *= EPOCH_START_FACTOR  # it answers for other partitions, and comes to this one
         elif not follower.written and now - follower.throttle.first_write_at < lag_max:

@@ -28,6 +28,7 @@ any       `LogFailed`                              failed    the node stops
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping, Sequence
+from functools import partial
 from typing import Literal
 
 import msgspec
@@ -130,8 +131,8 @@ class Replica:
     @property
     def high_watermark(self) -> int:
         """See the class."""
-        if self.leader is not None:
-            return max(self.leader.high_watermark, self._high_watermark)
+        if self.leader is not None and self.leader.high_watermark > self._high_watermark:
+            return self.leader.high_watermark
         return self._high_watermark if self.follower is None else self.follower.high_watermark
 
     @property
@@ -221,7 +222,7 @@ class Replica:
             leader = leader_and_isr.leader
             self.follower = Follower(
                 self.log, topic_id=self.settings.topic_id, partition=self.settings.partition,
-                epoch=leader_and_isr.epoch, send=lambda answer: self._answer(leader, answer),
+                epoch=leader_and_isr.epoch, send=partial(self._answer, leader),
                 known_high_watermark=min(self._high_watermark, self.log.end_offset), unclean=leader_and_isr.unclean,
                 may_be_acknowledged=self.may_be_acknowledged or self._may_be_lost_by_leader,
                 keeps_tail=self._keeps_tail, run_time=lambda: self.run_time_at(self._now),
@@ -345,7 +346,7 @@ class Replica:
         """A leader sends; it is answered even where it is not the one to follow."""
         self._now = now
         leader_and_isr, follower = self.leader_and_isr, self.follower
-        if message.epoch < self.epoch:
+        if leader_and_isr is not None and message.epoch < leader_and_isr.epoch:
             self._reject(sender, message, stale=True)
         elif (
             follower is None
@@ -382,6 +383,8 @@ class Replica:
         self._now = now
         event = self.log.on_event(completion, now)
         match event:
+            case None:  # as after most writes
+                pass
             case LogOpened():
                 self._opened()
             case EpochBegun():
@@ -413,7 +416,7 @@ class Replica:
         self._now = now
         if self.follower is not None:
             self.follower.advance()
-            if not self.settings.by_majority:
+            if self.log.damaged and not self.settings.by_majority:
                 self.follower.check_for_damage()
         if self.leader is not None:
             self.leader.advance()
@@ -432,7 +435,7 @@ class Replica:
             self.log.on_tick(now)
         if self.log.kept_tails.ends:
             self._release_tails()
-        if self.leader is not None and self.should_resign():
+        if self.leader is not None and self.log.damaged and self.should_resign():
             self._end_role()
             self.state = "idle"
             self._resign()

@@ -21,7 +21,7 @@ disks stall, nothing can be decided, and everything goes on as it was once they 
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import defaultdict
 
 from zbroker.broker.cluster.controller_channel import ControllerChannel
 from zbroker.broker.interfaces import BrokerSettings, ReportEvent
@@ -54,8 +54,8 @@ class WatchedStorage:
     def __init__(self, storage: Storage) -> None:
         self.silence = 0
         self._storage = storage
-        self._waiting: Counter[Kind] = Counter()
-        self._silent: Counter[Kind] = Counter()
+        self._waiting: defaultdict[Kind, int] = defaultdict(int)
+        self._silent: defaultdict[Kind, int] = defaultdict(int)
         self._ticked_at = 0
 
     def submit(self, request: StorageRequest) -> None:

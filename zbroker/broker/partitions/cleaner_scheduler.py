@@ -17,8 +17,9 @@ class CleanerScheduler:
         """Begins to compact the dirtiest of these partitions, if none is being compacted."""
         if self._compacting is not None and self._compacting.log.cleaner.is_running:
             return
+        compacted = [each for each in partitions if each.log.settings.compact]
         ratio, partition = max(
-            ((_cleanable_ratio(each), each) for each in partitions), key=lambda pair: pair[0], default=(0.0, None)
+            ((_cleanable_ratio(each), each) for each in compacted), key=lambda pair: pair[0], default=(0.0, None)
         )
         if partition is not None and ratio > 0:
             partition.resume_ticks()

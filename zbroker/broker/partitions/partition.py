@@ -25,7 +25,6 @@ any       log Failed                                 failed    waiting requests:
 from __future__ import annotations
 
 from collections.abc import Callable
-from operator import itemgetter
 from typing import TYPE_CHECKING, Literal, Protocol
 
 from zbroker.broker.cluster.controller_channel import READ_INDEX_MS
@@ -176,6 +175,16 @@ class Partition:
         isr_unconfirmed: the metadata wait for the leader to confirm a smaller ISR, or a member that has restarted.
         lost_from: an unclean election may have lost committed records from this offset on; -1: none is known of.
     """
+
+    # CPython gives each object with over 30 attributes a dict of its own, and hundreds of these miss the cache.
+    __slots__ = (
+        "__weakref__", "_committed", "_linearizable_reads", "_missed_ticks", "_newest_epoch", "_node", "_on_woken",
+        "_stop_deadline", "_uncommitted_bytes", "_when_caught_up", "allowance", "checker", "clock", "cluster_clock",
+        "due", "error", "fetch_purgatory", "ingest_meter", "is_idle", "isr_unconfirmed", "leader", "listener", "log",
+        "lost_from", "memory_quota", "name", "now", "number", "pending_reads", "produce_purgatory", "publisher",
+        "recent_keys", "replica", "reporter", "restoring", "schema", "settings", "state", "topic", "topic_id",
+        "transaction_purgatory", "version", "watermarks",
+    )  # fmt: skip
 
     def __init__(
         self,
@@ -481,7 +490,8 @@ class Partition:
 
     def run_time(self) -> int:
         """The run time to stamp a new batch with."""
-        return max(self.cluster_clock.stamp_at(self.now), self.log.last_run_time)
+        stamp = self.cluster_clock.stamp_at(self.now)
+        return stamp if stamp > self.log.last_run_time else self.log.last_run_time
 
     def append(self, batch: Frame, wall: int) -> None:
         """Stamps and appends a batch that this node has made. Those of clients come through an `Intake`."""
@@ -497,7 +507,7 @@ class Partition:
         """
         leader, log = self.leader, self.log
         assert leader is not None
-        size = sum(map(len, batches))
+        size = len(batches[0]) if len(batches) == 1 else sum(map(len, batches))
         if self.recent_keys is not None:
             for batch, header in zip(batches, headers, strict=True):
                 self.recent_keys.add(batch, header)
@@ -522,14 +532,19 @@ class Partition:
         self.produce_purgatory.complete(log.written_offset, log.flushed_offset, self._committed, commits_are_flushed)
 
     def _on_committed(self, leader: Leader, stable: int) -> None:
-        """The high watermark or the last stable offset moved: pushes what is new, and resumes fetches."""
+        """Pushes what is new and resumes fetches, after the high watermark or the last stable offset has moved."""
         self._committed = leader.high_watermark
-        batches = list(map(itemgetter(1), leader.take_committed_batches()))
-        if batches or self.log.producers.transactions:
-            self._count_uncommitted(-sum(map(len, batches)))
-            if not self.restoring:
-                self.publisher.publish(self.replica, batches)
-        self.fetch_purgatory.complete(stable, leader.high_watermark)
+        batches = []
+        if leader.uncommitted:
+            size = 0
+            for _, batch in leader.take_committed_batches():
+                batches.append(batch)
+                size += len(batch)
+            self._count_uncommitted(-size)
+        if (batches or self.log.producers.transactions) and not self.restoring:
+            self.publisher.publish(self.replica, batches)
+        if self.fetch_purgatory.waiting:
+            self.fetch_purgatory.complete(stable, leader.high_watermark)
 
     def beacon(self) -> bool:
         """Tells subscribers where the partition ends, so that a dropped tail is noticed; whether there are any."""
@@ -624,8 +639,9 @@ class Partition:
         if leader is not None:
             if leader.high_watermark > self._committed or (has_moved and self.serves):
                 self._on_committed(leader, stable)
-            self.acknowledge()
-            if self._linearizable_reads:
+            if self.produce_purgatory.awaiting_commit or self.produce_purgatory.awaiting_write:
+                self.acknowledge()
+            if self._linearizable_reads.pending:
                 self._linearizable_reads.advance(leader, self.now)
         if self.listener is not None:
             self.listener.on_partition_changed()
@@ -656,28 +672,39 @@ class Partition:
         self.is_idle = (
             self.replica.is_idle
             and not self.isr_unconfirmed
-            and not self._linearizable_reads
+            and not self._linearizable_reads.pending
             and not self.transaction_purgatory.waiting
             and (self.listener is None or self.listener.is_idle)
         )
         if self.is_idle:
             self._missed_ticks = True
-            stop_by = self._stop_deadline if self.state == "stopping" else None
-            dues = (self.log.next_due, self.fetch_purgatory.due, self.produce_purgatory.due, stop_by)
-            self.due = min([due for due in dues if due is not None], default=None)
+            self.due = self.log.next_due
+            if self.fetch_purgatory.waiting:
+                self._tick_by(self.fetch_purgatory.due)
+            if self.produce_purgatory.awaiting_commit or self.produce_purgatory.awaiting_write:
+                self._tick_by(self.produce_purgatory.due)
+            if self.state == "stopping":
+                self._tick_by(self._stop_deadline)
+
+    def _tick_by(self, deadline: int | None) -> None:
+        if deadline is not None and (self.due is None or deadline < self.due):
+            self.due = deadline
 
     def _expire_requests(self, leader: Leader, now: int) -> None:
         """Answers the requests whose time is up: a fetch without a record, a producer with an unknown outcome."""
-        self.fetch_purgatory.expire(now)
-        if self.produce_purgatory:
+        if self.fetch_purgatory.waiting:
+            self.fetch_purgatory.expire(now)
+        if (deadline := self.produce_purgatory.due) is not None:
             if len(leader.isr) < self.settings.min_insync:
                 self.produce_purgatory.refuse_commits(self.not_enough_replicas_error(outcome_unknown=True))
-            late = RequestTimedOut(f"{self.name} did not commit the batch in the time asked")
-            self.produce_purgatory.refuse_expired(now, late)
+            if deadline <= now:
+                late = RequestTimedOut(f"{self.name} did not commit the batch in the time asked")
+                self.produce_purgatory.refuse_expired(now, late)
         if self.transaction_purgatory.waiting:
             silent = NotReady("the transaction's coordinator did not answer in the time asked; try again")
             self.transaction_purgatory.refuse(silent, now)
-        self._linearizable_reads.on_tick(leader, now, self.allowance())
+        if self._linearizable_reads.pending:
+            self._linearizable_reads.on_tick(leader, now, self.allowance())
 
     def wake(self, now: int) -> None:
         """Something happens. To a partition at rest it happens as if it had been told the time until now."""
@@ -702,7 +729,16 @@ class Partition:
         Returns:
             Whether there is something to do in the next second, too.
         """
-        self.reporter.on_second(now, leads=self.leads)
+        if has_news := self.reporter.has_news:
+            self.reporter.on_second(now, leads=self.leads)
+        if self.log.retention.may_have_work(self.cluster_clock.run_time):
+            self._apply_retention(floor)
+        if not self.log.is_idle:
+            self.resume_ticks()
+        self.ingest_meter.update_rates(now)
+        return has_news and self.reporter.has_news
+
+    def _apply_retention(self, floor: int | None) -> None:
         if self.state == "open" and self.serves and not self.restoring:
             log, kept, stable = self.log, self.log.settings.retention, None
             if log.producers.transactions and kept is not None and not log.full:
@@ -710,7 +746,3 @@ class Partition:
             log.retention.delete_old_segments(self.high_watermark, self.cluster_clock.run_time, floor, stable)
         elif self.state == "open" and self.replica.follower is not None:
             self.log.retention.roll_as_follower(self.cluster_clock.run_time, floor)
-        if not self.log.is_idle:
-            self.resume_ticks()
-        self.ingest_meter.update_rates(now)
-        return self.reporter.has_news

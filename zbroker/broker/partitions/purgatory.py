@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
-from itertools import chain, filterfalse
+from itertools import filterfalse
 from operator import itemgetter
 
 import msgspec
@@ -54,10 +54,13 @@ class ProducePurgatory:
     @property
     def due(self) -> int | None:
         """The first deadline; None where no producer waits."""
-        if not self:
-            return None
-        entries = chain(self.awaiting_commit, self.awaiting_write)
-        return min(producer.deadline for entry in entries for producer in entry.producers)
+        first = None
+        for entries in self.awaiting_commit, self.awaiting_write:
+            for entry in entries:
+                for producer in entry.producers:
+                    if first is None or producer.deadline < first:
+                        first = producer.deadline
+        return first
 
     def add(self, respond: Respond, reply: ProduceReply | RestoreRecordsReply, offset: int, deadline: int) -> None:
         """Has a single request wait until all below the offset is committed."""
@@ -73,7 +76,8 @@ class ProducePurgatory:
         """
         if self.awaiting_write:
             _complete(self.awaiting_write, written, flushed)
-        _complete(self.awaiting_commit, committed, committed if commits_are_flushed else flushed)
+        if self.awaiting_commit:
+            _complete(self.awaiting_commit, committed, committed if commits_are_flushed else flushed)
 
     def refuse_from(self, offset: int, error: ZBrokerError) -> None:
         """Refuses the producers of batches at the offset or later, which were not kept."""
@@ -171,26 +175,25 @@ class FetchPurgatory:
     """
 
     def __init__(self) -> None:
-        self._delayed: list[tuple[int, int, bool, Callable[[ZBrokerError | None], None]]] = []
+        self.waiting: list[tuple[int, int, bool, Callable[[ZBrokerError | None], None]]] = []
         """Deadline, offset, whether it reads what is not stable, and what resumes the fetch."""
 
     @property
     def due(self) -> int | None:
         """The first deadline; None where no fetch waits."""
-        return min(map(itemgetter(0), self._delayed), default=None)
+        return min(map(itemgetter(0), self.waiting), default=None)
 
     def add(self, offset: int, deadline: int, uncommitted: bool, resume: Callable[[ZBrokerError | None], None]) -> None:
         """A fetch waits for the record at an offset."""
-        self._delayed.append((deadline, offset, uncommitted, resume))
+        self.waiting.append((deadline, offset, uncommitted, resume))
 
     def complete(self, stable: int, high_watermark: int) -> None:
         """The last stable offset or the high watermark moved: resumes the fetches that there is a record for."""
-        if self._delayed:
-            self._resume_where(lambda _, offset, uncommitted: offset < (high_watermark if uncommitted else stable))
+        self._resume_where(lambda _, offset, uncommitted: offset < (high_watermark if uncommitted else stable))
 
     def expire(self, now: int) -> None:
         """Resumes the fetches whose time is up."""
-        if self._delayed and any(deadline <= now for deadline, _, _, _ in self._delayed):
+        if any(deadline <= now for deadline, _, _, _ in self.waiting):
             self._resume_where(lambda deadline, *_: deadline <= now)
 
     def resume_all(self, error: ZBrokerError | None = None) -> None:
@@ -198,9 +201,9 @@ class FetchPurgatory:
         self._resume_where(lambda *_: True, error)
 
     def _resume_where(self, applies: Callable[[int, int, bool], bool], error: ZBrokerError | None = None) -> None:
-        delayed, self._delayed = self._delayed, []
+        delayed, self.waiting = self.waiting, []
         for each in delayed:
             if applies(each[0], each[1], each[2]):
                 each[3](error)
             else:
-                self._delayed.append(each)
+                self.waiting.append(each)

@@ -372,7 +372,9 @@ class ReplicaManager:
             partition.on_tick(now, wall)
             if partition.state != before:
                 self._on_life_changed(partition)
-            self._isr_manager.on_tick(partition, eligible, now)
+            # At rest, all replicas are in sync. The leader may still have to notice that it awaits none of them.
+            if not partition.is_idle or (partition.leader is not None and partition.leader.awaited):
+                self._isr_manager.on_tick(partition, eligible, now)
             if partition.is_idle:
                 self._scheduler.suspend(partition)
         self.checkpoints.on_tick(now)

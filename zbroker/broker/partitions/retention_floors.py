@@ -99,8 +99,8 @@ class RetentionFloors:
 
     def floor_of(self, partition: Partition) -> int | None:
         """The offset from which age deletes nothing in a partition; None if no queue holds it."""
-        floors = [self._floor(queue, partition) for queue in self._holders_of(partition.topic_id)]
-        return min(floors, default=None)
+        holders = self._holders_of(partition.topic_id)
+        return min(self._floor(queue, partition) for queue in holders) if holders else None
 
     def _floor(self, queue: QueueState, partition: Partition) -> int:
         offset, epoch = self._heard.get(queue.queue_id, {}).get((partition.topic_id, partition.number), (0, -1))

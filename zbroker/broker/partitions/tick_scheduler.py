@@ -48,7 +48,8 @@ class TickScheduler:
         """Nothing happens to a partition, before it is due at least."""
         self.awake.pop(partition, None)
         self._settling[partition] = None
-        self._schedule(partition)
+        if partition.due is not None:
+            self._schedule(partition)
 
     def _schedule(self, partition: Partition) -> None:
         folder, due = partition.log.folder, partition.due
@@ -85,5 +86,5 @@ class TickScheduler:
         if not self._idle_round:
             self._idle_round = list(self._partitions.values())[::-1]
         some = [self._idle_round.pop() for _ in range(min(IDLE_CHECKED_MAX, len(self._idle_round)))]
-        kept = (each for each in some if self._partitions.get(each.log.folder) is each)
+        kept = [each for each in some if self._partitions.get(each.log.folder) is each]
         return list(self.awake | self._settling | dict.fromkeys(kept))

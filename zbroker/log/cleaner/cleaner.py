@@ -67,6 +67,8 @@ class Cleaner:
         """No compaction has run since the log was opened, and `state` is on disk."""
         self.state = state
         self._compaction: Compaction | None = None
+        self.is_running = False
+        """Whether a compaction is under way. The log asks after every write, so this is no property."""
         self._request: StorageRequest | None = None
         self._aborting = False
         self._is_swapping = False
@@ -85,11 +87,6 @@ class Cleaner:
         self.state = state
         self._mapped_to = state.first_dirty_offset
         self._is_checkpoint_stale = False
-
-    @property
-    def is_running(self) -> bool:
-        """Whether a compaction is under way."""
-        return self._compaction is not None
 
     @property
     def is_busy(self) -> bool:
@@ -148,6 +145,7 @@ class Cleaner:
         )
         self._run_time = run_time
         self._compaction = Compaction(log.folder, self._plan(segments, removable_below))
+        self.is_running = True
         if state.swap is not None:
             self._save_state(msgspec.structs.replace(self.state, swap=None))
         self.proceed()
@@ -256,6 +254,7 @@ class Cleaner:
     def _end(self) -> None:
         self._skipped_error = ""
         self._compaction = None
+        self.is_running = False
         self._aborting = False
 
     # Swaps ---

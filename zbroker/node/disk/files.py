@@ -23,7 +23,10 @@ from zbroker.node.disk.file_system_flush import FileSystemFlush
 from zbroker.node.limits import descriptors
 from zbroker.protocol.batch import Buffer
 
+_FEW_BUFFERS = 16
+"""Every system takes so many buffers in one call."""
 _JOIN_BELOW = 4096
+_IN_METADATA = f"{METADATA_FOLDER}/"
 _COMPACTED = file_names.LOG + file_names.TEMPORARY
 """Files that compaction writes. They may take half of the disk reserve, since compaction frees space in the end. The
 other half is left for small files."""
@@ -144,7 +147,7 @@ class RealFiles:
                 raise
             file = Path(self._path(path))
             data = b"".join(buffers)
-            is_metadata = path.startswith(f"{METADATA_FOLDER}/")
+            is_metadata = path.startswith(_IN_METADATA)
             try:
                 if not reserve.spares.write(file, position, data, may_be_large=is_metadata, will_grow=is_segment):
                     raise
@@ -154,7 +157,7 @@ class RealFiles:
     def _write(self, path: str, position: int, buffers: Sequence[Buffer]) -> None:
         file = self._acquire(path, writable=True)
         try:
-            for group in (buffers,) if len(buffers) == 1 else _groups(buffers):
+            for group in (buffers,) if len(buffers) <= _FEW_BUFFERS else _groups(buffers):
                 position += _write_whole(file.fd, position, group)
         finally:
             self._release(file)
@@ -295,20 +298,20 @@ def _open(path: str, flags: int) -> int:
 
 
 def _groups(buffers: Sequence[Buffer]) -> list[Sequence[Buffer]]:
-    """Groups buffers for one system call each. Many small buffers are joined into one."""
+    """Groups many buffers for one system call each. Small buffers are joined into one."""
     count = len(buffers)
-    if count > 16 and sum(map(len, buffers)) < count * _JOIN_BELOW:
+    if sum(map(len, buffers)) < count * _JOIN_BELOW:
         return [[b"".join(buffers)]]
-    return [buffers[at : at + system.IOV_MAX] for at in range(0, count, system.IOV_MAX)] or [[]]
+    return [buffers[at : at + system.IOV_MAX] for at in range(0, count, system.IOV_MAX)]
 
 
 def _may_use_reserve(path: str) -> bool:
     """Whether a write to this file may use the disk reserve: not new records, cut tails, time maps or the probe."""
+    if path.endswith(file_names.LOG) and not path.startswith(_IN_METADATA):
+        return False
     if path.endswith((file_names.PROBE, _TIME_MAP)):
         return False
-    if path.startswith(_WITHOUT_RESERVE) or f"{file_names.KEPT_TAIL}/" in path:
-        return False
-    return not path.endswith(file_names.LOG) or path.startswith(f"{METADATA_FOLDER}/")
+    return not path.startswith(_WITHOUT_RESERVE) and f"{file_names.KEPT_TAIL}/" not in path
 
 
 def _may_use_spares(path: str) -> bool:
