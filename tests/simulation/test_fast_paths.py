@@ -2,7 +2,7 @@
 
 Each seed runs twice. In the second run the fast paths are shut, and the usual ones are given no more time than those
 took: a write completes right after the call that submitted it, and a producer's thread has a turn right after `send`.
-A flush or checkpoint that is due after such a write is submitted last, as `Partition.on_written_now` does on purpose.
+A flush or checkpoint that is due after such a write is submitted last, as `Partition._on_written_now` does on purpose.
 """
 
 from __future__ import annotations

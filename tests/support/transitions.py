@@ -82,20 +82,28 @@ class CheckedState:
 def check_transitions() -> None:
     """Has all machines of this process checked from now on."""
     for machine in MACHINES:
-        machine.state = CheckedState(machine)
+        if "__slots__" in vars(machine):
+            _check_slot(machine, CheckedState(machine))
+        else:
+            machine.state = CheckedState(machine)
 
-    # The leader's table is about each follower's session. That is a struct, which has slots instead of a dictionary.
-    sessions, slot = CheckedState(Leader), vars(FollowerProgress)["state"]
-
-    def set_session(follower: FollowerProgress, state: str) -> None:
-        sessions.check(follower.state, state)
-        slot.__set__(follower, state)
-
-    FollowerProgress.state = property(slot.__get__, set_session)  # type: ignore[assignment]
+    # The leader's table is about each follower's session.
+    _check_slot(FollowerProgress, CheckedState(Leader))
 
     # The coordinator's table is about each transactional id, whose state is replaced as a whole.
     for method in ("_write", "complete"):
         _check_transactional_ids(method)
+
+
+def _check_slot(owner: Any, table: CheckedState) -> None:
+    """Has the state of a class checked that has slots instead of a dictionary."""
+    slot = vars(owner)["state"]
+
+    def set_state(machine: Any, state: str) -> None:
+        table.check(getattr(machine, "state", state), state)
+        slot.__set__(machine, state)
+
+    owner.state = property(slot.__get__, set_state)
 
 
 def _check_transactional_ids(method: str) -> None:

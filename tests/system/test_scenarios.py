@@ -248,14 +248,14 @@ def test_leaderships_go_back_one_after_the_other() -> None:
     assert led() == wanted
 
 
-def test_a_stopping_leader_that_is_deposed_does_not_take_its_epoch_for_the_newest() -> None:
+def test_a_stopping_leader_that_is_deposed_does_not_take_its_epoch_for_the_newest(monkeypatch) -> None:
     """It would tell a reader of the next epoch that the cluster has lost its records."""
     scenario = Scenario()
     scenario.takes()
     machine = scenario.leader
     partition = machine.broker.replica_manager.find(scenario.topic_id, 0)
     partition.state = "stopping"  # as while it waits for its last records
-    partition._close_when_idle = lambda: None
+    monkeypatch.setattr(type(partition), "_close_when_idle", lambda _: None)
     machine.freeze()
     scenario.another_leads(machine)
     machine.thaw()

@@ -97,7 +97,7 @@ class Write(StorageRequest):
     @property
     def size(self) -> int:
         """The batches' bytes."""
-        return sum(map(len, self.buffers))
+        return len(self.buffers[0]) if len(self.buffers) == 1 else sum(map(len, self.buffers))
 
     @property
     def shares_flushes(self) -> bool:

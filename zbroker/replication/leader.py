@@ -347,7 +347,7 @@ class Leader:
                 elif now - follower.sent_at >= follower.reply_timeout:
                     self._send_append(follower, [], follower.next_offset)
             elif (
-                self.high_watermark > follower.acked_high_watermark < follower.next_offset
+                follower.acked_high_watermark < min(self.high_watermark, follower.next_offset)
                 or follower.acked_log_start < log_start
             ) and now - follower.sent_at >= (
                 follower.reply_timeout if follower.asked_at > follower.heard_at else REMINDER_MS
@@ -608,8 +608,9 @@ class Leader:
         """Returns the offset that counts, or -1 while the rules of the module do not let the high watermark move."""
         settings = self.settings
         own = self.log.flushed_offset if settings.flushed else self.log.written_offset
-        if own <= self.high_watermark >= self._known_high_watermark and not settings.by_majority:
-            return -1  # the leader is in the ISR, and has nothing new itself
+        has_news = own > self.high_watermark or self._known_high_watermark > self.high_watermark
+        if not has_news and not settings.by_majority:
+            return -1  # the ISR includes the leader
         offsets = {settings.node: own}
         for node, follower in self.followers.items():
             if follower.durable_epoch >= self.epoch:

@@ -50,10 +50,11 @@ class Intake:
     ) -> None:
         """Raises as `Partition.check_writable` and `check_not_restoring` do."""
         self.leader = partition.check_writable()
-        partition.check_not_restoring()
+        if partition.restoring:
+            partition.check_not_restoring()
         self.partition = partition
         self.request_channel = request_channel
-        self.needs_keys = partition.settings.compacts
+        self.needs_keys = partition.log.settings.compact
         self.next_offset = partition.log.end_offset
         self.append_time = wall
         self.run_time = partition.run_time()

@@ -24,7 +24,7 @@ any       log Failed                                 failed    waiting requests:
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Literal, Protocol
 
 from zbroker.broker.cluster.controller_channel import READ_INDEX_MS
@@ -65,15 +65,16 @@ from zbroker.log.log import Log
 from zbroker.log.os_errors import full_error
 from zbroker.log.settings import LogSettings
 from zbroker.log.storage import Completion, Storage
+from zbroker.log.write_requests import Write
 from zbroker.metadata.cluster_clock import ClusterClock
 from zbroker.protocol.batch import APPEND_TIME, BatchHeader, Buffer, stamped
 from zbroker.protocol.frames import Frame, to_error_reply
 from zbroker.protocol.messages import TopicSchema
-from zbroker.protocol.peer_messages import AppendEntriesReply
+from zbroker.protocol.peer_messages import AppendEntries, AppendEntriesReply
 from zbroker.replication.catch_up_throttle import CatchUpThrottle, SendAppendEntries
 from zbroker.replication.leader import Leader, LeaderSettings
 from zbroker.replication.replica import LeaderAndIsr, Replica
-from zbroker.topics import SEGMENT_SIZE_MIN, TopicSettings
+from zbroker.topics import SEGMENT_SIZE_MIN, TopicSettings, is_internal
 
 if TYPE_CHECKING:
     from zbroker.schemas.checker import Checker
@@ -86,6 +87,8 @@ STOP_MS = 5000
 """How long a partition that stops waits for pending records: followers may be gone for good."""
 ISR_LAG_SESSIONS = 1.5
 """How many session timeouts an in-sync replica may be behind."""
+FLOW_TICK_MS = 2000
+"""How long a partition goes without a tick at most, while records pass through it and nothing else happens."""
 SEGMENT_AGE_MIN_MS = 1000
 """The shortest age at which `retention` has a segment rolled; ms."""
 
@@ -158,6 +161,7 @@ class Partition:
         now: ms, monotonic, as last told.
         is_idle: `on_tick` is not wanted until something else happens, or it is `due`.
         due: when it is, for a partition at rest: ms, monotonic; None: never.
+        is_flowing: it is at rest, and stays so while live records are appended and written.
         replica: the copy of the log, and the role in which it is kept.
         leader: the leadership, while this node has it.
         ingest_meter: the records and bytes taken in as a leader.
@@ -179,11 +183,11 @@ class Partition:
     # CPython gives each object with over 30 attributes a dict of its own, and hundreds of these miss the cache.
     __slots__ = (
         "__weakref__", "_committed", "_linearizable_reads", "_missed_ticks", "_newest_epoch", "_node", "_on_woken",
-        "_stop_deadline", "_uncommitted_bytes", "_when_caught_up", "allowance", "checker", "clock", "cluster_clock",
-        "due", "error", "fetch_purgatory", "ingest_meter", "is_idle", "isr_unconfirmed", "leader", "listener", "log",
-        "lost_from", "memory_quota", "name", "now", "number", "pending_reads", "produce_purgatory", "publisher",
-        "recent_keys", "replica", "reporter", "restoring", "schema", "settings", "state", "topic", "topic_id",
-        "transaction_purgatory", "version", "watermarks",
+        "_stop_deadline", "_ticked_end", "_uncommitted_bytes", "_when_caught_up", "allowance", "checker", "clock",
+        "cluster_clock", "due", "error", "fetch_purgatory", "ingest_meter", "is_flowing", "is_idle", "is_internal",
+        "isr_unconfirmed", "leader", "listener", "log", "lost_from", "memory_quota", "name", "now", "number",
+        "pending_reads", "produce_purgatory", "publisher", "recent_keys", "replica", "reporter", "restoring", "schema",
+        "settings", "state", "topic", "topic_id", "transaction_purgatory", "version", "watermarks",
     )  # fmt: skip
 
     def __init__(
@@ -216,6 +220,7 @@ class Partition:
         self.topic_id = topic_id
         self.topic = topic
         self.number = number
+        self.is_internal = is_internal(topic)
         self.name = f"partition {number} of topic {topic!r}"
         self.cluster_clock = cluster_clock
         self._newest_epoch = -1
@@ -241,6 +246,9 @@ class Partition:
         self.now = 0
         self.is_idle = False
         self.due: int | None = None
+        self.is_flowing = False
+        self._ticked_end = 0
+        """Where the log ended at the last tick."""
         self._missed_ticks = False
         """It has not been told the time since it was at rest, though it may be at rest no more."""
         self._on_woken = on_woken
@@ -519,7 +527,7 @@ class Partition:
         self.ingest_meter.records += log.end_offset - headers[0].base_offset
         self.ingest_meter.size += size
         if log.written_offset == log.end_offset:
-            self.on_written_now()
+            self._on_written_now()
 
     def _count_uncommitted(self, size: int) -> None:
         self._uncommitted_bytes += size
@@ -556,6 +564,19 @@ class Partition:
 
     # What happens to the replica ---
 
+    def on_append_entries(self, sender: str, message: AppendEntries, batches: Sequence[Frame], now: int) -> None:
+        """Takes a leader's message."""
+        self.now = now
+        is_live = not message.probe and message.high_watermark <= message.base_offset
+        if not (self.is_flowing and is_live):
+            self.wake(now)
+        written = self.log.written_offset
+        self.replica.on_append_entries(sender, message, batches, now)
+        if self.log.written_offset != written:
+            self._on_written_now()
+        elif self.is_flowing and not batches:  # no tick and no write follows that would note the high watermark
+            self._on_replica_changed()
+
     def on_append_entries_reply(self, sender: str, incarnation: int, answer: AppendEntriesReply, now: int) -> None:
         """A follower answers."""
         self.wake(now)
@@ -570,8 +591,10 @@ class Partition:
             self._on_replica_changed()
 
     def on_event(self, completion: Completion, now: int) -> None:
-        """A storage request of this partition's log is done."""
-        self.wake(now)
+        """Takes a storage request of this partition's log that is done."""
+        self.now = now
+        if not (self.is_flowing and type(completion.request) is Write and completion.error is None):
+            self.wake(now)
         event = self.replica.on_event(completion, now)
         if event is not None:
             self._on_log_event(event)
@@ -579,7 +602,7 @@ class Partition:
         if event is not None:
             self._finish_closing()
 
-    def on_written_now(self) -> None:
+    def _on_written_now(self) -> None:
         """The log has written a batch during its append. Pushes and replies go first, the log's upkeep last."""
         self.replica.advance(self.now)
         self._on_replica_changed()
@@ -603,6 +626,7 @@ class Partition:
                     error = StorageFailed(f"the disk under {self.name} failed: {error}", outcome_unknown=True)
                 self._refuse_all(error)
             case LogOpened():
+                self._ticked_end = self.log.end_offset
                 self.watermarks.open(self.log.last_stable_offset(self.log.end_offset), self.clock())
                 self.reporter.on_opened(event)
             case ReadDelayed():
@@ -676,6 +700,8 @@ class Partition:
             and not self.transaction_purgatory.waiting
             and (self.listener is None or self.listener.is_idle)
         )
+        self.is_flowing = self.is_idle and self.log.end_offset > self._ticked_end and self._records_need_no_ticks()
+        self._ticked_end = self.log.end_offset
         if self.is_idle:
             self._missed_ticks = True
             self.due = self.log.next_due
@@ -685,6 +711,15 @@ class Partition:
                 self._tick_by(self.produce_purgatory.due)
             if self.state == "stopping":
                 self._tick_by(self._stop_deadline)
+            if self.is_flowing:
+                self._tick_by(now + FLOW_TICK_MS)
+
+    def _records_need_no_ticks(self) -> bool:
+        """Returns whether a further record would start no timer: for followers, for a listener, or for a flush."""
+        is_alone = self.leader is not None and not self.leader.followers
+        if self.state != "open" or self.listener is not None or not (is_alone or self.replica.state == "following"):
+            return False
+        return self.settings.fsync != "interval" or self.log.flushed_offset < self.log.written_offset
 
     def _tick_by(self, deadline: int | None) -> None:
         if deadline is not None and (self.due is None or deadline < self.due):
@@ -718,6 +753,7 @@ class Partition:
         """The partition is to be told the time again."""
         if self.is_idle:
             self.is_idle = False
+            self.is_flowing = False
             self._on_woken(self)
 
     def on_second(self, now: int, floor: int | None = None) -> bool:
@@ -736,7 +772,7 @@ class Partition:
         if not self.log.is_idle:
             self.resume_ticks()
         self.ingest_meter.update_rates(now)
-        return has_news and self.reporter.has_news
+        return self.is_flowing or (has_news and self.reporter.has_news)
 
     def _apply_retention(self, floor: int | None) -> None:
         if self.state == "open" and self.serves and not self.restoring:

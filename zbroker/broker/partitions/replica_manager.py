@@ -298,11 +298,7 @@ class ReplicaManager:
             )  # fmt: skip
             self.bundler.send_reply(sender, answer)
         elif partition.state == "open":
-            partition.wake(now)
-            written = partition.log.written_offset
-            partition.replica.on_append_entries(sender, message, batches, now)
-            if partition.log.written_offset != written:
-                partition.on_written_now()
+            partition.on_append_entries(sender, message, batches, now)
 
     def on_append_entries_reply(self, sender: str, incarnation: int, message: AppendEntriesReply, now: int) -> None:
         """A follower answers."""
@@ -351,9 +347,9 @@ class ReplicaManager:
                 self._report("storage_request_failed", folder=owner, error=str(completion.error))
             self._retry_postponed()
             return True
-        before = (partition.state, partition.replica.state)
+        state, role = partition.state, partition.replica.state
         partition.on_event(completion, now)
-        if before != (partition.state, partition.replica.state):
+        if partition.state != state or partition.replica.state != role:
             self._on_life_changed(partition)
         return True
 

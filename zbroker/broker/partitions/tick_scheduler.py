@@ -9,6 +9,8 @@ at rest  when it is due; and every second `IDLE_CHECKED_MAX`   nothing happens i
          of them in turn
 ======== ============================================== ============================================================
 
+Records alone do not wake a follower or an only replica that has just had some (`Partition.is_flowing`).
+
 Owns each partition's state, and the order of what is due. Never decides whether a partition is at rest.
 """
 

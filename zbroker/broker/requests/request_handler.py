@@ -28,7 +28,7 @@ from zbroker.broker.coordinator.transaction_service import TransactionService
 from zbroker.broker.first_release import EXTRA_BEACONS
 from zbroker.broker.interfaces import BrokerSettings, RequestContext
 from zbroker.broker.partitions.intake import Intake
-from zbroker.broker.partitions.partition import Partition
+from zbroker.broker.partitions.partition import FLOW_TICK_MS, Partition
 from zbroker.broker.partitions.purgatory import HeldBatch
 from zbroker.broker.partitions.replica_manager import ReplicaManager
 from zbroker.broker.request_channel import RequestChannel
@@ -479,6 +479,8 @@ class RequestHandler:
         if intake is None:
             intake = self._find_intake(request, now, wall)
         partition = intake.partition
+        if request.timeout < FLOW_TICK_MS or request.transaction:
+            partition.resume_ticks()  # a flowing partition might answer too late
         # A client's batches stay in order: behind one that is checked in steps, the others wait too.
         needs_steps = (
             request.replaces or to.client in self._backlog.jobs or (intake.needs_keys and has_many_keys(batch))
@@ -510,7 +512,8 @@ class RequestHandler:
         partition = self._find_partition(request, now)
         intake = self._intakes.get(partition)
         if intake is None:
-            check_not_internal(partition.topic)
+            if partition.is_internal:
+                check_not_internal(partition.topic)
             intake = self._intakes[partition] = Intake(partition, self._request_channel, wall)
         self._named_intakes[request.topic, request.topic_id, request.partition] = intake
         return intake
@@ -655,7 +658,9 @@ class RequestHandler:
         if partitions is not None:
             partition = partitions.get(number)
             if partition is not None and request.topic in (partition.topic, None):
-                partition.wake(now)
+                partition.now = now
+                if not (partition.is_flowing and type(request) is Produce):
+                    partition.wake(now)
                 return partition
         topic = find_topic(self._quorum.cluster_state, request.topic, request.topic_id)
         if number >= len(topic.partitions):

@@ -321,7 +321,7 @@ def _may_use_spares(path: str) -> bool:
 
 def _write_whole(fd: int, position: int, buffers: Sequence[Buffer]) -> int:
     """Writes all buffers, even if the system writes only a part at a time. Returns their size."""
-    total = sum(map(len, buffers))
+    total = len(buffers[0]) if len(buffers) == 1 else sum(map(len, buffers))
     if not total:
         return 0
     done = system.pwritev(fd, buffers, position)
