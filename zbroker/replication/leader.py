@@ -564,16 +564,18 @@ class Leader:
         until = log.end_offset if probe and log.damaged else following
         message = AppendEntries(
             topic_id=settings.topic_id, partition=settings.partition, epoch=self.epoch,
-            session=follower.session, base_offset=base, probe=probe,
+            session=follower.session, base_offset=base,
             prev_epoch=self.epoch if is_within_epoch else log.epoch_at(base - 1),
-            at_log_start=probe and base == (0 if settings.by_majority else log.first_offset),
-            full_resync=probe and follower.needs_resync and not self._may_lead_next(follower.node),
             high_watermark=self.high_watermark, metadata_offset=self._metadata_offset,
             log_start=self._log_start, removed_until=log.removed_until,
             compacted_below=compacted.compacted_below, tombstones_removed_below=compacted.tombstones_removed_below,
             epoch_starts=[] if is_within_epoch else log.epochs.between(base, until), sent_bytes=follower.sent_bytes,
             read_round=self._read_round,
         )  # fmt: skip
+        if probe:  # not passed above, because a call with over 15 keywords takes three times as long
+            message.probe = True
+            message.at_log_start = base == (0 if settings.by_majority else log.first_offset)
+            message.full_resync = follower.needs_resync and not self._may_lead_next(follower.node)
         follower.next_offset = following
         if following > self.sent_beyond:
             self.sent_beyond = following

@@ -76,7 +76,10 @@ class WatchedStorage:
         if request.lane in WATCHED_LANES:
             kind = request.lane, request.disk_evidence
             self._waiting[kind] -= 1
-            for each in [kind] if kind[1] != "work" else list(self._silent):
+            if kind[1] != "work":
+                self._silent[kind] = 0
+                return
+            for each in self._silent:
                 if each[0] == kind[0]:
                     self._silent[each] = 0
 

@@ -578,10 +578,13 @@ class Partition:
             self._on_replica_changed()
 
     def on_append_entries_reply(self, sender: str, incarnation: int, answer: AppendEntriesReply, now: int) -> None:
-        """A follower answers."""
+        """Takes a follower's answer. Most answers commit nothing, and then only a confirmation can wait for them."""
         self.wake(now)
         self.replica.on_append_entries_reply(sender, incarnation, answer, now)
-        self._on_replica_changed()
+        leader = self.replica.leader
+        is_unchanged = leader is not None and leader.high_watermark == self._committed
+        if not is_unchanged or self._linearizable_reads.pending or self.listener is not None:
+            self._on_replica_changed()
 
     def on_isr_answer(self, epoch: int) -> None:
         """The controller's answer is definite, and the metadata that it rests on are applied here."""
