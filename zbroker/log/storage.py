@@ -106,9 +106,6 @@ class _WatchedFiles:
     def __init__(self, files: Files, on_error: Callable[[str, OSError], None]) -> None:
         self._files = files
         self._on_error = on_error
-        # Every record needs these two, and `__getattr__` is slow.
-        self.write = files.write
-        self.flush = files.flush
 
     def read(self, path: str, position: int, length: int) -> bytes:
         try:

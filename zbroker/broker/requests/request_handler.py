@@ -480,7 +480,7 @@ class RequestHandler:
             intake = self._find_intake(request, now, wall)
         partition = intake.partition
         if request.timeout < FLOW_TICK_MS or request.transaction:
-            partition.resume_ticks()  # a flowing partition might answer too late
+            partition.wake(now)  # a flowing partition might answer too late
         # A client's batches stay in order: behind one that is checked in steps, the others wait too.
         needs_steps = (
             request.replaces or to.client in self._backlog.jobs or (intake.needs_keys and has_many_keys(batch))
