@@ -24,8 +24,7 @@ any       log Failed                                 failed    waiting requests:
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from operator import itemgetter
+from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Literal, Protocol
 
 from zbroker.broker.cluster.controller_channel import READ_INDEX_MS
@@ -66,15 +65,16 @@ from zbroker.log.log import Log
 from zbroker.log.os_errors import full_error
 from zbroker.log.settings import LogSettings
 from zbroker.log.storage import Completion, Storage
+from zbroker.log.write_requests import Write
 from zbroker.metadata.cluster_clock import ClusterClock
 from zbroker.protocol.batch import APPEND_TIME, BatchHeader, Buffer, stamped
 from zbroker.protocol.frames import Frame, to_error_reply
 from zbroker.protocol.messages import TopicSchema
-from zbroker.protocol.peer_messages import AppendEntriesReply
+from zbroker.protocol.peer_messages import AppendEntries, AppendEntriesReply
 from zbroker.replication.catch_up_throttle import CatchUpThrottle, SendAppendEntries
 from zbroker.replication.leader import Leader, LeaderSettings
 from zbroker.replication.replica import LeaderAndIsr, Replica
-from zbroker.topics import SEGMENT_SIZE_MIN, TopicSettings
+from zbroker.topics import SEGMENT_SIZE_MIN, TopicSettings, is_internal
 
 if TYPE_CHECKING:
     from zbroker.schemas.checker import Checker
@@ -87,6 +87,8 @@ STOP_MS = 5000
 """How long a partition that stops waits for pending records: followers may be gone for good."""
 ISR_LAG_SESSIONS = 1.5
 """How many session timeouts an in-sync replica may be behind."""
+FLOW_TICK_MS = 2000
+"""How long a partition goes without a tick at most, while records pass through it and nothing else happens."""
 SEGMENT_AGE_MIN_MS = 1000
 """The shortest age at which `retention` has a segment rolled; ms."""
 
@@ -159,6 +161,7 @@ class Partition:
         now: ms, monotonic, as last told.
         is_idle: `on_tick` is not wanted until something else happens, or it is `due`.
         due: when it is, for a partition at rest: ms, monotonic; None: never.
+        is_flowing: it is at rest, and stays so while live records are appended and written.
         replica: the copy of the log, and the role in which it is kept.
         leader: the leadership, while this node has it.
         ingest_meter: the records and bytes taken in as a leader.
@@ -176,6 +179,16 @@ class Partition:
         isr_unconfirmed: the metadata wait for the leader to confirm a smaller ISR, or a member that has restarted.
         lost_from: an unclean election may have lost committed records from this offset on; -1: none is known of.
     """
+
+    # CPython gives each object with over 30 attributes a dict of its own, and hundreds of these miss the cache.
+    __slots__ = (
+        "__weakref__", "_committed", "_linearizable_reads", "_missed_ticks", "_newest_epoch", "_node", "_on_woken",
+        "_stop_deadline", "_ticked_end", "_uncommitted_bytes", "_when_caught_up", "allowance", "checker", "clock",
+        "cluster_clock", "due", "error", "fetch_purgatory", "ingest_meter", "is_flowing", "is_idle", "is_internal",
+        "isr_unconfirmed", "leader", "listener", "log", "lost_from", "memory_quota", "name", "now", "number",
+        "pending_reads", "produce_purgatory", "publisher", "recent_keys", "replica", "reporter", "restoring", "schema",
+        "settings", "state", "topic", "topic_id", "transaction_purgatory", "version", "watermarks",
+    )  # fmt: skip
 
     def __init__(
         self,
@@ -207,6 +220,7 @@ class Partition:
         self.topic_id = topic_id
         self.topic = topic
         self.number = number
+        self.is_internal = is_internal(topic)
         self.name = f"partition {number} of topic {topic!r}"
         self.cluster_clock = cluster_clock
         self._newest_epoch = -1
@@ -232,6 +246,9 @@ class Partition:
         self.now = 0
         self.is_idle = False
         self.due: int | None = None
+        self.is_flowing = False
+        self._ticked_end = 0
+        """Where the log ended at the last tick."""
         self._missed_ticks = False
         """It has not been told the time since it was at rest, though it may be at rest no more."""
         self._on_woken = on_woken
@@ -481,7 +498,8 @@ class Partition:
 
     def run_time(self) -> int:
         """The run time to stamp a new batch with."""
-        return max(self.cluster_clock.stamp_at(self.now), self.log.last_run_time)
+        stamp = self.cluster_clock.stamp_at(self.now)
+        return stamp if stamp > self.log.last_run_time else self.log.last_run_time
 
     def append(self, batch: Frame, wall: int) -> None:
         """Stamps and appends a batch that this node has made. Those of clients come through an `Intake`."""
@@ -497,7 +515,7 @@ class Partition:
         """
         leader, log = self.leader, self.log
         assert leader is not None
-        size = sum(map(len, batches))
+        size = len(batches[0]) if len(batches) == 1 else sum(map(len, batches))
         if self.recent_keys is not None:
             for batch, header in zip(batches, headers, strict=True):
                 self.recent_keys.add(batch, header)
@@ -509,7 +527,7 @@ class Partition:
         self.ingest_meter.records += log.end_offset - headers[0].base_offset
         self.ingest_meter.size += size
         if log.written_offset == log.end_offset:
-            self.on_written_now()
+            self._on_written_now()
 
     def _count_uncommitted(self, size: int) -> None:
         self._uncommitted_bytes += size
@@ -522,14 +540,19 @@ class Partition:
         self.produce_purgatory.complete(log.written_offset, log.flushed_offset, self._committed, commits_are_flushed)
 
     def _on_committed(self, leader: Leader, stable: int) -> None:
-        """The high watermark or the last stable offset moved: pushes what is new, and resumes fetches."""
+        """Pushes what is new and resumes fetches, after the high watermark or the last stable offset has moved."""
         self._committed = leader.high_watermark
-        batches = list(map(itemgetter(1), leader.take_committed_batches()))
-        if batches or self.log.producers.transactions:
-            self._count_uncommitted(-sum(map(len, batches)))
-            if not self.restoring:
-                self.publisher.publish(self.replica, batches)
-        self.fetch_purgatory.complete(stable, leader.high_watermark)
+        batches = []
+        if leader.uncommitted:
+            size = 0
+            for _, batch in leader.take_committed_batches():
+                batches.append(batch)
+                size += len(batch)
+            self._count_uncommitted(-size)
+        if (batches or self.log.producers.transactions) and not self.restoring:
+            self.publisher.publish(self.replica, batches)
+        if self.fetch_purgatory.waiting:
+            self.fetch_purgatory.complete(stable, leader.high_watermark)
 
     def beacon(self) -> bool:
         """Tells subscribers where the partition ends, so that a dropped tail is noticed; whether there are any."""
@@ -541,11 +564,27 @@ class Partition:
 
     # What happens to the replica ---
 
+    def on_append_entries(self, sender: str, message: AppendEntries, batches: Sequence[Frame], now: int) -> None:
+        """Takes a leader's message."""
+        self.now = now
+        is_live = not message.probe and message.high_watermark <= message.base_offset
+        if not (self.is_flowing and is_live):
+            self.wake(now)
+        written = self.log.written_offset
+        self.replica.on_append_entries(sender, message, batches, now)
+        if self.log.written_offset != written:
+            self._on_written_now()
+        elif self.is_flowing and not batches:  # no tick and no write follows that would note the high watermark
+            self._on_replica_changed()
+
     def on_append_entries_reply(self, sender: str, incarnation: int, answer: AppendEntriesReply, now: int) -> None:
-        """A follower answers."""
+        """Takes a follower's answer. Most answers commit nothing, and then only a confirmation can wait for them."""
         self.wake(now)
         self.replica.on_append_entries_reply(sender, incarnation, answer, now)
-        self._on_replica_changed()
+        leader = self.replica.leader
+        is_unchanged = leader is not None and leader.high_watermark == self._committed
+        if not is_unchanged or self._linearizable_reads.pending or self.listener is not None:
+            self._on_replica_changed()
 
     def on_isr_answer(self, epoch: int) -> None:
         """The controller's answer is definite, and the metadata that it rests on are applied here."""
@@ -555,8 +594,10 @@ class Partition:
             self._on_replica_changed()
 
     def on_event(self, completion: Completion, now: int) -> None:
-        """A storage request of this partition's log is done."""
-        self.wake(now)
+        """Takes a storage request of this partition's log that is done."""
+        self.now = now
+        if not (self.is_flowing and type(completion.request) is Write and completion.error is None):
+            self.wake(now)
         event = self.replica.on_event(completion, now)
         if event is not None:
             self._on_log_event(event)
@@ -564,7 +605,7 @@ class Partition:
         if event is not None:
             self._finish_closing()
 
-    def on_written_now(self) -> None:
+    def _on_written_now(self) -> None:
         """The log has written a batch during its append. Pushes and replies go first, the log's upkeep last."""
         self.replica.advance(self.now)
         self._on_replica_changed()
@@ -588,6 +629,7 @@ class Partition:
                     error = StorageFailed(f"the disk under {self.name} failed: {error}", outcome_unknown=True)
                 self._refuse_all(error)
             case LogOpened():
+                self._ticked_end = self.log.end_offset
                 self.watermarks.open(self.log.last_stable_offset(self.log.end_offset), self.clock())
                 self.reporter.on_opened(event)
             case ReadDelayed():
@@ -624,8 +666,9 @@ class Partition:
         if leader is not None:
             if leader.high_watermark > self._committed or (has_moved and self.serves):
                 self._on_committed(leader, stable)
-            self.acknowledge()
-            if self._linearizable_reads:
+            if self.produce_purgatory.awaiting_commit or self.produce_purgatory.awaiting_write:
+                self.acknowledge()
+            if self._linearizable_reads.pending:
                 self._linearizable_reads.advance(leader, self.now)
         if self.listener is not None:
             self.listener.on_partition_changed()
@@ -656,28 +699,50 @@ class Partition:
         self.is_idle = (
             self.replica.is_idle
             and not self.isr_unconfirmed
-            and not self._linearizable_reads
+            and not self._linearizable_reads.pending
             and not self.transaction_purgatory.waiting
             and (self.listener is None or self.listener.is_idle)
         )
+        self.is_flowing = self.is_idle and self.log.end_offset > self._ticked_end and self._records_need_no_ticks()
+        self._ticked_end = self.log.end_offset
         if self.is_idle:
             self._missed_ticks = True
-            stop_by = self._stop_deadline if self.state == "stopping" else None
-            dues = (self.log.next_due, self.fetch_purgatory.due, self.produce_purgatory.due, stop_by)
-            self.due = min([due for due in dues if due is not None], default=None)
+            self.due = self.log.next_due
+            if self.fetch_purgatory.waiting:
+                self._tick_by(self.fetch_purgatory.due)
+            if self.produce_purgatory.awaiting_commit or self.produce_purgatory.awaiting_write:
+                self._tick_by(self.produce_purgatory.due)
+            if self.state == "stopping":
+                self._tick_by(self._stop_deadline)
+            if self.is_flowing:
+                self._tick_by(now + FLOW_TICK_MS)
+
+    def _records_need_no_ticks(self) -> bool:
+        """Returns whether a further record would start no timer: for followers, for a listener, or for a flush."""
+        is_alone = self.leader is not None and not self.leader.followers
+        if self.state != "open" or self.listener is not None or not (is_alone or self.replica.state == "following"):
+            return False
+        return self.settings.fsync != "interval" or self.log.flushed_offset < self.log.written_offset
+
+    def _tick_by(self, deadline: int | None) -> None:
+        if deadline is not None and (self.due is None or deadline < self.due):
+            self.due = deadline
 
     def _expire_requests(self, leader: Leader, now: int) -> None:
         """Answers the requests whose time is up: a fetch without a record, a producer with an unknown outcome."""
-        self.fetch_purgatory.expire(now)
-        if self.produce_purgatory:
+        if self.fetch_purgatory.waiting:
+            self.fetch_purgatory.expire(now)
+        if (deadline := self.produce_purgatory.due) is not None:
             if len(leader.isr) < self.settings.min_insync:
                 self.produce_purgatory.refuse_commits(self.not_enough_replicas_error(outcome_unknown=True))
-            late = RequestTimedOut(f"{self.name} did not commit the batch in the time asked")
-            self.produce_purgatory.refuse_expired(now, late)
+            if deadline <= now:
+                late = RequestTimedOut(f"{self.name} did not commit the batch in the time asked")
+                self.produce_purgatory.refuse_expired(now, late)
         if self.transaction_purgatory.waiting:
             silent = NotReady("the transaction's coordinator did not answer in the time asked; try again")
             self.transaction_purgatory.refuse(silent, now)
-        self._linearizable_reads.on_tick(leader, now, self.allowance())
+        if self._linearizable_reads.pending:
+            self._linearizable_reads.on_tick(leader, now, self.allowance())
 
     def wake(self, now: int) -> None:
         """Something happens. To a partition at rest it happens as if it had been told the time until now."""
@@ -691,6 +756,7 @@ class Partition:
         """The partition is to be told the time again."""
         if self.is_idle:
             self.is_idle = False
+            self.is_flowing = False
             self._on_woken(self)
 
     def on_second(self, now: int, floor: int | None = None) -> bool:
@@ -702,7 +768,16 @@ class Partition:
         Returns:
             Whether there is something to do in the next second, too.
         """
-        self.reporter.on_second(now, leads=self.leads)
+        if has_news := self.reporter.has_news:
+            self.reporter.on_second(now, leads=self.leads)
+        if self.log.retention.may_have_work(self.cluster_clock.run_time):
+            self._apply_retention(floor)
+        if not self.log.is_idle:
+            self.resume_ticks()
+        self.ingest_meter.update_rates(now)
+        return self.is_flowing or (has_news and self.reporter.has_news)
+
+    def _apply_retention(self, floor: int | None) -> None:
         if self.state == "open" and self.serves and not self.restoring:
             log, kept, stable = self.log, self.log.settings.retention, None
             if log.producers.transactions and kept is not None and not log.full:
@@ -710,7 +785,3 @@ class Partition:
             log.retention.delete_old_segments(self.high_watermark, self.cluster_clock.run_time, floor, stable)
         elif self.state == "open" and self.replica.follower is not None:
             self.log.retention.roll_as_follower(self.cluster_clock.run_time, floor)
-        if not self.log.is_idle:
-            self.resume_ticks()
-        self.ingest_meter.update_rates(now)
-        return self.reporter.has_news

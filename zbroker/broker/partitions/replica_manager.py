@@ -298,11 +298,7 @@ class ReplicaManager:
             )  # fmt: skip
             self.bundler.send_reply(sender, answer)
         elif partition.state == "open":
-            partition.wake(now)
-            written = partition.log.written_offset
-            partition.replica.on_append_entries(sender, message, batches, now)
-            if partition.log.written_offset != written:
-                partition.on_written_now()
+            partition.on_append_entries(sender, message, batches, now)
 
     def on_append_entries_reply(self, sender: str, incarnation: int, message: AppendEntriesReply, now: int) -> None:
         """A follower answers."""
@@ -351,9 +347,9 @@ class ReplicaManager:
                 self._report("storage_request_failed", folder=owner, error=str(completion.error))
             self._retry_postponed()
             return True
-        before = (partition.state, partition.replica.state)
+        state, role = partition.state, partition.replica.state
         partition.on_event(completion, now)
-        if before != (partition.state, partition.replica.state):
+        if partition.state != state or partition.replica.state != role:
             self._on_life_changed(partition)
         return True
 
@@ -372,7 +368,9 @@ class ReplicaManager:
             partition.on_tick(now, wall)
             if partition.state != before:
                 self._on_life_changed(partition)
-            self._isr_manager.on_tick(partition, eligible, now)
+            # At rest, all replicas are in sync. The leader may still have to notice that it awaits none of them.
+            if not partition.is_idle or (partition.leader is not None and partition.leader.awaited):
+                self._isr_manager.on_tick(partition, eligible, now)
             if partition.is_idle:
                 self._scheduler.suspend(partition)
         self.checkpoints.on_tick(now)

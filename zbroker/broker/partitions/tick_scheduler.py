@@ -9,6 +9,8 @@ at rest  when it is due; and every second `IDLE_CHECKED_MAX`   nothing happens i
          of them in turn
 ======== ============================================== ============================================================
 
+Records alone do not wake a follower or an only replica that has just had some (`Partition.is_flowing`).
+
 Owns each partition's state, and the order of what is due. Never decides whether a partition is at rest.
 """
 
@@ -48,7 +50,8 @@ class TickScheduler:
         """Nothing happens to a partition, before it is due at least."""
         self.awake.pop(partition, None)
         self._settling[partition] = None
-        self._schedule(partition)
+        if partition.due is not None:
+            self._schedule(partition)
 
     def _schedule(self, partition: Partition) -> None:
         folder, due = partition.log.folder, partition.due
@@ -85,5 +88,5 @@ class TickScheduler:
         if not self._idle_round:
             self._idle_round = list(self._partitions.values())[::-1]
         some = [self._idle_round.pop() for _ in range(min(IDLE_CHECKED_MAX, len(self._idle_round)))]
-        kept = (each for each in some if self._partitions.get(each.log.folder) is each)
+        kept = [each for each in some if self._partitions.get(each.log.folder) is each]
         return list(self.awake | self._settling | dict.fromkeys(kept))
