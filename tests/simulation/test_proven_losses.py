@@ -100,7 +100,7 @@ def test_a_running_producer_warns_once_and_goes_on(site, caplog):
     site.lose()
     site.write(site.producer(), 8)
     site.write(site.writer, 2)
-    assert logged(caplog).count("t/0 has lost acknowledged records, at least the batch at offset 5") == 1
+    assert logged(caplog).count("t/0 has lost acknowledged records, at least the one at offset 5") == 1
     assert site.ends()["t", 0] == 12
 
 

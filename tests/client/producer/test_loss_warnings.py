@@ -6,7 +6,7 @@ from simulation.disk_images import logged
 
 from zbroker.protocol.messages import Ancestor
 
-WARNING = "t/0 has lost acknowledged records, at least the batch at offset 1"
+WARNING = "t/0 has lost acknowledged records, at least the one at offset 1"
 
 
 def write(harness, *values):

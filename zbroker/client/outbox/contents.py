@@ -20,8 +20,8 @@ import msgspec
 from zbroker.client.network.metadata import TopicView
 from zbroker.client.producer.accumulator import record_too_large
 from zbroker.client.producer.delivery import ProducerBatch
+from zbroker.client.producer.misfits import misfit_errors
 from zbroker.client.producer.partitioner import partition_of
-from zbroker.client.producer.sender import misfit_errors
 from zbroker.client.records import Headers
 from zbroker.errors import InvalidRecord, ZBrokerError, is_schema_refusal
 from zbroker.protocol.batch import NO_PRODUCER, decode_records, encode_batch, payload_intact, read_header
@@ -234,10 +234,7 @@ def _culprits(records: Sequence[SavedRecord], refusal: ZBrokerError, topic: str)
     """Returns, by index, why records are to blame for their batch's refusal, as far as that is known."""
     reasons: dict[int, str] = {}
     if is_schema_refusal(refusal):
-        first, later = map(str, misfit_errors(topic, refusal))
-        named = set(refusal.details.get("indexes", ()))
-        for index in sorted(named.intersection(range(len(records)))):
-            reasons[index] = later if reasons else first
+        reasons = {index: str(error) for index, error in misfit_errors(topic, refusal, len(records)).items()}
     elif isinstance(refusal, InvalidRecord):  # the only other rule for records is that of compacted topics
         reason = f"the record has no key, which the compacted topic {topic!r} requires"
         reasons = {index: reason for index, record in enumerate(records) if record.key is None}

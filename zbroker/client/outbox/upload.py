@@ -27,13 +27,13 @@ from math import inf
 import msgspec
 
 from zbroker.client.lasting_warning import LastingWarning
-from zbroker.client.lineage import Lineage
 from zbroker.client.logger import log
 from zbroker.client.network.backoff import RetryBackoff, is_leadership_change
 from zbroker.client.network.metadata import MetadataCache, TopicView
 from zbroker.client.network.network_client import Body, InFlightRequest, NetworkClient, ReplyOrError
 from zbroker.client.outbox.clock_check import ClockCheck
 from zbroker.client.outbox.contents import Backlog, Batch, BatchEncoder, Change, Chunk, SavedRecord
+from zbroker.client.producer.lost_records import DISK_WENT_BACK, warn_if_not_restored, warn_of_loss
 from zbroker.client.producer.sender import REPLY_MARGIN
 from zbroker.client.producer.stalled_partitions import WARN_AFTER
 from zbroker.errors import (
@@ -340,20 +340,11 @@ class TopicUpload:
         """Warns if an acknowledgement shows that the partition has lost the batch before it."""
         topic_id, offset = self._acknowledged.get(batch.partition, (batch.topic_id, -1))
         self._acknowledged[batch.partition] = (batch.topic_id, reply.base_offset + batch.count - 1)
-        if topic_id == batch.topic_id:
-            # A batch of an earlier run may be a duplicate from long ago, if the file is a copy.
-            is_lost = reply.base_offset <= offset and not reply.duplicate
-            cause = "A disk has lost writes or was put back to an image: see `zbroker cluster status`"
-        else:
-            metadata = self._context.metadata.last_reply
-            topics = [topic for topic in metadata.topics if topic.topic_id == batch.topic_id] if metadata else []
-            is_lost = any(Lineage(topic, batch.partition).has_lost(topic_id, offset) for topic in topics)
-            cause = "The topic was restored from an older backup"
-        if is_lost:
-            log.warning(
-                "%s/%d has lost acknowledged records, at least the one at offset %d; they are not sent again. %s",
-                self.name, batch.partition, offset, cause,
-            )  # fmt: skip
+        tp = (self.name, batch.partition)
+        if topic_id != batch.topic_id:
+            warn_if_not_restored(self._context.metadata.last_reply, tp, offset, old_id=topic_id, new_id=batch.topic_id)
+        elif reply.base_offset <= offset and not reply.duplicate:  # a copy of the file repeats batches of long ago
+            warn_of_loss(tp, offset, DISK_WENT_BACK)
 
     def _find_trouble(self) -> ZBrokerError | None:
         metadata = self._context.metadata

@@ -19,6 +19,7 @@ from zbroker.client.network.network_client import Body, NetworkClient, ReplyOrEr
 from zbroker.client.network.routed_request import RoutedRequest
 from zbroker.client.network.routes import PartitionLeader
 from zbroker.client.producer.delivery import ProducerBatch
+from zbroker.client.producer.lost_records import DISK_WENT_BACK, describe_loss
 from zbroker.client.records import TopicPartition
 from zbroker.errors import OutOfOrderSequence, UnknownProducer
 from zbroker.protocol.messages import Produce, ProduceReply
@@ -121,10 +122,7 @@ class LastBatches:
         batch.disconnects = self._network.disconnects
         batch.leader_epoch = self._leader_epoch(tp)
         if _shows_loss(outcome, batch.reply):
-            self.loss = (
-                f"{tp.topic}/{tp.partition} has lost acknowledged records, at least the batch at offset "
-                f"{batch.reply.base_offset}. A disk has lost writes or was put back to an image"
-            )
+            self.loss = f"{describe_loss(tp, batch.reply.base_offset)}. {DISK_WENT_BACK}"
 
 
 def _shows_loss(outcome: ReplyOrError, first: ProduceReply) -> bool:

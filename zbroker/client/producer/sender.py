@@ -53,8 +53,6 @@ from typing import Literal
 
 import msgspec
 
-from zbroker.client.lineage import Lineage
-from zbroker.client.logger import log
 from zbroker.client.network.backoff import RetryBackoff, is_leadership_change
 from zbroker.client.network.metadata import LeaderAndEpoch, MetadataCache
 from zbroker.client.network.network_client import Body, InFlightRequest, NetworkClient, ReplyOrError
@@ -63,6 +61,8 @@ from zbroker.client.producer.accumulator import Accumulator
 from zbroker.client.producer.batch_appender import PreparedRecords
 from zbroker.client.producer.delivery import ProducerBatch
 from zbroker.client.producer.late_attempts import LateAttempts
+from zbroker.client.producer.lost_records import DISK_WENT_BACK, LEADER_FAILED, warn_if_not_restored, warn_of_loss
+from zbroker.client.producer.misfits import misfit_errors
 from zbroker.client.producer.producer_identity import ProducerIdentity
 from zbroker.client.producer.stalled_partitions import StalledPartitions
 from zbroker.client.producer.transaction_manager import TransactionManager
@@ -70,7 +70,6 @@ from zbroker.client.records import TopicPartition
 from zbroker.errors import (
     Conflict,
     DeliveryTimeout,
-    InvalidRecord,
     MessageTooLarge,
     NotLeader,
     OutOfOrderSequence,
@@ -81,7 +80,6 @@ from zbroker.errors import (
 )
 from zbroker.protocol import messages
 from zbroker.protocol.batch import encode_batch, set_producer
-from zbroker.protocol.violation import Violation
 from zbroker.units import Address
 
 MAX_IN_FLIGHT = 5
@@ -258,7 +256,9 @@ class Sender:
         if view is not None and view.topic_id != self.topic_id:
             # The topic was created again. What was sent to the old one is gone, and the new one has no sequences yet.
             self._restart_sequences()
-            self._warn_if_not_restored(view.topic_id)
+            if self.last_acknowledged is not None:
+                offset = self.last_acknowledged.base_offset
+                warn_if_not_restored(metadata.last_reply, self.tp, offset, old_id=self.topic_id, new_id=view.topic_id)
             self.last_acknowledged = None
             self.topic_id = view.topic_id
             self._retry_at = 0.0
@@ -496,34 +496,17 @@ class Sender:
             return
         epochs = [epoch for epoch, start in epoch_starts if start <= last.base_offset]
         if epochs and epochs[-1] != last.leader_epoch:
-            self._warn_of_loss(last, "A disk has lost writes or was put back to an image: see `zbroker cluster status`")
+            self._warn_of_loss(last, DISK_WENT_BACK)
 
     def _warn_if_offsets_went_back(self, reply: messages.ProduceReply) -> None:
         """Warns if a new leader has used an acknowledged offset again. Without sequences, nothing else shows a loss."""
         last = self.last_acknowledged
         if last is not None and last.leader_epoch != reply.leader_epoch and not self._context.settings.idempotent:
-            self._warn_of_loss(last, 'Its leader has failed, which only acks="all" survives, or an image was put back')
-
-    def _warn_if_not_restored(self, new_topic_id: str) -> None:
-        """Warns if the topic was restored from a backup that lacks the last acknowledged batch."""
-        last = self.last_acknowledged
-        metadata = self._context.metadata.last_reply
-        if last is None or metadata is None:
-            return
-        for topic in metadata.topics:
-            if topic.topic_id == new_topic_id:
-                lineage = Lineage(topic, self.tp.partition)
-                if lineage.has_lost(self.topic_id, last.base_offset):
-                    self._warn_of_loss(last, "The topic was restored from an older backup")
+            self._warn_of_loss(last, LEADER_FAILED)
 
     def _warn_of_loss(self, lost: messages.ProduceReply, cause: str) -> None:
         self.last_acknowledged = None
-        log.warning(
-            "%s/%d has lost acknowledged records, at least the batch at offset %d; they are not sent again. %s",
-            *self.tp,
-            lost.base_offset,
-            cause,
-        )
+        warn_of_loss(self.tp, lost.base_offset, cause)
 
     def _retry(self, error: ZBrokerError, now: float) -> None:
         metadata = self._context.metadata
@@ -599,16 +582,16 @@ class Sender:
 
     def _without_misfits(self, batch: ProducerBatch, refusal: ZBrokerError) -> list[ProducerBatch]:
         """Fails a batch's misfits. Returns a batch of its other records, if there are any."""
-        named = set(refusal.details.get("indexes", ()))
-        misfits = [index for index in range(batch.count) if index in named] or list(range(batch.count))
+        errors = misfit_errors(self.tp.topic, refusal, batch.count)
+        misfits = list(errors)
         others = sorted(set(range(batch.count)).difference(misfits))
         parts = [part for part in (misfits[:1], misfits[1:], others) if part]
         children = [batch]
         if len(parts) > 1:
             groups = [(self.tp.partition, part) for part in parts]
             children = self._context.accumulator.divide(batch, groups, batch.decode())
-        errors = misfit_errors(self.tp.topic, refusal)
-        for child, error in zip(children, errors[: len(misfits)], strict=False):
+        for child, index in zip(children, misfits[:2], strict=False):
+            error = errors[index]
             self._context.fail(child, with_unknown_outcome(error) if refusal.outcome_unknown else error)
         return children[-1:] if others else []
 
@@ -711,15 +694,3 @@ class Sender:
         self.epoch += 1
         self._context.late_attempts.note_epoch(self.epoch)
         self._out_of_order_count = 0
-
-
-def misfit_errors(topic: str, refusal: ZBrokerError) -> list[ZBrokerError]:
-    """Returns the errors for a batch's first misfit and for its other misfits. A node explains only the first."""
-    field = refusal.details.get("field", "")
-    cause = refusal.details.get("cause", "")
-    why = Violation(field, cause)
-    sentence = f"the record does not fit the schema of topic {topic!r}"
-    return [
-        InvalidRecord(f"{sentence}: {why}", reason="schema", field=field, cause=cause),
-        InvalidRecord(f"{sentence}, like an earlier record of its batch ({why})", reason="schema"),
-    ]
