@@ -8,6 +8,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from zbroker._util.log_limits import LogLimiter
 from zbroker.errors import Forbidden, NotReady
 from zbroker.kafka import log, monitor
 from zbroker.kafka.apis import membership, share_fetch
@@ -20,8 +21,9 @@ from zbroker.kafka.gateway import Session
 
 @pytest.fixture(autouse=True)
 def fresh_log(monkeypatch, caplog):
-    for name in ("totals", "_windows", "_counts", "_quiet_until"):
-        monkeypatch.setattr(log, name, Counter())
+    monkeypatch.setattr(log, "totals", Counter())
+    monkeypatch.setattr(log, "_sentences", LogLimiter(log.REPEAT_AFTER))
+    log._bursts.clear()
     caplog.set_level(logging.INFO, log.logger.name)
 
 
@@ -51,7 +53,16 @@ def test_a_client_that_tries_again_is_logged_once_and_hides_no_other(monkeypatch
     assert (len(caplog.records), log.totals["closed"]) == (2, 1000)
     monkeypatch.setattr(log, "monotonic", lambda: 500 + log.REPEAT_AFTER)
     log.warn("closed", "wrong password")
-    assert (len(caplog.records), list(log._quiet_until)) == (3, ["wrong password"])
+    assert len(caplog.records) == 3
+
+
+def test_a_sentence_that_a_burst_has_hidden_is_logged_later_with_a_count(monkeypatch, caplog):
+    monkeypatch.setattr(log, "monotonic", lambda: 0)
+    for client in range(8):
+        log.warn("closed", f"client {client}")
+    monkeypatch.setattr(log, "monotonic", lambda: log.WINDOW)
+    log.warn("closed", "client 7")
+    assert caplog.messages[log.BURST :] == ["Kafka gateway: client 7 (and 3 similar warnings before)"]
 
 
 @pytest.mark.parametrize(

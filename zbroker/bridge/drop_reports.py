@@ -8,9 +8,9 @@ from __future__ import annotations
 import contextlib
 import threading
 from collections.abc import Iterator
-from math import inf
 from time import monotonic
 
+from zbroker._util.log_limits import LogLimiter
 from zbroker.bridge.endpoint import BridgeRun
 from zbroker.bridge.error_topic import bridge_name
 from zbroker.bridge.topic_writer import NAME_MAX
@@ -34,9 +34,9 @@ class DropReports:
 
     def __init__(self, job: BridgeRun) -> None:
         self._job = job
-        self._reported = self._forgotten = (0, 0)
-        """The job's drops and seconds of overrun: at the last report, and when the last finding ended."""
-        self._reported_at = -inf
+        self._forgotten = (0, 0)
+        """The job's drops and seconds of overrun when the last finding ended."""
+        self._limiter = LogLimiter(IDLE_INTERVAL_S)
 
     def due(self, now: float) -> BridgeDrops | None:
         """Returns the report that is due. It is repeated from time to time, since a node may have missed it."""
@@ -46,10 +46,8 @@ class DropReports:
         if now - at >= DROPS_KEPT_MS / 1000:
             self._forgotten = totals
             return None
-        if totals == self._reported and now < self._reported_at + IDLE_INTERVAL_S:
+        if not self._limiter.admits(totals, now):
             return None
-        self._reported = totals
-        self._reported_at = now
         return BridgeDrops(
             name=reported_name(job),
             dropped=totals[0] - self._forgotten[0],

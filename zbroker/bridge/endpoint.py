@@ -5,11 +5,13 @@ from __future__ import annotations
 import contextlib
 import threading
 from abc import ABC, abstractmethod
+from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from math import inf
 from time import monotonic
 from typing import TYPE_CHECKING, Literal, TypeVar
 
+from zbroker._util.log_limits import LogLimiter, Trouble
 from zbroker.bridge.pacing import Pace
 from zbroker.bridge.settings import BridgeSettings
 from zbroker.bridge.waits import Waits
@@ -91,9 +93,10 @@ class BridgeRun:
         self.stopping = threading.Event()
         self._has_said_ready = False
         self._overrun_at = -inf
-        self._warned_at: dict[str, float] = {}
-        self._waiting_since: dict[str, float] = {}
-        """When each wait began of which the bridge has warned."""
+        self._warnings: defaultdict[float, LogLimiter] = defaultdict(LogLimiter)
+        """By period, so that hourly warnings about countless columns leave room for the urgent ones."""
+        self._outages: dict[str, tuple[float, Trouble]] = {}
+        """By subject, when the last series of failures began, and what decides its lines."""
 
     def stop(self) -> None:
         """Has the bridge end within its timeout. For any thread."""
@@ -118,24 +121,27 @@ class BridgeRun:
 
     def warn_seldom(self, subject: str, sentence: str, every: float = WAITING_REPORT_S) -> None:
         """Warns, unless there was a warning about the same subject in the last `every` seconds."""
-        now = monotonic()
-        if subject not in self._warned_at or now >= self._warned_at[subject] + every:
-            self._warned_at[subject] = now
+        if self._warnings[every].admits(subject, monotonic(), every):
             self.warn(sentence)
 
     def note_waiting(self, subject: str, sentence: str) -> None:
         """Notes that the bridge cannot work now, for its log and its node. Call it for as long as that lasts."""
-        began_at = self.waits.on_failure(subject, sentence, monotonic(), self.messages)
-        is_known = self._warned_at.get(subject, -inf) >= began_at
-        self.warn_seldom(subject, sentence, REMIND_S if is_known else WAITING_REPORT_S)
-        if self._warned_at[subject] >= began_at:
-            self._waiting_since[subject] = began_at
+        now = monotonic()
+        began_at = self.waits.on_failure(subject, sentence, now, self.messages)
+        known_since, outage = self._outages.get(subject) or (began_at, Trouble(remind=REMIND_S, rest=WAITING_REPORT_S))
+        if began_at != known_since:
+            outage.end(now)  # the last series has ended without `note_working`
+        self._outages[subject] = (began_at, outage)
+        if outage.note(now, began_at):
+            self.warn(sentence)
 
     def note_working(self, subject: str) -> None:
         """Ends a wait of `note_waiting`, and says so if the bridge has warned of it."""
         self.waits.on_success(subject)
-        if (began_at := self._waiting_since.pop(subject, None)) is not None:
-            self.warn(f"the bridge works again, after {describe_wait(monotonic() - began_at)}")
+        if subject in self._outages:
+            _, outage = self._outages[subject]
+            if (lasted := outage.end(monotonic())) is not None:
+                self.warn(f"the bridge works again, after {describe_wait(lasted)}")
 
     @contextlib.contextmanager
     def calling(self, end: Literal["source", "sink"]) -> Iterator[None]:

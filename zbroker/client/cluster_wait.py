@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from math import inf
 
+from zbroker._util.log_limits import Trouble
 from zbroker.client.lasting_warning import REMIND_S
 from zbroker.client.logger import log
 from zbroker.errors import UnknownPartition, UnknownTopic, ZBrokerError
@@ -19,16 +20,14 @@ class ClusterWait:
 
     def __init__(self, who: str) -> None:
         self._who = who
-        self._said_at = -inf
+        self._trouble = Trouble(remind=REMIND_S)
 
     def note(self, reason: object, now: float) -> None:
         """Logs why the program waits, unless that was said a short while ago."""
-        if now >= self._said_at + REMIND_S:
-            self._said_at = now
+        if self._trouble.note(now):
             log.warning("%s is waiting for the cluster: %s", self._who, reason)
 
     def end(self) -> None:
         """Logs that the cluster answers, if the wait was logged."""
-        if self._said_at > -inf:
-            self._said_at = -inf
+        if self._trouble.end(inf) is not None:
             log.warning("the cluster answers, and %s starts", self._who)

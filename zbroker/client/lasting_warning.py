@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from math import inf
 
+from zbroker._util.log_limits import Trouble
 from zbroker.client.logger import log
 
 REMIND_S = 900.0
@@ -16,26 +17,19 @@ class LastingWarning:
     """The warnings of one kind of trouble."""
 
     def __init__(self, remind_s: float = REMIND_S) -> None:
-        self._remind_s = remind_s
-        self._began_at: float | None = None
-        """When the present trouble began; None unless it was logged."""
-        self._said_at = -inf
+        self._trouble = Trouble(remind=remind_s, rest=REST_S)
 
     def note(self, sentence: str, now: float, since: float = inf) -> bool:
         """Notes that the trouble goes on, which began at `since` or now. Returns whether the sentence was logged."""
-        if now < self._said_at + (REST_S if self._began_at is None else self._remind_s):
+        if not self._trouble.note(now, since):
             return False
-        self._said_at = now
-        if self._began_at is None:
-            self._began_at = min(since, now)
         log.warning("%s", sentence)
         return True
 
     def end(self, sentence: str, now: float) -> None:
         """Logs that the trouble is over, and for how long it has lasted, if it was logged."""
-        if self._began_at is not None:
-            log.warning("%s, after %s", sentence, describe_wait(now - self._began_at))
-            self._began_at = None
+        if (lasted := self._trouble.end(now)) is not None:
+            log.warning("%s, after %s", sentence, describe_wait(lasted))
 
 
 def describe_wait(seconds: float) -> str:

@@ -6,8 +6,11 @@ the parts, and the warning of an output that cannot carry them.
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Protocol
+
+from zbroker._util.log_limits import LogLimiter
 
 if TYPE_CHECKING:
     from zbroker.client.records import Headers
@@ -71,16 +74,15 @@ class OmittedParts:
     """
 
     def __init__(self, warn: Callable[[str], None], output: str, advice: str) -> None:
-        self._warnings = [warn]
-        """Empty after the warning. Of several threads, only one can take the function out."""
+        self._warn = warn
+        self._limiter = LogLimiter()
+        self._lock = threading.Lock()
         self._output = output
         self._advice = advice
 
     def check(self, messages: Iterable[Message]) -> None:
         """Warns if these are the first messages with further parts."""
-        if self._warnings and (sentence := describe_omission(messages, self._output, self._advice)):
-            try:
-                warn = self._warnings.pop()
-            except IndexError:
-                return
-            warn(sentence)
+        if not self._limiter.is_repeat() and (sentence := describe_omission(messages, self._output, self._advice)):
+            with self._lock:  # a worker's threads meet their first messages together
+                if self._limiter.admits():
+                    self._warn(sentence)

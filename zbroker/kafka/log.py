@@ -3,25 +3,24 @@
 from __future__ import annotations
 
 import logging
-from collections import Counter
-from itertools import takewhile
+from collections import Counter, defaultdict
 from time import monotonic
 
+from zbroker._util.log_limits import LogLimiter
 from zbroker._util.text import escape_text
 
 BURST, WINDOW = 5, 10.0
 """Warnings of one kind that are logged within so many seconds. The next line counts the rest."""
 REPEAT_AFTER = 600.0
 """Seconds before the same sentence is logged again. A client that is refused tries many times a second."""
+SENTENCES_MAX = 5000
 LINE_MAX = 1000
 
 logger = logging.getLogger("zbroker.kafka")
 totals: Counter[str] = Counter()
 """All warnings since the start, by kind."""
-_windows: dict[tuple[str, bool], float] = {}
-_counts: Counter[tuple[str, bool]] = Counter()
-_quiet_until: dict[str, float] = {}
-"""By sentence, the oldest first. It has only those that were logged, so `BURST` limits its size."""
+_bursts: defaultdict[tuple[str, bool], LogLimiter] = defaultdict(lambda: LogLimiter(WINDOW, BURST))
+_sentences = LogLimiter(REPEAT_AFTER, SENTENCES_MAX)
 
 
 def warn(event: str, sentence: str, *, is_temporary: bool = False) -> None:
@@ -34,19 +33,11 @@ def warn(event: str, sentence: str, *, is_temporary: bool = False) -> None:
     now, sentence = monotonic(), sentence[:LINE_MAX]
     if not is_temporary:
         totals[event] += 1
-    if now < _quiet_until.get(sentence, 0.0):
+    burst = _bursts[event, is_temporary]
+    if _sentences.is_repeat(sentence, now) or not burst.admits(sentence, now):
         return
-    kind, skipped = (event, is_temporary), 0
-    if now >= _windows.get(kind, 0.0):
-        _windows[kind] = now + WINDOW
-        skipped = _counts.pop(kind, 0) - BURST
-    _counts[kind] += 1
-    if _counts[kind] > BURST:
-        return
-    for old in list(takewhile(lambda said: _quiet_until[said] <= now, _quiet_until)):
-        del _quiet_until[old]
-    _quiet_until[sentence] = now + REPEAT_AFTER
-    if skipped > 0:
+    _sentences.admits(sentence, now)  # only now: a sentence that a burst has hidden is no repetition next time
+    if skipped := burst.take_left_out():
         sentence += f" (and {skipped} similar warnings before)"
     level = logging.INFO if is_temporary else logging.WARNING
     logger.log(level, "Kafka gateway: %s", escape_text(sentence), extra={"event": f"kafka_{event}"})

@@ -5,9 +5,9 @@ from __future__ import annotations
 import asyncio
 import ssl
 import struct
-from math import inf
 from time import monotonic
 
+from zbroker._util.log_limits import Trouble
 from zbroker.kafka.brokers import Broker, Brokers
 from zbroker.kafka.client.cluster_client import ClusterClient
 from zbroker.kafka.log import warn
@@ -35,7 +35,7 @@ class Monitor:
         self.is_cut_off = False
         self._settings, self._client = settings, client
         self._silent: set[str] = set()
-        self._warn_at: dict[str, float] = {}
+        self._silences: dict[str, Trouble] = {}
         self._cached: tuple[object, Brokers] | None = None
         self._tls: ssl.SSLContext | None = None
         if settings.tls_cert:  # a probe sends nothing secret, and learns only that somebody answers
@@ -73,10 +73,9 @@ class Monitor:
         """Warns once of a gateway that stays silent although its node is up. The nodes report a node that is down."""
         alive = {node.name for node in self._client.metadata.nodes if node.alive and not self.is_cut_off}
         silent = sorted(self._silent & alive & peers.keys())
-        self._warn_at = {node: self._warn_at.get(node, now + WARN_AFTER) for node in silent}
+        self._silences = {node: self._silences.get(node) or Trouble(grace=WARN_AFTER) for node in silent}
         for node in silent:
-            if now >= self._warn_at[node]:
-                self._warn_at[node] = inf
+            if self._silences[node].note(now):
                 warn(
                     "peer_silent",
                     f"{node} is up, but its gateway at {peers[node].host}:{peers[node].port} does not answer; others "

@@ -10,6 +10,7 @@ from functools import partial
 import zmq
 
 from zbroker._system import sockets
+from zbroker._util.log_limits import LogLimiter
 from zbroker._util.zmq_calls import MORE, NOBLOCK, send
 from zbroker.broker.interfaces import ReportEvent
 from zbroker.errors import InvalidRequest, NotReady, Overloaded
@@ -68,7 +69,7 @@ class Listener:
         self._request_max = DEFAULT_FRAME
         self._is_limit_known = False
         self._report = report
-        self._report_at = 0
+        self._log_limiter = LogLimiter(REPORT_MS)
         self._memory = MemoryGuard(open_bytes_max(self._request_max))
         allowance = descriptors.set_limit(CLIENTS_MAX, lambda *_, **__: None)  # the node has warned of a low limit
         self._limiter = ConnectionLimiter(
@@ -128,8 +129,7 @@ class Listener:
         for connection in self._long_messages.find(self._memory.used(), 2 * self._request_max):
             close_connection(connection)
             self._memory.pause(now)
-            if now >= self._report_at:
-                self._report_at = now + REPORT_MS
+            if self._log_limiter.admits(now=now):
                 peer = connection.address.removeprefix("::ffff:")
                 self._report("request_too_large", peer=peer, limit=self._request_max)
 

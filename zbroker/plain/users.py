@@ -6,6 +6,7 @@ fetched with former rights is served any more.
 
 from __future__ import annotations
 
+from zbroker._util.log_limits import LogLimiter
 from zbroker.broker.interfaces import ReportEvent
 from zbroker.client.admin.operations import ask, metadata
 from zbroker.plain.client import UserClient
@@ -31,7 +32,7 @@ class Users:
         self._users: dict[str, User] = {}
         self._clients = {"": self.own}
         self._version: int | None = None
-        self._report_at = 0
+        self._log_limiter = LogLimiter(REPORT_MS)
 
     def client_of(self, key: str) -> UserClient:
         """Returns the client for a caller's public key."""
@@ -57,8 +58,7 @@ class Users:
 
     def on_refused(self, address: str, key: str, now: int) -> None:
         """Logs a refused connection."""
-        if now >= self._report_at:
-            self._report_at = now + REPORT_MS
+        if self._log_limiter.admits(now=now):
             self._report("refused", peer=address, key=key[:8])
 
     async def refresh(self) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from zbroker._util.log_limits import LogLimiter
 from zbroker.client.logger import log
 
 INTERVAL_S = 60.0
@@ -21,30 +22,33 @@ class RefusalLog:
     """Logs each host's request and status once in an interval, and counts the rest."""
 
     def __init__(self) -> None:
-        self._logged: set[tuple[str, str, int]] = set()
+        self._requests = LogLimiter(INTERVAL_S, LINES_MAX)
+        self._host_lines = LogLimiter(INTERVAL_S, LINES_MAX)
+        """A subject is a host with the number of one of its lines."""
+        self._summaries = LogLimiter(INTERVAL_S)
         self._omitted = 0
-        self._ends_at = 0.0
+        self._now = 0.0
 
     def note(self, host: str, request: str, status: int, detail: str) -> None:
         """Logs or counts a refusal. `request` must not have the query, where webhooks put their tokens."""
-        kind = (host, request[:300], status)
-        host_lines = sum(other == host for other, _, _ in self._logged)
-        if kind in self._logged or len(self._logged) >= LINES_MAX or host_lines >= HOST_LINES_MAX:
+        if not self._admits(host, (host, request[:300], status)):
             self._omitted += 1
             return
-        self._logged.add(kind)
         line = f"{request[:300]} from {host} got {status}: {detail[:500]}"
         log.warning("%s", line if line.isprintable() else repr(line))
 
+    def _admits(self, host: str, refusal: tuple[str, str, int]) -> bool:
+        if self._requests.is_repeat(refusal, self._now):
+            return False
+        has_line = any(self._host_lines.admits((host, number), self._now) for number in range(HOST_LINES_MAX))
+        return has_line and self._requests.admits(refusal, self._now)
+
     def on_tick(self, now: float) -> None:
-        """Begins a new interval if it is due."""
-        if now < self._ends_at:
-            return
-        if self._omitted:
+        """Takes the time, and logs the count of the other refusals once in an interval."""
+        self._now = now
+        if self._summaries.admits(now=now) and self._omitted:
             log.warning("further refused requests in the last %d s: %d", INTERVAL_S, self._omitted)
-        self._logged.clear()
-        self._omitted = 0
-        self._ends_at = now + INTERVAL_S
+            self._omitted = 0
 
 
 refusal_log = RefusalLog()

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
+from zbroker._util.log_limits import LogLimiter, Trouble
 from zbroker.broker.cluster.peer_connections import PeerConnections
 from zbroker.broker.health.disk_space import DiskSpace
 from zbroker.broker.health.disk_stalls import DiskStallDetector
@@ -54,15 +55,10 @@ REPORT_AGAIN_MS = 600_000
 
 
 class _ActiveFinding(msgspec.Struct):
-    """A finding that is there.
-
-    Attributes:
-        since: when it was first seen. `reported_at`: when the log last told of it, None where it has not.
-    """
+    """A finding that is there, and what decides its lines in the log."""
 
     finding: Finding
-    since: int
-    reported_at: int | None = None
+    trouble: Trouble
 
 
 class HealthMonitor:
@@ -101,13 +97,14 @@ class HealthMonitor:
         self._disk_space = disk_space
         self._disk_stalls = disk_stalls
         self._report = report
-        self._malformed = self._report_malformed_at = 0
+        self._malformed = 0
+        self._log_limiter = LogLimiter(REPORT_AGAIN_MS)
         self._checked_at: tuple[object, ...] = ()
         self._cluster_findings: list[Finding] = []
         self._tolerance = FaultTolerance(0, "")
         self._active: dict[tuple[str, str], _ActiveFinding] = {}
-        self._reported_tolerance: tuple[FaultTolerance, int, bool] | None = None
-        """What the cluster bears, since when, and whether the log has told of it."""
+        self._can_lose = -1
+        self._can_lose_line = Trouble(grace=REPORT_AFTER_MS)
 
     def findings(self) -> list[Finding]:
         """What is wrong now, the worst first: with the cluster, with this node, and what other nodes say of theirs."""
@@ -264,15 +261,13 @@ class HealthMonitor:
         present.pop(("waiting", self.facts.node), None)  # that is told already, more often
         for key in [key for key in self._active if key not in present and not is_stopping]:
             over = self._active.pop(key)
-            if over.reported_at is not None:
+            if over.trouble.is_logged:
                 self._report_finding("finding_over", over.finding)
         for key, finding in present.items():
-            known = self._active.setdefault(key, _ActiveFinding(finding, now))
+            known = self._active.setdefault(key, _ActiveFinding(finding, Trouble(remind=REPORT_AGAIN_MS)))
             known.finding = finding
-            last = known.reported_at
-            due = known.since + self._report_after_ms(finding) if last is None else last + REPORT_AGAIN_MS
-            if now >= due:
-                known.reported_at = now
+            known.trouble.grace = self._report_after_ms(finding)
+            if known.trouble.note(now):
                 self._report_finding("finding", finding)
         self._report_tolerance(now)
         self._report_strangers(now)
@@ -284,8 +279,8 @@ class HealthMonitor:
     def _report_strangers(self, now: int) -> None:
         """The ports for nodes are PULL sockets, so a plain PUSH can connect and sees no error."""
         malformed, port = self._peers.dropped["malformed"], self._settings.port
-        if malformed > self._malformed and now >= self._report_malformed_at:
-            self._malformed, self._report_malformed_at = malformed, now + REPORT_AGAIN_MS
+        if malformed > self._malformed and self._log_limiter.admits("wrong_socket", now):
+            self._malformed = malformed
             fault = "and is no node: perhaps a plain PUSH"
             self._report("wrong_socket", peer="a program", port=f"{port + 2} or {port + 3}", fault=fault)
 
@@ -294,11 +289,10 @@ class HealthMonitor:
         if len(self._quorum.cluster_state.nodes) < 2 or self.facts.waiting_for:
             return
         present = self.tolerance()
-        if self._reported_tolerance is None or self._reported_tolerance[0].machines != present.machines:
-            self._reported_tolerance = (present, now, False)
-        _, since, told = self._reported_tolerance
-        if not told and now - since >= REPORT_AFTER_MS:
-            self._reported_tolerance = (present, since, True)
+        if present.machines != self._can_lose:
+            self._can_lose = present.machines
+            self._can_lose_line.end(now)
+        if self._can_lose_line.note(now):
             self._report("can_lose", machines=present.machines, number=present.in_words, because=present.reason)
 
     def _report_finding(self, event: str, finding: Finding) -> None:

@@ -5,6 +5,7 @@ Owns how often that is said. Deletions and compactions of a minute are told toge
 
 from __future__ import annotations
 
+from zbroker._util.log_limits import LogLimiter
 from zbroker.broker.interfaces import ReportEvent
 from zbroker.errors import ZBrokerError
 from zbroker.log.events import CompactionDone, LogOpened
@@ -23,8 +24,7 @@ class LogReporter:
             partition: its name, as people call it.
         """
         self._log, self._topic, self._number, self._partition, self._report = log, topic, number, partition, report
-        self._next_report = self._next_failure_report = 0
-        self._next_read_report = 0
+        self._limiter = LogLimiter(REPORT_MS)
         self._compactions: list[CompactionDone] = []
         """Compactions that have removed records, and are not reported yet."""
 
@@ -49,14 +49,12 @@ class LogReporter:
 
     def on_append_failed(self, error: ZBrokerError, now: int) -> None:
         """Batches were not kept."""
-        if now >= self._next_failure_report:
-            self._next_failure_report = now + REPORT_MS
+        if self._limiter.admits("append", now):
             self._report("append_failed", partition=self._partition, error=str(error))
 
     def on_read_delayed(self, error: ZBrokerError, now: int) -> None:
         """Reports that the disk has failed to read."""
-        if now >= self._next_read_report:
-            self._next_read_report = now + REPORT_MS
+        if self._limiter.admits("read", now):
             self._report("storage_request_failed", folder=self._log.folder, error=str(error))
 
     def on_transaction_lost(self, producer_id: int) -> None:
@@ -65,8 +63,7 @@ class LogReporter:
 
     def on_second(self, now: int, *, leads: bool) -> None:
         """Reports deletions, if that is due."""
-        if now >= self._next_report and self.has_news:
-            self._next_report = now + REPORT_MS
+        if self.has_news and self._limiter.admits("deletions", now):
             self.report_deletions(leads=leads)
 
     def report_deletions(self, *, leads: bool) -> None:

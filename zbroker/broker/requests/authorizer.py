@@ -28,6 +28,7 @@ from typing import Any, Literal
 
 from msgspec.structs import replace
 
+from zbroker._util.log_limits import LogLimiter
 from zbroker.broker.interfaces import BrokerSettings, ReportEvent, Response, Screen
 from zbroker.broker.throttle import Throttle
 from zbroker.errors import Forbidden, InvalidRequest, KeyRefused, ZBrokerError
@@ -81,7 +82,7 @@ class Authorizer:
         self._administrators = dict.fromkeys(settings.cluster_keys, ADMIN)
         self._by_key = self._administrators
         self._users: dict[str, User] = {}
-        self._reported_at: dict[str, int] = {}
+        self._log_limiter = LogLimiter(REPORT_MS)
 
     def on_metadata(self) -> bool:
         """Takes the committed users. Returns whether an existing one has changed."""
@@ -125,9 +126,7 @@ class Authorizer:
 
     def _audit(self, event: str, source: str, now: int, /, **facts: str) -> None:
         self.counts[event] += 1
-        if now >= self._reported_at.get(source, now - REPORT_MS) + REPORT_MS:
-            self._reported_at = {name: at for name, at in self._reported_at.items() if now < at + REPORT_MS}
-            self._reported_at[source] = now
+        if self._log_limiter.admits(source, now):
             self._report(event, **facts)
 
     def _log_change(self, user: User, request: Any, response: Response) -> Response:

@@ -39,6 +39,7 @@ from functools import partial
 from itertools import zip_longest
 from typing import Literal, NamedTuple, NoReturn
 
+from zbroker._util.log_limits import LogLimiter
 from zbroker.client.consumer.consumer_settings import StartPosition
 from zbroker.client.consumer.offset_committer import OffsetAndEpoch
 from zbroker.client.consumer.subscription import SubscriptionState
@@ -145,7 +146,7 @@ class TransactionInput:
         """How often in a row a block was refused that began with this very object, which the program has kept."""
         self._has_committed_ahead = False
         """Whether a block has committed all of several records, and no call has followed."""
-        self._warnings: set[str] = set()
+        self._warnings = LogLimiter()
 
     # Blocks that name their records ---
 
@@ -505,8 +506,7 @@ class TransactionInput:
             log.warning("%s. %s", sentence, _NAME_IT_FIRST)
 
     def _warn_once(self, sentence: str) -> None:
-        if sentence not in self._warnings:
-            self._warnings.add(sentence)
+        if self._warnings.admits(sentence):
             log.warning("%s", sentence)
 
 

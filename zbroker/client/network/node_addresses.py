@@ -22,6 +22,7 @@ from math import inf
 
 import msgspec
 
+from zbroker._util.log_limits import LogLimiter
 from zbroker.client.lasting_warning import REMIND_S
 from zbroker.client.logger import log
 from zbroker.client.network.network_client import NetworkClient
@@ -48,7 +49,7 @@ class _NodeAddress(msgspec.Struct):
         failed_at: when the latest attempt failed.
         may_be_down: the latest metadata said that it is down, could not know, or came before it failed.
         reason: why the advertised address failed.
-        warn_at: when the next warning may be logged.
+        warnings: limits the warnings about the address.
     """
 
     node: messages.Node
@@ -58,7 +59,7 @@ class _NodeAddress(msgspec.Struct):
     failed_at: float = -inf
     may_be_down: bool = False
     reason: str = ""
-    warn_at: float = 0.0
+    warnings: LogLimiter = msgspec.field(default_factory=lambda: LogLimiter(REMIND_S))
 
 
 class NodeAddresses:
@@ -231,16 +232,12 @@ class NodeAddresses:
 
     def _warn(self, advertised: Address, entry: _NodeAddress, now: float) -> None:
         """Logs, now and then, that a node's advertised address does not work."""
-        if now < entry.warn_at:
-            return
         override, node = entry.override, entry.node
         if override is not None and override != advertised and str(override) != node.internal_address and node.alive:
-            if self._has_answered(override, node):
-                entry.warn_at = now + REMIND_S
+            if self._has_answered(override, node) and entry.warnings.admits(now=now):
                 what = self._describe_failure(advertised, entry, among=str(override))
                 log.warning("%s is asked at %s: %s", node.name, override, what)
-        elif (error := self.unreachable_error(advertised)) is not None:
-            entry.warn_at = now + REMIND_S
+        elif (error := self.unreachable_error(advertised)) is not None and entry.warnings.admits(now=now):
             log.warning("%s", error)
 
     @staticmethod

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from math import inf
 from pathlib import Path
 
+from zbroker._util.log_limits import LogLimiter
 from zbroker._util.text import format_count, quote_word
 from zbroker.client.logger import log
 from zbroker.client.outbox.contents import Backlog, Change
@@ -32,7 +32,7 @@ class RefusalReporter:
         self._refused: dict[str, tuple[int, str]] = {}
         """By topic, the number of records and the first one's reason."""
         self._dropped = 0
-        self._report_at = -inf
+        self._limiter = LogLimiter(REPORT_INTERVAL)
 
     def add(self, changes: Iterable[Change], dropped: int) -> None:
         """Notes the refusals of a transaction, and how many older refused records it has dropped."""
@@ -46,9 +46,8 @@ class RefusalReporter:
         """Reports if the last report is old enough; returns when to call again."""
         if not (self._refused or self._dropped):
             return None
-        if now < self._report_at:
-            return self._report_at
-        self._report_at = now + REPORT_INTERVAL
+        if not self._limiter.admits(now=now):
+            return self._limiter.due_at()
         self.report()
         return None
 

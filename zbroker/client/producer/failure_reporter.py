@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable
 
+from zbroker._util.log_limits import LogLimiter
 from zbroker.client.logger import log
 from zbroker.errors import ZBrokerError
 
@@ -22,7 +23,7 @@ class FailureReporter:
     def __init__(self, wake: Callable[[float], None]) -> None:
         self._wake = wake
         self._failures: deque[tuple[str, int, ZBrokerError]] = deque()
-        self._report_at = 0.0
+        self._limiter = LogLimiter()
         self._pause = REPORT_INTERVAL
         self._ended = False
 
@@ -38,11 +39,12 @@ class FailureReporter:
         """Reports failures if the last report is old enough; returns when to call again."""
         if not self._failures:
             return None
-        if now < self._report_at:
-            return self._report_at
-        again = now < self._report_at + self._pause
-        self._pause = min(2 * self._pause, REPORT_INTERVAL_MAX) if again else REPORT_INTERVAL
-        self._report_at = now + self._pause
+        due_at = self._limiter.due_at()
+        is_in_a_row = now < due_at + self._pause
+        pause = min(2 * self._pause, REPORT_INTERVAL_MAX) if is_in_a_row else REPORT_INTERVAL
+        if not self._limiter.admits(now=now, period=pause):
+            return due_at
+        self._pause = pause
         self._report()
         return None
 

@@ -9,10 +9,10 @@ import socket
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
-from math import inf
 from typing import Literal, Self, overload
 
 from zbroker._system.clocks import stopwatch
+from zbroker._util.log_limits import Trouble
 from zbroker.client.admin.admin import BaseAdmin
 from zbroker.client.admin.operations import Operation, Result
 from zbroker.client.admin.suspension import retry_if_suspended
@@ -184,18 +184,17 @@ class KeyValueTable(BaseAdmin):
     def _follow(self, reader: TableReader, present: list[Record | None]) -> Iterator[Record | None]:
         yield from present
         del present
-        warn_at = -inf
+        outage = Trouble(remind=WATCH_WARNING_INTERVAL)
         while True:
             try:
                 yield from self._read(reader.changes)
-                warn_at = -inf
+                outage.end(time.monotonic())
             except ZBrokerError as error:
                 if isinstance(error, ClientClosed) and self._closed_reason not in (None, FORKED):
                     return
                 if not error.retriable or isinstance(error, CorruptBatch):
                     raise
-                if time.monotonic() >= warn_at:
-                    warn_at = time.monotonic() + WATCH_WARNING_INTERVAL
+                if outage.note(time.monotonic()):
                     log.warning("table %r cannot be watched for now: %s; trying on", reader.topic.name, error)
                 time.sleep(WATCH_BACKOFF)
 

@@ -29,6 +29,7 @@ from math import inf
 import msgspec
 
 from zbroker._util.lease_limit import LEASES_MAX
+from zbroker._util.log_limits import Trouble
 from zbroker.client.cluster_wait import ClusterWait, is_cluster_away
 from zbroker.client.held_back import open_transaction
 from zbroker.client.lasting_warning import REMIND_S
@@ -160,7 +161,7 @@ class WorkerLoop(LoopHandler):
         self._renewed_at = -inf
         """When the last request was made that the coordinator has answered."""
         self._request: RoutedRequest | None = None
-        self._warn_at = inf
+        self._silence = Trouble()
         # The newest attempt:
         self._sent = messages.Work()
         self._sent_at = self._waits_until = -inf
@@ -416,7 +417,7 @@ class WorkerLoop(LoopHandler):
             renew_at = self._renewed_at + self._lease / 3 if self._held else inf
             if not (is_urgent or now >= renew_at or self._room() > 0):
                 return renew_at
-            self._warn_at = now + self._lease / 3 + self.settings.request_timeout
+            self._silence = Trouble(grace=self._lease / 3 + self.settings.request_timeout, remind=REMIND_S)
             self._request = RoutedRequest(
                 self._next_attempt, self._locator, self.network, self._retries, self._on_reply, now=now
             )
@@ -427,11 +428,10 @@ class WorkerLoop(LoopHandler):
             self._request = None
             self.end_all(never)  # the next demand tries again: a cut in the network looks like a wrong address
             return inf
-        if now >= self._warn_at:
-            self._warn_at = now + REMIND_S
+        if self._silence.note(now):
             reason = self.trouble() or "no reason is known"
             log.warning("the coordinator of queue %r does not answer (%s); trying on", self.settings.queue, reason)
-        return min(self._locator.step(now) or inf, request.step(now) or inf, self._warn_at)
+        return min(self._locator.step(now) or inf, request.step(now) or inf, self._silence.due_at)
 
     def _next_attempt(self) -> messages.Work:
         """The request as of now."""

@@ -23,6 +23,7 @@ from collections.abc import Callable, Collection, Sequence
 from typing import Literal, NamedTuple
 
 from zbroker._system.sockets import tcp_info
+from zbroker._util.log_limits import LogLimiter
 from zbroker.broker.interfaces import ReportEvent
 from zbroker.node.limits import descriptors
 from zbroker.node.limits.descriptors import Allowance
@@ -112,7 +113,8 @@ class ConnectionLimiter:
         self._connections_below, self._soft = allowance.connections_below, allowance.soft
         self._set_paused = set_paused
         self._is_paused = False
-        self._check_at = self._report_at = self._closed_at = self._report_strangers_at = 0
+        self._check_at = self._closed_at = 0
+        self._log_limiter = LogLimiter(REPORT_MS)
         self._last_seen: list[Connection] = []
 
     def enforce_limit(self, now: int) -> None:
@@ -137,8 +139,7 @@ class ConnectionLimiter:
         surplus = pick_surplus(connections)
         for each in surplus:
             close_connection(each)
-        if now >= self._report_at:
-            self._report_at = now + REPORT_MS
+        if self._log_limiter.admits("descriptors_gone", now):
             addresses = sorted({each.address for each in surplus})
             self.report(
                 "descriptors_gone", connections=len(connections), ended=len(surplus),
@@ -152,8 +153,7 @@ class ConnectionLimiter:
         ]
         for one in strangers:
             close_connection(one)
-        if strangers and now >= self._report_strangers_at:
-            self._report_strangers_at = now + REPORT_MS
+        if strangers and self._log_limiter.admits("strangers_closed", now):
             self.report(
                 "strangers_closed", connections=len(strangers), peer=strangers[0].address.removeprefix("::ffff:")
             )

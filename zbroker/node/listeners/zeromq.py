@@ -18,6 +18,7 @@ import zmq
 
 from zbroker._system import sockets
 from zbroker._system.node_support import HAS_PRODUCTION_NODE
+from zbroker._util.log_limits import LogLimiter
 from zbroker._util.zmq_calls import MORE, NOBLOCK, POLLIN, poll, send
 from zbroker.broker.interfaces import ReportEvent, RequestContext
 from zbroker.errors import InvalidRequest, Overloaded, ZBrokerError
@@ -124,7 +125,7 @@ class ZmqListener:
         self._ports = (port, port + 1)
         self._check_at = 0
         self._forget_subjects_at = 0
-        self._report_at: dict[object, int] = {}
+        self._log_limiter = LogLimiter(REPORT_MS)
         self._closed_subscribers: deque[tuple[Connection, str]] = deque()
         self._flood_guard = FloodGuard(
             port + 1, lambda closed: self._closed_subscribers.append((closed, "it sent a flood of subscriptions"))
@@ -229,8 +230,7 @@ class ZmqListener:
                 events.append(("wrong_socket", {"port": port, **fault}))
         self.zap.recent.clear()
         for event, facts in events:
-            if now >= self._report_at.get(key := (event, facts.get("port")), 0):
-                self._report_at[key] = now + REPORT_MS
+            if self._log_limiter.admits((event, facts.get("port")), now):
                 report(event, **facts)
 
     def _find_fault(self, counter: ConnectionCounter, domain: bytes) -> dict[str, str]:

@@ -20,6 +20,7 @@ import msgspec
 
 from zbroker._util.http_hosts import host_name, is_this_machine
 from zbroker._util.http_server import BACKLOG, Handler, HttpPort
+from zbroker._util.log_limits import LogLimiter
 from zbroker.broker.interfaces import ReportEvent
 from zbroker.metadata.health.checks import without_data
 from zbroker.node.listeners import bind_address
@@ -45,7 +46,7 @@ class _Server(HttpPort):
         self._names = frozenset(host_name(name) for name in names)
         self._report = report
         self._lock = threading.Lock()
-        self._reported_at = -REPORT_EVERY_S
+        self._log_limiter = LogLimiter(REPORT_EVERY_S)
         self._cache: tuple[NodeMetrics, bytes] | None = None
         super().__init__(listener, _Handler, "http")
 
@@ -66,9 +67,8 @@ class _Server(HttpPort):
         """Has the log tell of a refused name, but not of each."""
         now = time.monotonic()
         with self._lock:
-            if now < self._reported_at + REPORT_EVERY_S:
+            if not self._log_limiter.admits(now=now):
                 return
-            self._reported_at = now
         self._report("http_host_refused", host=name)
 
 

@@ -18,6 +18,7 @@ from collections.abc import Callable, Sequence
 from math import inf, nextafter
 from typing import Any, NamedTuple
 
+from zbroker._util.log_limits import LogLimiter
 from zbroker.errors import AppFailed, MessageTooLarge, SerializationError
 from zbroker.streams.codec import Partial
 from zbroker.streams.events import END_OF_TIME, NO_TIME, Events, EventsFailed, Origin
@@ -97,7 +98,7 @@ class Processor:
         senders_mix: bool, tasks: int,
     ) -> None:  # fmt: skip
         self.store, self.first_format = store, progress.first_format
-        self._warned: set[str] = set()
+        self._warnings = LogLimiter()
         self.watermarks = Watermarks(progress.clocks, settings)
         self.error: AppFailed | None = None
         self.clock_moved = True
@@ -546,8 +547,7 @@ class Processor:
         return True
 
     def warn(self, sentence: str) -> None:
-        if sentence not in self._warned:
-            self._warned.add(sentence)
+        if self._warnings.admits(sentence):
             self._host.warn(f"task {self._stage.name}/{self._task}: {sentence}")
 
     def admit(self, origin: Origin, value: Any) -> bool:

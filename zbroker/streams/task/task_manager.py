@@ -6,6 +6,7 @@ from collections.abc import Collection, Mapping
 from functools import partial
 from math import inf
 
+from zbroker._util.log_limits import Trouble
 from zbroker.errors import AppFailed
 from zbroker.streams.operators.base import Halt
 from zbroker.streams.task.commit_log import read_progress
@@ -137,17 +138,15 @@ class TaskManager:
 
     async def _report_outages(self) -> None:
         """Logs one line a minute for all requests that are being repeated, and one when that is over."""
-        said_at = None
+        outage = Trouble(remind=WARN_INTERVAL)
         while True:
             await self._scheduler.sleep(1.0)
             schedulers = (self._scheduler, *(task.scheduler for task in self.tasks.values()))
             problems = {place: problem for scheduler in schedulers for place, problem in scheduler.problems.items()}
-            if problems and (said_at is None or self._host.clock() >= said_at + WARN_INTERVAL):
-                said_at = self._host.clock()
+            if problems and outage.note(self._host.clock()):
                 others = f"{len(problems)} partitions, such as " if len(problems) > 1 else ""
                 self._host.warn(f"waiting for {others}{problems[max(problems)]}")
-            elif said_at is not None and not problems and self.tasks:
-                said_at = None
+            elif not problems and self.tasks and outage.end(self._host.clock()) is not None:
                 self._host.warn("the cluster answers again, and the app goes on")
 
     # until_end ---
