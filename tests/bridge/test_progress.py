@@ -9,8 +9,10 @@ import zmq
 from support.patience import PATIENCE
 
 from zbroker import Admin, Producer
-from zbroker.bridge import endpoint, source_watch, topic_writer
+from zbroker.bridge import endpoint
 from zbroker.bridge.endpoint import Away, BridgeRun, HeldBack
+from zbroker.bridge.inbound import topic_writer
+from zbroker.bridge.outbound import source_watch
 from zbroker.bridge.run import run_bridge
 from zbroker.bridge.settings import BridgeSettings, End
 from zbroker.bridge.waits import Waits

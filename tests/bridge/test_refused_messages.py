@@ -4,8 +4,8 @@ from math import inf
 from time import monotonic
 from unittest.mock import Mock
 
-from zbroker.bridge.error_topic import Message
-from zbroker.bridge.refused_messages import RefusedMessages
+from zbroker.bridge.set_aside.error_topic import Message
+from zbroker.bridge.set_aside.refused_messages import RefusedMessages
 from zbroker.bridge.waits import Waits
 from zbroker.errors import InvalidRecord
 

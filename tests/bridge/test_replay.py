@@ -15,9 +15,9 @@ from support.bridges import fill, numbers, tcp
 from support.patience import PATIENCE
 
 from zbroker import Admin, Producer, Record, TopicPartition
-from zbroker.bridge import time_merge
-from zbroker.bridge.pacing import Pace, paces_of
-from zbroker.bridge.time_merge import TimeMerge
+from zbroker.bridge.speed import time_merge
+from zbroker.bridge.speed.pacing import Pace, paces_of
+from zbroker.bridge.speed.time_merge import TimeMerge
 from zbroker.cli import parsing
 from zbroker.cli.bridge_file import read_bridges
 from zbroker.cli.commands.bridge import bridge as command

@@ -6,8 +6,8 @@ import pytest
 from support.bridges import tcp
 
 from zbroker import MemberDescription
+from zbroker.bridge.outbound.shared_group import client_id_of, rivals
 from zbroker.bridge.settings import BridgeSettings, parse_sink, parse_source
-from zbroker.bridge.shared_group import client_id_of, rivals
 
 POSTGRES = "sql:postgresql://ada:s3cret@db/plant"
 

@@ -19,7 +19,7 @@ from support.sql import write_all
 from zbroker import TopicPartition
 from zbroker.bridge.copy.sink import TopicSink
 from zbroker.bridge.endpoint import BridgeRun, PositionsMoved
-from zbroker.bridge.refused_messages import RefusedMessages
+from zbroker.bridge.set_aside.refused_messages import RefusedMessages
 from zbroker.bridge.settings import BridgeSettings, End
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.producer.sender import Sender

@@ -17,8 +17,8 @@ from support.patience import PATIENCE
 
 from zbroker import Delivery, Producer
 from zbroker.bridge.endpoint import BridgeRun
+from zbroker.bridge.inbound.topic_writer import TopicWriter
 from zbroker.bridge.settings import BridgeSettings, End
-from zbroker.bridge.topic_writer import TopicWriter
 from zbroker.kafka.errors import Code
 from zbroker.testing.nodes import ClusterProcesses, wait_for
 

@@ -12,8 +12,8 @@ from time import monotonic
 
 from zbroker._util.log_limits import LogLimiter
 from zbroker.bridge.endpoint import BridgeRun
-from zbroker.bridge.error_topic import bridge_name
-from zbroker.bridge.topic_writer import NAME_MAX
+from zbroker.bridge.inbound.topic_writer import NAME_MAX
+from zbroker.bridge.set_aside.error_topic import bridge_name
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.outcomes import IDLE_INTERVAL_S, INTERVAL_S
 from zbroker.client.topic_patterns import is_pattern, matches

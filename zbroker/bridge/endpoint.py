@@ -12,8 +12,8 @@ from time import monotonic
 from typing import TYPE_CHECKING, Literal, TypeVar
 
 from zbroker._util.log_limits import LogLimiter, Trouble
-from zbroker.bridge.pacing import Pace
 from zbroker.bridge.settings import BridgeSettings
+from zbroker.bridge.speed.pacing import Pace
 from zbroker.bridge.waits import Waits
 from zbroker.client.lasting_warning import REMIND_S, describe_wait
 from zbroker.errors import UnknownPartition, UnknownTopic, ZBrokerError

@@ -15,15 +15,15 @@ from zbroker._util.extras import missing_extra
 from zbroker.bridge.copy.sink import TopicSink
 from zbroker.bridge.drop_reports import reported_name, reporting_drops
 from zbroker.bridge.endpoint import TICK_S, Away, BridgeError, BridgeRun, Sink, Stopped
-from zbroker.bridge.other_members import has_abandoned_partitions
-from zbroker.bridge.pacing import Pace
+from zbroker.bridge.inbound.source import Source
+from zbroker.bridge.inbound.topic_retry import retry_into_topic
+from zbroker.bridge.inbound.topic_writer import TopicWriter, describe_for_writing, sink_cluster
+from zbroker.bridge.outbound.other_members import has_abandoned_partitions
+from zbroker.bridge.outbound.shared_group import watching_group
+from zbroker.bridge.outbound.source_watch import watching_source
+from zbroker.bridge.outbound.topic_reader import TopicReader, wait_for_sink
 from zbroker.bridge.settings import BridgeSettings
-from zbroker.bridge.shared_group import watching_group
-from zbroker.bridge.source import Source
-from zbroker.bridge.source_watch import watching_source
-from zbroker.bridge.topic_reader import TopicReader, wait_for_sink
-from zbroker.bridge.topic_retry import retry_into_topic
-from zbroker.bridge.topic_writer import TopicWriter, describe_for_writing, sink_cluster
+from zbroker.bridge.speed.pacing import Pace
 from zbroker.bridge.zeromq.newest_sink import NewestSink
 from zbroker.bridge.zeromq.pub_sink import PubSink
 from zbroker.bridge.zeromq.sinks import PushSink, ReqSink

@@ -7,7 +7,7 @@ from itertools import groupby
 from operator import attrgetter
 
 from zbroker import Delivery, Record
-from zbroker.bridge.refused_messages import RefusedMessages
+from zbroker.bridge.set_aside.refused_messages import RefusedMessages
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.admin.partition_history import find_topic
 from zbroker.errors import InvalidRecord, InvalidSchema, UnknownTopic, ZBrokerError, is_schema_refusal

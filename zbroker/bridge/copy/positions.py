@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 from zbroker.bridge.copy.labels import source_label
 from zbroker.bridge.endpoint import BridgeRun, Stopped
-from zbroker.bridge.resuming import resume
+from zbroker.bridge.outbound.resuming import resume
 from zbroker.client.admin.partition_history import PartitionHistory
 from zbroker.client.lineage import NO_END
 from zbroker.client.positions import Position, digest_of

@@ -27,8 +27,8 @@ from zbroker.bridge.copy.labels import SOURCE_HEADER, inherited_headers, label_p
 from zbroker.bridge.copy.misfits import CopyMisfits
 from zbroker.bridge.copy.positions import CopyPosition
 from zbroker.bridge.endpoint import TICK_S, Away, BridgeError, BridgeRun, PositionsMoved, Sink
-from zbroker.bridge.resuming import find_open_topic
-from zbroker.bridge.topic_writer import describe_for_writing, open_producer, open_refused_messages, sink_cluster
+from zbroker.bridge.inbound.topic_writer import describe_for_writing, open_producer, open_refused_messages, sink_cluster
+from zbroker.bridge.outbound.resuming import find_open_topic
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.admin.partition_history import PartitionHistory, find_topic
 from zbroker.client.lineage import Lineage

@@ -20,13 +20,13 @@ from zbroker import Admin, Delivery
 from zbroker._util.text import format_count
 from zbroker.bridge.early_buffer import ENDED_EARLY, EarlyBuffer, Origin
 from zbroker.bridge.endpoint import TICK_S, Away, BridgeError, BridgeRun
+from zbroker.bridge.inbound.source import Source
+from zbroker.bridge.inbound.topic_writer import TopicWriter, is_refusal
 from zbroker.bridge.mqtt.circles import marks_as_headers
 from zbroker.bridge.mqtt.connection import Connection
 from zbroker.bridge.mqtt.redeliveries import Outcome, Redeliveries
 from zbroker.bridge.mqtt.spares import Spares
 from zbroker.bridge.settings import parse_mqtt
-from zbroker.bridge.source import Source
-from zbroker.bridge.topic_writer import TopicWriter, is_refusal
 from zbroker.client.admin.partition_history import find_topic
 from zbroker.errors import WaitTimedOut, ZBrokerError, is_schema_refusal
 

@@ -32,9 +32,9 @@ from zbroker.archive.folders import TopicArchive, is_archive
 from zbroker.archive.log_reader import LogReader, append_time_at
 from zbroker.archive.store import Store
 from zbroker.bridge.endpoint import Away, BridgeRun, HeldBack, Stopped
+from zbroker.bridge.outbound.resuming import find_open_topic, resume
+from zbroker.bridge.outbound.topic_reader import report_deleted
 from zbroker.bridge.parquet.schedule import Limits, bytes_behind
-from zbroker.bridge.resuming import find_open_topic, resume
-from zbroker.bridge.topic_reader import report_deleted
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.admin.partition_history import PartitionHistory
 from zbroker.client.lineage import Lineage

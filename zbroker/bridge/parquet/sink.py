@@ -18,10 +18,10 @@ from zbroker import Consumer, TopicPartition
 from zbroker.archive.folders import check_conditional_writes, create_archive, is_archive, open_store
 from zbroker.archive.log_reader import FETCH_BYTES
 from zbroker.bridge.endpoint import Away, BridgeError, BridgeRun, Stopped
+from zbroker.bridge.outbound.shared_group import client_id_of, watching_group
+from zbroker.bridge.outbound.topic_reader import COMMIT_INTERVAL_S, membership, wait_for_sink
 from zbroker.bridge.parquet.partition import PartitionArchiver
 from zbroker.bridge.parquet.schedule import LOOK_S, Limits, watching_retention
-from zbroker.bridge.shared_group import client_id_of, watching_group
-from zbroker.bridge.topic_reader import COMMIT_INTERVAL_S, membership, wait_for_sink
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.admin.partition_history import PartitionHistory, find_topic
 from zbroker.client.consumer.consumer import commit_waiting

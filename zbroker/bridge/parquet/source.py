@@ -20,9 +20,9 @@ from zbroker.archive.gaps import FileGaps, describe_gaps
 from zbroker.archive.locations import is_s3
 from zbroker.archive.topic_folders import archived_folders, topic_of
 from zbroker.bridge.endpoint import BridgeError, BridgeRun
+from zbroker.bridge.inbound.source import Source
+from zbroker.bridge.inbound.topic_writer import TopicWriter
 from zbroker.bridge.parquet.replay_checks import MovedKeys, spans_a_replacement, target_warnings, unarchived_warnings
-from zbroker.bridge.source import Source
-from zbroker.bridge.topic_writer import TopicWriter
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.admin.partition_history import find_topic
 from zbroker.client.periods import Period

@@ -7,7 +7,7 @@ from time import monotonic
 
 from zbroker import Delivery, Record
 from zbroker.bridge.endpoint import BridgeError, BridgeRun
-from zbroker.bridge.topic_writer import describe_for_writing, open_error_topic
+from zbroker.bridge.inbound.topic_writer import describe_for_writing, open_error_topic
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.topic_patterns import matches
 

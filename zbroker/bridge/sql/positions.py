@@ -19,7 +19,7 @@ from sqlalchemy import exc
 
 from zbroker import Record, TopicPartition
 from zbroker.bridge.endpoint import BridgeRun, PositionsMoved
-from zbroker.bridge.resuming import find_open_topic, resume
+from zbroker.bridge.outbound.resuming import find_open_topic, resume
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.admin.partition_history import PartitionHistory
 from zbroker.client.lineage import Lineage

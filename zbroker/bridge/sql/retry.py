@@ -9,7 +9,7 @@ import sqlalchemy as sa
 
 from zbroker import Record, TopicPartition
 from zbroker.bridge.endpoint import BridgeError, BridgeRun, PositionsMoved
-from zbroker.bridge.retry import own_misfit, read_until_end
+from zbroker.bridge.set_aside.retry import own_misfit, read_until_end
 from zbroker.bridge.sql.errors import Place, place_of
 from zbroker.bridge.sql.positions import Positions
 from zbroker.bridge.sql.sink import SqlSink

@@ -24,7 +24,7 @@ from sqlalchemy import exc
 
 from zbroker import Record, TopicPartition
 from zbroker.bridge.endpoint import TICK_S, Away, BridgeError, BridgeRun, PositionsMoved, Sink
-from zbroker.bridge.newest import CONFLICT_WARNING_S, Ages, describe_conflict
+from zbroker.bridge.outbound.newest import CONFLICT_WARNING_S, Ages, describe_conflict
 from zbroker.bridge.sql.database import Database, Locked, Refused, Unsuitable, may_pass, reason_of
 from zbroker.bridge.sql.errors import Place, SqlMisfits, describe, place_of
 from zbroker.bridge.sql.filled import FilledColumns

@@ -20,7 +20,7 @@ from sqlalchemy import exc
 
 from zbroker import Record
 from zbroker.bridge.endpoint import BridgeError
-from zbroker.bridge.newest import Age, Ages, older_and_newer_times
+from zbroker.bridge.outbound.newest import Age, Ages, older_and_newer_times
 from zbroker.bridge.sql.database import Refused
 from zbroker.bridge.sql.layout import Layout, read_layout
 from zbroker.bridge.sql.positions import POSITIONS
@@ -174,7 +174,7 @@ class Table:
     ) -> dict[Age, Row]:
         """Updates the rows with the same `key` in place, and adds the others. It needs no unique index.
 
-        Returns an example row for each age but `OLDER` that a stored value had; see `zbroker.bridge.newest`.
+        Returns an example row for each age but `OLDER` that a stored value had; see `zbroker.bridge.outbound.newest`.
 
         Args:
             tombstone_key: the columns by which a tombstone finds the rows that it deletes.

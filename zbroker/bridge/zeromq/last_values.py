@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from zbroker import Admin, Record
 from zbroker.bridge.early_buffer import size_of
 from zbroker.bridge.endpoint import BridgeRun
-from zbroker.bridge.newest import CONFLICT_WARNING_S, Age, Ages, describe_conflict
+from zbroker.bridge.outbound.newest import CONFLICT_WARNING_S, Age, Ages, describe_conflict
 
 LAST_VALUES_BYTES = 64 << 20
 

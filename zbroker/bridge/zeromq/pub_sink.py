@@ -17,8 +17,8 @@ import zmq
 from zbroker import Admin, Record, TopicPartition
 from zbroker._util.zmq_calls import NOBLOCK, POLLIN, poll
 from zbroker.bridge.endpoint import BridgeRun
+from zbroker.bridge.outbound.topic_reader import read_to_end
 from zbroker.bridge.settings import PUB_HWM
-from zbroker.bridge.topic_reader import read_to_end
 from zbroker.bridge.zeromq.last_values import LastValues
 from zbroker.bridge.zeromq.patience import Patience
 from zbroker.bridge.zeromq.sinks import TICK_MS, PushSink

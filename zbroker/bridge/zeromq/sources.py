@@ -14,9 +14,9 @@ from zbroker import Delivery
 from zbroker._util.zmq_calls import NOBLOCK, POLLIN, poll
 from zbroker.bridge.early_buffer import ENDED_EARLY, drop_waiting
 from zbroker.bridge.endpoint import TICK_S, BridgeRun
+from zbroker.bridge.inbound.source import Source
+from zbroker.bridge.inbound.topic_writer import TopicWriter
 from zbroker.bridge.settings import HWM
-from zbroker.bridge.source import Source
-from zbroker.bridge.topic_writer import TopicWriter
 from zbroker.bridge.waits import STALL_S
 from zbroker.bridge.zeromq.arrivals import Arrivals
 from zbroker.bridge.zeromq.sockets import BridgeSocket, split_frames

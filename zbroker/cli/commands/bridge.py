@@ -301,8 +301,8 @@ def run_all(bridges: Mapping[str, BridgeSettings], *, retry: bool = False) -> in
     """Runs bridges until all have ended, one has failed, or a signal comes. Returns the exit status."""
     from zbroker._util.heap import HeapKeeper
     from zbroker.bridge.endpoint import BridgeRun
-    from zbroker.bridge.pacing import paces_of
     from zbroker.bridge.run import retry_bridge, run_bridge
+    from zbroker.bridge.speed.pacing import paces_of
 
     jobs = {name: BridgeRun(settings, print_info, _printer(name, "warning")) for name, settings in bridges.items()}
     paces = paces_of(bridges)

@@ -9,8 +9,8 @@ from time import monotonic
 from zbroker import Consumer, Record, TopicPartition
 from zbroker.bridge.client_links import unread_partitions
 from zbroker.bridge.endpoint import TICK_S, BridgeRun
-from zbroker.bridge.pacing import Pace
-from zbroker.bridge.time_merge import TimeMerge
+from zbroker.bridge.speed.pacing import Pace
+from zbroker.bridge.speed.time_merge import TimeMerge
 from zbroker.client.lasting_warning import describe_wait
 from zbroker.errors import InvalidRequest
 

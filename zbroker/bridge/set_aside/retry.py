@@ -1,4 +1,4 @@
-"""Finds the records that a bridge has set aside. `topic_retry` and `sql.retry` deliver them."""
+"""Finds the records that a bridge has set aside. `inbound.topic_retry` and `sql.retry` deliver them."""
 
 from __future__ import annotations
 
@@ -6,9 +6,9 @@ from collections.abc import Generator, Mapping
 
 from zbroker import Consumer, Record, TopicPartition
 from zbroker.bridge.endpoint import TICK_S, BridgeRun
-from zbroker.bridge.error_topic import Misfit, bridge_name, read_misfit
+from zbroker.bridge.inbound.topic_writer import sink_cluster
+from zbroker.bridge.set_aside.error_topic import Misfit, bridge_name, read_misfit
 from zbroker.bridge.settings import BridgeSettings
-from zbroker.bridge.topic_writer import sink_cluster
 from zbroker.client.topic_patterns import matches
 
 

@@ -12,8 +12,8 @@ from zbroker._util.text import command_line
 from zbroker.bridge.client_links import Upload
 from zbroker.bridge.early_buffer import EarlyBuffer
 from zbroker.bridge.endpoint import TICK_S, BridgeError, BridgeRun, Stopped
-from zbroker.bridge.error_topic import ErrorTopic, Message, bridge_name
-from zbroker.bridge.refused_messages import RefusedMessages
+from zbroker.bridge.set_aside.error_topic import ErrorTopic, Message, bridge_name
+from zbroker.bridge.set_aside.refused_messages import RefusedMessages
 from zbroker.bridge.settings import BridgeSettings
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.producer.delivery import OnDelivery

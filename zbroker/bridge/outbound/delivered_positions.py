@@ -12,7 +12,7 @@ from time import time
 
 from zbroker import Admin, Record, TopicPartition
 from zbroker.bridge.endpoint import BridgeRun
-from zbroker.bridge.resuming import find_open_topic
+from zbroker.bridge.outbound.resuming import find_open_topic
 from zbroker.client.admin.partition_history import PartitionHistory
 from zbroker.client.positions import Position, Verdict, digest_of, verify
 

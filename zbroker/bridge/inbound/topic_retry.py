@@ -14,10 +14,10 @@ from zbroker import Producer, Record, TopicPartition
 from zbroker.bridge.copy.misfits import refusing_checker
 from zbroker.bridge.copy.retried import RetriedCopies
 from zbroker.bridge.endpoint import BridgeRun
-from zbroker.bridge.error_topic import Misfit, bridge_name
-from zbroker.bridge.retry import own_misfit, read_until_end, sink_name
+from zbroker.bridge.inbound.topic_writer import sink_cluster
+from zbroker.bridge.set_aside.error_topic import Misfit, bridge_name
+from zbroker.bridge.set_aside.retry import own_misfit, read_until_end, sink_name
 from zbroker.bridge.settings import BridgeSettings
-from zbroker.bridge.topic_writer import sink_cluster
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.admin.partition_history import find_topic
 from zbroker.client.producer.transaction import Transaction

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 
-from zbroker.bridge.topic_writer import TopicWriter
+from zbroker.bridge.inbound.topic_writer import TopicWriter
 from zbroker.client.admin.batch_client import BatchClient
 
 

@@ -17,11 +17,11 @@ from typing import Any
 from zbroker import Admin, Consumer, Record, TopicPartition
 from zbroker._util.text import format_count
 from zbroker.bridge.client_links import disconnects, unread_partitions
-from zbroker.bridge.delivered_positions import DeliveredPositions
 from zbroker.bridge.endpoint import TICK_S, Away, BridgeError, BridgeRun, PositionsMoved, Sink, Stopped
-from zbroker.bridge.replay import Replay
+from zbroker.bridge.outbound.delivered_positions import DeliveredPositions
+from zbroker.bridge.outbound.shared_group import client_id_of
 from zbroker.bridge.settings import BridgeSettings
-from zbroker.bridge.shared_group import client_id_of
+from zbroker.bridge.speed.replay import Replay
 from zbroker.bridge.waits import STALL_S
 from zbroker.client.consumer.consumer import ResumableConsumer
 from zbroker.client.consumer.skipping import poll_skipping

@@ -17,8 +17,8 @@ from collections.abc import Iterable, Iterator
 from zbroker import Admin, MemberDescription
 from zbroker.archive.locations import is_s3
 from zbroker.bridge.endpoint import BridgeRun
+from zbroker.bridge.inbound.topic_writer import CLIENT_ID
 from zbroker.bridge.settings import BridgeSettings
-from zbroker.bridge.topic_writer import CLIENT_ID
 from zbroker.client.topic_patterns import matches
 from zbroker.errors import ZBrokerError
 

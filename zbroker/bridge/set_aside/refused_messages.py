@@ -7,7 +7,7 @@ from time import monotonic
 
 from zbroker import Delivery, Record
 from zbroker.bridge.endpoint import TICK_S, BridgeRun, Stopped
-from zbroker.bridge.error_topic import ErrorTopic, Message
+from zbroker.bridge.set_aside.error_topic import ErrorTopic, Message
 from zbroker.errors import ZBrokerError
 
 _PROBLEM = "a message does not fit the schema"
