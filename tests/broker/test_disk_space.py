@@ -11,7 +11,8 @@ GB, MINUTE = 10**9, 60_000
 
 def after(free: int, rates: list[tuple[int, int]]) -> DiskSpace:
     """A disk on which so many bytes a second come for so many seconds, one after the other."""
-    room, now = DiskSpace(), 0
+    size = free
+    room, now = DiskSpace(lambda: size - free), 0
     for seconds, rate in rates:
         for _ in range(0, seconds, 2):
             now += 2000
@@ -39,13 +40,14 @@ def test_what_is_no_concern_is_not_said(rates: list[tuple[int, int]]) -> None:
     assert after(100 * GB, rates).full_in is None
 
 
-def alarms(free: int, rates: list[tuple[int, int]]) -> list[int]:
+def alarms(free: int, rates: list[tuple[int, int]], *, are_records: bool = True, step: int = 2) -> list[int]:
     """Returns the seconds in which such a disk is said to fill."""
-    room, second, seen = DiskSpace(), 0, []
+    size = free
+    room, second, seen = DiskSpace(lambda: size - free if are_records else 0), 0, []
     for seconds, rate in rates:
-        for _ in range(0, seconds, 2):
-            second += 2
-            free -= 2 * rate
+        for _ in range(0, seconds, step):
+            second += step
+            free -= step * rate
             room.record(free, second * 1000)
             seen += [second] * (room.full_in is not None)
     return seen
@@ -72,3 +74,28 @@ def test_a_disk_that_fills_in_ten_minutes_is_reported_within_the_first_and_until
 
 def test_growth_in_regular_steps_is_sustained() -> None:
     assert after(GB, [(2, 10 * 10**6), (58, 0)] * 20).full_in is not None
+
+
+@pytest.mark.parametrize(
+    "installation",
+    [[(900, 3 * 10**6)], [(1800, 2 * 10**6)], [(60, 15 * 10**6), (240, 0)] * 4],
+    ids=["a quarter of an hour", "half an hour", "in steps"],
+)
+def test_a_large_installation_is_no_trend_but_as_many_records_are(installation: list[tuple[int, int]]) -> None:
+    assert alarms(30 * GB, [(3600, 1000), *installation, (3600, 1000)], are_records=False, step=60) == []
+    assert alarms(30 * GB, installation, step=60) != []
+
+
+def test_other_files_are_reported_if_they_keep_growing_or_time_is_short() -> None:
+    assert alarms(30 * GB, [(5520, 10**6)], are_records=False, step=60) == [5460, 5520]
+    assert alarms(2 * GB, [(1200, 10**6)], are_records=False, step=60) == [1140, 1200]
+    assert alarms(600 * 10**6, [(100, 10**6)], are_records=False)[0] < 60
+
+
+def test_the_outlook_ends_soon_after_free_space_begins_to_grow() -> None:
+    assert 3600 <= alarms(18 * GB, [(600, 0), (3000, 10**6), (1200, -(10**4))], step=60)[-1] <= 3600 + 180
+
+
+def test_the_outlook_lasts_while_retention_frees_less_than_is_written() -> None:
+    seen = alarms(10 * GB, [(540, 10**6), (60, -4 * 10**6)] * 8, step=60)
+    assert set(range(2400, 4801, 60)) <= set(seen)

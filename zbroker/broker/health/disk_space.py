@@ -2,13 +2,15 @@
 
 Owns the estimate. A rate counts only if the disk has kept filling, so a file that is copied once is no alarm. How far
 ahead the rate is believed goes by how long it has held: that of the last minute says something of the next ten minutes,
-and nothing of the next week. The node's disk monitor supplies the measurements.
+and nothing of the next week. Growth that is not the node's own records may be an installation, and has to last longer.
+The node's disk monitor supplies the measurements.
 """
 
 from __future__ import annotations
 
 from bisect import bisect_left
 from collections import deque
+from collections.abc import Callable
 from itertools import pairwise
 from typing import NamedTuple
 
@@ -16,7 +18,11 @@ EXTRAPOLATION_MAX = 20
 """A rate is believed for so many times as long as it has held, which makes 40 hours at most."""
 BURST_MS = 300_000
 BURST_EXTRAPOLATION_MAX = 10
-"""The same for a rate that has held for less than `BURST_MS`, which an installation may take."""
+"""The same for a rate that has held for less than `BURST_MS`."""
+OTHER_FILES_MS = 90 * 60_000
+"""For how long other files must have grown to be a trend. An installation of half an hour fits into a third of it."""
+URGENT_MS = 15 * 60_000
+"""A disk that is full so soon is reported whatever fills it."""
 SLOWEST_THIRD = 4
 """Growth is sustained if no third of its time is more than so many times slower than the whole."""
 FINE_MS, COARSE_MS = 2000, 60_000
@@ -24,21 +30,26 @@ FINE_MS, COARSE_MS = 2000, 60_000
 
 
 class FreeSpace(NamedTuple):
-    """What a disk had free at a moment, in bytes; ms, monotonic."""
+    """What a disk had free at a moment, and what the records took, in bytes; ms, monotonic."""
 
     at: int
     free: int
+    records: int = 0
 
 
 class DiskSpace:
     """What is known of a disk's room.
+
+    Args:
+        records_size: returns the bytes of the node's records. It looks at every log, so it is called once a minute.
 
     Attributes:
         free: bytes that are free, None before the first look.
         full_in: ms until the disk is full at the present rate; None where nothing says so.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, records_size: Callable[[], int]) -> None:
+        self._records_size = records_size
         self.free: int | None = None
         self.full_in: int | None = None
         self._fine: deque[FreeSpace] = deque(maxlen=30)
@@ -47,10 +58,11 @@ class DiskSpace:
     def record(self, free: int, now: int) -> None:
         """Takes a measurement."""
         self.free = free
-        present = FreeSpace(now, free)
+        is_size_due = not self._coarse or now - self._coarse[-1].at >= COARSE_MS
+        present = FreeSpace(now, free, self._records_size() if is_size_due else self._coarse[-1].records)
         known = sorted({*self._fine, *self._coarse, present})
         estimates = sorted((left, first) for first, look in enumerate(known) if (left := _time_to_full(look, present)))
-        self.full_in = next((left for left, first in estimates if _is_sustained(known[first:])), None)
+        self.full_in = next((left for left, first in estimates if _is_trend(known[first:])), None)
         for looks, apart in ((self._fine, FINE_MS), (self._coarse, COARSE_MS)):
             if not looks or now - looks[-1].at >= apart:
                 looks.append(present)
@@ -67,7 +79,29 @@ def _time_to_full(before: FreeSpace, now: FreeSpace) -> int | None:
         return None
     left = now.free * passed // taken
     reach = (EXTRAPOLATION_MAX if passed >= BURST_MS else BURST_EXTRAPOLATION_MAX) * passed
+    is_mostly_records = 2 * (now.records - before.records) >= taken
+    if not is_mostly_records and passed < OTHER_FILES_MS:
+        reach = min(reach, URGENT_MS)
     return max(left, 1) if left <= reach else None
+
+
+def _is_trend(looks: list[FreeSpace]) -> bool:
+    """Returns whether the disk has kept filling throughout the looks, and still does."""
+    return _is_sustained(looks) and not _has_turned(looks)
+
+
+def _has_turned(looks: list[FreeSpace]) -> bool:
+    """Returns whether free space has stayed above its lowest point for over twice the longest pause in its fall.
+
+    Retention frees a segment now and then. That is no turn while each round ends lower than the last.
+    """
+    lows = [looks[0]]
+    for look in looks:
+        if look.free < lows[-1].free:
+            lows.append(look)
+    pauses = [after.at - before.at for before, after in pairwise(lows[1:])]  # the first look may lie before the fall
+    present, lowest = looks[-1], lows[-1]
+    return present.free > lowest.free and present.at - lowest.at > 2 * max([COARSE_MS, *pauses])
 
 
 def _is_sustained(looks: list[FreeSpace]) -> bool:
