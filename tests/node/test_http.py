@@ -6,8 +6,10 @@ import contextlib
 import json
 import socket
 import struct
+import time
 from collections.abc import Iterator
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import msgspec
@@ -144,7 +146,8 @@ def test_the_log_tells_of_a_refused_name_once_a_minute(served: Served, monkeypat
     for number in range(20):
         served.ask(f"Host: page{number}.example")
     assert served.events == [{"event": "http_host_refused", "host": "'page0.example'"}]
-    monkeypatch.setattr(http, "REPORT_EVERY_S", 0.0)
+    later = time.monotonic() + http.REPORT_EVERY_S
+    monkeypatch.setattr(http, "time", SimpleNamespace(monotonic=lambda: later))
     served.ask("Host: later.example")
     assert served.events[1:] == [{"event": "http_host_refused", "host": "'later.example'"}]
 
