@@ -87,15 +87,22 @@ def test_a_node_that_stops_calls_nothing_solved(phase, monkeypatch) -> None:
 
 
 @pytest.mark.parametrize(
-    ("code", "reason", "is_told_soon"),
-    [("node_down", "gone", True), ("node_down", "stopped", False), ("not_in_sync", "", False)],
+    ("code", "reason", "seconds"),
+    [
+        ("node_down", "gone", 5),
+        ("node_down", "stopped", 180),
+        ("not_in_sync", "", 60),
+        ("waiting", "", 60),
+        ("no_leader", "", 60),
+    ],
 )
-def test_what_every_restart_brings_is_told_only_if_it_lasts(code, reason, is_told_soon, monkeypatch) -> None:
+def test_what_every_restart_brings_is_told_only_if_it_lasts(code, reason, seconds, monkeypatch) -> None:
     simulated = SimulatedNode()
     broker = simulated.start()
     monkeypatch.setattr(broker.health, "findings", lambda: [Finding(code, "node2", "")])
     broker.quorum.cluster_state.fenced["node2"] = reason
-    pass_time(simulated, 30)
-    assert ("finding" in dict(simulated.reports)) == is_told_soon
-    pass_time(simulated, 40)
+    broker.health.on_second(simulated.now, "its logs", is_stopping=False)
+    pass_time(simulated, seconds - 3)
+    assert "finding" not in dict(simulated.reports)
+    pass_time(simulated, 6)
     assert "finding" in dict(simulated.reports)

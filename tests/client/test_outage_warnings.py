@@ -17,9 +17,9 @@ from zbroker.client.network import sockets
 from zbroker.units import Address
 
 
-def warnings(caplog):
+def warnings(caplog, level="WARNING"):
     assert log.flush(PATIENCE)
-    lines = [record.getMessage() for record in caplog.records if record.levelname == "WARNING"]
+    lines = [record.getMessage() for record in caplog.records if record.levelname == level]
     caplog.clear()
     return lines
 
@@ -62,15 +62,32 @@ def test_a_gap_is_logged_soon_and_with_its_length_although_each_node_fails_at_it
     for node, pause in zip(world.nodes.values(), (1.3, 1.7, 1.9), strict=True):
         node.state = "dark"
         world.at(10 + pause, partial(fail_to_connect, node, pause))
+    caplog.set_level("INFO", "zbroker.client")
     world.run_for(16)
-    (began,) = warnings(caplog)
+    (began,) = warnings(caplog, "INFO")
     assert began.startswith("no server answers (")
     world.run_for(52)
     for node in world.nodes.values():
         node.state = "up"
     world.run_for(30)
-    (ended,) = warnings(caplog)
+    lasting, ended = warnings(caplog)
+    assert lasting.startswith("no server answers (")
     assert 68 <= int(ended.removeprefix("a server answers again, after ").removesuffix("s")) <= 72
+
+
+@pytest.mark.parametrize(("state", "count"), [("dark", 3), ("down", 3), ("dark", 1)])
+@pytest.mark.parametrize("start", [start_producer, SimConsumer])
+def test_gaps_in_the_wifi_and_restarts_give_no_warning(start, state, count, caplog):
+    world = SimCluster(1)
+    start(world)
+    world.run_for(10)
+    warnings(caplog)
+    leader_first = sorted(world.nodes, key=lambda name: name != world.leaders[0].leader)
+    for present, seconds in 2 * [(state, 40), ("up", 20)]:
+        for name in leader_first[:count]:
+            world.nodes[name].state = present
+        world.run_for(seconds)
+    assert warnings(caplog) == []
 
 
 def test_a_partition_is_blamed_only_while_other_nodes_answer(caplog):

@@ -317,7 +317,7 @@ def test_sessions_begin_anew_at_another_coordinator() -> None:
     assert "m1" not in harness.coordinator.state.groups["g"].members
 
 
-def test_only_a_member_that_ended_with_the_last_coordinator_is_expected_to_be_silent(monkeypatch) -> None:
+def test_the_removal_of_a_silent_member_is_no_warning(monkeypatch) -> None:
     harness = CoordinatorHarness(a=2)
     harness.beat("gone", 0, "a", session_timeout=5000)
     epoch = harness.beat("heard", 0, "a", session_timeout=6000).member_epoch
@@ -327,7 +327,24 @@ def test_only_a_member_that_ended_with_the_last_coordinator_is_expected_to_be_si
     monkeypatch.setattr(type(harness.coordinator.result), "report", lambda _, _event, **facts: reports.append(facts))
     harness.tick(7000)
     removed = [(facts["member"], facts["members"], facts["is_expected"]) for facts in reports if "reason" in facts]
-    assert removed == [("gone", 1, True), ("heard", 0, False)]
+    assert removed == [("gone", 1, True), ("heard", 0, True)]
+
+
+@pytest.mark.parametrize("successor", ["none", "stays", "leaves"])
+def test_a_group_is_a_warning_once_if_nobody_follows_its_silent_member(successor, monkeypatch) -> None:
+    harness = CoordinatorHarness(a=1)
+    epoch = harness.beat("gone", 0, "a", session_timeout=5000).member_epoch
+    harness.commit("gone", epoch, ("a", 0, 1))
+    events = []
+    monkeypatch.setattr(type(harness.coordinator.result), "report", lambda _, event, **_facts: events.append(event))
+    harness.tick(300_000)
+    assert "group_abandoned" not in events
+    if successor != "none":
+        harness.beat("next", 0, "a", session_timeout=30_000)
+    if successor == "leaves":
+        harness.beat("next", -1)
+    harness.tick(20_000)
+    assert events.count("group_abandoned") == (successor == "none")
 
 
 def test_taking_over_a_group_that_is_well_changes_nothing() -> None:

@@ -9,7 +9,7 @@ from unittest.mock import Mock
 import pytest
 
 from zbroker.client.records import ClusterDescription, Finding, NodeDescription, Record, ServiceDescription
-from zbroker.errors import ClientClosed
+from zbroker.errors import ClientClosed, RequestTimedOut
 from zbroker.metadata.health.checks import CLUSTER_CHECKS, NODE_CHECKS, run_checks
 from zbroker.metadata.health.queue_report import QueueReport
 from zbroker.notify import messages, silence, tracker
@@ -610,6 +610,17 @@ def test_a_table_that_fails_at_the_stop_causes_no_warning(is_stopping, monkeypat
     context.stopping.is_set.return_value = is_stopping
     SilenceReader(context, "readings")._save_silences()
     assert context.warn.called != is_stopping
+
+
+def test_a_table_that_does_not_answer_is_a_warning_after_a_minute(monkeypatch):
+    monkeypatch.setattr("zbroker.notify.readers.SavedSilences", Mock(side_effect=RequestTimedOut("no answer")))
+    monkeypatch.setattr("zbroker.notify.readers.time", clock := Mock())
+    context = Mock(settings=Mock(silent={"readings": 600_000}), cluster_id="id")
+    context.stopping.is_set.return_value = False
+    reader = SilenceReader(context, "readings")
+    for clock.monotonic.return_value, warnings in ((0, 0), (59, 0), (60, 1), (9000, 1)):
+        reader._save_silences()
+        assert context.warn.call_count == warnings
 
 
 @pytest.mark.parametrize("silent_s", [0, HOUR])

@@ -2,18 +2,15 @@
 
 from __future__ import annotations
 
-import itertools
 import os
 import shutil
 import signal
 import time
 
 import pytest
-import sqlalchemy as sa
 from plant.outcomes import NOT_RELEASED, Event, Round
-from plant.plant import PARTS, Plant
+from plant.plant import PARTS
 from released.releases import FIFTH, Release
-from support.bridges import Postgres
 from support.patience import PATIENCE
 from support.segments import used_size_of_file
 
@@ -26,38 +23,6 @@ pytestmark = [pytest.mark.processes, pytest.mark.tools, pytest.mark.slow, pytest
 
 OUTAGE_S = 12
 """For how long the parts run without nodes: longer than the default 10 s of their timeouts and sessions."""
-
-_databases = itertools.count()
-
-
-@pytest.fixture(scope="module")
-def postgres():
-    with Postgres() as server:
-        yield server
-
-
-@pytest.fixture
-def database(postgres):
-    name = f"plant{next(_databases)}"
-    with sa.create_engine(postgres.url, poolclass=sa.NullPool, isolation_level="AUTOCOMMIT").connect() as connection:
-        connection.execute(sa.text(f"create database {name}"))
-    return f"{postgres.url.rpartition('/')[0]}/{name}"
-
-
-@pytest.fixture
-def nodes():
-    return 3
-
-
-@pytest.fixture
-def kinds():
-    return PARTS
-
-
-@pytest.fixture
-def plant(tmp_path, database, nodes, kinds):
-    with Plant(tmp_path, database, nodes, kinds) as plant:
-        yield plant
 
 
 def assert_no_false_alarm(plant):

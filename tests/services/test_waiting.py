@@ -42,7 +42,7 @@ def test_a_bridge_tells_its_node_when_a_wait_begins_and_ends(monkeypatch, capfdb
     monkeypatch.setattr(endpoint, "RETRY_S", 0)
     monkeypatch.setattr(endpoint, "monotonic", lambda: clock.now)
     monkeypatch.setattr(bridge, "time", SimpleNamespace(monotonic=lambda: clock.now))
-    job = endpoint.BridgeRun(SimpleNamespace(timeout=10), print, lambda _: None)
+    job = endpoint.BridgeRun(SimpleNamespace(timeout=10), lambda _: None, lambda _: None)
     job.name = "archive"
     job.messages = 3
     output = Output("archive", None)

@@ -8,6 +8,9 @@ from __future__ import annotations
 from collections.abc import Hashable
 from math import inf
 
+USUAL_GAP_S = 60.0
+"""An outage that is over sooner, such as a restart or a gap in the WiFi, asks nothing of anybody."""
+
 
 class LogLimiter:
     """Admits one line in a period for each subject, and counts the rest.

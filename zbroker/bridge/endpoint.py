@@ -11,11 +11,11 @@ from math import inf
 from time import monotonic
 from typing import TYPE_CHECKING, Literal, TypeVar
 
-from zbroker._util.log_limits import LogLimiter, Trouble
+from zbroker._util.log_limits import USUAL_GAP_S, LogLimiter
 from zbroker.bridge.settings import BridgeSettings
 from zbroker.bridge.speed.pacing import Pace
 from zbroker.bridge.waits import Waits
-from zbroker.client.lasting_warning import REMIND_S, describe_wait
+from zbroker.client.lasting_warning import LastingWarning, RecurringWarning
 from zbroker.errors import UnknownPartition, UnknownTopic, ZBrokerError
 
 if TYPE_CHECKING:
@@ -95,8 +95,9 @@ class BridgeRun:
         self._overrun_at = -inf
         self._warnings: defaultdict[float, LogLimiter] = defaultdict(LogLimiter)
         """By period, so that hourly warnings about countless columns leave room for the urgent ones."""
-        self._outages: dict[str, tuple[float, Trouble]] = {}
-        """By subject, when the last series of failures began, and what decides its lines."""
+        self._outages: dict[str, tuple[float, LastingWarning]] = {}
+        """By subject, the time of the last failure, and the lines of its outage."""
+        self._removals = RecurringWarning(inform=self._inform, warn=warn)
 
     def stop(self) -> None:
         """Has the bridge end within its timeout. For any thread."""
@@ -124,24 +125,33 @@ class BridgeRun:
         if self._warnings[every].admits(subject, monotonic(), every):
             self.warn(sentence)
 
-    def note_waiting(self, subject: str, sentence: str) -> None:
-        """Notes that the bridge cannot work now, for its log and its node. Call it for as long as that lasts."""
+    def note_waiting(self, subject: str, sentence: str, grace_s: float = USUAL_GAP_S) -> None:
+        """Notes that the bridge cannot work now, for its log and its node. Call it for as long as that lasts.
+
+        It becomes a warning after `grace_s`, even if other messages move between the failures.
+        """
         now = monotonic()
         began_at = self.waits.on_failure(subject, sentence, now, self.messages)
-        known_since, outage = self._outages.get(subject) or (began_at, Trouble(remind=REMIND_S, rest=WAITING_REPORT_S))
-        if began_at != known_since:
-            outage.end(now)  # the last series has ended without `note_working`
-        self._outages[subject] = (began_at, outage)
-        if outage.note(now, began_at):
-            self.warn(sentence)
+        failed_at, outage = self._outages.get(subject, (-inf, None))
+        if outage is None or began_at > failed_at + self.waits.gap_max:
+            outage = LastingWarning(inform=self._inform, warn=self.warn)
+        self._outages[subject] = (now, outage)
+        outage.note(sentence, now, began_at, grace_s=grace_s)
 
     def note_working(self, subject: str) -> None:
-        """Ends a wait of `note_waiting`, and says so if the bridge has warned of it."""
+        """Ends a wait of `note_waiting`, and says so if the bridge has told of it."""
         self.waits.on_success(subject)
         if subject in self._outages:
             _, outage = self._outages[subject]
-            if (lasted := outage.end(monotonic())) is not None:
-                self.warn(f"the bridge works again, after {describe_wait(lasted)}")
+            outage.end("the bridge works again", monotonic())
+
+    def note_removed(self) -> None:
+        """Tells that the group has removed the bridge."""
+        sentence = "the group has removed this bridge, which it had not heard from in time; it joins again"
+        self._removals.note(sentence, monotonic())
+
+    def _inform(self, sentence: str) -> None:
+        self.say(f"{self.name}: {sentence}" if self.name else sentence)
 
     @contextlib.contextmanager
     def calling(self, end: Literal["source", "sink"]) -> Iterator[None]:

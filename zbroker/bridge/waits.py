@@ -37,7 +37,8 @@ class Waits:
     """
 
     def __init__(self, timeout: float) -> None:
-        self._gap_max = PAUSE_MAX_S + 2 * timeout
+        self.gap_max = PAUSE_MAX_S + 2 * timeout
+        """The longest time between two failures of one series."""
         self._series: dict[str, _Failures] = {}
         self._due: dict[str, _Work] = {}
 
@@ -90,4 +91,4 @@ class Waits:
         return stalled_at
 
     def _goes_on(self, series: _Failures, now: float, messages: int) -> bool:
-        return messages == series.messages and now <= series.last_at + self._gap_max
+        return messages == series.messages and now <= series.last_at + self.gap_max

@@ -33,6 +33,7 @@ import msgspec
 
 from zbroker.errors import GroupNotEmpty, InvalidRequest, MemberFenced, Overloaded, UnknownGroup
 from zbroker.groups import classic, expiry, offsets, pending_offsets, rebalance
+from zbroker.groups.abandoned_groups import AbandonedGroups
 from zbroker.groups.coordinator_result import CoordinatorResult, Requester
 from zbroker.groups.description import describe, list_entry
 from zbroker.groups.doubted_members import DoubtedMembers
@@ -100,11 +101,11 @@ class GroupCoordinator:
         self.spares_reserve = False
         self.sessions = Sessions(now)
         self.targets = TargetAssignments(self.result, self.sessions, catalog, self._is_too_costly)
+        self._abandoned = AbandonedGroups(state, self.result)
         self._doubted = DoubtedMembers(state, self.result, self.sessions, self._expel) if follows_crash else None
         for group in state.groups.values():
             for name, member in group.members.items():
                 session = self.sessions.add(group.name, name, member.value.session_timeout)
-                session.is_inherited = True
                 self.targets.update_release_deadline(session, member)
             if group.members:
                 self.targets.request(group.name)
@@ -500,6 +501,7 @@ class GroupCoordinator:
             self._doubted.remove_recognized(run_time)
         for session in self.sessions.expired():
             self._expel(session, "silent", run_time)
+        self._abandoned.on_tick(run_time)
         for session in self.sessions.overdue_releases():
             self._expel(session, "did not release", run_time)
         if self.targets.too_costly:
@@ -507,17 +509,17 @@ class GroupCoordinator:
         self.targets.make_due()
 
     def _expel(self, session: MemberSession, reason: str, run_time: int) -> None:
-        """A member is out that did not ask for it."""
+        """Removes a member that did not ask for it."""
         group = self.state.groups[session.group]
         member = group.members[session.member]
+        client = member.value.instance_id or member.value.client_id or member.id
         self.result.report(
             "group_member_out", group=group.name, member=member.id, reason=reason, members=len(group.members) - 1,
-            client=member.value.instance_id or member.value.client_id or member.id,
-            # A node's crash or power cut also ends the members on its machine. A gateway only stands for members,
-            # which go on at another one.
-            is_expected=reason == "silent" and (session.is_inherited or member.value.assignor == classic.CLASSIC),
+            client=client, is_expected=reason == "silent",
         )  # fmt: skip
         self._remove(group, member, run_time)
+        if reason == "silent":
+            self._abandoned.on_silent(group, client, run_time)
 
     def _answer_expired_wait(self, session: MemberSession, group: Group, member: Member) -> None:
         """Answers a heartbeat without news. A member that seems not to know its assignment is sent it again."""

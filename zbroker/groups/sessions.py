@@ -43,7 +43,6 @@ class MemberSession(msgspec.Struct):
         reported_owned: what it last said to own, None where it has not.
         release_deadline: when it must have released what it is to, None where there is nothing.
         is_restarting: it left for a restart that keeps its place.
-        is_inherited: the member is from before this coordinator's start, and has not been heard since.
         is_removed: the member is removed; entries in queues that point here are stale.
         classic_members: for a Kafka gateway, the members that it stands for; None until it has named them.
         kafka_member: as in its last heartbeat.
@@ -59,7 +58,6 @@ class MemberSession(msgspec.Struct):
     reported_owned: frozenset[TopicIdPartition] | None = None
     release_deadline: int | None = None
     is_restarting: bool = False
-    is_inherited: bool = False
     is_removed: bool = False
     classic_members: list[GroupMember] | None = None
     kafka_member: KafkaMember | None = None
@@ -121,7 +119,7 @@ class Sessions:
     def on_heartbeat(self, session: MemberSession, timeout: int) -> None:
         """A heartbeat came."""
         session.heard_at = self.clock
-        session.is_restarting = session.is_inherited = False
+        session.is_restarting = False
         if timeout < session.timeout:
             heapq.heappush(self._ends, (self.clock + timeout, next(self._order), session))
         session.timeout = timeout

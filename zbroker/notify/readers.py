@@ -12,6 +12,7 @@ from typing import Any
 from zbroker import Consumer, Record, TopicPartition
 from zbroker.client.consumer.consumer import MAX_RECORDS
 from zbroker.client.consumer.skipping import poll_skipping
+from zbroker.client.lasting_warning import LastingWarning, RecurringWarning, grace_for
 from zbroker.errors import Diverged, MemberFenced, TopicChanged, ZBrokerError
 from zbroker.notify.context import TICK_S, Context
 from zbroker.notify.problems import Observation
@@ -38,6 +39,7 @@ class TopicReader:
         self._context = context
         self._refusal = ""
         self._refused_until = -inf
+        self._removals = RecurringWarning(inform=context.inform, warn=context.warn)
 
     @property
     def refusal(self) -> str:
@@ -68,7 +70,10 @@ class TopicReader:
 
         try:
             return poll_skipping(consumer, TICK_S, MAX_RECORDS, on_unreadable) or stand_ins
-        except (Diverged, MemberFenced, TopicChanged) as error:
+        except MemberFenced as error:
+            self._removals.note(str(error), time.monotonic())
+            on_moved()
+        except (Diverged, TopicChanged) as error:
             self._context.warn(str(error))
             on_moved()
         return []
@@ -91,7 +96,7 @@ class SilenceReader(TopicReader):
         """Whether a pause has ended since the last observation."""
         self._has_resumed = False
         self._save_at = -inf
-        self._saving_error = ""
+        self._saving_warning = LastingWarning(inf, inform=context.inform, warn=context.warn)
 
     def observe(self, now: float, *, has_leaders: bool) -> Observation:
         """Returns the silent keys. Any thread may call it."""
@@ -174,13 +179,11 @@ class SilenceReader(TopicReader):
                 if silences != saved:
                     row.write(silences)
         except ZBrokerError as error:
-            if error.code != self._saving_error and not self._context.stopping.is_set():
-                self._context.warn(
-                    f"topic {table} cannot be used, so restarts postpone reports of keys in {detector.topic}: {error}"
-                )
-            self._saving_error = error.code
+            if not self._context.stopping.is_set():
+                sentence = f"topic {table} cannot be used, so restarts postpone reports of keys in {detector.topic}"
+                self._saving_warning.note(f"{sentence}: {error}", time.monotonic(), grace_s=grace_for(error))
         else:
-            self._saving_error = ""
+            self._saving_warning.end(f"topic {table} can be used again", time.monotonic())
 
     def _feed(self, records: Sequence[Record], ends: dict[int, int], order: KeyOrder | None) -> None:
         now = time.time()

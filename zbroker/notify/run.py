@@ -13,6 +13,7 @@ from time import monotonic
 from zbroker._util.service_reports import REPORTS_VARIABLE, Wait, encode_report
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.causes import needs_services
+from zbroker.client.lasting_warning import LastingWarning, grace_for
 from zbroker.client.records import ClusterDescription, ServiceDescription
 from zbroker.errors import Forbidden, UnknownTopic, ZBrokerError
 from zbroker.notify.alarm_groups import AlarmGroups
@@ -60,7 +61,7 @@ class Notifier:
         self._is_admin: bool | None = None
         """None until the cluster has answered."""
         self._has_admin_ended = False
-        self._outage = ""
+        self._outage_warning = LastingWarning(inform=context.inform, warn=context.warn)
         self._refusals: dict[str, str] = {}
         self._failure: Exception | None = None
 
@@ -140,11 +141,9 @@ class Notifier:
             cluster = self._describe_cluster()
         except ZBrokerError as error:
             context.cluster_id = None
-            if not self._outage:
-                context.warn(f"no node answers: {error}")
-            self._outage = str(error)
-            return observe_outage(self._outage)
-        self._outage = ""
+            self._outage_warning.note(f"no node answers: {error}", monotonic(), grace_s=grace_for(error))
+            return observe_outage(str(error))
+        self._outage_warning.end("a node answers again", monotonic())
         context.cluster_name = cluster.name or context.cluster_name
         if cluster.controller is None:
             context.cluster_id = None

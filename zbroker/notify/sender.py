@@ -11,6 +11,7 @@ from time import monotonic
 
 from zbroker import Record
 from zbroker._util.service_reports import Wait
+from zbroker.client.lasting_warning import LastingWarning, grace_for
 from zbroker.errors import ZBrokerError
 from zbroker.notify.context import TICK_S, Context
 from zbroker.notify.destination import Destination
@@ -52,7 +53,7 @@ class Sender:
         """Since when attempts have failed, and the last reason."""
         self._handed_over_until = -inf
         self._shared: SharedLedger | None = None
-        self._sharing_error = ""
+        self._sharing_warning = LastingWarning(inf, inform=context.inform, warn=context.warn)
         self._sync_at = -inf
 
     @property
@@ -208,7 +209,7 @@ class Sender:
             return False
         finally:
             self._sync_at = monotonic() + SYNC_EVERY_PROBES * self._context.settings.probe_interval_s
-        self._sharing_error = ""
+        self._sharing_warning.end(f"topic {topic} can be used again", monotonic())
         return True
 
     def _open_shared(self, topic: str) -> SharedLedger:
@@ -233,8 +234,6 @@ class Sender:
             self._tracker.on_saved()
 
     def _warn_of_sharing(self, topic: str, error: ZBrokerError) -> None:
-        if error.code != self._sharing_error and not self._context.stopping.is_set():
-            self._context.warn(
-                f"topic {topic} cannot be used, so other copies and restarts may repeat a problem: {error}"
-            )
-        self._sharing_error = error.code
+        if not self._context.stopping.is_set():
+            sentence = f"topic {topic} cannot be used, so other copies and restarts may repeat a problem: {error}"
+            self._sharing_warning.note(sentence, monotonic(), grace_s=grace_for(error))

@@ -289,7 +289,7 @@ class TopicReader:
         except TopicChanged as error:
             self._on_topic_changed(error)
         except MemberFenced:
-            self._job.warn("the group has removed this bridge, which it had not heard from in time; it joins again")
+            self._job.note_removed()
         except (Away, ZBrokerError) as error:
             self._job.wait_out(error)
 

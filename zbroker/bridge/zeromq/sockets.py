@@ -155,7 +155,9 @@ class BridgeSocket:
             )
         elif self._failed_handshakes >= FAILED_HANDSHAKES:
             self._job.note_waiting(
-                "kind", f"what listens at {self._address} is no {peer}, or hangs up at once; the bridge keeps trying"
+                "kind",
+                f"what listens at {self._address} is no {peer}, or hangs up at once; the bridge keeps trying",
+                grace_s=0,
             )
 
     def _watch_listener(self) -> None:
@@ -163,7 +165,9 @@ class BridgeSocket:
         age, settings = monotonic() - self._event_at, self._job.settings
         peer = PEERS[settings.outside.kind].upper()
         if self._event == zmq.EVENT_DISCONNECTED and age >= GIVEN_UP_S:
-            self._job.note_waiting("kind", f"what listens at {self._address} is no {peer}; the bridge keeps trying")
+            self._job.note_waiting(
+                "kind", f"what listens at {self._address} is no {peer}; the bridge keeps trying", grace_s=0
+            )
             with contextlib.suppress(zmq.ZMQError):  # libzmq may have forgotten the address
                 self.socket.disconnect(self._address)
             self.socket.connect(self._address)

@@ -50,7 +50,9 @@ if TYPE_CHECKING:
 REPORT_AFTER_MS = 5000
 """How long a finding lasts before the log tells of it: a node that is started again is none."""
 RESTART_MS = 60_000
-"""The same for the findings that every ordinary restart has: the node is stopped, and then catches up."""
+"""The same for the findings that every ordinary restart has: the node opens its logs, and then catches up."""
+REBOOT_MS = 180_000
+"""The same for a node that was stopped in order: a small machine takes minutes to boot."""
 REPORT_AGAIN_MS = 600_000
 
 
@@ -98,6 +100,8 @@ class HealthMonitor:
         self._disk_stalls = disk_stalls
         self._report = report
         self._malformed = 0
+        self._waited_at = -RESTART_MS
+        """When this node last waited to serve."""
         self._log_limiter = LogLimiter(REPORT_AGAIN_MS)
         self._checked_at: tuple[object, ...] = ()
         self._cluster_findings: list[Finding] = []
@@ -248,6 +252,8 @@ class HealthMonitor:
             is_stopping: whether this node stops. It loses sight of problems then, which does not solve them.
         """
         self.facts.waiting_for = waiting_for
+        if waiting_for:
+            self._waited_at = now
         self._update_disk_facts()
         floors = self._replica_manager.floors
         self.facts.queues, self.facts.held_partitions = list(floors.reports()), floors.held_partitions()
@@ -266,15 +272,19 @@ class HealthMonitor:
         for key, finding in present.items():
             known = self._active.setdefault(key, _ActiveFinding(finding, Trouble(remind=REPORT_AGAIN_MS)))
             known.finding = finding
-            known.trouble.grace = self._report_after_ms(finding)
+            known.trouble.grace = self._report_after_ms(finding, now)
             if known.trouble.note(now):
                 self._report_finding("finding", finding)
         self._report_tolerance(now)
         self._report_strangers(now)
 
-    def _report_after_ms(self, finding: Finding) -> int:
+    def _report_after_ms(self, finding: Finding, now: int) -> int:
         is_stopped = finding.code == "node_down" and self._quorum.cluster_state.fenced.get(finding.subject) == "stopped"
-        return RESTART_MS if is_stopped or finding.code == "not_in_sync" else REPORT_AFTER_MS
+        if is_stopped:
+            return REBOOT_MS
+        if finding.code == "no_leader" and now < self._waited_at + RESTART_MS:
+            return RESTART_MS  # the other machines may still be booting
+        return RESTART_MS if finding.code in ("waiting", "not_in_sync") else REPORT_AFTER_MS
 
     def _report_strangers(self, now: int) -> None:
         """The ports for nodes are PULL sockets, so a plain PUSH can connect and sees no error."""

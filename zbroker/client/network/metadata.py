@@ -23,6 +23,7 @@ from collections.abc import Callable, Iterable
 
 import msgspec
 
+from zbroker._util.log_limits import USUAL_GAP_S
 from zbroker.client.lasting_warning import LastingWarning
 from zbroker.client.lineage import ancestors_of
 from zbroker.client.logger import log
@@ -153,7 +154,7 @@ class MetadataCache:
         self.recovered_at = -1e9
         """When a node last did so after a time in which none did."""
         self.outage_warning = LastingWarning()
-        self.usual_gap_s = 0.0
+        self.usual_gap_s = USUAL_GAP_S
         """How long an outage may last without a warning, once a node has answered."""
         self._gap_began_at: float | None = None
         network.disconnect_listener = self._on_disconnect
@@ -449,8 +450,9 @@ class MetadataCache:
                 if self._gap_began_at is None:
                     self._gap_began_at = since
                 # Before the first answer, the address or the key may be wrong.
-                if not self.nodes or now >= self._gap_began_at + self.usual_gap_s:
-                    self.outage_warning.note(f"{self.unreachable_reason}; trying on", now, self._gap_began_at)
+                grace_s = self.usual_gap_s if self.nodes else 0.0
+                sentence = f"{self.unreachable_reason}; trying on"
+                self.outage_warning.note(sentence, now, self._gap_began_at, grace_s=grace_s)
                 self.request_refresh(now, self._backoff.next())
             return
         if self.unreachable_reason:  # all nodes may have been down, and none could say so

@@ -372,5 +372,6 @@ class TopicUpload:
         if now < warn_at:
             return warn_at
         sentence = f"the records for {self.name!r} wait in the outbox: {self.trouble}"
-        self._warning.note(sentence, now, self._trouble_since)
+        grace_s = metadata.usual_gap_s if is_silence or isinstance(self.trouble, NotLeader) else 0.0
+        self._warning.note(sentence, now, self._trouble_since, grace_s=grace_s)
         return inf

@@ -7,11 +7,12 @@ Pure, and without cost while partitions take records.
 
 from __future__ import annotations
 
+from zbroker._util.log_limits import USUAL_GAP_S
 from zbroker.client.lasting_warning import LastingWarning
 from zbroker.client.network.metadata import MetadataCache
 
 WARN_AFTER = 5.0
-"""Seconds that a record has waited before the log warns. An election takes less."""
+"""Seconds that a record has waited before the log tells of it. An election takes less."""
 
 
 class StalledPartitions:
@@ -42,8 +43,11 @@ class StalledPartitions:
         metadata = self._metadata
         if not is_answer and (metadata.unreachable_reason or metadata.answered_at < self._stalled_at):
             return
-        has_waited = now >= max(since, metadata.recovered_at) + WARN_AFTER
-        if has_waited and self._warning.note(f"{self.describe()}; trying on", now, since):
+        if now < max(since, metadata.recovered_at) + WARN_AFTER:
+            return
+        grace_s = 0.0 if is_answer else USUAL_GAP_S  # a missing leader comes back by itself, but a full disk stays full
+        has_warned = self._warning.note(f"{self.describe()}; trying on", now, since, grace_s=grace_s)
+        if has_warned or self.warned_of is None:
             self.warned_of = next(reversed(self.reasons))
 
     def on_accepted(self, tp: tuple[str, int], now: float) -> None:

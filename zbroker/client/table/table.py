@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import Literal, Self, overload
 
 from zbroker._system.clocks import stopwatch
-from zbroker._util.log_limits import Trouble
+from zbroker._util.log_limits import USUAL_GAP_S, Trouble
 from zbroker.client.admin.admin import BaseAdmin
 from zbroker.client.admin.operations import Operation, Result
 from zbroker.client.admin.suspension import retry_if_suspended
@@ -184,7 +184,7 @@ class KeyValueTable(BaseAdmin):
     def _follow(self, reader: TableReader, present: list[Record | None]) -> Iterator[Record | None]:
         yield from present
         del present
-        outage = Trouble(remind=WATCH_WARNING_INTERVAL)
+        outage = Trouble(grace=USUAL_GAP_S, remind=WATCH_WARNING_INTERVAL)
         while True:
             try:
                 yield from self._read(reader.changes)

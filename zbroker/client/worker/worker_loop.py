@@ -29,7 +29,7 @@ from math import inf
 import msgspec
 
 from zbroker._util.lease_limit import LEASES_MAX
-from zbroker._util.log_limits import Trouble
+from zbroker._util.log_limits import USUAL_GAP_S, Trouble
 from zbroker.client.cluster_wait import ClusterWait, is_cluster_away
 from zbroker.client.held_back import open_transaction
 from zbroker.client.lasting_warning import REMIND_S
@@ -417,7 +417,8 @@ class WorkerLoop(LoopHandler):
             renew_at = self._renewed_at + self._lease / 3 if self._held else inf
             if not (is_urgent or now >= renew_at or self._room() > 0):
                 return renew_at
-            self._silence = Trouble(grace=self._lease / 3 + self.settings.request_timeout, remind=REMIND_S)
+            answer_due_s = self._lease / 3 + self.settings.request_timeout
+            self._silence = Trouble(grace=max(answer_due_s, USUAL_GAP_S), remind=REMIND_S)
             self._request = RoutedRequest(
                 self._next_attempt, self._locator, self.network, self._retries, self._on_reply, now=now
             )

@@ -157,6 +157,10 @@ EVENTS: dict[str, tuple[int, str]] = {
         logging.WARNING,
         "group {group}: {client} was removed ({reason}), which leaves {members:#member}",
     ),
+    "group_abandoned": (
+        logging.WARNING,
+        "group {group} has had no members for {minutes} minutes, since {client} fell silent; check that program",
+    ),
     "group_forgotten": (
         logging.INFO,
         "group {group} was deleted, with {offsets:#offset}: it had no members and no commits for its retention time",
@@ -312,7 +316,7 @@ def _record(event: str, facts: dict[str, Any]) -> logging.LogRecord:
 def reporter(**common: Any) -> Callable[..., None]:
     """A `ReportEvent` for the broker that writes to the log. Every event gets the `common` facts too.
 
-    An event with `is_expected` follows from something that the log has told already, so it is only information.
+    An event with `is_expected` is ordinary, or follows from what the log has told already, so it is only information.
     """
 
     def report(event: str, /, **facts: Any) -> None:

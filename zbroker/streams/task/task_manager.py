@@ -6,7 +6,7 @@ from collections.abc import Collection, Mapping
 from functools import partial
 from math import inf
 
-from zbroker._util.log_limits import Trouble
+from zbroker._util.log_limits import USUAL_GAP_S, Trouble
 from zbroker.errors import AppFailed
 from zbroker.streams.operators.base import Halt
 from zbroker.streams.task.commit_log import read_progress
@@ -137,8 +137,8 @@ class TaskManager:
         return {task.number: task.progress for task in running}
 
     async def _report_outages(self) -> None:
-        """Logs one line a minute for all requests that are being repeated, and one when that is over."""
-        outage = Trouble(remind=WARN_INTERVAL)
+        """Logs one line a minute for all requests that keep failing, and one when that is over."""
+        outage = Trouble(grace=USUAL_GAP_S, remind=WARN_INTERVAL)
         while True:
             await self._scheduler.sleep(1.0)
             schedulers = (self._scheduler, *(task.scheduler for task in self.tasks.values()))
@@ -146,8 +146,10 @@ class TaskManager:
             if problems and outage.note(self._host.clock()):
                 others = f"{len(problems)} partitions, such as " if len(problems) > 1 else ""
                 self._host.warn(f"waiting for {others}{problems[max(problems)]}")
-            elif not problems and self.tasks and outage.end(self._host.clock()) is not None:
-                self._host.warn("the cluster answers again, and the app goes on")
+            elif not problems and (self.tasks or not outage.is_logged):
+                lasted = outage.end(self._host.clock())
+                if lasted is not None:
+                    self._host.warn("the cluster answers again, and the app goes on")
 
     # until_end ---
 

@@ -11,6 +11,7 @@ import time
 from collections.abc import Callable, Sequence
 
 from zbroker.client.consumer.consumer import Consumer
+from zbroker.client.lasting_warning import RecurringWarning
 from zbroker.errors import MemberFenced
 from zbroker.streams.task.task import STOP_TIMEOUT
 from zbroker.streams.task.task_manager import TaskId
@@ -74,6 +75,7 @@ class Membership:
         self._consumer = self._open_consumer(
             on_assigned=self._on_assigned, on_revoked=self._on_revoked, on_lost=self._on_lost
         )
+        removals = RecurringWarning()
         try:
             while not self._closing:
                 if self._watch.is_stuck():
@@ -85,9 +87,8 @@ class Membership:
                 try:
                     self._consumer.poll(POLL)
                 except MemberFenced:
-                    log.warning(
-                        "the group has not heard from this worker in time and has moved its tasks; joining again"
-                    )
+                    sentence = "the group has not heard from this worker in time and has moved its tasks; joining again"
+                    removals.note(sentence, time.monotonic())
         finally:
             self._consumer.close(CLOSE_TIMEOUT)
             self._on_lost(list(self.assigned))
