@@ -114,9 +114,9 @@ def test_a_missing_peer_makes_a_source_wait_but_no_idle_sink(kind, monkeypatch):
     address = f"tcp://127.0.0.1:{free_ports(1)}"
     is_source = kind == zmq.PULL
     job = new_job(f"pull:{address}", "topic:a") if is_source else new_job("topic:a", f"push:{address}")
-    warnings = []
-    job.warn = warnings.append
+    lines = []
+    job.say = job.warn = lines.append
     with contextlib.closing(sockets.BridgeSocket(job, kind)) as socket:
         monkeypatch.setattr(sockets, "monotonic", lambda: monotonic() + 60)
-        wait_for(lambda: socket.watch() or warnings, PATIENCE)
+        wait_for(lambda: socket.watch() or lines, PATIENCE)
     assert bool(cause_in_a_minute(job)) == is_source

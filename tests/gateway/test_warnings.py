@@ -102,3 +102,13 @@ def test_a_silent_gateway_is_a_warning_only_after_its_node_has_been_up_for_a_whi
     for now in (131, 132):
         watcher._warn_of_silent(peers, now)
     assert (levels(caplog), log.totals) == (["WARNING"], {"peer_silent": 1})
+
+
+def test_a_missing_controller_is_a_warning_only_if_it_lasts(caplog):
+    watcher = monitor.Monitor(SimpleNamespace(tls_cert=""), None)
+    for now, watcher.is_cut_off in ((0, True), (20, False), (21, True), (50, True)):
+        watcher._warn_if_cut_off(now)
+    assert levels(caplog) == []
+    for now in (51, 52):
+        watcher._warn_if_cut_off(now)
+    assert (levels(caplog), log.totals) == (["WARNING"], {"cut_off": 1})

@@ -35,6 +35,7 @@ class Monitor:
         self.is_cut_off = False
         self._settings, self._client = settings, client
         self._silent: set[str] = set()
+        self._cut_off = Trouble(grace=WARN_AFTER)
         self._silences: dict[str, Trouble] = {}
         self._cached: tuple[object, Brokers] | None = None
         self._tls: ssl.SSLContext | None = None
@@ -64,10 +65,16 @@ class Monitor:
                         probes[name] = tasks.create_task(self._probe(name, peer))
                 misses = misses + 1 if peers and not await self._sees_controller() else 0
                 self.is_cut_off = misses >= CUT_OFF_AFTER
-                if misses == CUT_OFF_AFTER:
-                    warn("cut_off", "no controller can be reached, so clients are turned away to the other gateways")
+                self._warn_if_cut_off(monotonic())
                 self._warn_of_silent(peers, monotonic())
                 await asyncio.sleep(INTERVAL)
+
+    def _warn_if_cut_off(self, now: float) -> None:
+        """Warns once if the gateway stays cut off for longer than a slow election takes."""
+        if not self.is_cut_off:
+            self._cut_off.end(now)
+        elif self._cut_off.note(now):
+            warn("cut_off", "no controller can be reached, so clients are turned away to the other gateways")
 
     def _warn_of_silent(self, peers: dict[str, Broker], now: float) -> None:
         """Warns once of a gateway that stays silent although its node is up. The nodes report a node that is down."""

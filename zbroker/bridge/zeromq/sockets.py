@@ -19,6 +19,7 @@ from zbroker._util.tcp_progress import TcpProgress
 from zbroker._util.zmq_calls import POLLIN, poll
 from zbroker.bridge.endpoint import TICK_S, BridgeError, BridgeRun
 from zbroker.bridge.settings import HWM, PEERS
+from zbroker.client.lasting_warning import REMIND_S
 from zbroker.formats.message_parts import FRAME_HEADER, further_parts
 
 if TYPE_CHECKING:
@@ -173,13 +174,14 @@ class BridgeSocket:
             self.socket.connect(self._address)
             self._event, self._event_at = int(zmq.EVENT_CONNECT_RETRIED), monotonic()
         elif self._event == zmq.EVENT_CONNECT_RETRIED and age >= settings.timeout:
-            # A sink waits only while a write is due, and its `TopicReader` notes that.
-            report = self._job.warn_seldom if settings.source.kind == "topic" else self._job.note_waiting
-            report(
-                "peer",
+            sentence = (
                 f"no {peer} listens at {self._address}; the bridge keeps trying. "
-                "If the program connects too, add --bind",
+                "If the program connects too, add --bind"
             )
+            if settings.source.kind == "topic":  # a sink waits only while a write is due, which its reader notes
+                self._job.warn_seldom("peer", sentence, REMIND_S)
+            else:
+                self._job.note_waiting("peer", sentence)
 
     @property
     def moved_at(self) -> float:
