@@ -5,9 +5,9 @@ from __future__ import annotations
 import asyncio
 import ssl
 import struct
-from math import inf
 from time import monotonic
 
+from zbroker._util.log_limits import Trouble
 from zbroker.kafka.brokers import Broker, Brokers
 from zbroker.kafka.client.cluster_client import ClusterClient
 from zbroker.kafka.log import warn
@@ -35,7 +35,8 @@ class Monitor:
         self.is_cut_off = False
         self._settings, self._client = settings, client
         self._silent: set[str] = set()
-        self._warn_at: dict[str, float] = {}
+        self._cut_off = Trouble(grace=WARN_AFTER)
+        self._silences: dict[str, Trouble] = {}
         self._cached: tuple[object, Brokers] | None = None
         self._tls: ssl.SSLContext | None = None
         if settings.tls_cert:  # a probe sends nothing secret, and learns only that somebody answers
@@ -64,19 +65,24 @@ class Monitor:
                         probes[name] = tasks.create_task(self._probe(name, peer))
                 misses = misses + 1 if peers and not await self._sees_controller() else 0
                 self.is_cut_off = misses >= CUT_OFF_AFTER
-                if misses == CUT_OFF_AFTER:
-                    warn("cut_off", "no controller can be reached, so clients are turned away to the other gateways")
+                self._warn_if_cut_off(monotonic())
                 self._warn_of_silent(peers, monotonic())
                 await asyncio.sleep(INTERVAL)
+
+    def _warn_if_cut_off(self, now: float) -> None:
+        """Warns once if the gateway stays cut off for longer than a slow election takes."""
+        if not self.is_cut_off:
+            self._cut_off.end(now)
+        elif self._cut_off.note(now):
+            warn("cut_off", "no controller can be reached, so clients are turned away to the other gateways")
 
     def _warn_of_silent(self, peers: dict[str, Broker], now: float) -> None:
         """Warns once of a gateway that stays silent although its node is up. The nodes report a node that is down."""
         alive = {node.name for node in self._client.metadata.nodes if node.alive and not self.is_cut_off}
         silent = sorted(self._silent & alive & peers.keys())
-        self._warn_at = {node: self._warn_at.get(node, now + WARN_AFTER) for node in silent}
+        self._silences = {node: self._silences.get(node) or Trouble(grace=WARN_AFTER) for node in silent}
         for node in silent:
-            if now >= self._warn_at[node]:
-                self._warn_at[node] = inf
+            if self._silences[node].note(now):
                 warn(
                     "peer_silent",
                     f"{node} is up, but its gateway at {peers[node].host}:{peers[node].port} does not answer; others "

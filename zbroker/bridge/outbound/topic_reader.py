@@ -17,11 +17,11 @@ from typing import Any
 from zbroker import Admin, Consumer, Record, TopicPartition
 from zbroker._util.text import format_count
 from zbroker.bridge.client_links import disconnects, unread_partitions
-from zbroker.bridge.delivered_positions import DeliveredPositions
 from zbroker.bridge.endpoint import TICK_S, Away, BridgeError, BridgeRun, PositionsMoved, Sink, Stopped
-from zbroker.bridge.replay import Replay
+from zbroker.bridge.outbound.delivered_positions import DeliveredPositions
+from zbroker.bridge.outbound.shared_group import client_id_of
 from zbroker.bridge.settings import BridgeSettings
-from zbroker.bridge.shared_group import client_id_of
+from zbroker.bridge.speed.replay import Replay
 from zbroker.bridge.waits import STALL_S
 from zbroker.client.consumer.consumer import ResumableConsumer
 from zbroker.client.consumer.skipping import poll_skipping
@@ -289,7 +289,7 @@ class TopicReader:
         except TopicChanged as error:
             self._on_topic_changed(error)
         except MemberFenced:
-            self._job.warn("the group has removed this bridge, which it had not heard from in time; it joins again")
+            self._job.note_removed()
         except (Away, ZBrokerError) as error:
             self._job.wait_out(error)
 
