@@ -13,6 +13,7 @@ from bench.scenarios.fleet import CPU, GENERATOR
 
 SCENARIO = "mqtt"
 DEVICES, FANOUT, LONE, CROWD, KILL = "200 devices", "200 subscribers", "a lone message", "2,000 connections", "a kill"
+WAITING = "one waiting device"
 RATE, REACHED, DELIVERIES, MEDIAN = "messages/s", "reached %", "deliveries/s", "p50 ms"
 MEMORY, ALL_MEMORY, GAP, MISSING = "MiB", "MiB in all", "gap s", "missing"
 WARM_S = 0.5
@@ -45,6 +46,13 @@ def devices(environment: Environment, client: Client) -> Figures:
         CPU: spent / lap["acked"],
         GENERATOR: lap["cpu_s"] / lap["acked_s"],
     }
+
+
+def waiting(environment: Environment, client: Client) -> Figures:
+    """Measures one device that waits for each PUBACK, and one subscriber with a persistent session."""
+    seconds = environment.plan.seconds * SHORT
+    lap, spent = _warm_lap(environment, client, seconds, devices=1, subscribers=1, persistent=1)
+    return {RATE: lap["acked"] / lap["acked_s"], CPU: spent / lap["acked"]}
 
 
 def fanout(environment: Environment, client: Client) -> Figures:
@@ -92,6 +100,7 @@ def _case(name: str, measure: Callable[[Environment, Client], Figures], nodes: i
 
 CASES = (
     _case(DEVICES, devices),
+    _case(WAITING, waiting),
     _case(FANOUT, fanout),
     _case(LONE, lone),
     _case(CROWD, crowd, skipped={"nats-durable": "flushing 2,000 sessions and subscriptions would take minutes"}),

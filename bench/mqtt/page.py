@@ -16,6 +16,7 @@ TITLES = {
     (cases.DEVICES, cases.RATE): "acknowledged messages a second",
     (cases.DEVICES, cases.REACHED): "reached the subscriber, %",
     (cases.DEVICES, cases.CPU): "CPU time of a message, µs",
+    (cases.WAITING, cases.RATE): "acknowledged messages a second",
     (cases.FANOUT, cases.DELIVERIES): "deliveries a second",
     (cases.FANOUT, cases.CPU): "CPU time of a delivery, µs",
     (cases.LONE, cases.MEDIAN): "median, ms",

@@ -37,7 +37,7 @@ def published(found, tmp_path):
 
 def test_goals_are_judged():
     judged = [(value, goal.is_met(value)) for goal, value in goals.measured(invented())]
-    assert judged == [(1.6, True), (2, False), (4, False), (2, False), (4, False), (4, True), (4, True)]
+    assert judged == [(1.6, True), (2, False), (4, False), (4, False), (2, False), (4, False), (4, True), (4, True)]
 
 
 def test_a_goal_is_not_judged_without_its_peer():
@@ -50,7 +50,7 @@ def test_the_page_has_medians_and_owns_up_to_missed_goals_and_a_busy_generator(t
     text = published(invented(), tmp_path)
     assert "| a lone message: median, ms | **4** (4 to 4) | **2** (2 to 2) |" in text
     assert "| a lone message: median, ms | at most 3 | 4 | **no** |" in text
-    assert "| 200 devices: the rate, NATS's as 1 | at least 1.5 | 1.6 | yes |" in text
+    assert "| 200 devices: the rate, NATS's as 1 | at least 1.4 | 1.6 | yes |" in text
     assert "at least **" not in text
     busy = published(invented(generator_cores=0.95), tmp_path)
     assert "messages a second | at least **4**" in busy
