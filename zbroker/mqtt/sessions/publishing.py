@@ -20,6 +20,11 @@ from zbroker.mqtt.wire.properties import Property
 from zbroker.mqtt.wire.reasons import Reason, Refusal, protocol_error
 from zbroker.security.rights import forbidden
 
+PROMPT_MS = 5
+"""A client earns credit by sending sooner than this after its last acknowledgement, and loses it by sending later."""
+URGENT_CREDIT_MS = 200
+"""It takes 40 messages in a row, so a device that reports a few values at a time causes no further batches."""
+CREDIT_MAX_MS = 400
 _ACK_KINDS = {1: PUBACK, 2: PUBREC}
 
 
@@ -31,7 +36,10 @@ class Publishing:
         on_progress: called once, when the next of them is acknowledged.
     """
 
-    __slots__ = ("_aliases", "_changes", "_limits", "_link", "_log", "_session", "on_progress", "unacknowledged")
+    __slots__ = (
+        "_acknowledged_at", "_aliases", "_changes", "_credit_ms", "_limits", "_link", "_log", "_session",
+        "on_progress", "unacknowledged",
+    )  # fmt: skip
 
     def __init__(self, log: Log, changes: Changes, limits: Limits, session: Session, link: Link) -> None:
         self.unacknowledged: deque[Write] = deque()
@@ -42,6 +50,8 @@ class Publishing:
         self._session = session
         self._link = link
         self._aliases: dict[int, bytes] = {}
+        self._acknowledged_at = 0
+        self._credit_ms = 0
 
     def on_publish(self, packet: Publish, now: int) -> None:
         """Has a message stored, unless it is a repetition or is forbidden. Raises `Refusal`."""
@@ -64,6 +74,9 @@ class Publishing:
         if packet.qos == 2:
             session.arriving[packet.packet_id] = write
             write.on_commit = partial(self._on_stored, packet.packet_id)
+        self._update_credit(now)
+        if self._credit_ms >= URGENT_CREDIT_MS and not writer.is_urgent:
+            writer.skip_pause()
         self.unacknowledged.append(write)
         self._log.append(writer, write, session.key)
         if packet.retain or 2 * self._log.size > self._limits.uncommitted_bytes:
@@ -76,6 +89,14 @@ class Publishing:
             self._changes.send_when_saved(self._session, encoding.ack(PUBCOMP, packet_id))
         else:
             self._link.send(encoding.ack(PUBCOMP, packet_id, Reason.UNKNOWN_PACKET_ID, self._link.version))
+
+    def _update_credit(self, now: int) -> None:
+        """Notes whether a message has only waited for the last acknowledgement. Then the pause limits its client."""
+        credit_ms = self._credit_ms + PROMPT_MS - (now - self._acknowledged_at)
+        if self.unacknowledged or credit_ms < 0:
+            self._credit_ms = 0
+        elif credit_ms <= CREDIT_MAX_MS:
+            self._credit_ms = credit_ms
 
     def _write_of(self, packet: Publish, now: int) -> Write:
         session = self._session
@@ -147,6 +168,7 @@ class Publishing:
                 link.end(Refusal(Reason.TOO_LARGE, f"a message for {shown(write.key)} was refused: {write.error}"))
             elif write.ack:
                 link.send_ahead(write.ack)
+                self._acknowledged_at = self._log.acknowledged_at
         if self.on_progress is not None:
             on_progress, self.on_progress = self.on_progress, None
             on_progress()

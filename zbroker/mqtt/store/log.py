@@ -38,6 +38,7 @@ class Log:
     Attributes:
         partitions: by name.
         size: the bytes of the records that are not acknowledged yet.
+        acknowledged_at: when the last batch was acknowledged, by the wall clock.
     """
 
     def __init__(self, requests: Requests, claim: Claim, routing: Routing, topics: list[Topic]) -> None:
@@ -46,6 +47,7 @@ class Log:
         self.routing = routing
         self.partitions: dict[str, Partition] = {}
         self.size = 0
+        self.acknowledged_at = 0
         self.origins = Origins()
         self._order = Order(requests.tasks.host)
         self._writers: dict[str, list[Writer]] = {}
@@ -123,6 +125,7 @@ class Log:
         follower.on_committed(writes, reply)
 
     def _on_done(self, writes: list[Write]) -> None:
+        self.acknowledged_at = self.requests.tasks.host.wall_clock()
         self.origins.forget(writes)
         for write in writes:
             self.size -= write.size

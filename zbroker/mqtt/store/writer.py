@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Sequence
+from functools import partial
 from math import inf
 
 import msgspec
@@ -19,7 +20,7 @@ from zbroker.protocol.markers import encode_fence
 from zbroker.protocol.messages import ListOffsets, Produce, ProduceReply
 
 PAUSE_S = 0.01
-"""From one batch to the next, unless that one is full. Fewer batches cost less CPU time, and wear a disk less."""
+"""From one batch to the next, unless that one is full or urgent. Fewer batches cost less CPU time and disk wear."""
 BATCH_BYTES = 512 << 10
 BATCH_OVERHEAD = HEADER_SIZE + 5
 PRODUCE_TIMEOUT_MS = 3000
@@ -61,6 +62,7 @@ class Writer:
         batch_bytes: a batch has more only if it has a single record.
         end: the offset behind the last batch that is known to be committed.
         is_busy: whether a batch is under way, or more are likely to follow at once.
+        is_urgent: whether the next batch is written without a pause.
         track: the partition's part in the order of clients' messages.
         sending: the records of the batch that is under way.
         on_committed: takes the records of a batch, and its reply.
@@ -73,6 +75,7 @@ class Writer:
         self.batch_bytes = BATCH_BYTES
         self.end = 0
         self.is_busy = False
+        self.is_urgent = False
         self.track = Track()
         self.sending: Sequence[Write] = ()
         self.on_committed: Callable[[list[Write], ProduceReply], None] = lambda *_: None
@@ -84,6 +87,8 @@ class Writer:
         self._sequence = sequence
         self._waiting: deque[Write] = deque()
         self._has_work = Signal(self._host)
+        self._pause_end: float | None = None
+        self._pause_changed = Signal(self._host)
         self._sent_at = inf
         self._stalled_at = -inf
 
@@ -103,6 +108,11 @@ class Writer:
             self.is_busy = True
             self._has_work.notify()
         self._waiting.append(write)
+
+    def skip_pause(self) -> None:
+        """Has the waiting records written as soon as no batch is under way."""
+        self.is_urgent = True
+        self._pause_changed.notify()
 
     async def fence(self) -> None:
         """Writes a batch without a record. No batch of a predecessor, or of an earlier sequence, can follow it."""
@@ -124,12 +134,26 @@ class Writer:
             await self._has_work.until(self._waiting.__len__)
             began = self._host.clock()
             writes, is_full = self._take_batch()
+            is_lone = len(writes) == 1 and not self.is_urgent
+            self.is_urgent = False
             await self._write(writes)
-            if len(writes) == 1 and not self._waiting:
+            if is_lone and not self._waiting:
                 self.is_busy = False
                 self.on_idle()
-            if not is_full and (pause := began + PAUSE_S - self._host.clock()) > 0:
-                await self._requests.tasks.sleep(pause)
+            if not is_full and not self.is_urgent:
+                await self._pause_until(began + PAUSE_S)
+
+    async def _pause_until(self, end: float) -> None:
+        """Waits until a time, or until `skip_pause` is called."""
+        if (seconds := end - self._host.clock()) > 0:
+            self._pause_end = end
+            self._host.call_later(seconds, partial(self._on_pause_over, end))
+            await self._pause_changed.until(lambda: self.is_urgent or self._pause_end is None)
+
+    def _on_pause_over(self, end: float) -> None:
+        if end == self._pause_end:  # the timer of a skipped pause must not end a later pause
+            self._pause_end = None
+            self._pause_changed.notify()
 
     def _take_batch(self) -> tuple[list[Write], bool]:
         """Returns the records of the next batch, and whether others had to stay behind."""
