@@ -222,7 +222,8 @@ class Connection:
                 return False
             self._publishing.on_publish(decoding.decode_publish(first, body, version), now)
         elif kind in _ACKS:
-            self._parts.sending.on_ack(self.session, kind, *decoding.decode_ack(first, body, version))
+            packet_id, reason = decoding.decode_ack(first, body, version)
+            self._parts.sending.on_ack(self.session, kind, packet_id, reason)
         elif kind == PUBREL:
             self._publishing.on_release(decoding.decode_ack(first, body, version)[0])
         elif kind == PINGREQ:

@@ -56,18 +56,21 @@ class Delivering:
         deliveries_max = self._limits.turn_deliveries
         for index, record in enumerate(records):
             topic = topic_of[record.key]
-            if not topic or not (targets_of[record.key] or record.headers):
+            if not topic:
+                continue
+            targets = targets_of[record.key]
+            if not (targets or record.headers):
                 continue
             if self._deliveries >= deliveries_max:
                 return index
             message = message_of(place, record, is_own)
             if topic != record.topic and not message.is_stray:  # whoever writes one topic must not reach all devices
-                if topic != DEFAULT_TOPIC and not is_own and targets_of[record.key]:
+                if topic != DEFAULT_TOPIC and not is_own and targets:
                     self._on_misrouted(record, topic)
                 continue
             if message.retain:
-                self._retain(message, targets_of[record.key])
-            if (targets := targets_of[record.key]) and not self._has_expired(message):
+                self._retain(message, targets)
+            if targets and (message.expiry is None or not self._has_expired(message)):
                 if not self._deliveries:
                     self._host.call_later(0, self._begin_turn)
                 self._deliveries += len(targets)
@@ -94,7 +97,7 @@ class Delivering:
 
     def _fan_out(self, message: Message, targets: Targets) -> None:
         forms: dict[tuple[int, int, tuple[int, ...]], Form] = {}
-        send = self._sending.send
+        sending = self._sending
         sender = message.sender
         for session, subscription in targets.items():
             if sender is not None and sender == session.token:
@@ -113,8 +116,8 @@ class Delivering:
                 continue
             key = link.version, subscription.options, subscription.identifiers
             if (form := forms.get(key)) is None:
-                form = forms[key] = self._sending.form_of(message, delivery_of(message, subscription), link.version)
-            send(session, message, form)
+                form = forms[key] = sending.form_of(message, delivery_of(message, subscription), link.version)
+            sending.send(session, message, form)
 
     def _queue(self, session: Session, message: Message, subscription: Subscription) -> None:
         place, offset = message.ref

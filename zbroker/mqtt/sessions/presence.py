@@ -174,7 +174,7 @@ class Presence:
             self._twins.on_take_over(former, address)
 
     def _check_size(self, will: Will) -> None:
-        writer = self._log.writer_for(will.topic)
+        writer = self._log.writer_of[will.topic]
         limit = min(writer.record_max, self._changes.saver.writer.record_max // 8)
         if (size := record_size(will.topic, will.value, will.headers)) > limit:
             raise Refusal(Reason.TOO_LARGE, f"its will has {size:,} bytes, and the topics take {limit:,} (max_batch)")

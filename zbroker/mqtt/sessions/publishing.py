@@ -64,7 +64,7 @@ class Publishing:
             self._refuse(packet)
             return
         write = self._write_of(packet, now)
-        writer = self._log.writer_for(packet.topic)
+        writer = self._log.writer_of[packet.topic]
         if write.size > writer.record_max:
             raise Refusal(
                 Reason.TOO_LARGE,

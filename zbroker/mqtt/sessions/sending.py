@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import NamedTuple
 
 from zbroker.mqtt.events import Events, shown
 from zbroker.mqtt.interfaces import Host
@@ -14,18 +13,14 @@ from zbroker.mqtt.wire import encoding
 from zbroker.mqtt.wire.decoding import MQTT_5, PUBACK, PUBREC, PUBREL, QOS_BITS, RETAIN_AS_PUBLISHED
 from zbroker.mqtt.wire.reasons import Reason, protocol_error
 
-
-class Form(NamedTuple):
-    """A PUBLISH without its packet id. It is encoded once for all subscribers that ask for the same."""
-
-    head: bytes
-    tail: bytes
-    delivery: Delivery
+Form = tuple[bytes, bytes, Delivery]
+"""A PUBLISH before and behind its packet id. It is encoded once for all subscribers that ask for the same."""
 
 
 def delivery_of(message: Message, subscription: Subscription, lender: bytes = b"") -> Delivery:
     """Returns how a subscription gets a message that is not sent as a retained one."""
-    qos = min(message.qos, subscription.options & QOS_BITS)
+    granted = subscription.options & QOS_BITS
+    qos = granted if granted < message.qos else message.qos
     retain = message.retain and bool(subscription.options & RETAIN_AS_PUBLISHED)
     return Delivery(message.ref, qos, retain, subscription.identifiers, None, lender if qos == 1 else b"")
 
@@ -39,16 +34,16 @@ class Sending:
         self._shares = shares
         self._events = events
 
-    def form_of(self, message: Message, delivery: Delivery, version: int, *, is_repeated: bool = False) -> Form:
+    def form_of(self, message: Message, delivery: Delivery, version: int, is_repeated: bool = False) -> Form:
         """Encodes a PUBLISH."""
         properties = None
         if version == MQTT_5:
             has_any = message.headers or delivery.identifiers
             properties = properties_of(message, delivery.identifiers, self._host.wall_clock()) if has_any else b""
-        parts = encoding.publish_parts(
-            message.topic, message.payload, delivery.qos, delivery.retain, properties, is_repeated=is_repeated
+        head, tail = encoding.publish_parts(
+            message.topic, message.payload, delivery.qos, delivery.retain, properties, is_repeated
         )
-        return Form(*parts, delivery)
+        return head, tail, delivery
 
     def send(self, session: Session, message: Message, form: Form, share: Share | None = None) -> bool:
         """Sends a message for the first time. Returns False if the client does not take its size."""

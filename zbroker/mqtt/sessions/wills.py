@@ -183,7 +183,7 @@ class Wills:
                 self._log.requests.tasks.host.wall_clock(), will.topic, will.value, headers,
                 record_size(will.topic, will.value, headers), partial(self._on_done, pending), is_will=True,
             )  # fmt: skip
-            self._log.append(self._log.writer_for(will.topic), write, pending.session.key)
+            self._log.append(self._log.writer_of[will.topic], write, pending.session.key)
             self._log.origins.note(write, pending.session.holder, is_retained=(RETAIN, TRUE) in headers)
         else:
             sentence = f"forbidden: a will is dropped: {forbidden(account.user.name, 'publish', will.topic.decode())}"

@@ -37,6 +37,7 @@ class Log:
 
     Attributes:
         partitions: by name.
+        writer_of: by MQTT topic, the writer of the partition that stores its messages.
         size: the bytes of the records that are not acknowledged yet.
         acknowledged_at: when the last batch was acknowledged, by the wall clock.
     """
@@ -51,7 +52,7 @@ class Log:
         self.origins = Origins()
         self._order = Order(requests.tasks.host)
         self._writers: dict[str, list[Writer]] = {}
-        self._writer_of: Cache[bytes, Writer] = Cache(self._find_writer, lambda mqtt_topic, _writer: len(mqtt_topic))
+        self.writer_of: Cache[bytes, Writer] = Cache(self._find_writer, lambda mqtt_topic, _writer: len(mqtt_topic))
         self._waiting_for_room: list[Callable[[], None]] = []
         for topic in topics:
             self._writers[topic.name] = [self._open(topic, number, claim) for number in range(len(topic.partitions))]
@@ -88,10 +89,6 @@ class Log:
     def is_stalled(self) -> bool:
         """Returns whether a commit takes long, or has just taken long."""
         return any(partition.writer.is_stalled() for partition in self.partitions.values())
-
-    def writer_for(self, mqtt_topic: bytes) -> Writer:
-        """Returns the writer of the partition that stores the messages of an MQTT topic."""
-        return self._writer_of[mqtt_topic]
 
     def _find_writer(self, mqtt_topic: bytes) -> Writer:
         writers = self._writers[self.routing.topic_of[mqtt_topic]]

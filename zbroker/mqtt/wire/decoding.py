@@ -171,7 +171,8 @@ def _invalid_topic(topic: bytes) -> Refusal:
 def decode_ack(first: int, body: bytes, version: int) -> tuple[int, int]:
     """Returns the packet id and the reason of a PUBACK, PUBREC, PUBREL or PUBCOMP."""
     kind = first >> 4
-    _check_flags(first, 0x02 if kind == PUBREL else 0, version)
+    if first & 0x0F or kind == PUBREL:
+        _check_flags(first, 0x02 if kind == PUBREL else 0, version)
     if len(body) == 2 and (packet_id := body[0] << 8 | body[1]):
         return packet_id, 0
     fields = Fields(body)

@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from struct import Struct
 
 from zbroker.mqtt.wire.decoding import MQTT_5, MQTT_31, PUBREL
-from zbroker.mqtt.wire.fields import LENGTH_MAX, binary, is_text, variable
+from zbroker.mqtt.wire.fields import LENGTH_MAX, is_text, variable
 from zbroker.mqtt.wire.properties import Properties, Property, encode_property
 from zbroker.mqtt.wire.reasons import RETURN_CODES, Reason, Refusal
 
 PINGRESP = b"\xd0\x00"
 PACKET_MAX = LENGTH_MAX + 5
 """The bytes of the largest packet that MQTT can express."""
+_pack_short = Struct(">BBH").pack
+"""Packs a packet's first byte, a length below 128, and a number of two bytes."""
 
 
 def _packet(first: int, body: bytes) -> bytes:
@@ -57,7 +60,7 @@ def ack(kind: int, packet_id: int, reason: int = 0, version: int = MQTT_5) -> by
     first = kind << 4 | (0x02 if kind == PUBREL else 0)
     if reason and version == MQTT_5:
         return bytes((first, 3, packet_id >> 8, packet_id & 0xFF, reason))
-    return (first << 24 | 2 << 16 | packet_id).to_bytes(4)
+    return _pack_short(first, 2, packet_id)
 
 
 def suback(version: int, packet_id: int, reasons: Iterable[int]) -> bytes:
@@ -73,7 +76,7 @@ def unsuback(version: int, packet_id: int, reasons: Iterable[int]) -> bytes:
 
 
 def publish_parts(
-    topic: bytes, payload: bytes, qos: int, retain: bool, properties: bytes | None, *, is_repeated: bool = False
+    topic: bytes, payload: bytes, qos: int, retain: bool, properties: bytes | None, is_repeated: bool = False
 ) -> tuple[bytes, bytes]:
     """Returns what a PUBLISH has before and behind its packet id, so that many subscribers can share the parts.
 
@@ -83,4 +86,6 @@ def publish_parts(
     tail = payload if properties is None else _sized(properties) + payload
     length = 2 + len(topic) + (2 if qos else 0) + len(tail)
     first = 0x30 | is_repeated << 3 | qos << 1 | retain
-    return first.to_bytes() + variable(length) + binary(topic), tail
+    if length < 0x80:
+        return _pack_short(first, length, len(topic)) + topic, tail
+    return b"".join((first.to_bytes(), variable(length), len(topic).to_bytes(2), topic)), tail

@@ -12,6 +12,8 @@ LENGTH_MAX = 268_435_455
 _HASH, _PLUS = b"#+"
 _NONCHARACTERS = "".join(chr(plane << 16 | low) for plane in range(17) for low in (0xFFFE, 0xFFFF))
 _is_printable_ascii = re.compile(rb"[ -~]*").fullmatch
+_is_ascii_topic = re.compile(rb'[ -"$-*,-~]{1,%d}' % BYTES_MAX).fullmatch
+"""Printable, and without # and +."""
 _find_unwanted = re.compile(f"[\x00-\x1f\x7f-\x9f\ufdd0-\ufdef{_NONCHARACTERS}]").search
 
 
@@ -33,6 +35,8 @@ def is_text(data: bytes) -> bool:
 
 def is_topic(data: bytes) -> bool:
     """Returns whether bytes are an MQTT topic."""
+    if _is_ascii_topic(data):
+        return True
     return data != b"" and _HASH not in data and _PLUS not in data and is_text(data)
 
 
