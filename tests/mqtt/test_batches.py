@@ -1,4 +1,4 @@
-"""The pause between batches spares the disk of a quiet plant, and does not limit a device that waits for each PUBACK."""
+"""The pause between batches spares the disk of a quiet plant, and limits no device that waits for each PUBACK."""
 
 from __future__ import annotations
 

@@ -11,7 +11,6 @@ module     owns
 `tokens`   tickets and cursors; pure
 `users`    who may connect, and each user's client
 `client`   one user's requests to the cluster, and that user's topics
-`cluster`  the connections that all users share
 `writing`  `ticket` and `produce`
 `appends`  batches, and the combining of one turn's writes
 `reading`  `consume`, `fetch` and `leave`

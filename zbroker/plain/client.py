@@ -9,10 +9,10 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from zbroker.client.admin.cluster import Cluster
 from zbroker.client.admin.operations import Operation, Result, find_topic
 from zbroker.client.admin.requests import AdminRequest
 from zbroker.client.network.network_client import ReplyOrError
-from zbroker.plain.cluster import Cluster
 from zbroker.protocol import messages
 from zbroker.protocol.chunks import Batch
 from zbroker.security.rights import Right

@@ -14,12 +14,12 @@ from time import monotonic
 from zbroker._system.signals import STOP_SIGNALS
 from zbroker._system.waiting import never_block
 from zbroker._util.signals import handling_signals, not_ignored
+from zbroker.client.admin.cluster import Cluster
 from zbroker.errors import KeyRefused, ZBrokerError
 from zbroker.node.monitoring.event_log import reporter
 from zbroker.plain import reading, requests
 from zbroker.plain.answers import Answers, Respond, logger
 from zbroker.plain.client import UserClient
-from zbroker.plain.cluster import Cluster
 from zbroker.plain.leaders import Leaders
 from zbroker.plain.listener import Listener
 from zbroker.plain.reads import Reads
@@ -49,7 +49,7 @@ def run_port(
     """
 
     async def serve() -> None:
-        with contextlib.closing(Cluster(servers, key, timeout)) as cluster:
+        with contextlib.closing(Cluster("zbroker-plain", servers, key, timeout)) as cluster:
             await _Port(server_socket, cluster, key if for_node else None).run(for_node=for_node)
 
     gc.freeze()

@@ -7,9 +7,9 @@ fetched with former rights is served any more.
 from __future__ import annotations
 
 from zbroker.broker.interfaces import ReportEvent
+from zbroker.client.admin.cluster import Cluster
 from zbroker.client.admin.operations import ask, metadata
 from zbroker.plain.client import UserClient
-from zbroker.plain.cluster import Cluster
 from zbroker.protocol.messages import DescribeUsers, DescribeUsersReply, User
 from zbroker.security.rights import Right, forbidden, may
 

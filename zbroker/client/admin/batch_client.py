@@ -27,7 +27,7 @@ from zbroker.client.admin.operations import (
     optional_request,
 )
 from zbroker.client.admin.past_ends import past_end
-from zbroker.client.admin.requests import AdminRequest, AdminRequests, GroupCoordinator, QueueCoordinator, Target
+from zbroker.client.admin.requests import AdminRequest, AdminRequests, GroupCoordinator, QueueCoordinator, target_of
 from zbroker.client.admin.right_probes import PROBE_PASSED, manage_probe, write_probe
 from zbroker.client.admin.suspension import retry_if_suspended
 from zbroker.client.network.network_client import Body, ReplyOrError
@@ -355,14 +355,8 @@ def submit(
     timeout: float, now: float,
 ) -> None:  # fmt: skip
     """Sends a request to the leader of the partition that it names, or its group's coordinator, or any node."""
-    of_partition = messages.Produce, messages.Fetch, messages.ListOffsets, messages.DeleteRecords
-    target: Target = None
-    if isinstance(message, of_partition):
-        target = TopicPartition(message.topic or "", message.partition)
-    elif isinstance(message, messages.CommitOffsets | messages.FetchOffsets):
-        target = GroupCoordinator(message.group)
     received: list[Body] = []
-    request = AdminRequest(message, target, body=body, on_body=received.append)
+    request = AdminRequest(message, target_of(message), body=body, on_body=received.append)
     requests.submit(request, lambda outcome: on_reply(outcome, received[0]), timeout, now)
 
 

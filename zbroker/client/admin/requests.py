@@ -50,6 +50,26 @@ Coordinator = GroupCoordinator | QueueCoordinator | TransactionCoordinator
 Target = Address | TopicPartition | Coordinator | None
 """One node, the leader of a partition, a coordinator, or (None) any node."""
 
+_FOR_LEADERS = (
+    messages.Produce, messages.ProduceIf, messages.Fetch, messages.ListOffsets, messages.DeleteRecords,
+    messages.RestoreRecords, messages.DescribeProducers,
+)  # fmt: skip
+_FOR_QUEUE_COORDINATORS = (messages.Work, messages.DescribeQueue, messages.ListJobs, messages.AlterJobs)
+
+
+def target_of(message: messages.Request) -> Target:
+    """Returns who answers a request: the leader or the coordinator of what it names, or any node."""
+    if isinstance(message, _FOR_LEADERS):
+        return TopicPartition(message.topic or "", message.partition)
+    if isinstance(message, _FOR_QUEUE_COORDINATORS):
+        return QueueCoordinator(message.queue)
+    if isinstance(message, messages.FindCoordinator):
+        return None
+    if transactional_id := getattr(message, "transactional_id", ""):
+        return TransactionCoordinator(transactional_id)
+    group = getattr(message, "group", None)
+    return None if group is None else GroupCoordinator(group)
+
 
 class AdminRequest(msgspec.Struct, frozen=True):
     """One request of an admin client.

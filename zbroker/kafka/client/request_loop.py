@@ -12,14 +12,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
-from zbroker.client.admin.requests import (
-    AdminRequest,
-    AdminRequests,
-    GroupCoordinator,
-    QueueCoordinator,
-    Target,
-    TransactionCoordinator,
-)
+from zbroker.client.admin.requests import AdminRequest, AdminRequests, target_of
 from zbroker.client.network.loop_handler import LoopHandler
 from zbroker.client.network.metadata import MetadataCache
 from zbroker.client.network.network_client import (
@@ -181,19 +174,9 @@ class RequestLoop(LoopHandler):
             return
         has_all_topics = isinstance(message, messages.Metadata) and message.topics is None
         attempts = 1 if isinstance(message, messages.Work) or getattr(message, "keep_epoch", False) else None
-        request = AdminRequest(message, self._target_of(call), attempts, SILENCE_MAX, updates_metadata=has_all_topics)
+        node = self.metadata.nodes.get(call.target) if isinstance(call.target, str) else None
+        target = node or target_of(message)
+        request = AdminRequest(message, target, attempts, SILENCE_MAX, updates_metadata=has_all_topics)
         self._routed.submit(
             request, lambda outcome: self._events.append(Completed(call.token, outcome, None)), call.timeout, now
         )
-
-    def _target_of(self, call: Call) -> Target:
-        if isinstance(call.target, str) and call.target in self.metadata.nodes:
-            return self.metadata.nodes[call.target]
-        if isinstance(call.message, messages.Work):
-            return QueueCoordinator(call.message.queue)
-        if isinstance(call.message, messages.FindCoordinator):
-            return None
-        if transactional_id := getattr(call.message, "transactional_id", ""):
-            return TransactionCoordinator(transactional_id)
-        group = getattr(call.message, "group", None)
-        return None if group is None else GroupCoordinator(group)

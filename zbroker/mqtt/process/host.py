@@ -16,12 +16,11 @@ from typing import Any
 
 from zbroker._util import listening
 from zbroker._util.dns import resolve_host
-from zbroker.client.admin.requests import AdminRequest, GroupCoordinator, Target
+from zbroker.client.admin.cluster import Cluster
+from zbroker.client.admin.requests import AdminRequest, target_of
 from zbroker.client.network.network_client import Body
-from zbroker.client.records import TopicPartition
 from zbroker.mqtt.interfaces import Level, OnReply, Socket
 from zbroker.mqtt.process.sockets import OnMade, TcpSocket, address_of
-from zbroker.plain.cluster import Cluster
 from zbroker.protocol import messages
 from zbroker.protocol.batch import Buffer
 from zbroker.security.passwords import is_password
@@ -36,12 +35,8 @@ logger = logging.getLogger("zbroker.mqtt")
 
 def admin_request(message: messages.Request, body: Buffer | None, on_body: Callable[[Body], None]) -> AdminRequest:
     """Returns a request of the server with the node that can answer it."""
-    target: Target = None
-    if isinstance(message, messages.GroupHeartbeat):
-        target = GroupCoordinator(message.group)
-    elif isinstance(message, messages.Produce | messages.ProduceIf | messages.Fetch | messages.ListOffsets):
-        target = TopicPartition(message.topic or "", message.partition)
-    return AdminRequest(message, target, body=body, on_body=on_body if isinstance(message, messages.Fetch) else None)
+    is_fetch = isinstance(message, messages.Fetch)
+    return AdminRequest(message, target_of(message), body=body, on_body=on_body if is_fetch else None)
 
 
 class LoopHost:

@@ -16,12 +16,12 @@ import msgspec
 from zbroker._system.descriptors import raise_descriptor_limit
 from zbroker._util.certificates import renewing_context
 from zbroker._util.heap import HeapKeeper
+from zbroker.client.admin.cluster import Cluster
 from zbroker.mqtt.limits import Limits
 from zbroker.mqtt.process.host import LoopHost, logger
 from zbroker.mqtt.server import Server
 from zbroker.mqtt_shared.report import encode_report
 from zbroker.mqtt_shared.settings import MqttSettings
-from zbroker.plain.cluster import Cluster
 from zbroker.security.keys import find_key
 
 REQUEST_TIMEOUT_S = 10.0
@@ -38,7 +38,7 @@ def run_server(settings: MqttSettings, listener: socket.socket | None, tls_liste
     key = find_key(settings.key)
 
     async def serve() -> BaseException | None:
-        with contextlib.closing(Cluster(settings.servers, key, REQUEST_TIMEOUT_S)) as cluster:
+        with contextlib.closing(Cluster("zbroker-mqtt", settings.servers, key, REQUEST_TIMEOUT_S)) as cluster:
             loop = asyncio.get_running_loop()
             host = LoopHost(cluster)
             loop.set_exception_handler(lambda _loop, facts: _on_exception(host, facts))

@@ -1,4 +1,4 @@
-"""The port's connections to the cluster, which all users share.
+"""A gateway's connections to the cluster, which all its users share.
 
 A node takes a limited number of requests from one connection, and each turn of a connection looks at all its requests.
 So there are several connections under load, and fetches that wait have their own.
@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import Sequence
+from functools import partial
 from math import inf
 from time import monotonic
 
@@ -31,11 +32,11 @@ GROUPS_KEPT = 10_000
 class _Connection(AdminRequests):
     """An admin client's core on the event loop."""
 
-    def __init__(self, servers: Sequence[Address], key: KeyFile | None) -> None:
+    def __init__(self, name: str, servers: Sequence[Address], key: KeyFile | None) -> None:
         network = NetworkClient()
         super().__init__(network, MetadataCache(servers, network, random.random), random.random, GROUPS_KEPT)
         self.has_ended = False
-        self.loop = LoopConnection(self, "zbroker-plain", sub_rcvhwm=1000, key=key)
+        self.loop = LoopConnection(self, name, sub_rcvhwm=1000, key=key)
 
     @property
     def has_room(self) -> bool:
@@ -47,17 +48,21 @@ class _Connection(AdminRequests):
 
 
 class Cluster:
-    """Sends requests, with the admin client's routing and retries. `timeout` is the seconds that each may take."""
+    """Sends requests, with the admin client's routing and retries.
 
-    def __init__(self, servers: Sequence[Address], key: KeyFile | None, timeout: float) -> None:
+    Args:
+        name: the client id under which nodes list the gateway.
+        timeout: the seconds that each request may take.
+    """
+
+    def __init__(self, name: str, servers: Sequence[Address], key: KeyFile | None, timeout: float) -> None:
         self.timeout = timeout
         self.frame_max = inf
         """The bytes of the largest frame that all live nodes take; infinite until a node has answered."""
         self._frame_max_version = -1
-        self._servers = servers
-        self._key = key
+        self._connect = partial(_Connection, name, servers, key)
         self._loop = asyncio.get_running_loop()
-        self._prompt = [_Connection(servers, key)]
+        self._prompt = [self._connect()]
         self._waiting: list[_Connection] = []
         self._former_disconnects = 0
 
@@ -115,15 +120,15 @@ class Cluster:
         for index, connection in enumerate(connections):
             if connection.has_ended:
                 self._former_disconnects += connection.network.disconnects + 1
-                connections[index] = _Connection(self._servers, self._key)
+                connections[index] = self._connect()
             if connections[index].has_room:
                 return connections[index]
         if len(connections) == CONNECTIONS_MAX:
             return None
-        connections.append(_Connection(self._servers, self._key))
+        connections.append(self._connect())
         return connections[-1]
 
     def close(self) -> None:
         """Closes all connections."""
         for connection in self._prompt + self._waiting:
-            connection.loop.end(ShuttingDown("the plain port stops"))
+            connection.loop.end(ShuttingDown("this port stops"))
