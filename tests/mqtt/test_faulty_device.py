@@ -20,7 +20,7 @@ DEVICES = 50
 ROUNDS = 12
 BAD = "10.0.6.66"
 LIMITS = {
-    "connections": 1000, "spare_connections": 60, "stranger_bytes": 8 << 20, "saved_sessions": 400,
+    "connections": 1000, "spare_connections": 60, "unauthenticated_bytes": 8 << 20, "saved_sessions": 400,
     "saved_bytes": 1 << 20, "subscriptions": 2000, "subscription_bytes": 4 << 20, "retained_messages": 300,
     "retained_bytes": 500_000, "uncommitted_bytes": 6 << 20, "arriving_bytes": 16 << 20, "unsent_bytes": 20_000,
     "unacknowledged": 20, "backlog": 20, "turn_deliveries": 100, "login_seconds": 1.0,
@@ -177,7 +177,7 @@ def said(*sentences):
 
 FAULTS = {
     "leaks_connections": (["connections"], said("limit of 1,000 clients")),
-    "never_logs_in": (["spare_connections", "stranger_bytes"], said("too many connections have not logged in")),
+    "never_logs_in": (["spare_connections", "unauthenticated_bytes"], said("too many connections have not logged in")),
     "logs_in_slowly_or_hugely": (["login_seconds", "connect_bytes"], said("not logged in within", "its CONNECT has")),
     "makes_up_client_ids": (["saved_sessions"], said("is given up: the server has its limit of 400")),
     "makes_up_long_client_ids": (["saved_bytes"], said("is given up: saved sessions take")),

@@ -1,4 +1,4 @@
-"""Passwords, rights and rates, and what strangers can cost the server."""
+"""Passwords, rights and rates, and what unauthenticated clients can cost the server."""
 
 from __future__ import annotations
 
@@ -164,7 +164,7 @@ def test_guessing_delays_only_the_guessers_host(rig):
 
 
 @pytest.mark.parametrize("node", ["n1", "n2"])
-def test_strangers_cannot_use_up_the_connections(new_rig, node):
+def test_unauthenticated_clients_cannot_use_up_the_connections(new_rig, node):
     rig = new_rig(2, users=[APP], connections=5, spare_connections=5)
     early = rig.open(node)
     strangers = [rig.open(node, host="10.0.1.66") for _ in range(50)]
@@ -179,8 +179,8 @@ def test_strangers_cannot_use_up_the_connections(new_rig, node):
     assert not early.is_closed
 
 
-def test_strangers_cannot_use_up_the_memory(new_rig):
-    rig = new_rig(users=[APP], stranger_bytes=500_000)
+def test_unauthenticated_clients_cannot_use_up_the_memory(new_rig):
+    rig = new_rig(users=[APP], unauthenticated_bytes=500_000)
     huge = rig.open()
     huge.send(b"\x10" + packets.varint(1 << 20))
     assert huge.is_closed
@@ -193,7 +193,7 @@ def test_strangers_cannot_use_up_the_memory(new_rig):
     assert not early.is_closed
 
 
-def test_strangers_cannot_flood_the_log(rig):
+def test_unauthenticated_clients_cannot_flood_the_log(rig):
     for number in range(100):
         rig.open(host=f"10.0.2.{number}").socket.write(b"nonsense")
     rig.run(61)

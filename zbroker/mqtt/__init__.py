@@ -25,7 +25,7 @@ module                    owns
 `gate/arrival`            a new connection's first bytes
 `gate/upgrade`            the HTTP request that opens a WebSocket, and which pages may connect
 `gate/websocket`          MQTT's bytes in frames
-`gate/strangers`          the limits of connections that have not logged in
+`gate/unauthenticated`    the limits of connections that have not logged in
 `gate/logins`             the user of a CONNECT
 `gate/relays`             a standby's connections to the active server
 `gate/lines`, `nodes`     what a standby tells the active server, and who may say so

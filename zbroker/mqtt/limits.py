@@ -12,8 +12,8 @@ class Limits(msgspec.Struct, frozen=True, kw_only=True):
 
     connections: int = 10_000
     spare_connections: int = 256
-    """Further connections for strangers, so that even a full server can read a CONNECT and answer it."""
-    stranger_bytes: int = 64 * MIB
+    """Further unauthenticated connections, so that even a full server can read a CONNECT and answer it."""
+    unauthenticated_bytes: int = 64 * MIB
     """The memory of all connections that have not logged in."""
     connect_bytes: int = 384 * KIB
     """What a connection may send before it is accepted."""

@@ -133,8 +133,8 @@ class Signal:
             await result_of(self._waiting.append)
 
 
-class Lanes:
-    """Runs jobs in the order of their arrival, and at most `width` of each lane at a time."""
+class JobQueues:
+    """Runs jobs in the order of their arrival, and at most `width` of each queue at a time."""
 
     def __init__(self, tasks: Tasks, width: int) -> None:
         self._tasks = tasks
@@ -142,22 +142,22 @@ class Lanes:
         self._waiting: dict[str, deque[Callable[[], Job]]] = {}
         self._workers: dict[str, int] = {}
 
-    def add(self, lane: str, job: Callable[[], Job]) -> None:
-        """Runs a job once its lane has room."""
-        self._waiting.setdefault(lane, deque()).append(job)
-        if self._workers.get(lane, 0) < self._width:
-            self._workers[lane] = self._workers.get(lane, 0) + 1
-            self._tasks.spawn(self._work(lane))
+    def add(self, queue: str, job: Callable[[], Job]) -> None:
+        """Runs a job once its queue has room."""
+        self._waiting.setdefault(queue, deque()).append(job)
+        if self._workers.get(queue, 0) < self._width:
+            self._workers[queue] = self._workers.get(queue, 0) + 1
+            self._tasks.spawn(self._work(queue))
 
-    def discard(self, lane: str, job: Callable[[], Job]) -> None:
+    def discard(self, queue: str, job: Callable[[], Job]) -> None:
         """Forgets a job, unless it has begun."""
-        if job in self._waiting.get(lane, ()):
-            self._waiting[lane].remove(job)
+        if job in self._waiting.get(queue, ()):
+            self._waiting[queue].remove(job)
 
-    async def _work(self, lane: str) -> None:
-        jobs = self._waiting[lane]
+    async def _work(self, queue: str) -> None:
+        jobs = self._waiting[queue]
         while jobs:
             await jobs.popleft()()
-        self._workers[lane] -= 1
-        if not self._workers[lane]:
-            del self._workers[lane], self._waiting[lane]
+        self._workers[queue] -= 1
+        if not self._workers[queue]:
+            del self._workers[queue], self._waiting[queue]

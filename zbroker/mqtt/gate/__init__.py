@@ -1,1 +1,1 @@
-"""Connections before they have a session: strangers, logins, and a standby's relays. Pure."""
+"""Connections before they have a session: their limits, logins, and a standby's relays. Pure."""

@@ -23,7 +23,7 @@ from zbroker.mqtt.gate.arrival import Arrival
 from zbroker.mqtt.gate.logins import LoginFailed, Logins
 from zbroker.mqtt.gate.nodes import NodeAddresses
 from zbroker.mqtt.gate.relays import Relays
-from zbroker.mqtt.gate.strangers import Strangers
+from zbroker.mqtt.gate.unauthenticated import Unauthenticated
 from zbroker.mqtt.interfaces import Socket
 from zbroker.mqtt.limits import Limits, reserve_of
 from zbroker.mqtt.store.directory import Directory
@@ -61,7 +61,7 @@ class Gate:
         self._limits = limits
         self._logins = Logins(requests.tasks, directory, settings.anonymous, settings.anonymous_logins)
         self._origins = settings.websocket_origins
-        self._strangers = Strangers()
+        self._unauthenticated = Unauthenticated()
         self._arrivals: dict[Arrival, Task] = {}
         """In the order of their deadlines. A relay stays here until the active server would have refused it."""
         self._checks: dict[Arrival, partial[Job]] = {}
@@ -93,20 +93,20 @@ class Gate:
         limits = self._limits
         if len(arrival.received) > limits.connect_bytes:
             arrival.socket.set_reading(False)
-        self._strangers.weigh(arrival, arrival.client.host, arrival.size)
+        self._unauthenticated.weigh(arrival, arrival.client.host, arrival.size)
         established = len(self.relays.upstreams) + (0 if self.active is None else self.active.connection_count)
         possible = limits.connections + reserve_of(limits.connections)
         count_max = max(0, possible - established) + limits.spare_connections
-        for host in self._strangers.trim(count_max, limits.stranger_bytes):
+        for host in self._unauthenticated.trim(count_max, limits.unauthenticated_bytes):
             sentence = "too many connections have not logged in, and most are from this host"
             self._events.on_refused(host, Refusal(Reason.QUOTA_EXCEEDED, sentence))
 
     def _forget(self, arrival: Arrival) -> None:
-        self._strangers.remove(arrival)
+        self._unauthenticated.remove(arrival)
         if (task := self._arrivals.pop(arrival, None)) is not None:
             self._tasks.cancel(task)
         if (check := self._checks.pop(arrival, None)) is not None:
-            self._logins.lanes.discard(arrival.client.host, check)
+            self._logins.queues.discard(arrival.client.host, check)
         arrival.on_growth = arrival.evict = lambda: None  # a cycle would keep its memory until a collection
 
     def _close(self, arrival: Arrival) -> None:
@@ -144,7 +144,7 @@ class Gate:
             self._close(arrival)
         else:
             self._checks[arrival] = partial(self._log_in, arrival, connect)
-            self._logins.lanes.add(arrival.client.host, self._checks[arrival])
+            self._logins.queues.add(arrival.client.host, self._checks[arrival])
 
     async def _read_line(self, arrival: Arrival) -> lines.Line | None:
         """Waits for the first bytes. Returns a standby's line if they are one."""

@@ -7,7 +7,7 @@ from collections.abc import Collection
 from zbroker._util.text import command_line
 from zbroker.mqtt.events import shown
 from zbroker.mqtt.store.directory import Directory
-from zbroker.mqtt.tasks import Lanes, Tasks, result_of
+from zbroker.mqtt.tasks import JobQueues, Tasks, result_of
 from zbroker.mqtt.wire.decoding import Connect
 from zbroker.mqtt.wire.properties import Property
 from zbroker.mqtt.wire.reasons import Reason, Refusal
@@ -27,10 +27,10 @@ class LoginFailed(Refusal):
 
 
 class Logins:
-    """Checks logins. Run `user_of` in the lane of the client's host."""
+    """Checks logins. Run `user_of` in the queue of the client's host."""
 
     def __init__(self, tasks: Tasks, directory: Directory, anonymous: str, anonymous_logins: Collection[str]) -> None:
-        self.lanes = Lanes(tasks, CHECKS_MAX)
+        self.queues = JobQueues(tasks, CHECKS_MAX)
         self._tasks = tasks
         self._directory = directory
         self._anonymous = anonymous

@@ -13,7 +13,7 @@ from zbroker.mqtt.sessions.session import Session
 from zbroker.mqtt.sessions.tree import Tree
 from zbroker.mqtt.store.log import Log
 from zbroker.mqtt.store.reading import Chunk, fetch
-from zbroker.mqtt.tasks import Lanes
+from zbroker.mqtt.tasks import JobQueues
 
 READS_MAX = 4
 """Of one partition at a time. After a fail-over, thousands of sessions may want to read."""
@@ -34,18 +34,18 @@ class Loading:
         self._limits = limits
         self._on_loaded = on_loaded
         self._events = log.requests.events
-        self._lanes = Lanes(log.requests.tasks, READS_MAX)
+        self._queues = JobQueues(log.requests.tasks, READS_MAX)
 
     def load(self, session: Session, ref: Ref) -> None:
         """Fetches a message that is listed or is to be repeated, and those that lie near it."""
         session.backlog.is_loading = True
-        self._lanes.add(ref[0], partial(self._load, session, *ref))
+        self._queues.add(ref[0], partial(self._load, session, *ref))
 
     def read_on(self, session: Session) -> None:
         """Lists more of the messages behind the session's list."""
         session.backlog.is_loading = True
         place = next(iter(session.backlog.behind))
-        self._lanes.add(place, partial(self._read_on, session, place))
+        self._queues.add(place, partial(self._read_on, session, place))
 
     async def _load(self, session: Session, place: str, first: int) -> None:
         if session.is_online:
