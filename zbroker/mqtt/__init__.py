@@ -6,6 +6,8 @@ subscribers in `sessions/tree`. `sessions/sending` sends it to each, and then th
 
 Everything but `process/` is pure, and also runs in the simulator.
 
+A number such as [MQTT-4.7.2-1] is a rule of the specification of MQTT 5. MQTT 3.1.1 numbers many rules differently.
+
 ========================= ================================================================================
 module                    owns
 ========================= ================================================================================

@@ -140,7 +140,7 @@ def properties_of(message: Message, identifiers: Iterable[int], now: int) -> byt
     """Returns the encoded properties of a message's PUBLISH. A header that MQTT cannot carry is left out."""
     parts = [encode_property(Property.SUBSCRIPTION_ID, identifier) for identifier in identifiers]
     if message.expiry is not None:
-        parts.append(encode_property(Property.MESSAGE_EXPIRY, message.seconds_left(now)))
+        parts.append(encode_property(Property.MESSAGE_EXPIRY, message.seconds_left(now)))  # [MQTT-3.3.2-6]
     own: dict[str, bytes | None] = {}
     for name, value in message.headers:
         if name.startswith(PREFIX):

@@ -278,7 +278,7 @@ class Connection:
         if self._has_heard or self._is_blocked:
             self._has_heard = False
             self._heard_at = now
-        elif keep_alive and now - self._heard_at >= 1.5 * keep_alive:
+        elif keep_alive and now - self._heard_at >= 1.5 * keep_alive:  # [MQTT-3.1.2-22]
             self.end(
                 Refusal(Reason.KEEP_ALIVE_TIMEOUT, f"it was silent for 1.5 times its keep-alive of {keep_alive} s")
             )
@@ -296,6 +296,7 @@ class Connection:
         parts = self._parts
         if refusal is not None and refusal.reason not in _ORDINARY_ENDS:
             parts.events.on_refused(f"{self.session} at {self.client.host}", refusal, was_accepted=True)
+        # No DISCONNECT may precede the CONNACK [MQTT-3.14.0-1].
         link.close(
             encoding.disconnect(link.version, refusal, link.packet_max) if refusal and self._has_connack else b""
         )
@@ -327,7 +328,7 @@ class Connection:
         if expiry is not None and expiry != session.expiry:
             session.expiry = expiry
             self._parts.saver.save_now(session.key)
-        if reason == Reason.SUCCESS:
+        if reason == Reason.SUCCESS:  # any other reason leaves the will in force [MQTT-3.14.4-3]
             self._parts.wills.withdraw(session)
         self._has_disconnected = True
 

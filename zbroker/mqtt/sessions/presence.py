@@ -152,7 +152,7 @@ class Presence:
             self._end_expired(former)
         elif former is not None and clean_start:
             self._end(former)
-        self._wills.on_return(key, keeps_session=key in self.sessions)
+        self._wills.on_return(key, keeps_session=key in self.sessions)  # that cancels a delayed will [MQTT-3.1.3-9]
         return self.sessions.get(key)
 
     def _new_client_id(self, connect: Connect) -> bytes:

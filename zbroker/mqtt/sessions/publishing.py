@@ -127,7 +127,7 @@ class Publishing:
         return self._aliases[alias]
 
     def _answer_repetition(self, packet_id: int) -> bool:
-        """Acknowledges a message with QoS 2 if the session has it already. Returns whether it has."""
+        """Acknowledges a message with QoS 2 if the session has it already [MQTT-4.3.3-10]. Returns whether it has."""
         if packet_id in self._session.received:
             self._acknowledge_in_turn(encoding.ack(PUBREC, packet_id))
             return True

@@ -21,7 +21,8 @@ def delivery_of(message: Message, subscription: Subscription, lender: bytes = b"
     """Returns how a subscription gets a message that is not sent as a retained one."""
     granted = subscription.options & QOS_BITS
     qos = granted if granted < message.qos else message.qos
-    retain = message.retain and bool(subscription.options & RETAIN_AS_PUBLISHED)
+    retain = message.retain and bool(subscription.options & RETAIN_AS_PUBLISHED)  # [MQTT-3.3.1-12]
+    # With QoS 2, no other member of a shared subscription may get the message later [MQTT-4.8.2-5].
     return Delivery(message.ref, qos, retain, subscription.identifiers, None, lender if qos == 1 else b"")
 
 
@@ -55,7 +56,7 @@ class Sending:
         else:
             packet_id = session.new_packet_id()
             packet = b"".join((head, packet_id.to_bytes(2), tail))
-        if len(packet) > link.packet_max:
+        if len(packet) > link.packet_max:  # it is dropped, and counts as sent [MQTT-3.1.2-25]
             self._on_too_large(session, message, len(packet))
             return False
         self._events.delivered += 1
@@ -113,7 +114,7 @@ class Sending:
         if not is_expected:
             raise protocol_error(f"the acknowledgement of packet {packet_id} does not fit that message's QoS")
         self._settle(session, packet_id)
-        if kind == PUBREC and reason < Reason.FAILURE:
+        if kind == PUBREC and reason < Reason.FAILURE:  # a failure ends the delivery too [MQTT-4.4.0-2]
             self._release(session, packet_id)
 
     def give_back(self, session: Session) -> list[Share]:

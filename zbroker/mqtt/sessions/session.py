@@ -47,7 +47,7 @@ class Subscription(msgspec.Struct, gc=False):
 
 
 def merged(parts: Sequence[Subscription]) -> Subscription:
-    """Returns one subscription with the highest QoS and the identifiers of some subscriptions."""
+    """Returns one subscription with the highest QoS [MQTT-3.3.4-2] and the identifiers of some subscriptions."""
     if len(parts) == 1:
         return parts[0]
     options = max(part.options & QOS_BITS for part in parts)

@@ -75,7 +75,7 @@ class Tree:
 
     def _matching_nodes(self, topic: bytes) -> Iterator[_Node]:
         nodes = [self._root]
-        allows_wildcards = not topic.startswith(b"$")
+        allows_wildcards = not topic.startswith(b"$")  # only the first level is concerned [MQTT-4.7.2-1]
         for level in topic.split(b"/"):
             if allows_wildcards:
                 yield from _children(nodes, b"#")

@@ -114,7 +114,7 @@ def _check_connect_flags(flags: int, version: int) -> None:
         raise malformed("CONNECT has its reserved flag set")
     if flags & 0x38 and not flags & 0x04:
         raise malformed("CONNECT has a will's QoS or retain flag, and no will")
-    if version == MQTT_311 and flags & 0xC0 == 0x40:
+    if version == MQTT_311 and flags & 0xC0 == 0x40:  # [MQTT-3.1.2-22] of MQTT 3.1.1; MQTT 5 allows it
         raise malformed("CONNECT has a password without a user name")
 
 
@@ -212,7 +212,7 @@ def _check_options(topic_filter: bytes, options: int, version: int) -> None:
         raise protocol_error("a subscription has QoS 3")
     if options & RETAIN_HANDLING_BITS == RETAIN_HANDLING_BITS:
         raise protocol_error("a subscription has Retain Handling 3")
-    if options & NO_LOCAL and is_shared(topic_filter):
+    if options & NO_LOCAL and is_shared(topic_filter):  # [MQTT-3.8.3-4]
         raise protocol_error("a shared subscription has No Local")
 
 

@@ -59,7 +59,7 @@ def find_body(data: bytes | bytearray, at: int) -> tuple[int, int] | None:
 
 def check_length(data: bytes | bytearray, at: int, start: int) -> None:
     """Raises `Refusal` if the packet at a position has a longer length field than it needs, which MQTT 5 forbids."""
-    if start - at > 2 and not data[start - 1]:
+    if start - at > 2 and not data[start - 1]:  # [MQTT-1.5.5-1]
         raise malformed("a packet's length has more bytes than it needs")
 
 
