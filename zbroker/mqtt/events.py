@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, defaultdict
+from collections.abc import Hashable
+from functools import partial
 from typing import Literal
 
+from zbroker._util.log_limits import LogLimiter
 from zbroker.mqtt.interfaces import Host, Level
 from zbroker.mqtt.wire.reasons import Refusal
 
 PERIOD_S = 60.0
 LINES_MAX = 20
-"""Of one event in one period."""
+"""Of one event and level in one period."""
 
 DropCause = Literal[
     "forbidden",
@@ -36,27 +39,23 @@ class Events:
         self.refused: Counter[str] = Counter()
         self.given_up: Counter[str] = Counter()
         self._host = host
-        self._period_end = host.clock() + PERIOD_S
-        self._subjects: dict[str, set[object]] = {}
-        self._left_out: Counter[str] = Counter()
+        self._limiters: dict[tuple[str, Level], LogLimiter] = defaultdict(partial(LogLimiter, PERIOD_S, LINES_MAX))
 
-    def log(self, event: str, subject: object, sentence: str, level: Level = "warning") -> None:
+    def log(self, event: str, subject: Hashable, sentence: str, level: Level = "warning") -> None:
         """Logs a sentence, unless the event was logged lately for this subject, or for many subjects."""
-        subjects = self._subjects.setdefault(event, set())
-        if subject in subjects:
-            return
-        if len(subjects) >= LINES_MAX:
-            self._left_out[event] += 1
-            return
-        subjects.add(subject)
-        self._host.log(level, event, sentence)
+        limiter = self._limiters[event, level]
+        now = self._host.clock()
+        if not limiter.is_repeat(subject, now) and limiter.admits(subject, now):
+            self._host.log(level, event, sentence)
 
-    def on_dropped(self, cause: DropCause, subject: object, sentence: str, count: int = 1) -> None:
+    def on_dropped(self, cause: DropCause, subject: Hashable, sentence: str, count: int = 1) -> None:
         """Counts and logs messages that were not stored, not retained or not delivered."""
         self.dropped[cause] += count
         self.log("forbidden" if cause == "forbidden" else f"mqtt_{cause}", subject, sentence)
 
-    def on_given_up(self, kind: Literal["session", "retained"], subject: object, sentence: str, messages: int) -> None:
+    def on_given_up(
+        self, kind: Literal["session", "retained"], subject: Hashable, sentence: str, messages: int
+    ) -> None:
         """Counts and logs a session or a retained message that has made room at a limit, with so many messages."""
         self.given_up[kind] += 1
         self.on_dropped("given_up", (kind, subject), sentence, messages)
@@ -67,15 +66,11 @@ class Events:
         event, what = ("mqtt_closed", "disconnected") if was_accepted else ("refused", "refused an MQTT client at")
         self.log(event, (client, refusal.reason), f"{what} {client}: {refusal}")
 
-    def on_tick(self) -> None:
-        """Begins the next period when it is due."""
-        if self._host.clock() < self._period_end:
-            return
-        self._period_end = self._host.clock() + PERIOD_S
-        for event, count in self._left_out.items():
-            self._host.log("warning", event, f"the MQTT server has left out {count:,} more lines of the kind {event}")
-        self._subjects.clear()
-        self._left_out.clear()
+    def log_left_out(self) -> None:
+        """Logs how many lines were left out for the number of their subjects. Call it every `PERIOD_S`."""
+        for (event, level), limiter in self._limiters.items():
+            if count := limiter.take_left_out():
+                self._host.log(level, event, f"the MQTT server has left out {count:,} more lines of the kind {event}")
 
 
 def shown(text: bytes) -> str:

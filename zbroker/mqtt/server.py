@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 from zbroker.errors import Diverged, OffsetOutOfRange, OutOfOrderSequence, ProducerFenced, ZBrokerError
 from zbroker.mqtt.active import Active
 from zbroker.mqtt.clock import TICK_S, RunClock
-from zbroker.mqtt.events import Events
+from zbroker.mqtt.events import PERIOD_S, Events
 from zbroker.mqtt.gate.gate import Gate
 from zbroker.mqtt.interfaces import Host, Socket
 from zbroker.mqtt.limits import Limits
@@ -55,6 +55,7 @@ class Server:
         self._has_ended = False
         self._heartbeats: Task | None = None
         self._tasks.repeat(TICK_S, self._on_tick)
+        self._tasks.repeat(PERIOD_S, self._events.log_left_out)
         self._tasks.spawn(self._directory.run())
         self._roles = self._tasks.spawn(self._run())
 
@@ -151,7 +152,6 @@ class Server:
         self._clock.on_tick()
         if self._membership.is_late:
             self._clock.on_silence()
-        self._events.on_tick()
         self._gate.on_tick()
         if self._membership.is_cut_off:
             raise Resignation(f"it has not reached the cluster for {SILENCE_MAX_S:.0f} s")

@@ -9,6 +9,7 @@ from math import inf
 
 import msgspec
 
+from zbroker.client.producer.misfits import misfit_errors
 from zbroker.errors import InvalidRecord, MessageTooLarge, ZBrokerError, is_schema_refusal
 from zbroker.mqtt.clock import AFTERMATH_S
 from zbroker.mqtt.snapshot import Claim
@@ -185,12 +186,8 @@ class Writer:
 
     def _sort_out(self, writes: list[Write], error: ZBrokerError) -> list[Write]:
         """Passes on the records for which a batch was refused, and returns the others."""
-        refused: dict[int, ZBrokerError] = {}
         if is_schema_refusal(error):
-            first, *others = error.details["indexes"]  # a node explains only the first misfit
-            sentence = f"the value does not fit the schema of topic {self.place.topic!r}"
-            cause = ": ".join(filter(None, (sentence, error.details.get("field"), error.details.get("cause"))))
-            refused = {first: InvalidRecord(cause)} | dict.fromkeys(others, InvalidRecord(sentence))
+            refused = misfit_errors(self.place.topic, error, len(writes))
         elif isinstance(error, MessageTooLarge) and "limit" in error.details:
             self.max_batch = error.details["limit"]
             refused = {index: error for index, write in enumerate(writes) if write.size > self.record_max}
