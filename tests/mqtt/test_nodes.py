@@ -19,6 +19,7 @@ from support.patience import PATIENCE
 
 from zbroker import Consumer, KeyValueTable, Producer
 from zbroker.cli.root import cli
+from zbroker.console.client import ConsoleClient
 from zbroker.mqtt.process.host import LoopHost
 from zbroker.security.keys import cluster_key
 from zbroker.testing.nodes import ClusterProcesses, running_node, wait_for
@@ -111,6 +112,15 @@ def served(tmp_path_factory):
         assert "created the topic _mqtt" in run("mqtt", "init", "--servers", node.servers)[1]
         wait_for(node.serves_mqtt, PATIENCE)
         yield node, before
+
+
+def test_the_console_lists_the_server_under_its_own_name(served):
+    async def client_names():
+        async with ConsoleClient(served[0].servers, PATIENCE, "", "console") as client:
+            _, statuses = await client.client_lists()
+        return {one.name for status in statuses.values() for one in status.client_list}
+
+    assert asyncio.run(client_names()) & {"zbroker-mqtt", "zbroker-plain"} == {"zbroker-mqtt"}
 
 
 def test_init_ends_the_refusals_and_status_shows_the_sessions(served):
