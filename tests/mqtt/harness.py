@@ -119,6 +119,10 @@ class Rig:
         """What all servers have logged."""
         return "\n".join(line for process in self._all for line in process.lines)
 
+    @property
+    def warnings(self):
+        return [line for process in self._all for line in process.warnings]
+
     def counts(self, name, node="n1"):
         """Returns a metric, by label."""
         return self.servers[node].server.report().counts[name]

@@ -139,6 +139,7 @@ class ServerProcess:
 
     Attributes:
         lines: its log.
+        warnings: those of the lines that are warnings.
         error: with which it has ended.
         hashes: how many passwords it has checked.
     """
@@ -150,6 +151,7 @@ class ServerProcess:
         self.is_alive = True
         self.is_frozen = False
         self.lines = []
+        self.warnings = []
         self.error = None
         self.hashes = 0
         self._lan = lan
@@ -225,6 +227,8 @@ class ServerProcess:
 
     def log(self, level, event, sentence):
         self.lines.append(sentence)
+        if level == "warning":
+            self.warnings.append(sentence)
 
     def exit(self, error):
         if self.is_alive:

@@ -9,11 +9,13 @@ from typing import Literal
 
 from zbroker._util.log_limits import LogLimiter
 from zbroker.mqtt.interfaces import Host, Level
-from zbroker.mqtt.wire.reasons import Refusal
+from zbroker.mqtt.wire.reasons import Reason, Refusal
 
 PERIOD_S = 60.0
 LINES_MAX = 20
 """Of one event and level in one period."""
+_ORDINARY_REFUSALS = (Reason.UNAVAILABLE, Reason.KEEP_ALIVE_TIMEOUT)
+"""A client has come during a fail-over, or has lost its network while it connected. A lasting outage is a finding."""
 
 DropCause = Literal[
     "forbidden",
@@ -51,7 +53,8 @@ class Events:
     def on_dropped(self, cause: DropCause, subject: Hashable, sentence: str, count: int = 1) -> None:
         """Counts and logs messages that were not stored, not retained or not delivered."""
         self.dropped[cause] += count
-        self.log("forbidden" if cause == "forbidden" else f"mqtt_{cause}", subject, sentence)
+        level: Level = "info" if cause == "stale" else "warning"  # a stale message was never acknowledged
+        self.log("forbidden" if cause == "forbidden" else f"mqtt_{cause}", subject, sentence, level)
 
     def on_given_up(
         self, kind: Literal["session", "retained"], subject: Hashable, sentence: str, messages: int
@@ -64,7 +67,8 @@ class Events:
         """Counts and logs a connection that the server refuses, or closes for a fault."""
         self.refused[refusal.reason.name.lower()] += 1
         event, what = ("mqtt_closed", "disconnected") if was_accepted else ("refused", "refused an MQTT client at")
-        self.log(event, (client, refusal.reason), f"{what} {client}: {refusal}")
+        level: Level = "info" if refusal.reason in _ORDINARY_REFUSALS else "warning"
+        self.log(event, (client, refusal.reason), f"{what} {client}: {refusal}", level)
 
     def log_left_out(self) -> None:
         """Logs how many lines were left out for the number of their subjects. Call it every `PERIOD_S`."""

@@ -12,7 +12,7 @@ from zbroker.mqtt.active import Active
 from zbroker.mqtt.clock import TICK_S, RunClock
 from zbroker.mqtt.events import PERIOD_S, Events
 from zbroker.mqtt.gate.gate import Gate
-from zbroker.mqtt.interfaces import Host, Socket
+from zbroker.mqtt.interfaces import Host, Level, Socket
 from zbroker.mqtt.limits import Limits
 from zbroker.mqtt.sessions.crowding import crowdings_of
 from zbroker.mqtt.store.directory import Directory, Problem
@@ -20,7 +20,7 @@ from zbroker.mqtt.store.membership import SILENCE_MAX_S, Membership
 from zbroker.mqtt.store.requests import TOPIC_GONE, Place, Requests
 from zbroker.mqtt.store.table import Table
 from zbroker.mqtt.takeover import TakeOver
-from zbroker.mqtt.tasks import Resignation, Task, Tasks
+from zbroker.mqtt.tasks import FailOver, Resignation, Task, Tasks
 from zbroker.mqtt_shared.report import Report
 from zbroker.mqtt_shared.routes import STATE_TOPIC
 
@@ -154,7 +154,7 @@ class Server:
             self._clock.on_silence()
         self._gate.on_tick()
         if self._membership.is_cut_off:
-            raise Resignation(f"it has not reached the cluster for {SILENCE_MAX_S:.0f} s")
+            raise FailOver(f"it has not reached the cluster for {SILENCE_MAX_S:.0f} s")
 
     def _on_directory_changed(self) -> None:
         directory = self._directory
@@ -172,7 +172,8 @@ class Server:
 
     def _on_error(self, error: ZBrokerError) -> None:
         if isinstance(error, _EXPECTED_ENDS):
-            self._host.log("warning", "mqtt_restart", f"the MQTT server starts again: {error}")
+            level: Level = "info" if isinstance(error, FailOver | ProducerFenced) else "warning"
+            self._host.log(level, "mqtt_restart", f"the MQTT server starts again: {error}")
             self.close()
         else:
             self.close(error)

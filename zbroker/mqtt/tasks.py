@@ -19,6 +19,10 @@ class Resignation(ZBrokerError):
     """The server has to end, and nothing is wrong with that: its node starts a new server."""
 
 
+class FailOver(Resignation):
+    """The server has to end because another is active, or may be."""
+
+
 @types.coroutine
 def result_of(begin: Callable[[Resume], object]) -> Generator[Any, Any, Any]:
     """Calls a function with a callback, and returns what the callback is given."""

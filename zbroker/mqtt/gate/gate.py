@@ -153,6 +153,7 @@ class Gate:
             return None
         if not self.nodes.is_node(arrival.client.host):
             self.nodes.resolve()
+            self._check_active(arrival)  # a server that has just started knows no node yet
             raise malformed(
                 "it begins with a line that only nodes may send, and its address is that of no node; if it is a "
                 "standby, remove the proxy or the NAT between the nodes"

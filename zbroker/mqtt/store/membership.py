@@ -7,7 +7,7 @@ from math import inf
 from zbroker.errors import MemberFenced
 from zbroker.mqtt.clock import PAUSE_S, RunClock
 from zbroker.mqtt.store.requests import Requests
-from zbroker.mqtt.tasks import Resignation, Signal
+from zbroker.mqtt.tasks import FailOver, Signal
 from zbroker.mqtt_shared.routes import GROUP, STATE_TOPIC
 from zbroker.protocol.messages import GroupHeartbeat, GroupHeartbeatReply, TopicPartitions
 
@@ -46,7 +46,7 @@ class Membership:
         await self._changed.until(lambda: self._owned)
 
     async def run(self) -> None:
-        """Joins, and stays in the group. Raises `Resignation` when the member loses the partition."""
+        """Joins, and stays in the group. Raises `FailOver` when the member loses the partition."""
         while True:
             asked_at = self._requests.tasks.host.clock()
             try:
@@ -68,7 +68,7 @@ class Membership:
 
     def _on_assigned(self, assigned: list[TopicPartitions]) -> None:
         if self._owned and not assigned:
-            raise Resignation("another server has been chosen")
+            raise FailOver("another server has been chosen")
         self._owned = assigned
         self._changed.notify()
 

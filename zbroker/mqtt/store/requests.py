@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+from math import inf
 from typing import Any, NamedTuple
 
 from zbroker.errors import TopicChanged, UnknownPartition, UnknownTopic, ZBrokerError
 from zbroker.mqtt.events import Events
+from zbroker.mqtt.interfaces import Level
 from zbroker.mqtt.tasks import Tasks, result_of
 from zbroker.protocol import messages
 from zbroker.protocol.batch import Buffer
 
 RETRY_PAUSE_S = 0.1
+WARN_AFTER_S = 20.0
+"""From a request's first failure. A fail-over ends sooner."""
 TOPIC_GONE = (UnknownTopic, UnknownPartition, TopicChanged)
 
 
@@ -48,6 +52,7 @@ class Requests:
         """Returns a request's reply, and the frame behind it. Raises the errors that a retry cannot mend."""
         host = self.tasks.host
         may_be_applied = False
+        warn_at = inf
         while True:
             outcome, frame = await result_of(lambda resume: host.submit(message, body, lambda *both: resume(both)))
             if not isinstance(outcome, ZBrokerError):
@@ -58,7 +63,9 @@ class Requests:
                 outcome.outcome_unknown = may_be_applied
                 raise outcome
             self.problem = str(outcome)
-            self.events.log("mqtt_waits", outcome.code, f"the MQTT server waits for the cluster: {outcome}")
+            warn_at = min(warn_at, host.clock() + WARN_AFTER_S)
+            level: Level = "warning" if host.clock() >= warn_at else "info"
+            self.events.log("mqtt_waits", outcome.code, f"the MQTT server waits for the cluster: {outcome}", level)
             await self.tasks.sleep(RETRY_PAUSE_S)
 
     async def ask(self, message: messages.Request, body: Buffer | None = None) -> Any:

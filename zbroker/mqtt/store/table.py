@@ -11,7 +11,7 @@ from zbroker.mqtt.snapshot import SERVER_KEY, Claim
 from zbroker.mqtt.store.reading import Chunk, fetch
 from zbroker.mqtt.store.requests import Place, Requests
 from zbroker.mqtt.store.writer import PRODUCE_TIMEOUT_MS
-from zbroker.mqtt.tasks import Resignation
+from zbroker.mqtt.tasks import FailOver
 from zbroker.protocol.batch import encode_batch
 from zbroker.protocol.messages import InitProducerId, ProduceIf
 
@@ -59,7 +59,7 @@ class Table:
                 await self._read(wait=True)
             # Two claims of one generation have the same sequence, so the second passes for a duplicate of the first.
             if snapshot.decode(self.values.get(SERVER_KEY), Claim) != claim:
-                raise Resignation("another server has taken over at the same time")
+                raise FailOver("another server has taken over at the same time")
             return claim
 
     async def _new_claim(self, settings: MqttSettings, token: str) -> Claim:
