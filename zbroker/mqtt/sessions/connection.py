@@ -28,6 +28,8 @@ from zbroker.mqtt.wire.decoding import (
     PUBLISH,
     PUBREC,
     PUBREL,
+    SIMPLE_PUBACK,
+    SIMPLE_PUBLISH,
     SUBSCRIBE,
     UNSUBSCRIBE,
     Connect,
@@ -184,10 +186,16 @@ class Connection:
                 if end > size:
                     self._needed = end - at
                     break
-                if not self._carry_out(data[at], data[start:end], now):
+                first = data[at]
+                if first == SIMPLE_PUBLISH and self._publishing.take_simple(data, start, end, now):
+                    at = end
+                elif first == SIMPLE_PUBACK and (taken := self._parts.sending.take_simple_acks(self.session, data, at)):
+                    at += taken
+                elif self._carry_out(first, data[start:end], now):
+                    at = end
+                else:
                     self._is_blocked = True
                     break
-                at = end
         except Refusal as refusal:
             self.end(refusal)
         if at < size and link.is_open:

@@ -63,6 +63,13 @@ class Delivering:
                 continue
             if self._deliveries >= deliveries_max:
                 return index
+            if not self._deliveries and targets:
+                self._host.call_later(0, self._begin_turn)
+            self._deliveries += len(targets)
+            if len(targets) == 1 and topic == record.topic and not record.headers:
+                (session,) = targets
+                if self._sending.send_simple(session, targets[session], place, record):
+                    continue
             message = message_of(place, record, is_own)
             if topic != record.topic and not message.is_stray:  # whoever writes one topic must not reach all devices
                 if topic != DEFAULT_TOPIC and not is_own and targets:
@@ -70,10 +77,7 @@ class Delivering:
                 continue
             if message.retain:
                 self._retain(message, targets)
-            if targets and (message.expiry is None or not self._has_expired(message)):
-                if not self._deliveries:
-                    self._host.call_later(0, self._begin_turn)
-                self._deliveries += len(targets)
+            if targets and not self._has_expired(message):
                 self._fan_out(message, targets)
         return len(records)
 

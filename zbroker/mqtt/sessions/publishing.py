@@ -13,9 +13,9 @@ from zbroker.mqtt.sessions.changes import Changes
 from zbroker.mqtt.sessions.link import Link
 from zbroker.mqtt.sessions.session import Session
 from zbroker.mqtt.store.log import Log
-from zbroker.mqtt.store.writer import Write
+from zbroker.mqtt.store.writer import Write, Writer
 from zbroker.mqtt.wire import encoding
-from zbroker.mqtt.wire.decoding import PUBACK, PUBCOMP, PUBREC, Publish
+from zbroker.mqtt.wire.decoding import MQTT_5, PUBACK, PUBCOMP, PUBREC, Publish
 from zbroker.mqtt.wire.properties import Property
 from zbroker.mqtt.wire.reasons import Reason, Refusal, protocol_error
 from zbroker.security.rights import forbidden
@@ -26,6 +26,7 @@ URGENT_CREDIT_MS = 200
 """It takes 40 messages in a row, so a device that reports a few values at a time causes no further batches."""
 CREDIT_MAX_MS = 400
 _ACK_KINDS = {1: PUBACK, 2: PUBREC}
+_PUBACK_HEAD = b"\x40\x02"
 
 
 class Publishing:
@@ -74,13 +75,40 @@ class Publishing:
         if packet.qos == 2:
             session.arriving[packet.packet_id] = write
             write.on_commit = partial(self._on_stored, packet.packet_id)
-        self._update_credit(now)
-        if self._credit_ms >= URGENT_CREDIT_MS and not writer.is_urgent:
-            writer.skip_pause()
-        self.unacknowledged.append(write)
-        self._log.append(writer, write, session.key)
+        self._append(writer, write)
         if packet.retain or 2 * self._log.size > self._limits.uncommitted_bytes:
             self._log.origins.note(write, session.holder, is_retained=packet.retain)
+
+    def take_simple(self, data: bytes, start: int, end: int, now: int) -> bool:
+        """Has a simple message stored, from its packet's body. Returns False if the general path has to decide.
+
+        That path also takes every packet that is malformed, forbidden or near a limit.
+        """
+        if end - start < 2:
+            return False
+        id_at = start + 2 + (data[start] << 8 | data[start + 1])
+        payload_at = id_at + 2
+        packet_id = data[id_at:payload_at]
+        if self._link.version == MQTT_5:
+            if payload_at >= end or data[payload_at]:  # the length of its properties
+                return False
+            payload_at += 1
+        topic = data[start + 2 : id_at]
+        log = self._log
+        if payload_at > end or packet_id == b"\0\0" or not log.routing.topic_of[topic]:
+            return False
+        session = self._session
+        writer = log.writer_of[topic]
+        size = RECORD_BYTES + len(topic) + end - payload_at
+        if (
+            session.no_local_count or session.account.user.rate or size > writer.record_max
+            or len(self.unacknowledged) >= self._limits.uncommitted_messages
+            or 2 * (log.size + size) > self._limits.uncommitted_bytes
+            or not session.account.may("publish", topic, session.key)
+        ):  # fmt: skip
+            return False
+        self._append(writer, Write(now, topic, data[payload_at:end], (), size, self._on_done, _PUBACK_HEAD + packet_id))
+        return True
 
     def on_release(self, packet_id: int) -> None:
         """Answers a PUBREL. After PUBCOMP, the client uses the packet id for a new message."""
@@ -90,21 +118,22 @@ class Publishing:
         else:
             self._link.send(encoding.ack(PUBCOMP, packet_id, Reason.UNKNOWN_PACKET_ID, self._link.version))
 
-    def _update_credit(self, now: int) -> None:
-        """Notes whether a message has only waited for the last acknowledgement. Then the pause limits its client."""
-        credit_ms = self._credit_ms + PROMPT_MS - (now - self._acknowledged_at)
+    def _append(self, writer: Writer, write: Write) -> None:
+        """Has a message written, without the writer's pause if the client only waits for its acknowledgements."""
+        credit_ms = self._credit_ms + PROMPT_MS - (write.timestamp - self._acknowledged_at)
         if self.unacknowledged or credit_ms < 0:
-            self._credit_ms = 0
-        elif credit_ms <= CREDIT_MAX_MS:
+            credit_ms = 0
+        elif credit_ms >= URGENT_CREDIT_MS and not writer.is_urgent:
+            writer.skip_pause()
+        if credit_ms <= CREDIT_MAX_MS:
             self._credit_ms = credit_ms
+        self.unacknowledged.append(write)
+        self._log.append(writer, write, self._session.key)
 
     def _write_of(self, packet: Publish, now: int) -> Write:
         session = self._session
         qos = packet.qos
         ack = encoding.ack(_ACK_KINDS[qos], packet.packet_id) if qos else b""
-        if qos == 1 and not (packet.retain or packet.properties or session.no_local_count):
-            size = RECORD_BYTES + len(packet.topic) + len(packet.payload)
-            return Write(now, packet.topic, packet.payload, (), size, self._on_done, ack)
         headers = headers_of(packet)
         if qos == 2 and session.expiry:  # so storing the message and remembering its id are one write
             headers += (CLIENT, session.token), (PACKET, b"%d" % packet.packet_id)

@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from struct import iter_unpack
 
+from zbroker.client.records import Record
 from zbroker.mqtt.events import Events, shown
 from zbroker.mqtt.interfaces import Host
 from zbroker.mqtt.messages import Message, properties_of
 from zbroker.mqtt.sessions.changes import Changes
 from zbroker.mqtt.sessions.session import RELEASED, Delivery, Session, Share, Subscription
 from zbroker.mqtt.wire import encoding
-from zbroker.mqtt.wire.decoding import MQTT_5, PUBACK, PUBREC, PUBREL, QOS_BITS, RETAIN_AS_PUBLISHED
+from zbroker.mqtt.wire.decoding import MQTT_5, PUBACK, PUBREC, PUBREL, QOS_BITS, RETAIN_AS_PUBLISHED, SIMPLE_PUBACK
 from zbroker.mqtt.wire.reasons import Reason, protocol_error
 
 Form = tuple[bytes, bytes, Delivery]
@@ -72,6 +74,26 @@ class Sending:
             link.send(packet)
         return True
 
+    def send_simple(self, session: Session, subscription: Subscription, place: str, record: Record) -> bool:
+        """Sends a record without headers to a client that has room. Returns False if the general path has to decide."""
+        link = session.link
+        if (
+            link is None or session.is_waiting or subscription.identifiers or not subscription.options & QOS_BITS
+            or link.unsent >= link.unsent_max or len(session.in_flight) >= link.window
+        ):  # fmt: skip
+            return False
+        properties = b"" if link.version == MQTT_5 else None
+        head, tail = encoding.publish_parts(record.key, record.value or b"", 1, False, properties)
+        if len(head) + 2 + len(tail) > link.packet_max:
+            return False
+        packet_id = session.new_packet_id()
+        session.in_flight[packet_id] = Delivery((place, record.offset), 1)
+        if session.expiry:
+            self._changes.saver.changed[session.key] = None
+        self._events.delivered += 1
+        link.send(head + packet_id.to_bytes(2) + tail)
+        return True
+
     def repeat(self, session: Session, packet_id: int, message: Message | None) -> None:
         """Sends a message again after a reconnection. None stands for one that cannot be sent any more."""
         link = session.link
@@ -116,6 +138,23 @@ class Sending:
         self._settle(session, packet_id)
         if kind == PUBREC and reason < Reason.FAILURE:  # a failure ends the delivery too [MQTT-4.4.0-2]
             self._release(session, packet_id)
+
+    def take_simple_acks(self, session: Session, data: bytes, at: int) -> int:
+        """Takes the PUBACKs from a position on that only end their deliveries. Returns how many bytes they have."""
+        if session.to_repeat:
+            return 0
+        in_flight = session.in_flight
+        before = len(in_flight)
+        end = len(data) - (len(data) - at) % 4
+        for first, length, packet_id in iter_unpack(">BBH", memoryview(data)[at:end]):
+            if first != SIMPLE_PUBACK or length != 2 or (delivery := in_flight.get(packet_id)) is None:
+                break
+            if delivery.qos != 1 or delivery.content is not None or delivery.lender:
+                break
+            del in_flight[packet_id]
+        if count := before - len(in_flight):
+            self._changes.save_soon(session)
+        return 4 * count
 
     def give_back(self, session: Session) -> list[Share]:
         """Gives a leaving member's unacknowledged messages of QoS 1 back. Returns their shared subscriptions."""

@@ -96,6 +96,9 @@ class _StalePublishing(Publishing):
         self._parts = parts
         self._made_at = made_at
 
+    def take_simple(self, _data: bytes, _start: int, _end: int, _now: int) -> bool:
+        return False
+
     def on_publish(self, packet: Publish, now: int) -> None:
         if not packet.qos:
             super().on_publish(packet, now)

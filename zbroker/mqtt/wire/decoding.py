@@ -18,6 +18,8 @@ MQTT_31, MQTT_311, MQTT_5 = 3, 4, 5
 CONNECT, PUBLISH, PUBACK, PUBREC, PUBREL, PUBCOMP = 1, 3, 4, 5, 6, 7
 SUBSCRIBE, UNSUBSCRIBE, PINGREQ, DISCONNECT = 8, 10, 12, 14
 """The types of packets, which are the upper half of the first byte."""
+SIMPLE_PUBLISH, SIMPLE_PUBACK = 0x32, 0x40
+"""The first bytes of a PUBLISH with QoS 1 and no other flag, and of its PUBACK."""
 
 QOS_BITS, NO_LOCAL, RETAIN_AS_PUBLISHED, RETAIN_HANDLING_BITS = 0x03, 0x04, 0x08, 0x30
 RETAINED_IF_NEW, RETAINED_NEVER = 0x10, 0x20
