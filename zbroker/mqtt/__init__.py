@@ -6,6 +6,8 @@ subscribers in `sessions/tree`. `sessions/sending` sends it to each, and then th
 
 Everything but `process/` is pure, and also runs in the simulator.
 
+A number such as [MQTT-4.7.2-1] is a rule of the specification of MQTT 5. MQTT 3.1.1 numbers many rules differently.
+
 ========================= ================================================================================
 module                    owns
 ========================= ================================================================================
@@ -25,7 +27,7 @@ module                    owns
 `gate/arrival`            a new connection's first bytes
 `gate/upgrade`            the HTTP request that opens a WebSocket, and which pages may connect
 `gate/websocket`          MQTT's bytes in frames
-`gate/strangers`          the limits of connections that have not logged in
+`gate/unauthenticated`    the limits of connections that have not logged in
 `gate/logins`             the user of a CONNECT
 `gate/relays`             a standby's connections to the active server
 `gate/lines`, `nodes`     what a standby tells the active server, and who may say so

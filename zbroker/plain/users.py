@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from zbroker._util.log_limits import LogLimiter
 from zbroker.broker.interfaces import ReportEvent
+from zbroker.client.admin.cluster import Cluster
 from zbroker.client.admin.operations import ask, metadata
 from zbroker.plain.client import UserClient
-from zbroker.plain.cluster import Cluster
 from zbroker.protocol.messages import DescribeUsers, DescribeUsersReply, User
 from zbroker.security.rights import Right, forbidden, may
 

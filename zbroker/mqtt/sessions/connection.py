@@ -28,6 +28,8 @@ from zbroker.mqtt.wire.decoding import (
     PUBLISH,
     PUBREC,
     PUBREL,
+    SIMPLE_PUBACK,
+    SIMPLE_PUBLISH,
     SUBSCRIBE,
     UNSUBSCRIBE,
     Connect,
@@ -184,10 +186,16 @@ class Connection:
                 if end > size:
                     self._needed = end - at
                     break
-                if not self._carry_out(data[at], data[start:end], now):
+                first = data[at]
+                if first == SIMPLE_PUBLISH and self._publishing.take_simple(data, start, end, now):
+                    at = end
+                elif first == SIMPLE_PUBACK and (taken := self._parts.sending.take_simple_acks(self.session, data, at)):
+                    at += taken
+                elif self._carry_out(first, data[start:end], now):
+                    at = end
+                else:
                     self._is_blocked = True
                     break
-                at = end
         except Refusal as refusal:
             self.end(refusal)
         if at < size and link.is_open:
@@ -222,7 +230,8 @@ class Connection:
                 return False
             self._publishing.on_publish(decoding.decode_publish(first, body, version), now)
         elif kind in _ACKS:
-            self._parts.sending.on_ack(self.session, kind, *decoding.decode_ack(first, body, version))
+            packet_id, reason = decoding.decode_ack(first, body, version)
+            self._parts.sending.on_ack(self.session, kind, packet_id, reason)
         elif kind == PUBREL:
             self._publishing.on_release(decoding.decode_ack(first, body, version)[0])
         elif kind == PINGREQ:
@@ -277,7 +286,7 @@ class Connection:
         if self._has_heard or self._is_blocked:
             self._has_heard = False
             self._heard_at = now
-        elif keep_alive and now - self._heard_at >= 1.5 * keep_alive:
+        elif keep_alive and now - self._heard_at >= 1.5 * keep_alive:  # [MQTT-3.1.2-22]
             self.end(
                 Refusal(Reason.KEEP_ALIVE_TIMEOUT, f"it was silent for 1.5 times its keep-alive of {keep_alive} s")
             )
@@ -295,6 +304,7 @@ class Connection:
         parts = self._parts
         if refusal is not None and refusal.reason not in _ORDINARY_ENDS:
             parts.events.on_refused(f"{self.session} at {self.client.host}", refusal, was_accepted=True)
+        # No DISCONNECT may precede the CONNACK [MQTT-3.14.0-1].
         link.close(
             encoding.disconnect(link.version, refusal, link.packet_max) if refusal and self._has_connack else b""
         )
@@ -326,7 +336,7 @@ class Connection:
         if expiry is not None and expiry != session.expiry:
             session.expiry = expiry
             self._parts.saver.save_now(session.key)
-        if reason == Reason.SUCCESS:
+        if reason == Reason.SUCCESS:  # any other reason leaves the will in force [MQTT-3.14.4-3]
             self._parts.wills.withdraw(session)
         self._has_disconnected = True
 

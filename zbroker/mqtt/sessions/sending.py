@@ -3,30 +3,28 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import NamedTuple
+from struct import iter_unpack
 
+from zbroker.client.records import Record
 from zbroker.mqtt.events import Events, shown
 from zbroker.mqtt.interfaces import Host
 from zbroker.mqtt.messages import Message, properties_of
 from zbroker.mqtt.sessions.changes import Changes
 from zbroker.mqtt.sessions.session import RELEASED, Delivery, Session, Share, Subscription
 from zbroker.mqtt.wire import encoding
-from zbroker.mqtt.wire.decoding import MQTT_5, PUBACK, PUBREC, PUBREL, QOS_BITS, RETAIN_AS_PUBLISHED
+from zbroker.mqtt.wire.decoding import MQTT_5, PUBACK, PUBREC, PUBREL, QOS_BITS, RETAIN_AS_PUBLISHED, SIMPLE_PUBACK
 from zbroker.mqtt.wire.reasons import Reason, protocol_error
 
-
-class Form(NamedTuple):
-    """A PUBLISH without its packet id. It is encoded once for all subscribers that ask for the same."""
-
-    head: bytes
-    tail: bytes
-    delivery: Delivery
+Form = tuple[bytes, bytes, Delivery]
+"""A PUBLISH before and behind its packet id. It is encoded once for all subscribers that ask for the same."""
 
 
 def delivery_of(message: Message, subscription: Subscription, lender: bytes = b"") -> Delivery:
     """Returns how a subscription gets a message that is not sent as a retained one."""
-    qos = min(message.qos, subscription.options & QOS_BITS)
-    retain = message.retain and bool(subscription.options & RETAIN_AS_PUBLISHED)
+    granted = subscription.options & QOS_BITS
+    qos = granted if granted < message.qos else message.qos
+    retain = message.retain and bool(subscription.options & RETAIN_AS_PUBLISHED)  # [MQTT-3.3.1-12]
+    # With QoS 2, no other member of a shared subscription may get the message later [MQTT-4.8.2-5].
     return Delivery(message.ref, qos, retain, subscription.identifiers, None, lender if qos == 1 else b"")
 
 
@@ -39,16 +37,16 @@ class Sending:
         self._shares = shares
         self._events = events
 
-    def form_of(self, message: Message, delivery: Delivery, version: int, *, is_repeated: bool = False) -> Form:
+    def form_of(self, message: Message, delivery: Delivery, version: int, is_repeated: bool = False) -> Form:
         """Encodes a PUBLISH."""
         properties = None
         if version == MQTT_5:
             has_any = message.headers or delivery.identifiers
             properties = properties_of(message, delivery.identifiers, self._host.wall_clock()) if has_any else b""
-        parts = encoding.publish_parts(
-            message.topic, message.payload, delivery.qos, delivery.retain, properties, is_repeated=is_repeated
+        head, tail = encoding.publish_parts(
+            message.topic, message.payload, delivery.qos, delivery.retain, properties, is_repeated
         )
-        return Form(*parts, delivery)
+        return head, tail, delivery
 
     def send(self, session: Session, message: Message, form: Form, share: Share | None = None) -> bool:
         """Sends a message for the first time. Returns False if the client does not take its size."""
@@ -60,7 +58,7 @@ class Sending:
         else:
             packet_id = session.new_packet_id()
             packet = b"".join((head, packet_id.to_bytes(2), tail))
-        if len(packet) > link.packet_max:
+        if len(packet) > link.packet_max:  # it is dropped, and counts as sent [MQTT-3.1.2-25]
             self._on_too_large(session, message, len(packet))
             return False
         self._events.delivered += 1
@@ -74,6 +72,26 @@ class Sending:
             self._changes.send_when_saved(session, packet, *(() if share is None else (share,)))
         else:
             link.send(packet)
+        return True
+
+    def send_simple(self, session: Session, subscription: Subscription, place: str, record: Record) -> bool:
+        """Sends a record without headers to a client that has room. Returns False if the general path has to decide."""
+        link = session.link
+        if (
+            link is None or session.is_waiting or subscription.identifiers or not subscription.options & QOS_BITS
+            or link.unsent >= link.unsent_max or len(session.in_flight) >= link.window
+        ):  # fmt: skip
+            return False
+        properties = b"" if link.version == MQTT_5 else None
+        head, tail = encoding.publish_parts(record.key, record.value or b"", 1, False, properties)
+        if len(head) + 2 + len(tail) > link.packet_max:
+            return False
+        packet_id = session.new_packet_id()
+        session.in_flight[packet_id] = Delivery((place, record.offset), 1)
+        if session.expiry:
+            self._changes.saver.changed[session.key] = None
+        self._events.delivered += 1
+        link.send(head + packet_id.to_bytes(2) + tail)
         return True
 
     def repeat(self, session: Session, packet_id: int, message: Message | None) -> None:
@@ -118,8 +136,25 @@ class Sending:
         if not is_expected:
             raise protocol_error(f"the acknowledgement of packet {packet_id} does not fit that message's QoS")
         self._settle(session, packet_id)
-        if kind == PUBREC and reason < Reason.FAILURE:
+        if kind == PUBREC and reason < Reason.FAILURE:  # a failure ends the delivery too [MQTT-4.4.0-2]
             self._release(session, packet_id)
+
+    def take_simple_acks(self, session: Session, data: bytes, at: int) -> int:
+        """Takes the PUBACKs from a position on that only end their deliveries. Returns how many bytes they have."""
+        if session.to_repeat:
+            return 0
+        in_flight = session.in_flight
+        before = len(in_flight)
+        end = len(data) - (len(data) - at) % 4
+        for first, length, packet_id in iter_unpack(">BBH", memoryview(data)[at:end]):
+            if first != SIMPLE_PUBACK or length != 2 or (delivery := in_flight.get(packet_id)) is None:
+                break
+            if delivery.qos != 1 or delivery.content is not None or delivery.lender:
+                break
+            del in_flight[packet_id]
+        if count := before - len(in_flight):
+            self._changes.save_soon(session)
+        return 4 * count
 
     def give_back(self, session: Session) -> list[Share]:
         """Gives a leaving member's unacknowledged messages of QoS 1 back. Returns their shared subscriptions."""

@@ -37,7 +37,9 @@ class Log:
 
     Attributes:
         partitions: by name.
+        writer_of: by MQTT topic, the writer of the partition that stores its messages.
         size: the bytes of the records that are not acknowledged yet.
+        acknowledged_at: when the last batch was acknowledged, by the wall clock.
     """
 
     def __init__(self, requests: Requests, claim: Claim, routing: Routing, topics: list[Topic]) -> None:
@@ -46,10 +48,11 @@ class Log:
         self.routing = routing
         self.partitions: dict[str, Partition] = {}
         self.size = 0
+        self.acknowledged_at = 0
         self.origins = Origins()
         self._order = Order(requests.tasks.host)
         self._writers: dict[str, list[Writer]] = {}
-        self._writer_of: Cache[bytes, Writer] = Cache(self._find_writer, lambda mqtt_topic, _writer: len(mqtt_topic))
+        self.writer_of: Cache[bytes, Writer] = Cache(self._find_writer, lambda mqtt_topic, _writer: len(mqtt_topic))
         self._waiting_for_room: list[Callable[[], None]] = []
         for topic in topics:
             self._writers[topic.name] = [self._open(topic, number, claim) for number in range(len(topic.partitions))]
@@ -87,10 +90,6 @@ class Log:
         """Returns whether a commit takes long, or has just taken long."""
         return any(partition.writer.is_stalled() for partition in self.partitions.values())
 
-    def writer_for(self, mqtt_topic: bytes) -> Writer:
-        """Returns the writer of the partition that stores the messages of an MQTT topic."""
-        return self._writer_of[mqtt_topic]
-
     def _find_writer(self, mqtt_topic: bytes) -> Writer:
         writers = self._writers[self.routing.topic_of[mqtt_topic]]
         return writers[partition_of(mqtt_topic, len(writers))]
@@ -123,6 +122,7 @@ class Log:
         follower.on_committed(writes, reply)
 
     def _on_done(self, writes: list[Write]) -> None:
+        self.acknowledged_at = self.requests.tasks.host.wall_clock()
         self.origins.forget(writes)
         for write in writes:
             self.size -= write.size

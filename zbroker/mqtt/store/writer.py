@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Sequence
+from functools import partial
 from math import inf
 
 import msgspec
 
+from zbroker.client.producer.misfits import misfit_errors
 from zbroker.errors import InvalidRecord, MessageTooLarge, ZBrokerError, is_schema_refusal
 from zbroker.mqtt.clock import AFTERMATH_S
 from zbroker.mqtt.snapshot import Claim
@@ -19,7 +21,7 @@ from zbroker.protocol.markers import encode_fence
 from zbroker.protocol.messages import ListOffsets, Produce, ProduceReply
 
 PAUSE_S = 0.01
-"""From one batch to the next, unless that one is full. Fewer batches cost less CPU time, and wear a disk less."""
+"""From one batch to the next, unless that one is full or urgent. Fewer batches cost less CPU time and disk wear."""
 BATCH_BYTES = 512 << 10
 BATCH_OVERHEAD = HEADER_SIZE + 5
 PRODUCE_TIMEOUT_MS = 3000
@@ -61,6 +63,7 @@ class Writer:
         batch_bytes: a batch has more only if it has a single record.
         end: the offset behind the last batch that is known to be committed.
         is_busy: whether a batch is under way, or more are likely to follow at once.
+        is_urgent: whether the next batch is written without a pause.
         track: the partition's part in the order of clients' messages.
         sending: the records of the batch that is under way.
         on_committed: takes the records of a batch, and its reply.
@@ -73,6 +76,7 @@ class Writer:
         self.batch_bytes = BATCH_BYTES
         self.end = 0
         self.is_busy = False
+        self.is_urgent = False
         self.track = Track()
         self.sending: Sequence[Write] = ()
         self.on_committed: Callable[[list[Write], ProduceReply], None] = lambda *_: None
@@ -84,6 +88,8 @@ class Writer:
         self._sequence = sequence
         self._waiting: deque[Write] = deque()
         self._has_work = Signal(self._host)
+        self._pause_end: float | None = None
+        self._pause_changed = Signal(self._host)
         self._sent_at = inf
         self._stalled_at = -inf
 
@@ -103,6 +109,11 @@ class Writer:
             self.is_busy = True
             self._has_work.notify()
         self._waiting.append(write)
+
+    def skip_pause(self) -> None:
+        """Has the waiting records written as soon as no batch is under way."""
+        self.is_urgent = True
+        self._pause_changed.notify()
 
     async def fence(self) -> None:
         """Writes a batch without a record. No batch of a predecessor, or of an earlier sequence, can follow it."""
@@ -124,12 +135,26 @@ class Writer:
             await self._has_work.until(self._waiting.__len__)
             began = self._host.clock()
             writes, is_full = self._take_batch()
+            is_lone = len(writes) == 1 and not self.is_urgent
+            self.is_urgent = False
             await self._write(writes)
-            if len(writes) == 1 and not self._waiting:
+            if is_lone and not self._waiting:
                 self.is_busy = False
                 self.on_idle()
-            if not is_full and (pause := began + PAUSE_S - self._host.clock()) > 0:
-                await self._requests.tasks.sleep(pause)
+            if not is_full and not self.is_urgent:
+                await self._pause_until(began + PAUSE_S)
+
+    async def _pause_until(self, end: float) -> None:
+        """Waits until a time, or until `skip_pause` is called."""
+        if (seconds := end - self._host.clock()) > 0:
+            self._pause_end = end
+            self._host.call_later(seconds, partial(self._on_pause_over, end))
+            await self._pause_changed.until(lambda: self.is_urgent or self._pause_end is None)
+
+    def _on_pause_over(self, end: float) -> None:
+        if end == self._pause_end:  # the timer of a skipped pause must not end a later pause
+            self._pause_end = None
+            self._pause_changed.notify()
 
     def _take_batch(self) -> tuple[list[Write], bool]:
         """Returns the records of the next batch, and whether others had to stay behind."""
@@ -161,12 +186,8 @@ class Writer:
 
     def _sort_out(self, writes: list[Write], error: ZBrokerError) -> list[Write]:
         """Passes on the records for which a batch was refused, and returns the others."""
-        refused: dict[int, ZBrokerError] = {}
         if is_schema_refusal(error):
-            first, *others = error.details["indexes"]  # a node explains only the first misfit
-            sentence = f"the value does not fit the schema of topic {self.place.topic!r}"
-            cause = ": ".join(filter(None, (sentence, error.details.get("field"), error.details.get("cause"))))
-            refused = {first: InvalidRecord(cause)} | dict.fromkeys(others, InvalidRecord(sentence))
+            refused = misfit_errors(self.place.topic, error, len(writes))
         elif isinstance(error, MessageTooLarge) and "limit" in error.details:
             self.max_batch = error.details["limit"]
             refused = {index: error for index, write in enumerate(writes) if write.size > self.record_max}

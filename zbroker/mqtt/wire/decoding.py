@@ -18,6 +18,8 @@ MQTT_31, MQTT_311, MQTT_5 = 3, 4, 5
 CONNECT, PUBLISH, PUBACK, PUBREC, PUBREL, PUBCOMP = 1, 3, 4, 5, 6, 7
 SUBSCRIBE, UNSUBSCRIBE, PINGREQ, DISCONNECT = 8, 10, 12, 14
 """The types of packets, which are the upper half of the first byte."""
+SIMPLE_PUBLISH, SIMPLE_PUBACK = 0x32, 0x40
+"""The first bytes of a PUBLISH with QoS 1 and no other flag, and of its PUBACK."""
 
 QOS_BITS, NO_LOCAL, RETAIN_AS_PUBLISHED, RETAIN_HANDLING_BITS = 0x03, 0x04, 0x08, 0x30
 RETAINED_IF_NEW, RETAINED_NEVER = 0x10, 0x20
@@ -114,7 +116,7 @@ def _check_connect_flags(flags: int, version: int) -> None:
         raise malformed("CONNECT has its reserved flag set")
     if flags & 0x38 and not flags & 0x04:
         raise malformed("CONNECT has a will's QoS or retain flag, and no will")
-    if version == MQTT_311 and flags & 0xC0 == 0x40:
+    if version == MQTT_311 and flags & 0xC0 == 0x40:  # [MQTT-3.1.2-22] of MQTT 3.1.1; MQTT 5 allows it
         raise malformed("CONNECT has a password without a user name")
 
 
@@ -171,7 +173,8 @@ def _invalid_topic(topic: bytes) -> Refusal:
 def decode_ack(first: int, body: bytes, version: int) -> tuple[int, int]:
     """Returns the packet id and the reason of a PUBACK, PUBREC, PUBREL or PUBCOMP."""
     kind = first >> 4
-    _check_flags(first, 0x02 if kind == PUBREL else 0, version)
+    if first & 0x0F or kind == PUBREL:
+        _check_flags(first, 0x02 if kind == PUBREL else 0, version)
     if len(body) == 2 and (packet_id := body[0] << 8 | body[1]):
         return packet_id, 0
     fields = Fields(body)
@@ -211,7 +214,7 @@ def _check_options(topic_filter: bytes, options: int, version: int) -> None:
         raise protocol_error("a subscription has QoS 3")
     if options & RETAIN_HANDLING_BITS == RETAIN_HANDLING_BITS:
         raise protocol_error("a subscription has Retain Handling 3")
-    if options & NO_LOCAL and is_shared(topic_filter):
+    if options & NO_LOCAL and is_shared(topic_filter):  # [MQTT-3.8.3-4]
         raise protocol_error("a shared subscription has No Local")
 
 
