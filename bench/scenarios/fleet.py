@@ -39,22 +39,20 @@ VARIANTS: dict[str, dict[str, int]] = {
     "idempotent": {"idempotent": 1},
     "live consumer": {"live": 1},
     PACED: {"rate": 5000},
-    "a topic each": {"topics": 200},
     CROWD: {"devices": 2000},
 }
-FLUSHED_TOPICS = "a topic each, fsync always"
-REPLICATED_TOPICS = "a topic each, three nodes, fsync always"
 TOPIC_EACH = {
-    FLUSHED_TOPICS: "fsync always",
+    "a topic each": "200 devices",
+    "a topic each, fsync always": "fsync always",
     "a topic each, three nodes": "three nodes",
-    REPLICATED_TOPICS: "three nodes, fsync always",
+    "a topic each, three nodes, fsync always": "three nodes, fsync always",
 }
-"""Further clusters for a fleet in which each device has its own topic."""
+"""The cases in which each device has its own topic, with their clusters."""
 QUIET, QUIET_UNFLUSHED = "quiet plant, fsync always", "quiet plant, fsync never"
 QUIET_PLANTS = {QUIET: Deployment(3, "always"), QUIET_UNFLUSHED: Deployment(3, "never")}
 """The first has zbroker's default, and the second has the peers' default."""
-NAMES = (*CLUSTERS, *VARIANTS, FLUSHED_TOPICS, REPLICATED_TOPICS)
-"""The cases that are published."""
+NAMES = (*CLUSTERS, *VARIANTS)
+"""The cases of `python -m bench`. The others are published from their own commands."""
 
 
 def warm_up(environment: Environment, worker: Worker, name: str) -> None:
@@ -133,7 +131,7 @@ def case(name: str, deployment: Deployment, devices: int = 200, topics: int = 1,
 
 
 def cases(plan: Plan) -> list[Case]:
-    """Returns four kinds of cluster, five other fleets, a topic each in three more clusters, and the quiet plants."""
+    """Returns four kinds of cluster, four other fleets, a topic each in every kind of cluster, and the quiet plants."""
     found = [case(name, deployment) for name, deployment in CLUSTERS.items()]
     found += [case(name, USUAL, **told) for name, told in VARIANTS.items()]
     found += [case(name, CLUSTERS[cluster], topics=200) for name, cluster in TOPIC_EACH.items()]
