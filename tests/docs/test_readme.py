@@ -40,7 +40,9 @@ def test_the_readme_prints_what_it_shows(tmp_path):
     plain_ports = {"node1": 5555, "node2": 5565, "node3": 5575}
     with contextlib.closing(LanReader(tmp_path)) as reader:
         for config in (tmp_path / "configs").rglob("*.yaml"):
-            text = config.read_text(encoding="utf-8").replace("0.0.0.0:5595", f"127.0.0.1:{plain_ports.get(config.stem)}")
+            text = config.read_text(encoding="utf-8").replace(
+                "0.0.0.0:5595", f"127.0.0.1:{plain_ports.get(config.stem)}"
+            )
             config.write_text(reader.with_ports(text), encoding="utf-8")
         reader.type("zbroker run configs/node1.yaml &")
         follow_all(on_one_node, reader, tmp_path)
