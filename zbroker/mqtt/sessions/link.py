@@ -7,8 +7,6 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
-from functools import partial
-from math import ceil
 
 from zbroker.mqtt.interfaces import Host, Socket
 from zbroker.mqtt.limits import Limits
@@ -16,11 +14,6 @@ from zbroker.mqtt.wire.decoding import Connect
 from zbroker.mqtt.wire.encoding import PACKET_MAX
 from zbroker.mqtt.wire.properties import Property
 from zbroker.mqtt.wire.reasons import Refusal
-
-FLUSHES_MIN = 48
-"""So many links are flushed in one turn."""
-FLUSH_TURNS_MAX = 4
-"""A packet waits no longer, however many clients there are. A busy server's turns are long."""
 
 
 class Link:
@@ -148,11 +141,5 @@ class Links:
 
     def _flush(self) -> None:
         unflushed, self._unflushed = self._unflushed, []
-        self._flush_in_turns(unflushed, max(FLUSHES_MIN, ceil(len(unflushed) / FLUSH_TURNS_MAX)))
-
-    def _flush_in_turns(self, links: list[Link], count: int) -> None:
-        """Flushes so many links a turn. The first clients' next messages are committed while the others are served."""
-        for link in links[:count]:
+        for link in unflushed:
             link.flush()
-        if len(links) > count:
-            self.host.call_later(0, partial(self._flush_in_turns, links[count:], count))
