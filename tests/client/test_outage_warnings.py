@@ -1,6 +1,9 @@
 """A client says once that it is cut off, reminds seldom, and says when it is over. In simulated time."""
 
+import asyncio
+import contextlib
 import errno
+import itertools
 import socket
 from functools import partial
 from unittest.mock import Mock
@@ -11,9 +14,11 @@ from client.sim_clients import SimConsumer, SimProducer
 from client.sim_cluster import SimCluster
 from support.patience import PATIENCE
 
+from zbroker import KeyValueTable, RequestTimedOut
 from zbroker.client.lasting_warning import REMIND_S, LastingWarning
 from zbroker.client.logger import log
 from zbroker.client.network import sockets
+from zbroker.streams.task.task_manager import TaskManager
 from zbroker.units import Address
 
 
@@ -137,3 +142,24 @@ def test_a_broken_pipe_in_the_handshake_is_not_blamed_on_the_server(monkeypatch)
     client._read_monitor(monitor, sockets.ServerSockets(Address("127.0.0.1", 1)), 0.0)
     client.close(0)
     assert dropped.call_args.args[1] == "the handshake was not finished"
+
+
+@pytest.mark.parametrize(("seconds", "count"), [(50, 0), (70, 1)])
+def test_a_tables_watch_warns_only_of_an_outage_that_lasts(seconds, count, caplog, monkeypatch):
+    monkeypatch.setattr("zbroker.client.table.table.time", Mock(monotonic=itertools.count().__next__))
+    table = Mock(_read=Mock(side_effect=[*[RequestTimedOut("no answer")] * seconds, ["a change"]]))
+    warnings(caplog)
+    assert next(KeyValueTable._follow(table, Mock(), [])) == "a change"
+    assert len(warnings(caplog)) == count
+
+
+@pytest.mark.parametrize(("seconds", "count"), [(50, 0), (70, 2)])
+def test_an_app_warns_only_of_an_outage_that_lasts_and_of_its_end(seconds, count):
+    manager = Mock(tasks={0: Mock(scheduler=Mock(problems={}))})
+    manager._scheduler.sleep = lambda _: asyncio.sleep(0)
+    with contextlib.closing(TaskManager._report_outages(manager)) as reporting:
+        for now in range(100):
+            manager._host.clock.return_value = now
+            manager._scheduler.problems = {"t/0": "no answer"} if now < seconds else {}
+            reporting.send(None)
+    assert manager._host.warn.call_count == count

@@ -586,3 +586,13 @@ def test_workers_of_one_process_run_one_suspect_at_a_time():
     images.jobs[0].ack()
     reports.answer(1, suspect=True)
     assert len(reports.jobs) == 1
+
+
+def test_a_silent_coordinator_is_a_warning_only_after_a_minute(caplog):
+    script = Script()
+    script.take(1)[0].ack()
+    script.ask()
+    for seconds, count in (50, 0), (20, 1):
+        script.wait(seconds)
+        assert log.flush(30)
+        assert caplog.text.count("the coordinator of queue 'q' does not answer") == count
