@@ -195,6 +195,7 @@ def test_a_json_record_keeps_all_that_it_has() -> None:
         ("with an error", "bad input (0 records acknowledged, 3 not delivered)"),
     ],
 )
+@pytest.mark.slow
 def test_a_run_that_ends_early_tells_of_a_record_once(
     ends: str, outcome: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

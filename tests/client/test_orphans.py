@@ -196,6 +196,7 @@ def test_records_that_fail_and_that_nobody_asks_about_are_in_the_log(
     assert "there is no topic 'sails'" in line
 
 
+@pytest.mark.slow
 def test_records_that_fail_are_not_in_the_log_where_somebody_has_heard_of_it(
     broker: FakeBroker, caplog: pytest.LogCaptureFixture
 ) -> None:

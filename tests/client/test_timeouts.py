@@ -119,6 +119,7 @@ def silent_names(monkeypatch: pytest.MonkeyPatch) -> Iterator[tuple[str, Callabl
 
 @pytest.mark.parametrize("situation", [no_node, silent_node, node_that_dies, unknown_name, silent_names])
 @pytest.mark.parametrize("sync", [True, False], ids=["sync", "asyncio"])
+@pytest.mark.slow
 def test_a_call_returns_when_its_time_is_up(situation: Any, sync: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     faces: Any = (Producer, Consumer, Admin) if sync else (AsyncProducer, AsyncConsumer, AsyncAdmin)
     found: dict[str, str] = {}

@@ -96,6 +96,7 @@ def test_a_read_that_waits_is_answered_when_the_log_closes():
 
 
 @pytest.mark.parametrize("after_failed_flush", [False, True])
+@pytest.mark.slow
 def test_an_end_that_stays_unreadable_is_set_aside_with_its_true_bytes(after_failed_flush):
     for operations in itertools.count(1):
         world = filled(settings=REPLICATED)

@@ -597,6 +597,7 @@ def start_with_an_unreadable_end() -> None:
         (take_a_read_error_for_a_torn_write, start_with_an_unreadable_end, "bytes-kept"),
     ],
 )
+@pytest.mark.slow
 def test_a_rare_mistake_is_noticed_by_script(
     monkeypatch: Patch, mistake: Callable[[Patch], None], script: Callable[[], None], rule: str
 ) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import configparser
 import re
 
 import pytest
@@ -77,3 +78,9 @@ def test_build_output_is_told_from_sources(name, built):
 )
 def test_an_index_is_told_from_a_path(what, from_an_index):
     assert bool(FROM_AN_INDEX.search(f"run pip install {what}")) is from_an_index
+
+
+def test_the_folders_that_plain_tox_leaves_out_run_later() -> None:
+    settings = configparser.RawConfigParser()
+    settings.read(ROOT / "tox.ini", encoding="utf-8")
+    assert settings["quick"]["without_optional"].replace("--ignore=", "") == settings["quick"]["optional"]

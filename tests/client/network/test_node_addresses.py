@@ -313,6 +313,7 @@ def test_who_has_read_before_goes_on_once_a_way_opens(
         assert [record.value for record in consumer.poll(10)] == [b"2"]
 
 
+@pytest.mark.slow
 def test_who_waits_for_records_of_a_node_that_cannot_be_reached_is_told(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
