@@ -27,7 +27,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import repeat
 from time import monotonic
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import Any, Protocol
 
 import msgspec
 
@@ -38,14 +38,22 @@ from zbroker.errors import WaitTimedOut, ZBrokerError, clone_error
 from zbroker.protocol.batch import NO_PRODUCER, decode_records, finish_batch, read_header
 from zbroker.protocol.column_encoder import TimestampRuns, encode_columns
 
-if TYPE_CHECKING:
-    from zbroker.client.producer.batch_appender import BatchAppender
-
 OnDelivery = Callable[[RecordMetadata | None, ZBrokerError | None], Any]
 Appender = Callable[[bytes, bytes | None, int | None, OnDelivery | None], "Delivery | None"]
 """Appends a value with its key, timestamp and callback to one batch; see `batch_appender`."""
 
 _NO_RUNS = TimestampRuns((), ())
+
+
+class Appending(Protocol):
+    """What adds records to an open batch; see `batch_appender`."""
+
+    @property
+    def append(self) -> Appender:
+        """The function that appends one record without the lock."""
+
+    def append_prepared(self, records: Any) -> Delivery:
+        """Appends `PreparedRecords`, and returns the delivery of the first record."""
 
 
 class BatchOwner(Protocol):
@@ -132,7 +140,7 @@ class ProducerBatch:
         """By ascending index, the timestamp of the records from that index on."""
         self.timestamp_runs = _NO_RUNS
         """`timestamp_marks` of the sealed batch."""
-        self.appender: BatchAppender | None = None
+        self.appender: Appending | None = None
         """Adds records while the batch is open."""
         self.max_bytes = limit
         self.size = 0
