@@ -217,6 +217,7 @@ def test_an_interrupted_restore_and_a_second_disaster_are_survived(shop, tmp_pat
 
 
 def test_a_worker_that_keeps_running_waits_for_the_restore(tmp_path, caplog):
+    caplog.set_level("INFO", "zbroker.client")
     with running_node(tmp_path / "node") as node:
         shop = Shop(node.servers, node.servers, tmp_path)
         with shop.app().started(node.servers):

@@ -14,7 +14,7 @@ from client.sim_clients import SimConsumer, SimProducer
 from client.sim_cluster import SimCluster
 from support.patience import PATIENCE
 
-from zbroker import KeyValueTable, RequestTimedOut
+from zbroker import KeyValueTable, RequestTimedOut, UnknownTopic
 from zbroker.client.lasting_warning import REMIND_S, LastingWarning
 from zbroker.client.logger import log
 from zbroker.client.network import sockets
@@ -144,10 +144,12 @@ def test_a_broken_pipe_in_the_handshake_is_not_blamed_on_the_server(monkeypatch)
     assert dropped.call_args.args[1] == "the handshake was not finished"
 
 
-@pytest.mark.parametrize(("seconds", "count"), [(50, 0), (70, 1)])
-def test_a_tables_watch_warns_only_of_an_outage_that_lasts(seconds, count, caplog, monkeypatch):
+@pytest.mark.parametrize(
+    ("error", "seconds", "count"), [(RequestTimedOut, 50, 0), (RequestTimedOut, 70, 1), (UnknownTopic, 1, 1)]
+)
+def test_a_tables_watch_warns_only_of_an_outage_that_lasts(error, seconds, count, caplog, monkeypatch):
     monkeypatch.setattr("zbroker.client.table.table.time", Mock(monotonic=itertools.count().__next__))
-    table = Mock(_read=Mock(side_effect=[*[RequestTimedOut("no answer")] * seconds, ["a change"]]))
+    table = Mock(_read=Mock(side_effect=[*[error("why")] * seconds, ["a change"]]))
     warnings(caplog)
     assert next(KeyValueTable._follow(table, Mock(), [])) == "a change"
     assert len(warnings(caplog)) == count

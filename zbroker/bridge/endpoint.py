@@ -15,7 +15,7 @@ from zbroker._util.log_limits import USUAL_GAP_S, LogLimiter
 from zbroker.bridge.settings import BridgeSettings
 from zbroker.bridge.speed.pacing import Pace
 from zbroker.bridge.waits import Waits
-from zbroker.client.lasting_warning import LastingWarning, RecurringWarning
+from zbroker.client.lasting_warning import LastingWarning, RecurringWarning, grace_for
 from zbroker.errors import UnknownPartition, UnknownTopic, ZBrokerError
 
 if TYPE_CHECKING:
@@ -37,6 +37,10 @@ class BridgeError(ZBrokerError):
 
 class Away(Exception):
     """The other side cannot be used now. The bridge says so, waits, and tries again."""
+
+
+class NeedsRepair(Away):
+    """The cause does not pass by itself, such as a full disk. The bridge warns at once."""
 
 
 class HeldBack(Away):
@@ -206,8 +210,10 @@ class BridgeRun:
         sentence = f"{str(error).rstrip('.')}; the bridge keeps trying"
         if isinstance(error, HeldBack):
             self.warn_seldom(subject, sentence)
+        elif isinstance(error, ZBrokerError):
+            self.note_waiting(subject, sentence, grace_for(error))
         else:
-            self.note_waiting(subject, sentence)
+            self.note_waiting(subject, sentence, 0 if isinstance(error, NeedsRepair) else USUAL_GAP_S)
         self.stopping.wait(RETRY_S)
 
     def persist(self, attempt: Callable[[], T], subject: str = "away") -> T:

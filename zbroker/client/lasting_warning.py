@@ -7,7 +7,7 @@ from math import inf
 
 from zbroker._util.log_limits import USUAL_GAP_S, LogLimiter, Trouble
 from zbroker.client.logger import log
-from zbroker.errors import ZBrokerError
+from zbroker.errors import DiskFull, UnknownTopic, ZBrokerError
 
 REMIND_S = 900.0
 """The time between two warnings of one trouble."""
@@ -70,7 +70,8 @@ class RecurringWarning:
 
 def grace_for(error: ZBrokerError) -> float:
     """Returns for how many seconds an error is no warning, since it may pass by itself."""
-    return USUAL_GAP_S if error.retriable else 0.0
+    needs_person = not error.retriable or isinstance(error, UnknownTopic | DiskFull)
+    return 0.0 if needs_person else USUAL_GAP_S
 
 
 def describe_wait(seconds: float) -> str:

@@ -150,7 +150,7 @@ def test_a_thread_that_gets_no_turn_gives_up_and_writes_nothing(table):
 
 @pytest.mark.processes
 def test_a_watch_waits_for_a_node_that_is_down(node, caplog, monkeypatch):
-    monkeypatch.setattr("zbroker.client.table.table.USUAL_GAP_S", 0)
+    monkeypatch.setattr("zbroker.client.lasting_warning.USUAL_GAP_S", 0)
     with Admin(node.servers, PATIENCE) as admin:
         admin.create_topic("t", partitions=1, cleanup="compact")
     with ThreadPoolExecutor() as pool, KeyValueTable(node.servers, "t", request_timeout=PATIENCE) as table:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from zbroker import Admin
-from zbroker.bridge.endpoint import Away, BridgeError, BridgeRun
+from zbroker.bridge.endpoint import Away, BridgeError, BridgeRun, NeedsRepair
 from zbroker.client.admin.partition_history import PartitionHistory, find_topic
 from zbroker.client.lineage import NO_END
 from zbroker.client.positions import Position, Verdict, find_resumption
@@ -18,7 +18,7 @@ def find_open_topic(client: Admin, name: str) -> messages.Topic:
     try:
         topic = find_topic(client, name)
     except UnknownTopic:
-        raise Away(f"topic {name!r} is gone, and has to be restored or created again") from None
+        raise NeedsRepair(f"topic {name!r} is gone, and has to be restored or created again") from None
     if topic.restoring:
         raise Away(f"a backup is being restored into topic {name!r}")
     return topic

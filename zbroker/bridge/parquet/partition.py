@@ -31,7 +31,7 @@ from zbroker.archive.files import DataFile, Footer, Generation, encoding_of
 from zbroker.archive.folders import TopicArchive, is_archive
 from zbroker.archive.log_reader import LogReader, append_time_at
 from zbroker.archive.store import Store
-from zbroker.bridge.endpoint import Away, BridgeRun, HeldBack, Stopped
+from zbroker.bridge.endpoint import BridgeRun, HeldBack, NeedsRepair, Stopped
 from zbroker.bridge.outbound.resuming import find_open_topic, resume
 from zbroker.bridge.outbound.topic_reader import report_deleted
 from zbroker.bridge.parquet.schedule import Limits, bytes_behind
@@ -207,7 +207,7 @@ class PartitionArchiver:
     def _check_mounted(self) -> None:
         store = self._archive.store
         if not is_archive(store):
-            raise Away(f"{store.location} no longer holds the archive; mount the share")
+            raise NeedsRepair(f"{store.location} no longer holds the archive; mount the share")
 
     def _first_offset(self, history: PartitionHistory) -> int:
         """Returns where the first file of a partition begins."""

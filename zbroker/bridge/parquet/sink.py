@@ -8,6 +8,7 @@ backlog. What keeps two bridges from storing the same record is the archive's co
 from __future__ import annotations
 
 import contextlib
+import errno
 from collections import deque
 from collections.abc import Iterator
 from functools import partial
@@ -17,7 +18,7 @@ from time import monotonic
 from zbroker import Consumer, TopicPartition
 from zbroker.archive.folders import check_conditional_writes, create_archive, is_archive, open_store
 from zbroker.archive.log_reader import FETCH_BYTES
-from zbroker.bridge.endpoint import Away, BridgeError, BridgeRun, Stopped
+from zbroker.bridge.endpoint import Away, BridgeError, BridgeRun, NeedsRepair, Stopped
 from zbroker.bridge.outbound.shared_group import client_id_of, watching_group
 from zbroker.bridge.outbound.topic_reader import COMMIT_INTERVAL_S, membership, wait_for_sink
 from zbroker.bridge.parquet.partition import PartitionArchiver
@@ -101,7 +102,7 @@ class ParquetSink:
         with contextlib.suppress(UnknownGroup):
             committed = self._admin.committed(self._group)
             if any((one.topic, one.partition) in self._first_partitions for one in committed):
-                raise Away(
+                raise NeedsRepair(
                     f"{self._store.location} holds no archive, although the group {self._group!r} has offsets; mount "
                     "the share, or begin a new archive with a new --group"
                 )
@@ -115,7 +116,8 @@ class ParquetSink:
         except ZBrokerError:
             raise
         except OSError as error:
-            raise Away(f"{self._job.settings.sink} cannot be written: {error}") from None
+            kind = NeedsRepair if error.errno == errno.ENOSPC else Away
+            raise kind(f"{self._job.settings.sink} cannot be written: {error}") from None
 
     def _archiver(self, tp: TopicPartition) -> PartitionArchiver:
         start = self._job.settings.start if tp in self._first_partitions else None
@@ -249,7 +251,9 @@ class ParquetSink:
                 with self._job.calling("sink"), self._waiting_for_store(), contextlib.suppress(*_LOG_CHANGES):
                     self._look(topic, member)
             except (UnknownTopic, UnknownPartition):
-                self._job.note_waiting("gone", f"there is no topic {topic!r}; the bridge waits until one is created")
+                self._job.note_waiting(
+                    "gone", f"there is no topic {topic!r}; the bridge waits until one is created", grace_s=0
+                )
                 self._look_at[topic] = monotonic() + LOOK_S
             except (Away, ZBrokerError) as error:
                 # An attempt may read a whole file's records before a full store refuses them.

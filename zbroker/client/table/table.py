@@ -12,12 +12,13 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import Literal, Self, overload
 
 from zbroker._system.clocks import stopwatch
-from zbroker._util.log_limits import USUAL_GAP_S, Trouble
+from zbroker._util.log_limits import Trouble
 from zbroker.client.admin.admin import BaseAdmin
 from zbroker.client.admin.operations import Operation, Result
 from zbroker.client.admin.suspension import retry_if_suspended
 from zbroker.client.base_client import FORKED, require
 from zbroker.client.consumer.consumer_settings import check_seconds
+from zbroker.client.lasting_warning import grace_for
 from zbroker.client.latch import check_timeout
 from zbroker.client.logger import log
 from zbroker.client.records import Record
@@ -184,7 +185,7 @@ class KeyValueTable(BaseAdmin):
     def _follow(self, reader: TableReader, present: list[Record | None]) -> Iterator[Record | None]:
         yield from present
         del present
-        outage = Trouble(grace=USUAL_GAP_S, remind=WATCH_WARNING_INTERVAL)
+        outage = Trouble(remind=WATCH_WARNING_INTERVAL)
         while True:
             try:
                 yield from self._read(reader.changes)
@@ -194,6 +195,7 @@ class KeyValueTable(BaseAdmin):
                     return
                 if not error.retriable or isinstance(error, CorruptBatch):
                     raise
+                outage.grace = grace_for(error)
                 if outage.note(time.monotonic()):
                     log.warning("table %r cannot be watched for now: %s; trying on", reader.topic.name, error)
                 time.sleep(WATCH_BACKOFF)
