@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from bench.harness.results import Results
+from bench.peers.zb import Checkout
 from bench.report.figures import RUNS_MIN, TITLES, with_spread
 from bench.streams.trial import ENGINES
 
@@ -12,6 +13,9 @@ METRICS = {
     "card": ("first records s", "p50 ms", "p99 ms"),
     "gateway": ("produce: records/s", "fetch: records/s"),
     "keys": ("records/s", "p50 ms", "p99 ms"),
+    "send": ("records/s", "producer's CPU µs"),
+    "help": ("ms",),
+    "quiet": ("CPU µs",),
     "topics": ("records/s", "CPU µs"),
     "transactions": ("commits/s",),
     "streams": ("records/s", "p50 ms", "p99 ms"),
@@ -28,6 +32,9 @@ def read(path: Path) -> Results:
         raise SystemExit(f"{path} was measured with uncommitted changes. Measure it anew.")
     if results.failed or results.head["runs"] < RUNS_MIN:
         raise SystemExit(f"{path} cannot be published: a measurement failed, or has fewer than {RUNS_MIN} runs.")
+    # The nodes of `--against` are a yardstick for a change, and no peer.
+    results.rows = [row for row in results.rows if row.system != Checkout.name]
+    results.head["versions"].pop(Checkout.name, None)
     return results
 
 

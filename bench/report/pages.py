@@ -10,19 +10,20 @@ from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from pathlib import Path
 
-from bench.harness.results import Results, Row, better
+from bench.harness.results import Results, Row
 from bench.harness.worker import ROOT
 from bench.mqtt import page as mqtt_page
 from bench.queues import page as queue_page
-from bench.report import chart, figures, further
+from bench.report import chart, figures, further, losses
 from bench.report.figures import TITLES, Figure, mine, peers, said
-from bench.scenarios import fleet
+from bench.scenarios import fleet, send
 
 RESULTS = ROOT / "bench" / "results"
 PUBLISHED = RESULTS / "published.json"
 PAGES = (ROOT / "README.md", ROOT / "docs/reference/performance.md", ROOT / "docs/reference/benchmarks.md")
 PICTURES = {theme: ROOT / "docs" / f"comparison-{theme}.svg" for theme in chart.THEMES}
 PART = re.compile(r"(<!-- measured: (\w+) -->\n).*?(<!-- end -->)", re.DOTALL)
+LOSS_HEADER = ("case", "ahead of zbroker (by a factor of)")
 PEERS = [name for name in TITLES if name != "zbroker"]
 
 
@@ -41,11 +42,6 @@ def table(header: Iterable[str], rows: Iterable[Iterable[str]]) -> str:
     return "\n".join("| " + " | ".join(line) + " |" for line in lines) + "\n"
 
 
-def times_better(own: Row, other: Row) -> float:
-    """Of the medians, so that readers can check it."""
-    return float((own.median / other.median) ** better(own.metric))
-
-
 def comparisons(results: Results) -> Iterator[tuple[str, Figure, Row]]:
     """A title and zbroker's row, for each figure and each of zbroker's clients."""
     for figure in figures.COMPARED:
@@ -61,33 +57,40 @@ def by_peer(results: Results, figure: Figure, cell: Callable[[Row], str]) -> lis
 
 
 def headline(results: Results) -> str:
-    """The README's four figures, each beside the best peer's."""
+    """Returns the README's figures, each with its settings and beside the best peer's."""
 
     def beside(figure: Figure) -> str:
         other = peers(results, figure)[0]
         return f"{TITLES[other.system]}: {said(other)}"
 
-    send, send_many = mine(results, figures.THROUGHPUT)
+    sends = further.read(RESULTS / "send.json")
+    (usual,), (confluent,) = (sends.of("send", send.DEFAULT, "records/s", name) for name in ("zbroker", "kafka"))
+    _, in_bulk = mine(results, figures.THROUGHPUT)
     (gap,), (lone,) = mine(results, figures.FAILOVER), mine(results, figures.MEDIAN)
     return (
-        f"On {results.head['machine']['cores']} shared cores, beside the best of four other brokers:\n\n"
-        f"- Without fsync, a node takes **{said(send)}** records of 100 B a second with `send`, and "
-        f"**{said(send_many)}** with `send_many` ({beside(figures.THROUGHPUT)}).\n"
-        f"- When a leader is killed, a producer waits **{said(gap)}** ({beside(figures.FAILOVER)}).\n"
-        f"- A lone record reaches its consumer in **{said(lone)}** ({beside(figures.MEDIAN)}).\n\n"
-        "[Performance](docs/reference/performance.md) has the method and every loss, and "
-        "[Benchmarks](docs/reference/benchmarks.md) all figures.\n"
+        f"On {results.head['machine']['cores']} shared cores, with one node unless it says three:\n\n"
+        f"- With default settings, `send` stores **{said(usual)}** records a second, as JSON with a text key and a "
+        f"timestamp (confluent-kafka and Kafka, also with fsync: {said(confluent)}).\n"
+        f"- With `fsync: never` and values of 100 bytes without a key, `send_many` stores **{said(in_bulk)}** "
+        f"records a second ({beside(figures.THROUGHPUT)}).\n"
+        f"- With `fsync: never` and `linger_ms=0`, a lone record reaches its consumer in **{said(lone)}** "
+        f"({beside(figures.MEDIAN)}). By default, a record first waits 5 ms for others, and then for the disk.\n"
+        f"- With three nodes at their defaults and `linger_ms=0`, a producer waits **{said(gap)}** when its "
+        f"leader is killed ({beside(figures.FAILOVER)}).\n\n"
+        "The last three brackets have the best of four other brokers. [Performance](docs/reference/performance.md) has "
+        "the method and every case in which zbroker is slower, and [Benchmarks](docs/reference/benchmarks.md) all "
+        "figures.\n"
     )
 
 
 def slower(results: Results) -> str:
-    """Every figure in which a peer is ahead."""
-    rows = []
-    for title, figure, own in comparisons(results):
-        ahead = [(TITLES[row.system], times_better(row, own)) for row in peers(results, figure)]
-        if cells := [f"{name} ({factor:.1f})" for name, factor in ahead if factor > 1]:
-            rows.append([title, ", ".join(cells)])
-    return table(("case", "ahead of zbroker (by a factor of)"), rows)
+    """Returns every figure of `python -m bench` in which a peer is ahead."""
+    rows = [
+        (title, leaders)
+        for title, figure, own in comparisons(results)
+        if (leaders := losses.describe_leaders(own, peers(results, figure), TITLES))
+    ]
+    return table(LOSS_HEADER, rows)
 
 
 def conditions(results: Results) -> str:
@@ -154,6 +157,7 @@ def mqtt(path: Path) -> str:
 
 WRITERS: dict[str, Callable[[Results], str]] = {
     **{writer.__name__: writer for writer in (headline, slower, conditions, medians, clients)},
+    "losses": lambda _: table(LOSS_HEADER, losses.rows(RESULTS)),
     "queues": lambda _: queues(RESULTS / "queues.json"),
     "mqtt": lambda _: mqtt(RESULTS / "mqtt.json"),
     **{name: partial(further_figures, name) for name in further.METRICS},

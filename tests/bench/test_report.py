@@ -10,8 +10,9 @@ from xml.etree import ElementTree
 import pytest
 
 from bench.harness.results import Results
+from bench.peers.base import Client
 from bench.peers.fleet import devices
-from bench.report import chart, figures, further, pages
+from bench.report import chart, figures, further, losses, pages
 from bench.scenarios import fleet
 
 FIGURE = re.compile(
@@ -65,6 +66,24 @@ def test_taking_longer_to_create_topics_is_a_loss(results: Results) -> None:
     for row in results.of(*topics.case, topics.metric):
         row.values = [{"zbroker": 5.0, "kafka": 2.0}.get(row.system, 10.0)] * 3
     assert f"| {topics.title} | Kafka (2.5) |" in pages.slower(results)
+
+
+def test_a_loss_is_against_the_best_client_of_each_peer() -> None:
+    found = Results()
+    for system, client, value in ("zbroker", "a", 6), ("kafka", "a", 2), ("kafka", "b", 12), ("nats", "a", 6):
+        for metric in "records/s", "ms":
+            found.add("send", "case", system, Client(client, (), frozenset()), metric, value)
+    lost = [(row.metric, leaders) for row, leaders in losses.losses_in(found, further.SYSTEMS)]
+    assert lost == [("records/s", "Kafka (2.0)"), ("ms", "Kafka (3.0)")]
+
+
+def test_each_loss_has_its_own_title() -> None:
+    titles = [title for title, _ in losses.rows(pages.RESULTS)]
+    assert len(set(titles)) == len(titles)
+
+
+def test_the_losses_include_those_of_the_other_commands() -> None:
+    assert {"MQTT", "Queues", "Kafka's clients"} <= {title.split(",")[0] for title, _ in losses.rows(pages.RESULTS)}
 
 
 def test_the_fleet_is_in_table_and_picture_and_a_busy_generator_is_owned_up_to(results: Results) -> None:
