@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import os
+import re
 from pathlib import Path
 
 import pytest
@@ -81,3 +82,30 @@ def test_only_a_created_parent_is_worth_a_warning(tmp_path):
         assert folder.new_parent is None
     with BackupFolder(tmp_path / "backups/site/plant", create=True) as folder:
         assert folder.new_parent == tmp_path / "backups"
+
+
+@pytest.mark.parametrize("later", ["nas/plant", "nas/tuesday/plant", "nas", "link/plant"])
+def test_a_share_that_was_mounted_by_hand_is_missed(tmp_path, monkeypatch, later):
+    share = tmp_path / "nas"
+    mounted = {share}
+    monkeypatch.setattr(os.path, "ismount", lambda path: Path(path) in mounted)
+    monkeypatch.setenv("ZBROKER_STATE_DIR", str(tmp_path / "state"))
+    (tmp_path / "link").symlink_to("nas")
+
+    def back_up(name):
+        with BackupFolder(tmp_path / name, create=True) as folder:
+            folder.save(Manifest("c", "lab"))
+
+    back_up("nas/plant")
+    (share / "plant").rename(share / "last-year")
+    back_up("nas/plant")
+    share.rename(tmp_path / "unmounted")
+    share.mkdir()
+    mounted.clear()
+    with pytest.raises(BackupError, match="nas was mounted at an earlier backup") as refusal:
+        back_up(later)
+    assert not list(share.iterdir())
+    back_up("local")
+    os.remove(re.search(r"delete (\S+)", str(refusal.value))[1])
+    back_up(later)
+    assert (tmp_path / later / "manifest.json").exists()

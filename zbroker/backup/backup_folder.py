@@ -26,6 +26,7 @@ from zbroker._util.folder_check import describe_contents
 from zbroker._util.local_paths import remote_path_problem
 from zbroker._util.mounts import mount_problem
 from zbroker.backup import manifest as manifests
+from zbroker.backup.known_shares import refuse_vanished_share, remember_share
 from zbroker.backup.manifest import Manifest, SavedFile, SavedPartition
 from zbroker.errors import BackupError, CorruptBatch, ZBrokerError
 from zbroker.protocol.batch import iter_batches, read_header
@@ -75,6 +76,8 @@ class BackupFolder:
             raise BackupError(problem)
         if create and (problem := mount_problem(path)):
             raise BackupError(f"{problem}, so the backup would go to the local disk; mount it, or give another folder")
+        if create and not (path / manifests.NAME).exists():
+            refuse_vanished_share(path)
         self.path = path
         self._lock_file_made: Path | None = None
         self._manifest_known: bytes | None = None
@@ -89,7 +92,9 @@ class BackupFolder:
             path.mkdir(PRIVATE_FOLDER, parents=True, exist_ok=True)
         self._check(create)
         self._lock = self._take_lock()
-        if create:  # earlier versions left it open to all; some file systems have no permissions
+        if create:
+            remember_share(path)
+            # Earlier versions left it open to all. Some file systems have no permissions.
             with contextlib.suppress(OSError):
                 (path / manifests.TOPICS).chmod(PRIVATE_FOLDER)
 

@@ -14,6 +14,7 @@ import msgspec
 
 from zbroker._system.file_names import local_name
 from zbroker._util.forks import exit_if_forked
+from zbroker._util.local_state import local_state_folder
 from zbroker.client.admin.batch_client import StreamsClient
 from zbroker.client.consumer.consumer import Consumer
 from zbroker.client.outcomes import OutcomeReports, Totals, reporting_outcomes
@@ -49,9 +50,7 @@ class WorkerSettings(msgspec.Struct, frozen=True):
 
 def state_folder(chosen: Path | None, cluster_id: str, app: str) -> Path:
     """The folder of an app's local stores."""
-    cache = os.environ.get("XDG_CACHE_HOME") or os.environ.get("LOCALAPPDATA") or os.path.expanduser("~/.cache")
-    root = chosen or os.environ.get("ZBROKER_STATE_DIR") or Path(cache, "zbroker", "streams")
-    return Path(root, cluster_id, local_name(app))
+    return Path(chosen or local_state_folder("streams"), cluster_id, local_name(app))
 
 
 def check_start(pipelines: list[Pipeline], servers: str | None, key: str | None, *, backfill: bool = False) -> None:
