@@ -69,3 +69,28 @@ def test_a_member_that_joins_again_is_warned_of_only_if_it_could_skip_records(se
     (topic,) = asyncio.run(offset_fetch(session, request))["topics"]
     assert [(one["committed_offset"], one["error_code"]) for one in topic["partitions"]] == [(7, 0), (-1, 0), (-1, 0)]
     assert events == ["position_reset"] * is_warned
+
+
+@pytest.mark.parametrize(("answer_s", "asked", "warnings"), [(0.1, 200, 0), (1.0, 64, 68)])
+def test_a_member_that_joins_again_waits_a_second_at_most_for_all_its_topics(monkeypatch, answer_s, asked, warnings):
+    now = 0.0
+    partitions = []
+
+    async def ask(_request, partition=None, _timeout=None):
+        nonlocal now
+        if partition is None:
+            return FetchOffsetsReply()
+        partitions.append(partition)
+        answered_at = now + answer_s
+        await asyncio.sleep(0)
+        now = answered_at
+        return ListOffsetsReply()
+
+    monkeypatch.setattr("zbroker.kafka.apis.offsets.monotonic", lambda: now)
+    events = []
+    session = SimpleNamespace(version=7, rejoining_group="billing", client=SimpleNamespace(ask=ask))
+    session.warn = lambda event, _sentence: events.append(event)
+    topics = [SimpleNamespace(name=f"line-{number}", partition_indexes=[0, 1]) for number in range(100)]
+    asyncio.run(offset_fetch(session, SimpleNamespace(group_id="billing", topics=topics, require_stable=False)))
+    assert now <= 1
+    assert (len(partitions), len(events)) == (asked, warnings)

@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 import selectors
 from collections import deque
-from collections.abc import AsyncIterator, Iterable
+from collections.abc import AsyncIterator, Awaitable, Iterable
+from itertools import islice
 from time import monotonic
 from typing import TypeVar
 
@@ -25,6 +26,15 @@ async def paced(items: Iterable[T]) -> AsyncIterator[T]:
             await asyncio.sleep(0)
             turn_ends = monotonic() + TURN
         yield item
+
+
+async def in_waves(calls: Iterable[Awaitable[T]], width: int) -> list[T]:
+    """Returns the results of the calls, of which `width` run at a time. Pass a generator, so that calls start late."""
+    remaining = iter(calls)
+    results: list[T] = []
+    while wave := list(islice(remaining, width)):
+        results += await asyncio.gather(*wave)
+    return results
 
 
 class _FewAtATime(selectors.DefaultSelector):

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
-
 from msgspec.structs import replace
 
 from zbroker.errors import ZBrokerError
@@ -11,6 +9,7 @@ from zbroker.kafka.apis.fetch import WAVE_MAX, isolation_of
 from zbroker.kafka.client.cluster_client import ClusterClient
 from zbroker.kafka.errors import Code, failure
 from zbroker.kafka.gateway import Session
+from zbroker.kafka.pacing import in_waves
 from zbroker.kafka.wire import Fields, Message
 from zbroker.protocol import messages
 from zbroker.protocol.timestamps import TIMESTAMP_MAX
@@ -30,13 +29,11 @@ async def list_offsets(session: Session, request: Message) -> Fields:
     )
     least = MAX_TIMESTAMP if session.version >= 7 else EARLIEST
     by_topic: dict[str, list[Fields]] = {}
-    for at in range(0, len(wanted), WAVE_MAX):
-        wave = wanted[at : at + WAVE_MAX]
-        found = await asyncio.gather(
-            *(_find_offset(client, unknown, *partition, time, least, isolation_of(request)) for partition, time in wave)
-        )
-        for ((name, number), _), result in zip(wave, found, strict=True):
-            by_topic.setdefault(name, []).append({"partition_index": number, **result})
+    calls = (
+        _find_offset(client, unknown, *partition, time, least, isolation_of(request)) for partition, time in wanted
+    )
+    for ((name, number), _), result in zip(wanted, await in_waves(calls, WAVE_MAX), strict=True):
+        by_topic.setdefault(name, []).append({"partition_index": number, **result})
     return {"topics": [{"name": name, "partitions": parts} for name, parts in by_topic.items()]}
 
 

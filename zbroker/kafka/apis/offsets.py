@@ -5,12 +5,14 @@ from __future__ import annotations
 import contextlib
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from functools import partial
+from itertools import compress
 from time import monotonic
 from typing import Any
 
 from zbroker.client.expired_offsets import describe_expiry
 from zbroker.client.network.request_size import split_list
 from zbroker.errors import GroupNotEmpty, MemberFenced, ZBrokerError
+from zbroker.kafka.apis.fetch import WAVE_MAX
 from zbroker.kafka.apis.list_offsets import EARLIEST
 from zbroker.kafka.apis.membership import describe, group_name, held_group, transactional_id
 from zbroker.kafka.apis.transactions import producer_of
@@ -18,7 +20,7 @@ from zbroker.kafka.classic_coordinator import HeldGroup
 from zbroker.kafka.errors import CODES, REFUSALS, Code, KafkaError, code_of, group_failure, transaction_failure
 from zbroker.kafka.gateway import Session
 from zbroker.kafka.log import warn
-from zbroker.kafka.pacing import paced
+from zbroker.kafka.pacing import in_waves, paced
 from zbroker.kafka.wire import Fields, Message
 from zbroker.protocol.added_partitions import first_added_of
 from zbroker.protocol.frames import encode
@@ -35,7 +37,7 @@ from zbroker.topics import NAME_MAX
 METADATA_MAX = 4096
 EXPIRED = "the committed offset has expired"
 EMPTY_CHECK_SECONDS = 1.0
-"""A consumer waits for this check, which only decides about a warning."""
+"""For all partitions together. A consumer waits for this check, which only decides about a warning."""
 PARTITION_REFUSALS = Code.UNKNOWN_TOPIC_OR_PARTITION, Code.INVALID_TOPIC_EXCEPTION, Code.TOPIC_AUTHORIZATION_FAILED
 """These concern one partition of a commit, and leave the others to be committed."""
 
@@ -264,42 +266,48 @@ async def _starts_of_added(session: Session, wanted: Message, committed: Offsets
         if (name, number) not in committed and name in first_added and number >= first_added[name]
     ]
     client = session.client
-    if added:
-        await client.refresh()  # the client may have learnt of the partition from another gateway
-    starts = {}
-    async for name, number in paced(added):
-        if name in client.topics and number < len(client.topics[name].partitions):
-            starts[name, number] = GroupOffset(offset=await _log_start(session, name, number))
-    return starts
+    if not added:
+        return {}
+    await client.refresh()  # the client may have learnt of the partition from another gateway
+    topics = client.topics
+    known = [(name, number) for name, number in added if name in topics and number < len(topics[name].partitions)]
+    starts = await in_waves((_log_start(session, *partition) for partition in known), WAVE_MAX)
+    return {partition: GroupOffset(offset=start) for partition, start in zip(known, starts, strict=True)}
 
 
-async def _may_have_records(session: Session, topic: str, numbers: list[int]) -> bool:
-    """Returns False if all these partitions are known to be empty."""
-    for number in numbers:
-        request = ListOffsets(topic=topic, partition=number)
-        try:
-            reply = await session.client.ask(request, (topic, number), EMPTY_CHECK_SECONDS)
-        except ZBrokerError:
-            return True
-        if reply.high_watermark > reply.log_start_offset:
-            return True
-    return False
+async def _may_have_records(session: Session, topic: str, number: int, deadline: float) -> bool:
+    """Returns False if the partition's leader says before the deadline that the partition is empty."""
+    timeout = deadline - monotonic()
+    if timeout <= 0:
+        return True
+    request = ListOffsets(topic=topic, partition=number)
+    try:
+        reply: ListOffsetsReply = await session.client.ask(request, (topic, number), timeout)
+    except ZBrokerError:
+        return True
+    return reply.high_watermark > reply.log_start_offset
 
 
 async def _warn_of_reset(session: Session, by_topic: dict[str, list[Fields]]) -> None:
     """Logs that a member which had to join again has no committed offset for a partition with records."""
     group = session.rejoining_group
     session.rejoining_group = ""
-    for topic, partitions in by_topic.items():
-        # Clients commit nothing for an empty partition, and have nothing to skip there.
-        uncommitted = [each["partition_index"] for each in partitions if each["committed_offset"] < 0]
-        if await _may_have_records(session, topic, uncommitted):
-            session.warn(
-                "position_reset",
-                f"a member of group {group!r} had to join again, and a partition of {topic[:255]!r} has no committed "
-                "offset. With auto.offset.reset=latest, the member skips the records that arrived meanwhile; "
-                "`zbroker group reset` rewinds the group",
-            )
+    uncommitted = [
+        (topic, each["partition_index"])
+        for topic, partitions in by_topic.items()
+        for each in partitions
+        if each["committed_offset"] < 0
+    ]
+    # Clients commit nothing for an empty partition, and have nothing to skip there.
+    deadline = monotonic() + EMPTY_CHECK_SECONDS
+    answers = await in_waves((_may_have_records(session, *partition, deadline) for partition in uncommitted), WAVE_MAX)
+    for topic in dict.fromkeys(topic for topic, _ in compress(uncommitted, answers)):
+        session.warn(
+            "position_reset",
+            f"a member of group {group!r} had to join again, and a partition of {topic[:255]!r} has no committed "
+            "offset. With auto.offset.reset=latest, the member skips the records that arrived meanwhile; "
+            "`zbroker group reset` rewinds the group",
+        )
 
 
 async def _committed(session: Session, wanted: Message, require_stable: bool) -> Fields:
