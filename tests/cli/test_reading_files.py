@@ -752,3 +752,10 @@ def test_one_failed_reading_casts_no_doubt_on_the_header():
     texts = ["sensor,temp\na,1.5\nb,2.5\nc,ERR\nd,3.5\n"]
     list(CsvReader(ReadOptions(), LIMIT, notes.append).read(texts, is_checked=False))
     assert notes == []
+
+
+@pytest.mark.parametrize("title", ["", "Oven test\n"])
+@pytest.mark.parametrize("delimiter", ";\t|")
+def test_a_decimal_comma_in_each_row_is_no_delimiter_although_a_row_is_short(title, delimiter):
+    table = ";day;kwh;note\n0;14/03/2026;1.204,5;door open\n1;02/04/2026;7,25\n".replace(";", delimiter)
+    assert [(row["kwh"], row["note"]) for row in read(title + table).values] == [(1204.5, "door open"), (7.25, None)]

@@ -200,7 +200,9 @@ def _stated_header(tables: dict[str, list[Row]], names: Sequence[str], *, has_he
 def _detected_header(lines: Sequence[str], tables: dict[str, list[Row]], options: ReadOptions) -> tuple[str, Row]:
     """Returns the delimiter that fits best, and its header."""
     headers = {delimiter: _find_header(rows, options) for delimiter, rows in tables.items()}
-    delimiter = max(tables, key=lambda each: _fit(tables[each], headers[each]))
+    data_lines = {line for each, rows in tables.items() for line in _data_lines(rows, headers[each])}
+    candidates = [each for each in tables if headers[each].line not in data_lines]
+    delimiter = max(candidates, key=lambda each: _fit(tables[each], headers[each]))
     rows = tables[delimiter]
     header = headers[delimiter]
     is_stated = options.header_line or _has_named_fields(header, options)
@@ -310,6 +312,14 @@ def _fit(rows: list[Row], header: Row) -> tuple[bool, bool, float]:
         has_columns and (len(table) > 1 or len(rows) == 1) and 2 * sum(len(row.cells) > 1 for row in rows) >= len(table)
     )
     return is_table, not is_data(header), fitting / len(table)
+
+
+def _data_lines(rows: list[Row], header: Row) -> list[int]:
+    """Returns the lines that fill a header's columns with several values. No other delimiter finds names there."""
+    if is_data(header):
+        return []
+    whole = [row for row in rows if row.line > header.line and len(row.cells) == len(header.cells)]
+    return [row.line for row in whole if sum(map(is_value, row.cells)) > 1]
 
 
 def _is_one_column(lines: Sequence[str], rows: list[Row], header: Row) -> bool:
