@@ -130,13 +130,14 @@ def test_records_that_retention_took_first_are_reported(archive, topic, admin, c
     assert f"the archive lacks 2 offsets of {topic}/0, the first at 3" in caplog.text
 
 
-def test_a_full_store_makes_the_bridge_wait(archive, topic, monkeypatch):
+@pytest.mark.parametrize("code", [errno.ENOSPC, errno.EDQUOT])
+def test_a_full_store_makes_the_bridge_wait(archive, topic, monkeypatch, code):
     write_to = Spool.write_to
 
     def fail_once(spool, file, **options):
         monkeypatch.setattr(Spool, "write_to", write_to)
         file.write(b"PAR1")
-        raise OSError(errno.ENOSPC, "No space left on device")
+        raise OSError(code, "No space left on device")
 
     monkeypatch.setattr(Spool, "write_to", fail_once)
     archive.record(0, 3)

@@ -116,7 +116,7 @@ class ParquetSink:
         except ZBrokerError:
             raise
         except OSError as error:
-            kind = NeedsRepair if error.errno == errno.ENOSPC else Away
+            kind = NeedsRepair if error.errno in (errno.ENOSPC, errno.EDQUOT) else Away
             raise kind(f"{self._job.settings.sink} cannot be written: {error}") from None
 
     def _archiver(self, tp: TopicPartition) -> PartitionArchiver:
