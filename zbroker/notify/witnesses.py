@@ -27,9 +27,10 @@ KNOWN_TO_SUBJECT = frozenset({
 """Codes whose subject is `NODE` or `SERVICE@NODE`. For a code in neither set, any node may be the witness."""
 MEMORY_S = {
     "disk_filling": 7200, "schema_violations": 3600, "app_failing": 600, "bridge_failing": 600, "mqtt_not_serving": 60,
-    "queue_without_workers": 26 * 3600, "bridge_dropping": 60, "certificate_ending": 60, "mqtt_filling": 60,
+    "queue_without_workers": 60, "bridge_dropping": 60, "certificate_ending": 60, "mqtt_filling": 60,
+    "queue_stalled": 60,
 }  # fmt: skip
-"""Findings that rest on what a node has seen in this time. The node keeps that only in memory."""
+"""The seconds that a restarted node needs to notice these findings again."""
 RECOVERED_STATES = {"service_failing": ("running", "waiting"), "service_waiting": ("running",)}
 """Findings that a restart or a move hides, and the states in which a service does not have them."""
 

@@ -119,6 +119,7 @@ class QueueCoordinator:
             for number in list(source.numbers):
                 source.review(number)
                 yield
+        self.ledger.pace.load(self.sources.values())
         self.is_loaded = True
         self.update(self.view)
         self.workers.ticked_at = self.ledger.moment.now
@@ -387,6 +388,11 @@ class QueueCoordinator:
                 ledger.report(
                     "queue_jobs_lost", topic=source.topic.name, partition=source.number, jobs=jobs, reason=why
                 )
+        if ledger.moment.refusal is None:
+            ledger.pace.observe(self.sources.values(), ledger.moment.run_time)
+            ledger.pace.store(self.sources.values(), ledger.moment.run_time)
+        elif self.workers.by_id:  # their requests are refused, which is not their fault
+            ledger.pace.on_attended()
         self._next_upkeep = ledger.moment.now + pause
 
     def _look_for_empty(self) -> None:

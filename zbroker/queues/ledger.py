@@ -13,6 +13,7 @@ from zbroker.protocol.batch import EncodedRecord
 from zbroker.protocol.features import FEATURE_LEVEL
 from zbroker.protocol.messages import Reply
 from zbroker.queue_settings import QueueSettings
+from zbroker.queues.pace import Pace
 from zbroker.queues.records import DEAD, encode
 
 PAGES_BYTES_MAX = 128 << 20
@@ -64,7 +65,6 @@ class Ledger:
         errors: the number of stored error messages.
         discards: the number of discard marks.
         requests: how many requests of workers have come. It tells whether a read was sent after a request.
-        unattended_since: the monotonic time since which jobs have waited without any worker.
         changed: the partitions that have something to write.
         answers: the replies to send once the records written so far are committed.
         events: names and facts for the node's log.
@@ -87,7 +87,7 @@ class Ledger:
         self.requests = 0
         self.outcomes: Counter[str] = Counter()
         self.lost_at: int | None = None
-        self.unattended_since: int | None = None
+        self.pace = Pace()
         self.dead_error = ""
         self.changed: dict[Any, None] = {}
         self.answers: list[tuple[Requester, Reply | ZBrokerError]] = []

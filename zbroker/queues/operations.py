@@ -44,24 +44,11 @@ def count_jobs(queue: QueueCoordinator) -> dict[str, int]:
     """Returns the number of jobs in each state, based on the last known end offsets."""
     counts = dict.fromkeys(("waiting", "delayed", "leased", "dead"), 0)
     for source in queue.sources.values():
-        counts["waiting"] += source.waiting
-        if source.cursor is not None:
-            counts["waiting"] += max(0, source.end - source.cursor.offset - len(source.discards.offsets))
+        counts["waiting"] += source.backlog
         counts["delayed"] += source.aside - source.dead - source.waiting
         counts["leased"] += len(source.leases)
         counts["dead"] += source.dead
     return counts
-
-
-def track_unattended(queue: QueueCoordinator, now: int) -> int:
-    """Notes whether jobs wait without any worker, and returns for how many ms that has been so."""
-    ledger = queue.ledger
-    if queue.workers.by_id or not count_jobs(queue)["waiting"]:
-        ledger.unattended_since = None
-        return 0
-    if ledger.unattended_since is None:
-        ledger.unattended_since = now
-    return now - ledger.unattended_since
 
 
 def count_lost(queue: QueueCoordinator) -> int:

@@ -114,6 +114,12 @@ class Source(PartitionJobs):
         self.unreported = (0, "")
 
     @property
+    def backlog(self) -> int:
+        """The number of jobs that wait for a worker, by the last known end offset."""
+        unread = 0 if self.cursor is None else self.end - self.cursor.offset - len(self.discards.offsets)
+        return self.waiting + max(0, unread)
+
+    @property
     def topic_id(self) -> str:
         """The id of the topic."""
         return self.topic.topic_id

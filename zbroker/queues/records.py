@@ -77,6 +77,7 @@ class CursorValue(msgspec.Struct, omit_defaults=True, gc=False):
         epochs: the most recent leader epochs, each with its first offset.
         valid_from: a receipt with a lower serial is from before the cursor was last rewound.
         lost: the number of jobs whose records were deleted or unreadable.
+        pace: in one cursor of a queue: since when jobs are unattended, the longest job, and its day; see `pace`.
     """
 
     offset: int
@@ -84,6 +85,7 @@ class CursorValue(msgspec.Struct, omit_defaults=True, gc=False):
     epochs: tuple[tuple[int, int], ...] = ()
     valid_from: int = 0
     lost: int = 0
+    pace: tuple[int, int, int] | None = None
 
 
 class PageValue(msgspec.Struct, gc=False):

@@ -118,7 +118,8 @@ class Workers:
             if len(self.by_id) >= WORKERS_MAX:
                 raise LimitReached(f"queue {self._ledger.name!r} has {WORKERS_MAX} workers, and takes no more")
             worker = self.by_id[request.worker_id] = Worker(request.worker_id)
-        self._ledger.unattended_since = None
+        if request.max_jobs or request.retry or request.reject or worker.number < 0:
+            self._ledger.pace.on_attended()
         worker.number = request.number
         worker.client_id = request.client_id or worker.client_id
         self.renew(worker)
@@ -145,16 +146,18 @@ class Workers:
         leases = worker.leases
         sources = self._sources
         outcomes = self._ledger.outcomes
-        before = len(leases)
         late = []
         lost = []
+        leased_at = []
         for receipt in request.ack:
             if (lease := self._take(worker, receipt)) is None:
                 late.append(receipt)
             else:
                 sources[lease.tag].finish(lease.offset)
-        if len(leases) != before:
-            outcomes["ack"] += before - len(leases)
+                leased_at.append(lease.since)
+        if leased_at:
+            outcomes["ack"] += len(leased_at)
+            self._ledger.pace.on_finished(min(leased_at), self._ledger.moment.run_time)
         for outcome, failures in ("retry", request.retry), ("reject", request.reject):
             for failure in failures:
                 if (lease := self._take(worker, failure.receipt)) is None:
@@ -277,6 +280,7 @@ class Workers:
         for lease in worker.leases.values():
             self._fail(lease, "expired", 0, f"worker {worker.name} {why}")
         worker.leases = {}
+        self._ledger.pace.on_attended()
         del self.by_id[worker.worker_id]
         self._former[worker.worker_id] = worker.number
         if len(self._former) > FORMER_KEPT:

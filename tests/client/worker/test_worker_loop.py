@@ -355,6 +355,17 @@ def test_job_timeout_fails_a_job_and_its_late_ack_is_refused():
     assert "a/0/1" in str(script.loop.take_refusals())
 
 
+def test_a_worker_whose_only_thread_hangs_beyond_job_timeout_stays_in_the_queue():
+    script = Script(job_timeout=0.5)
+    script.ask(once=False)
+    script.answer(1)
+    script.wait(0.6)
+    script.answer()
+    asked = len(script.works)
+    script.wait(script.loop._lease / 3)
+    assert [(work.max_jobs, work.holding) for work in script.works[asked:]] == [(0, [])]
+
+
 # Prefetching ---
 
 

@@ -200,7 +200,8 @@ class QueueShard:
                 workers=len(queue.workers.by_id), jobs=operations.count_jobs(queue), outcomes=dict(ledger.outcomes),
                 lost=operations.count_lost(queue), lost_ago=None if ledger.lost_at is None else now - ledger.lost_at,
                 oldest_lease=max(0, ledger.moment.run_time - oldest), is_full=ledger.is_full,
-                unattended=operations.track_unattended(queue, now), dead_error=ledger.dead_error,
+                unattended=ledger.pace.unattended(ledger.moment.run_time), longest_job=ledger.pace.longest_job,
+                dead_error=ledger.dead_error,
             )  # fmt: skip
 
     # The state machine ---

@@ -414,7 +414,8 @@ class WorkerLoop(LoopHandler):
             self._request.cancel()
             self._request, is_urgent = None, True
         if self._request is None:
-            renew_at = self._renewed_at + self._lease / 3 if self._held else inf
+            # A worker whose handlers hang beyond `job_timeout` stays known, so that the cluster reports it.
+            renew_at = self._renewed_at + self._lease / 3 if self._held or self._demands else inf
             if not (is_urgent or now >= renew_at or self._room() > 0):
                 return renew_at
             answer_due_s = self._lease / 3 + self.settings.request_timeout

@@ -61,6 +61,7 @@ from zbroker.metadata.health.queue_checks import (
     queue_full,
     queue_holds_retention,
     queue_lost_jobs,
+    queue_stalled,
     queue_without_workers,
 )
 from zbroker.metadata.health.schema_checks import schema_violations
@@ -144,6 +145,7 @@ NODE_CHECKS = (
     Check("queue_full", True, "a queue has set so many jobs aside that newer records wait", queue_full),
     Check("queue_holds_retention", False, "a queue keeps a topic beyond its retention", queue_holds_retention),
     Check("queue_without_workers", False, "jobs have waited for 26 hours without a worker", queue_without_workers),
+    Check("queue_stalled", False, "jobs wait, and workers have finished none for unusually long", queue_stalled),
     Check(
         "queue_dead_jobs",
         False,

@@ -16,6 +16,8 @@ LOST_MS = 86_400_000
 """For how long a loss is a finding. The queue's count of lost jobs stays."""
 UNATTENDED_MS = 26 * 3_600_000
 """For how long jobs may wait without a worker. A worker that a schedule starts once a day is no problem."""
+STALLED_FACTOR = 5
+"""Workers seem to hang after this many times the longest recent job."""
 
 
 def queue_holds_retention(facts: NodeFacts) -> Iterator[Problem]:
@@ -57,7 +59,22 @@ def queue_without_workers(facts: NodeFacts) -> Iterator[Problem]:
             command_line("queue describe", queue.name),
         )
         for queue in facts.queues
-        if queue.unattended >= UNATTENDED_MS
+        if queue.unattended >= UNATTENDED_MS and queue.jobs["waiting"] and not queue.workers
+    )
+
+
+def queue_stalled(facts: NodeFacts) -> Iterator[Problem]:
+    """Queues whose jobs wait while all workers have been busy for far longer than a job takes."""
+    return _first_few(
+        Problem(
+            queue.name,
+            f"queue {queue.name!r} has {_jobs(queue.jobs['waiting'], 'waiting job')}, and its workers have finished no "
+            "job for far longer than usual: if their handlers hang, restart the workers",
+            command_line("queue describe", queue.name),
+        )
+        for queue in facts.queues
+        if queue.workers and queue.jobs["waiting"]
+        if queue.unattended >= (STALLED_FACTOR * queue.longest_job or UNATTENDED_MS)
     )
 
 

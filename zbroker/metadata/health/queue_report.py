@@ -19,7 +19,8 @@ class QueueReport(msgspec.Struct, kw_only=True):
         lost: jobs whose records were deleted or unreadable, since the queue was declared.
         lost_ago: ms since this node last counted one; None if it has not.
         oldest_lease: ms for which the oldest lease has lasted; 0 without any.
-        unattended: ms for which this node has seen jobs wait without any worker.
+        unattended: ms of run time for which jobs have waited while no worker asked for a job or finished a job.
+        longest_job: ms that the longest recent job took, but at least two minutes; 0 before the first job.
         is_full: so many jobs are set aside that the cursors have stopped.
         dead_error: why one of the dead jobs has died, the latest if that is known.
     """
@@ -34,6 +35,7 @@ class QueueReport(msgspec.Struct, kw_only=True):
     lost_ago: int | None = None
     oldest_lease: int = 0
     unattended: int = 0
+    longest_job: int = 0
     is_full: bool = False
     dead_error: str = ""
 
