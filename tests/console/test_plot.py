@@ -143,3 +143,26 @@ def test_results_beyond_the_limit_stay_in_the_plot(monkeypatch):
     for offset, row in enumerate((0, 2, 4, 6, 6)):
         page.plot.add([result(offset, row, NOW - 60_000 * row, offset)])
     assert sorted(value for _, value in page.look()["ab"]) == [0, 1, 2, 4]
+
+
+@pytest.mark.parametrize(
+    ("values", "numbers", "lines"),
+    [
+        ([{"q": [1.5, 0.5]}, {"q": []}], ["q.0", "q.1"], {None: 1.5}),
+        ([{"arms": [{"x": 0.5}], "volts": 23.5}], ["volts", "arms.0.x"], {None: 23.5}),
+        ([[0.5] * 1000], [f"value.{index}" for index in range(12)], {None: 0.5}),
+        ([b"ch1 384.2", b"ch2 7.5\r\n"], ["value"], {"ch1": 384.2, "ch2": 7.5}),
+        ([b'lab/imu {"x": 0.5}'], ["x"], {"lab/imu": 0.5}),
+        ([b"cryo,4.2,1e-6"], ["value.0", "value.1"], {"cryo": 4.2}),
+        ([b"21.5 \xb0C"], ["value.0"], {None: 21.5}),
+        ([b"21.5", b"error 5"], ["value"], {None: 21.5, "error": 5}),
+        ([b"21,5", b'{"cut": 1', b"\x01\x02 5 \x03", b"on"], [], {}),
+    ],
+)
+def test_lists_and_lines_of_text_are_plotted(values, numbers, lines):
+    records = [record(NOW, value, None) for value in values]
+    choices = choices_in(records)
+    assert choices.numbers == numbers
+    plot = Plot(with_defaults(PlotQuery(), choices, NOW, NOW), NOW)
+    plot.add(records)
+    assert {line["label"]: line["mean"] for line in plot.take()["lines"]} == lines

@@ -18,6 +18,7 @@ import msgspec
 from zbroker.client.periods import ALWAYS, Period
 from zbroker.client.records import Record
 from zbroker.console.forms import preview, visible
+from zbroker.console.plot_fields import offered, read_line
 from zbroker.console.plot_line import Line
 from zbroker.errors import InvalidRequest
 from zbroker.formats import fields
@@ -69,11 +70,11 @@ class Choices(msgspec.Struct):
 
 
 def choices_in(records: Iterable[Record], schema: TopicSchema | None = None) -> Choices:
-    """The fields of some records, in the order in which they occur; measurements before whole numbers."""
+    """Returns the fields of some records, in the order in which they occur; measurements before whole numbers."""
     kinds: dict[str, str] = {}
     reader = fields.FieldReader()
     for record in records:
-        for name, value in fields.flatten(reader.read(record.value, schema)):
+        for name, value in offered(reader.read(record.value, schema) or read_line(record.value, reader)[1]):
             if len(kinds) >= CHOICES_MAX:
                 break
             if len(name) > fields.NAME_MAX or visible(name) != name or not name:
@@ -198,7 +199,7 @@ class Plot:
         return True
 
     def _add_points(self, records: list[Record], schema: TopicSchema | None) -> None:
-        query, lines, counts, read, look_up = self._query, self._lines, self._counts, self._reader.read, fields.look_up
+        query, lines, counts, read, look_up = self._query, self._lines, self._counts, self._read, fields.look_up
         name, by, time_name, is_open = query.field, query.by, query.time, self._is_open
         earliest, latest = (0, TIME_MAX) if is_open else (self.start, self.end + self._span * AHEAD)
         if not (is_open or self._span):
@@ -206,15 +207,16 @@ class Plot:
         plotted = 0
         for record in records:
             time: float | None = record.timestamp
-            found = None
+            key = found = None
             if time_name:
-                time = fields.as_time(look_up(found := read(record.value, schema), time_name))
+                key, found = read(record, schema)
+                time = fields.as_time(look_up(found, time_name))
             if time is None or not earliest <= time <= latest:
                 counts["without_time"] += time is None or is_open
                 counts["ahead"] += time is not None and time > latest and self._span > 0
                 continue
             if found is None:
-                found = read(record.value, schema)
+                key, found = read(record, schema)
             value = look_up(found, name)
             if type(value) is not float:
                 value = int(value) if type(value) is bool else fields.as_number(value)
@@ -223,7 +225,8 @@ class Plot:
                 continue
             if is_open and not self.start <= time <= self.end:
                 self._include(time)
-            key = _as_key(look_up(found, by)) if by else record.key
+            if by:
+                key = _as_key(look_up(found, by))
             line = lines.get(key) or self._line_of(key)
             index = int(time // self._width)
             if record.headers and (row := row_in(record.headers)):
@@ -236,6 +239,13 @@ class Plot:
             line.count(index, value)
             plotted += 1
         counts["plotted"] += plotted
+
+    def _read(self, record: Record, schema: TopicSchema | None) -> tuple[bytes | None, dict[Any, Any]]:
+        """Returns the key of a record's line, and its fields. Named text, such as `error 5`, gets its own line."""
+        if found := self._reader.read(record.value, schema):
+            return record.key, found
+        name, found = read_line(record.value, self._reader)
+        return b" ".join(filter(None, (record.key, name))) or None, found
 
     def _line_of(self, key: bytes | None) -> Line:
         # Keys are kept, and can have megabytes.

@@ -1,7 +1,7 @@
 """The fields of a value in JSON, MessagePack or Protobuf, for filters and plots. Pure.
 
-`oven.celsius` names a field inside another. A value that is no object, such as `21.5`, has the one field `value`.
-It can also be called `_value`, as in exports.
+`oven.celsius` names a field inside another, and `joints.0` the first item of a list. A value that is no object, such as
+`21.5`, has the one field `value`. It can also be called `_value`, as in exports.
 """
 
 from __future__ import annotations
@@ -28,6 +28,7 @@ MISSING: Any = object()
 WHOLE = "value"
 
 _NUMBER = re.compile(r"[-+]?(?:[0-9]{1,40}(\.[0-9]{0,40})?|(\.[0-9]{1,40}))([eE][-+]?[0-9]{1,3})?")
+_INDEX = re.compile(r"[0-9]{1,9}")
 _TIME_SHAPE = re.compile(r"\d{4}-\d\d-\d\d|.{8,30}[ Tt]\d\d?:\d\d.{0,30}", re.ASCII)
 """Only a time of day tells other dates from versions and codes, such as 1.2.2024."""
 _WORD = re.compile(r"[A-Z]?[a-z]+|[A-Z]+(?![a-z])")
@@ -116,15 +117,17 @@ class FieldReader:
 
 
 def look_up(fields: dict[Any, Any], name: str) -> Any:
-    """A field's value, or `MISSING`.
+    """Returns a field's value, or `MISSING`.
 
-    >>> look_up({"a": {"b.c": 1}}, "a.b.c")
-    1
+    >>> look_up({"a": {"b.c": 1}}, "a.b.c"), look_up({"q": [5, {"x": 6}]}, "q.1.x")
+    (1, 6)
     """
     found, dot = fields.get(name, MISSING), 0
     while found is MISSING and (dot := name.find(".", dot) + 1):
         if type(inner := fields.get(name[: dot - 1])) is dict:
             found = look_up(inner, name[dot:])
+        elif type(inner) is list and (index := _INDEX.match(name, dot)) and int(index[0]) < len(inner):
+            found = look_up({index[0]: inner[int(index[0])]}, name[dot:])
     return found
 
 

@@ -254,7 +254,7 @@ export function PlotCard({ query }) {
     : html`<a href=${recordsAt(ms)} title="The records from ${exactTime(ms)} on">${measure(value)}</a>`);
   const narrowed = [key && `the key ${key}`, contains && `the text ${contains}`, partition && partition !== "all" && `partition ${partition}`].filter(Boolean);
   const empty = () => {
-    if (found.chosen && !chosen.field) return "The newest records have no numbers in JSON, MessagePack or Protobuf. The plot begins when there are some.";
+    if (found.chosen && !chosen.field) return "The newest records have no numbers in text, JSON, MessagePack or Protobuf. The plot begins when there are some.";
     if (lines.length) return "All lines are hidden.";
     if (!plot?.done) return "Reading…";
     return html`No record of this period has a number in <bdi>${chosen.field}</bdi>${where ? " and matches the filter" : ""}.${" "}
