@@ -40,6 +40,26 @@ def test_a_retry_writes_the_rows_once_with_their_own_offsets(servers, topic, err
     assert [tuple(row) for row in rows] == [(0, None), (1, "two"), (2, None), (3, "four"), (7, "seven")]
 
 
+def test_one_devices_record_keeps_no_other_out_of_the_table(servers, admin, topic, sqlite_url, bridge, run):
+    def rows():
+        return [tuple(row) for row in query(sqlite_url, f"select _key, _offset from {topic} order by _offset")]
+
+    def findings():
+        return [one for one in admin.cluster().findings if f"zbroker.refused.{topic}" in one.sentence]
+
+    command = (f"topic:{topic}", f"sql:{sqlite_url}", "--table", topic, "--group", topic)
+    status, said = run(*command, "--retry")
+    assert (status, "nothing is retried" in said) == (0, True), said
+    fill(servers, topic, as_json({"n": 1}, {"n": "two"}, {"n": 3}), [b"good", b"bad", b"good"])
+    bridge(*command)
+    (finding,) = wait_for(findings, PATIENCE, "the finding")
+    assert (finding.code, finding.unhealthy, "the key 'bad'" in finding.sentence) == ("bridge_failing", False, True)
+    assert rows() == [("good", 0), ("good", 2)]
+    query(sqlite_url, f"alter table {topic} rename column n to former")
+    assert run(*command, "--retry")[0] == 0
+    assert rows() == [("good", 0), ("bad", 1), ("good", 2)]
+
+
 def test_a_retried_record_does_not_replace_a_newer_row(servers, topic, errors, url, load):
     fill(servers, topic, as_json({"n": 1}, {"n": "two"}, {"n": 3}), [b"k"] * 3)
     assert load("--errors-to", errors, "--upsert")[0] == 0

@@ -68,6 +68,7 @@ class BridgeRun:
         overrun_seconds: for how long the bridge has left a publisher's messages unread. It cannot count those drops.
         last_drop: the monotonic time and the cause of the last drop or overrun.
         set_aside: how many have gone to `--errors-to`. `last_error` says why the last one has.
+        last_key: the key of the last record that did not fit a table, as text.
         unfinished: what was still on its way when the bridge ended; empty if nothing was.
         diverged_at: by source partition, the offset from which its leader epochs say that it was rewritten. It is kept
             until the sink has got a record of the new history.
@@ -89,6 +90,7 @@ class BridgeRun:
         self.last_drop = (-inf, "")
         self.set_aside = 0
         self.last_error = ""
+        self.last_key = ""
         self.unfinished = ""
         self.diverged_at: dict[tuple[str, int], int] = {}
         self.skipped: set[tuple[TopicPartition, range]] = set()

@@ -22,6 +22,7 @@ from zbroker.bridge.outbound.other_members import has_abandoned_partitions
 from zbroker.bridge.outbound.shared_group import watching_group
 from zbroker.bridge.outbound.source_watch import watching_source
 from zbroker.bridge.outbound.topic_reader import TopicReader, wait_for_sink
+from zbroker.bridge.set_aside.own_topic import find_own_topic, own_topic
 from zbroker.bridge.settings import BridgeSettings
 from zbroker.bridge.speed.pacing import Pace
 from zbroker.bridge.zeromq.newest_sink import NewestSink
@@ -66,7 +67,12 @@ def retry_bridge(job: BridgeRun) -> None:
     """Delivers the records that a bridge has set aside, and ends. Raises if it cannot go on."""
     settings = job.settings
     with BatchClient(settings.servers, settings.timeout, key=settings.key) as admin, contextlib.suppress(Stopped):
-        if settings.sink.kind == "topic":
+        if settings.errors_to is None:
+            find_own_topic(job, admin)
+            settings = job.settings
+        if settings.errors_to is None:
+            job.say(f"there is no topic {own_topic(settings)}, and no --errors-to, so nothing is retried")
+        elif settings.sink.kind == "topic":
             retry_into_topic(job, admin)
         else:
             from zbroker.bridge.sql.retry import retry_into_table
@@ -82,14 +88,21 @@ def retry_bridge(job: BridgeRun) -> None:
 def _reporting(job: BridgeRun) -> Iterator[None]:
     """Tells the nodes how many messages go to `--errors-to`, for the finding `bridge_failing`."""
     settings = job.settings
-    if (topic := settings.errors_to) is None:
+    if settings.errors_to is None and own_topic(settings) is None:
         yield
         return
     name = reported_name(job)
 
     def count() -> Totals:
+        if (topic := job.settings.errors_to) is None:
+            return {}
         failed = job.set_aside
-        return {(topic, name): PartOutcomes(name, taken=job.messages + failed, malformed=failed, error=job.last_error)}
+        taken = job.messages + failed
+        # Nobody has chosen the bridge's own topic, so nobody would look there without a finding.
+        key = job.last_key if topic == own_topic(settings) else ""
+        return {
+            (topic, name): PartOutcomes(name, taken=taken, malformed=failed, error=job.last_error, rejected_key=key)
+        }
 
     servers, key = sink_cluster(settings)
     with BatchClient(servers, settings.timeout, key=key) as client, reporting_outcomes(client, OutcomeReports(), count):

@@ -23,8 +23,9 @@ import sqlalchemy as sa
 from sqlalchemy import exc
 
 from zbroker import Record, TopicPartition
-from zbroker.bridge.endpoint import TICK_S, Away, BridgeError, BridgeRun, PositionsMoved, Sink
+from zbroker.bridge.endpoint import TICK_S, Away, BridgeRun, PositionsMoved, Sink
 from zbroker.bridge.outbound.newest import CONFLICT_WARNING_S, Ages, describe_conflict
+from zbroker.bridge.set_aside.own_topic import use_own_topic
 from zbroker.bridge.sql.database import Database, Locked, Refused, Unsuitable, may_pass, reason_of
 from zbroker.bridge.sql.errors import Place, SqlMisfits, describe, place_of
 from zbroker.bridge.sql.filled import FilledColumns
@@ -40,7 +41,7 @@ from zbroker.client.topic_patterns import is_pattern
 from zbroker.errors import UnknownTopic
 from zbroker.formats.message_parts import USE_ARCHIVE, OmittedParts
 from zbroker.formats.row_versions import has_rows, row_in
-from zbroker.formats.values import are_json
+from zbroker.formats.values import are_json, escaped_text
 from zbroker.protocol.messages import TopicSchema
 from zbroker.schemas.fields import ColumnType, column_types
 from zbroker.schemas.foreign_values import ADVICE, JSON_NULL, NULL_ADVICE, looks_like, with_advice
@@ -56,6 +57,7 @@ ERROR_TOPIC_WAIT_S = 0.5
 REFUSED_AT_ONCE = 64
 """The most refused records that are collected before they are set aside."""
 VALUE_WARNING_S = 3600.0
+KEY_BYTES_SHOWN = 60
 
 
 @dataclass
@@ -108,11 +110,14 @@ class SqlSink(Sink):
         self._omitted = OmittedParts(job.warn, "an SQL table", USE_ARCHIVE)
 
     def open(self, _topics: Sequence[str]) -> None:
+        self._open_error_topic()
+        with self._database.transaction(changes_table=True) as connection:
+            self._positions.create(connection)
+
+    def _open_error_topic(self) -> None:
         errors_to = self._job.settings.errors_to
         if errors_to is not None and self._errors is None:
             self._errors = SqlMisfits(self._job, self._admin, errors_to)
-        with self._database.transaction(changes_table=True) as connection:
-            self._positions.create(connection)
 
     def close(self) -> bool:
         if self._errors is not None:
@@ -165,10 +170,9 @@ class SqlSink(Sink):
             batch = self._convert(records, columns)
         if batch.misfits and self._errors is None:
             record, reason = batch.misfits[0]
-            raise BridgeError(
-                f"{describe(place_of(record))} does not fit table {self._table.name!r}: {reason}; "
-                "change the table, or set such records aside with --errors-to TOPIC"
-            )
+            misfit = f"{describe(place_of(record))} does not fit table {self._table.name!r}: {reason}"
+            use_own_topic(self._job, self._admin, misfit)
+            self._open_error_topic()
         done = records[: len(batch.rows) + len(batch.misfits)]
         if not self._try_to_commit(batch, done, columns):
             return 0
@@ -411,7 +415,9 @@ class SqlSink(Sink):
         self._errors.forget(places)
         for place in places:
             self._refused.pop(place, None)
-        job.note_set_aside(len(places), describe(places[0]), batch.misfits[0][1])
+        record, reason = batch.misfits[0]
+        job.last_key = escaped_text((record.key or b"(none)")[:KEY_BYTES_SHOWN])
+        job.note_set_aside(len(places), describe(places[0]), reason)
 
 
 def _listed(columns: dict[str, Column]) -> str:

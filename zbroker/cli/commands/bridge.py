@@ -208,7 +208,8 @@ class _Command(SectionedCommand):
     "--errors-to",
     metavar="TOPIC",
     type=TopicName(new=True),
-    help="For sql: and topic: sinks, write what does not fit the table or the schema to this topic.",
+    help="For sql: and topic: sinks, write what does not fit the table or the schema to this topic. "
+    "A sink sql: that keeps running has zbroker.refused.GROUP by default.",
 )
 @click.option(
     "--retry",
@@ -295,7 +296,7 @@ def read_settings(ctx: click.Context, config: Path | None, options: dict[str, An
         except OptionError as problem:
             raise click.UsageError(str(problem)) from None
     if is_retry:
-        bridges = {name: settings for name, settings in bridges.items() if settings.errors_to}
+        bridges = {name: each for name, each in bridges.items() if each.errors_to or each.sink.kind == "sql"}
         if not bridges:
             raise click.UsageError("--retry needs the bridge's --errors-to, the topic with the records to retry")
     for settings in bridges.values():

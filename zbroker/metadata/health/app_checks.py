@@ -50,13 +50,20 @@ def _rejected_key(part: FailingPart) -> Problem:
 
 
 def bridge_failing(facts: NodeFacts) -> Iterator[Problem]:
-    """Yields the bridges that set most records aside."""
+    """Yields the bridges that set most records aside, or any record in their own topic for errors."""
     bridges = {part.name: part for part in facts.failing_parts if not part.app}
     for name, part in islice(bridges.items(), NAMED_MAX):
+        what = f"does not do its job: it {_describe(part)}"
+        if part.key:
+            what = (
+                f"has set records aside in the topic {part.topic} in the last day, most recently for the key "
+                f"{part.key!r} ({part.error})"
+            )
         yield Problem(
             name,
-            f"the bridge {name} does not do its job: it {_describe(part)}. Correct the sender, or the sink's table or "
-            "schema. Then run the bridge's command once with --retry, which delivers those records",
+            f"the bridge {name} {what}. Correct the sender, or the sink's table or schema. Then run the bridge's "
+            "command once with --retry, which delivers those records",
+            is_warning=bool(part.key),
         )
 
 
