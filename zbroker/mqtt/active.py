@@ -104,6 +104,7 @@ class Active:
         if is_stale(parts, user, connect, made_at, has_more=has_more):
             return StaleConnection(parts, self._connections, socket, client, connect, account, made_at)
         connection = Connection(parts, self._connections, socket, client, connect, account)
+        connection.note_age(age)
         parts.history.on_connected(connection.session, made_at, now)
         if via is not None:
             connection.note_relay(self._standbys.get(via))

@@ -10,6 +10,7 @@ from typing import Any
 from zbroker.mqtt.clock import AFTERMATH_S
 from zbroker.mqtt.interfaces import Socket
 from zbroker.mqtt.sessions.accounts import Account
+from zbroker.mqtt.sessions.early import WAIT_FACTOR, WAIT_MAX_S, EarlyPackets, first_early_id
 from zbroker.mqtt.sessions.intake import PATIENCE_S
 from zbroker.mqtt.sessions.link import Link
 from zbroker.mqtt.sessions.parts import Parts
@@ -54,9 +55,9 @@ class Connection:
     """The receiver of a client's socket, from its CONNECT on."""
 
     __slots__ = (
-        "_all", "_began_at", "_has_connack", "_has_disconnected", "_has_ended", "_has_heard", "_heard_at",
-        "_is_blocked", "_is_doubted", "_is_in_intake", "_is_stopping", "_link", "_needed", "_packet_max", "_parts",
-        "_publishing", "_socket", "_standby", "_unread", "client", "session",
+        "_all", "_began_at", "_early", "_has_connack", "_has_disconnected", "_has_ended", "_has_heard", "_heard_at",
+        "_is_blocked", "_is_doubted", "_is_in_intake", "_is_stopping", "_link", "_made_at", "_needed", "_packet_max",
+        "_parts", "_publishing", "_socket", "_standby", "_unread", "client", "session",
     )  # fmt: skip
 
     def __init__(
@@ -73,6 +74,9 @@ class Connection:
         self._packet_max = min(parts.log.record_max, encoding.PACKET_MAX - 5)
         self._unread = bytearray()
         self._needed = 0
+        self._early: EarlyPackets | None = None
+        self._made_at: float | None = None
+        """By the host's clock. It is set only until the bytes from before the CONNACK are read."""
         self._is_blocked = True
         self._is_stopping = self._is_in_intake = False
         self._has_connack = self._has_heard = self._has_disconnected = self._has_ended = self._is_doubted = False
@@ -94,6 +98,10 @@ class Connection:
         """Notes that a standby passes the connection on. None stands for one whose beats do not come."""
         self._standby = standby
         self._is_doubted = standby is None
+
+    def note_age(self, seconds: float) -> None:
+        """Notes for how long the client has waited so far. Call it before `on_data`."""
+        self._made_at = self._parts.host.clock() - seconds
 
     def _connack(self, connect: Connect, client_id: bytes, *, is_present: bool) -> bytes:
         parts = self._parts
@@ -144,7 +152,14 @@ class Connection:
         self._has_ended = True
         self._is_doubted |= self._parts.is_troubled() or not self._has_connack
         if not self._is_blocked or not self._unread:
+            self._finish()
+
+    def _finish(self) -> None:
+        """Ends a connection whose client has hung up, once its early packets are carried out."""
+        if self._early is None:
             self.end(None)
+        else:
+            self._release_early()
 
     def on_drained(self) -> None:
         """See `Receiver`."""
@@ -163,7 +178,7 @@ class Connection:
         self._is_blocked = False
         self._read_unread()
         if self._has_ended and not self._is_blocked:
-            self.end(None)
+            self._finish()
         elif self._link.is_open and (not self._is_blocked or len(self._unread) < UNREAD_MAX):
             self._socket.set_reading(True)
 
@@ -178,6 +193,7 @@ class Connection:
         now = self._parts.host.wall_clock()
         at = self._needed = 0
         size = len(data)
+        early = self._early if self._made_at is None else self._find_early(data, self._made_at)
         try:
             while at < size and link.is_open and (body := find_body(data, at)) is not None:
                 start, end = body
@@ -187,7 +203,14 @@ class Connection:
                     self._needed = end - at
                     break
                 first = data[at]
-                if first == SIMPLE_PUBLISH and self._publishing.take_simple(data, start, end, now):
+                if early is not None:
+                    if not self._hold_or_carry_out(early, data[at:end], data[start:end], now):
+                        self._is_blocked = True
+                        break
+                    at = end
+                    if early.is_due:
+                        break
+                elif first == SIMPLE_PUBLISH and self._publishing.take_simple(data, start, end, now):
                     at = end
                 elif first == SIMPLE_PUBACK and (taken := self._parts.sending.take_simple_acks(self.session, data, at)):
                     at += taken
@@ -200,8 +223,14 @@ class Connection:
             self.end(refusal)
         if at < size and link.is_open:
             self._unread += memoryview(data)[at:]
-        if self._is_in_intake and at:
+        self._after_reading(has_advanced=at > 0)
+
+    def _after_reading(self, *, has_advanced: bool) -> None:
+        link = self._link
+        if self._is_in_intake and has_advanced:
             self._leave_intake()
+        if self._early is not None and self._early.is_due and not self._is_blocked:
+            self._release_early()
         if self._needed > UNREAD_MAX:
             self._is_in_intake = True
             self._is_blocked = not self._parts.intake.reserve(
@@ -278,12 +307,50 @@ class Connection:
         parts.delivering.drain(self.session)
         return True
 
+    # Packets from before the CONNACK ---
+
+    def _find_early(self, data: bytes, made_at: float) -> EarlyPackets | None:
+        """Begins the wait for older messages, if the bytes from before the CONNACK call for it."""
+        host = self._parts.host
+        self._made_at = None
+        with contextlib.suppress(Refusal):
+            if (first_id := first_early_id(_packets_in(data), self._link.version)) is not None:
+                self._early = EarlyPackets(self._link.version, first_id, len(data))
+                seconds = min(WAIT_FACTOR * (host.clock() - made_at), WAIT_MAX_S)
+                host.call_later(seconds, partial(self._check_early, (0, 0)))
+        return self._early
+
+    def _hold_or_carry_out(self, early: EarlyPackets, packet: bytes, body: bytes, now: int) -> bool:
+        """Holds a packet behind the early packets, or lets it pass them. Returns as `_carry_out` does."""
+        return early.take(packet, body) or self._carry_out(packet[0], body, now)
+
+    def _check_early(self, former_progress: tuple[int, int]) -> None:
+        """Releases the early packets, unless older messages may still be arriving."""
+        if self._early is None:
+            return
+        progress = self._early.passed, len(self._unread)
+        if self._is_blocked or progress != former_progress:
+            self._parts.host.call_later(WAIT_MAX_S, partial(self._check_early, progress))
+        else:
+            self._release_early()
+
+    def _release_early(self) -> None:
+        self._put_back_early()
+        self._is_blocked = True
+        self._resume_soon()
+
+    def _put_back_early(self) -> None:
+        if self._early is not None:
+            self._unread[:0] = self._early.held
+            self._early = None
+            self._needed = 0
+
     # The end ---
 
     def on_tick(self, now: float) -> None:
         """Ends the connection of a client that is silent, or does not read. Silence counts only while it is read."""
         keep_alive = self.session.keep_alive
-        if self._has_heard or self._is_blocked:
+        if self._has_heard or self._is_blocked or self._early is not None:
             self._has_heard = False
             self._heard_at = now
         elif keep_alive and now - self._heard_at >= 1.5 * keep_alive:  # [MQTT-3.1.2-22]
@@ -308,6 +375,7 @@ class Connection:
         link.close(
             encoding.disconnect(link.version, refusal, link.packet_max) if refusal and self._has_connack else b""
         )
+        self._put_back_early()
         if refusal is not None and refusal.reason is Reason.TAKEN_OVER:
             self._publish_unread()
         self._find_disconnect()

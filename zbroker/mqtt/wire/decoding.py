@@ -28,7 +28,7 @@ RETAINED_IF_NEW, RETAINED_NEVER = 0x10, 0x20
 FILTERS_MAX = 5000
 """Of one packet, which is carried out in one turn of the event loop."""
 
-_DUP = 0x08
+DUP = 0x08
 _SHARE_PREFIX = SHARE_PREFIX.encode()
 _BRIDGE = 0x80
 """Mosquitto adds it to the protocol level of a bridge before MQTT 5."""
@@ -158,7 +158,7 @@ def decode_publish(first: int, body: bytes, version: int) -> Publish:
         raise malformed("a PUBLISH has QoS 3")
     if qos and not packet_id:
         raise protocol_error("a PUBLISH has the packet id 0")
-    if not qos and first & _DUP:
+    if not qos and first & DUP:
         raise malformed("a PUBLISH with QoS 0 has the flag DUP")
     if not is_topic(topic) and (topic or Property.TOPIC_ALIAS not in properties):
         raise _invalid_topic(topic)
