@@ -45,6 +45,15 @@ def test_a_finding_is_told_once_it_lasts_and_again_and_when_it_is_over() -> None
     assert told(simulated) == ["finding", "finding", "finding_over"]
 
 
+@pytest.mark.parametrize("code", ["files_differ", "services_differ"])
+def test_files_that_differ_are_told_only_once_they_outlast_a_rolling_change(code, monkeypatch) -> None:
+    simulated = SimulatedNode()
+    monkeypatch.setattr(simulated.start().health, "findings", lambda: [Finding(code, "", "the files differ")])
+    for expected in ([], ["finding"]):
+        pass_time(simulated, 240)
+        assert [event for event, facts in simulated.reports if facts.get("code") == code] == expected
+
+
 def test_a_disk_that_another_program_has_filled_at_once_is_a_finding_before_a_write_fails() -> None:
     simulated = SimulatedNode()
     simulated.start()

@@ -53,6 +53,8 @@ RESTART_MS = 60_000
 """The same for the findings that every ordinary restart has: the node opens its logs, and then catches up."""
 REBOOT_MS = 180_000
 """The same for a node that was stopped in order: a small machine takes minutes to boot."""
+ROLLING_CHANGE_MS = 300_000
+"""The same for files that differ: the nodes get new files one after the other."""
 REPORT_AGAIN_MS = 600_000
 
 
@@ -282,6 +284,8 @@ class HealthMonitor:
         is_stopped = finding.code == "node_down" and self._quorum.cluster_state.fenced.get(finding.subject) == "stopped"
         if is_stopped:
             return REBOOT_MS
+        if finding.code in ("files_differ", "services_differ"):
+            return ROLLING_CHANGE_MS
         if finding.code == "no_leader" and now < self._waited_at + RESTART_MS:
             return RESTART_MS  # the other machines may still be booting
         return RESTART_MS if finding.code in ("waiting", "not_in_sync") else REPORT_AFTER_MS
