@@ -62,7 +62,7 @@ def server_with(routes, line="mqtt: 0.0.0.0:1883"):
 
 def test_all_settings_are_taken():
     lines = [text for kind, text in BLOCKS if kind == "yaml" and text.startswith("mqtt:")]
-    assert [len(server_with(block("valves/#"), line).routes) for line in lines] == [2, 2, 2, 2, 2]
+    assert [len(server_with(block("valves/#"), line).routes) for line in lines] == [2] * 6
 
 
 def test_the_copy_needs_no_bridge_with_mqtt_5_which_mosquitto_1_6_lacks():

@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import pytest
 from mqtt import packets
+from mqtt.harness import DEVICE_HOST, Client
 from mqtt.packets import DISCONNECT, SESSION_EXPIRY, WILL_DELAY, Will
+
+from zbroker.units import Address
 
 WILL = Will("status/oven")
 GRACE = 30
@@ -89,6 +92,16 @@ def test_a_will_stays_in_the_snapshot_until_its_record_is_committed(rig):
 def test_a_relayed_devices_will_is_published_while_its_standby_lives(new_rig):
     rig = new_rig(2)
     rig.connect("oven", node="n2", will=WILL).drop()
+    assert published_between(rig, 0, 0.6)
+
+
+def test_a_standby_with_many_ports_is_the_witness_for_each_of_them(new_rig):
+    rig = new_rig(2, settings={"further_listen": (Address("0.0.0.0", 9001), Address("0.0.0.0", 9002))})
+    address = Address(rig.servers["n2"].host, 9002)
+    rig.lan.listeners[address] = rig.servers["n2"]
+    page = Client(rig, address, 5, DEVICE_HOST)
+    page.send(packets.connect("oven", will=WILL))
+    page.drop()
     assert published_between(rig, 0, 0.6)
 
 

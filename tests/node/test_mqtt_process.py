@@ -96,6 +96,17 @@ def test_the_metrics_are_those_of_the_last_report(node):
     assert 'zbroker_mqtt_dropped_messages_total{cause="forbidden"} 2.0' in lines
 
 
+def test_the_server_gets_a_socket_for_each_address(monkeypatch):
+    monkeypatch.setattr(mqtt_process, "server_context", lambda *_: None)
+    monkeypatch.setattr(mqtt_process, "open_listener", lambda address: address.port)
+    monkeypatch.setattr(mqtt_process, "GatewayProcess", lambda *given, **_: given)
+    lists = "listen: [127.0.0.1:1, 127.0.0.1:2], tls_listen: [127.0.0.1:3, 127.0.0.1:4]"
+    settings = config.loads(f"{NODE}mqtt: {{{lists}, tls_cert: a.pem}}").mqtt
+    _, listens, arguments, _ = mqtt_process.MqttProcess(settings, [], print).gateway
+    words = arguments([listen() for listen in listens])
+    assert words[-4:] == ["--socket=1", "--socket=2", "--tls-socket=3", "--tls-socket=4"]
+
+
 def test_a_taken_port_stops_the_start_and_leaves_the_other_port_free(monkeypatch):
     monkeypatch.setattr(gateway_process, "BIND_TIMEOUT_S", 0)
     monkeypatch.setattr(mqtt_process, "server_context", lambda *_: None)

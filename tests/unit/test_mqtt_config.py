@@ -41,6 +41,14 @@ def test_the_settings_for_pages_and_odd_devices_reach_the_server():
     assert server.websocket_origins == ("http://hmi.example", "https://hmi:8443")
 
 
+def test_of_several_addresses_standbys_get_one_that_they_can_reach():
+    lists = "listen: [127.0.0.1:9001, 127.0.0.1:1883, 192.0.2.1:1883], tls_listen: [0.0.0.0:8883, 0.0.0.0:8884]"
+    loaded = load(f"mqtt: {{{lists}, tls_cert: a}}", KEY, nodes="a: 192.0.2.1:5550, b: 192.0.2.2:5550")
+    assert [address.port for address in loaded.mqtt.addresses] == [1883, 9001, 1883, 8883, 8884]
+    assert loaded.mqtt.listen == Address("192.0.2.1", 1883)
+    assert "MQTT" not in loaded.warning
+
+
 def test_the_long_form_and_the_routes_reach_the_server():
     long_form = "mqtt: {tls_listen: '0.0.0.0:8883', tls_cert: mqtt.pem, tls_key: tls.key, anonymous: guest}"
     loaded = load(long_form, f"{KEY}  mqtt_routes:\n    valves/#: commands\n    '#': readings")
@@ -65,6 +73,11 @@ def test_the_long_form_and_the_routes_reach_the_server():
         ("mqtt: 127.0.0.1:5595\nplain: 127.0.0.1:5595", "", "that of 'plain'"),
         ("mqtt: 127.0.0.1:9092\nkafka: 127.0.0.1:9092", "", "that of 'kafka'"),
         ("mqqt: 127.0.0.1:1883", "", "did you mean 'mqtt'"),
+        ("mqtt: {listen: []}", "", "found an empty list"),
+        ("mqtt: [127.0.0.1:1883, 9001]", "", "such as 127.0.0.1:9001"),
+        ("mqtt: [127.0.0.1:1883, 0.0.0.0:9001]", "", "there is no key"),
+        ("mqtt: [127.0.0.1:1883, 0.0.0.0:1883]", KEY, "which overlap"),
+        ("mqtt: {listen: [127.0.0.1:1, 127.0.0.1:2], tls_listen: [127.0.0.1:2], tls_cert: a}", "", "expected two"),
         ("mqtt: {}", "", "'listen' is missing"),
         ("mqtt: {port: 1883}", "", "'listen: 0.0.0.0:1883'"),
         ("mqtt: {listener: '0.0.0.0:1883'}", "", "did you mean 'listen'"),

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ipaddress
 from collections.abc import Callable, Mapping, Sequence
+from itertools import combinations
 from pathlib import Path
 
 from msgspec.structs import replace
@@ -29,7 +30,7 @@ _ADVICE = {
     "password_file": "run `zbroker user password --import FILE`",
     **dict.fromkeys(
         ("websocket", "websockets", "protocol"),
-        "write 'websocket_origins: [http://HOST]' with the origins of your pages; WebSocket uses the same ports",
+        "write 'websocket_origins: [http://HOST]' with the origins of your pages; 'listen' takes a list of addresses",
     ),
 }
 """For keys that people expect under `mqtt:`."""
@@ -59,7 +60,7 @@ def routes_in_file(file: Path) -> tuple[Route, ...]:
 def read_server(
     item: YamlValue, given: MqttSettings, read_address: Callable[[YamlValue, str], Address], *, is_open: bool
 ) -> MqttSettings:
-    """Returns the settings of `mqtt:`, which is an address alone or a mapping.
+    """Returns the settings of `mqtt:`, which is a mapping, or the value of `listen` alone.
 
     Args:
         given: the settings that follow from the rest of the node's file.
@@ -69,9 +70,11 @@ def read_server(
     fields = _fields(item)
     settings = given
     if "listen" in fields:
-        settings = replace(settings, listen=read_address(fields["listen"], f"0.0.0.0:{MQTT_PORT}"))
+        addresses = _addresses(fields["listen"], MQTT_PORT, read_address, given.servers)
+        settings = replace(settings, listen=addresses[0], further_listen=addresses[1:])
     if "tls_listen" in fields:
-        settings = replace(settings, tls_listen=read_address(fields["tls_listen"], f"0.0.0.0:{MQTT_TLS_PORT}"))
+        addresses = _addresses(fields["tls_listen"], MQTT_TLS_PORT, read_address, given.servers)
+        settings = replace(settings, tls_listen=addresses[0], further_tls_listen=addresses[1:])
     files = {name: _pem_file(fields[name]) for name in ("tls_cert", "tls_key") if name in fields}
     settings = replace(settings, **files)
     if "anonymous" in fields:
@@ -96,6 +99,30 @@ def _fields(item: YamlValue) -> Mapping[str, YamlValue]:
         if name in _ADVICE:
             key.fail(f"unknown key {name!r}; {_ADVICE[name]}")
     return item.fields(_KEYS, expected="the MQTT server")
+
+
+def _addresses(
+    item: YamlValue, usual_port: int, read_address: Callable[[YamlValue, str], Address], servers: Sequence[Address]
+) -> tuple[Address, ...]:
+    """Returns one address, or those of a list. The addresses that other nodes can reach come first."""
+    example = f"0.0.0.0:{usual_port}"
+    values = item.elements("a list of addresses") if item.is_list else [item]
+    addresses = [read_address(value, example) for value in values]
+    if not addresses:
+        item.fail(f"found an empty list, expected an address, such as {example}")
+    for one, other in combinations(addresses, 2):
+        if _covers(one, other) or _covers(other, one):
+            item.fail(f"found {one} and {other}, which overlap; remove one of them")
+    return tuple(sorted(addresses, key=lambda address: not _is_reached(address.host, servers)))
+
+
+def _covers(one: Address, other: Address) -> bool:
+    """Returns whether listening on one address includes the other."""
+    return one.port == other.port and (one.host == other.host or _is_wildcard_for(one.host, other.host))
+
+
+def _is_wildcard_for(listen: str, host: str) -> bool:
+    return listen == "::" or (listen == "0.0.0.0" and ":" not in host)
 
 
 def _pem_file(item: YamlValue) -> str:
@@ -137,7 +164,7 @@ def _problem(settings: MqttSettings, *, is_open: bool) -> str:
         return "a cluster without keys lets every login in; remove 'anonymous_logins'"
     if settings.anonymous_logins and not settings.anonymous:
         return "found 'anonymous_logins', but no user whose rights they get; add a line such as 'anonymous: guest'"
-    if len({address.port for address in settings.addresses}) < len(settings.addresses):
+    if {one.port for one in settings.plain_addresses} & {one.port for one in settings.tls_addresses}:
         return "found one port for 'listen' and 'tls_listen', expected two; for TLS alone, remove 'listen'"
     exposed = [address for address in settings.addresses if not ipaddress.ip_address(address.host).is_loopback]
     if exposed and not (settings.key or is_open):
@@ -154,8 +181,8 @@ def reach_warning(settings: MqttSettings) -> str:
     They connect to the host of the node's own address. A host name is not looked up.
     """
     own, *others = (plain_host(address.host) for address in settings.servers)
-    for address in settings.addresses:
-        if others and not _is_reached(address.host, own, others):
+    for address in (settings.listen, settings.tls_listen):
+        if others and address is not None and not _is_reached(address.host, settings.servers):
             return (
                 f"the MQTT server listens only on {address}, but other nodes pass their MQTT clients on to "
                 f"{settings.servers[0].host}; listen on {'[::]' if ':' in own else '0.0.0.0'}:{address.port}"
@@ -163,8 +190,9 @@ def reach_warning(settings: MqttSettings) -> str:
     return ""
 
 
-def _is_reached(listen: str, own: str, others: Sequence[str]) -> bool:
-    if listen == "::" or (listen == "0.0.0.0" and ":" not in own):
+def _is_reached(listen: str, servers: Sequence[Address]) -> bool:
+    own, *others = (plain_host(address.host) for address in servers)
+    if _is_wildcard_for(listen, own):
         return True
     try:
         ipaddress.ip_address(own)

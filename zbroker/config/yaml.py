@@ -82,6 +82,10 @@ class YamlValue:
         return isinstance(self._node, yaml.MappingNode)
 
     @property
+    def is_list(self) -> bool:
+        return isinstance(self._node, yaml.SequenceNode)
+
+    @property
     def is_nothing(self) -> bool:
         return self._kind == "null"
 

@@ -26,8 +26,10 @@ class MqttSettings(msgspec.Struct, frozen=True, kw_only=True):
     servers: tuple[Address, ...]
     """The addresses of all nodes, this node's first."""
     listen: Address | None = None
-    """The address without TLS. At least one of the two addresses is set."""
+    """The main address without TLS, whose port standbys use. At least one of the two main addresses is set."""
     tls_listen: Address | None = None
+    further_listen: tuple[Address, ...] = ()
+    further_tls_listen: tuple[Address, ...] = ()
     tls_cert: str = ""
     tls_key: str = ""
     tls_rsa_key_exchange: bool = False
@@ -45,7 +47,17 @@ class MqttSettings(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def addresses(self) -> list[Address]:
         """All addresses that the server listens on."""
-        return [address for address in (self.listen, self.tls_listen) if address is not None]
+        return self.plain_addresses + self.tls_addresses
+
+    @property
+    def plain_addresses(self) -> list[Address]:
+        """The addresses without TLS."""
+        return [] if self.listen is None else [self.listen, *self.further_listen]
+
+    @property
+    def tls_addresses(self) -> list[Address]:
+        """The addresses with TLS."""
+        return [] if self.tls_listen is None else [self.tls_listen, *self.further_tls_listen]
 
 
 def open_listener(listen: Address) -> socket.socket:

@@ -25,11 +25,11 @@ class MqttProcess:
 
     def __init__(self, settings: MqttSettings, log_options: list[str], report: ReportEvent) -> None:
         server_context(settings.tls_cert, settings.tls_key)
-        ports = {"--socket": settings.listen, "--tls-socket": settings.tls_listen}
-        listens = {option: partial(open_listener, address) for option, address in ports.items() if address}
+        options = ["--tls-socket" if one in settings.tls_addresses else "--socket" for one in settings.addresses]
+        listens = [partial(open_listener, address) for address in settings.addresses]
 
         def arguments(descriptors: Sequence[int]) -> list[str]:
-            sockets = [f"{option}={descriptor}" for option, descriptor in zip(listens, descriptors, strict=True)]
+            sockets = [f"{option}={descriptor}" for option, descriptor in zip(options, descriptors, strict=True)]
             return ["mqtt", "serve", *log_options, "--for-node", msgspec.json.encode(settings).decode(), *sockets]
 
         self._addresses = " and ".join(map(str, settings.addresses))
@@ -38,9 +38,7 @@ class MqttProcess:
         self._ticked_at = time.monotonic()
         self._was_serving = False
         self._stop_deadline: float | None = None
-        self.gateway = GatewayProcess(
-            "MQTT server", list(listens.values()), arguments, report, needs_port=True, decode=decode_report
-        )
+        self.gateway = GatewayProcess("MQTT server", listens, arguments, report, needs_port=True, decode=decode_report)
 
     def metrics(self) -> bytes:
         """Returns the latest metrics in Prometheus's format."""

@@ -124,13 +124,13 @@ def forget(user: str | None, client: str | None, retained: str | None, yes: bool
 
 @mqtt.command(epilog=epilog("zbroker dev --mqtt"))
 @click.option("--for-node", hidden=True)
-@click.option("--socket", "plain_descriptor", type=int, hidden=True)
-@click.option("--tls-socket", "tls_descriptor", type=int, hidden=True)
+@click.option("--socket", "plain_descriptors", type=int, multiple=True, hidden=True)
+@click.option("--tls-socket", "tls_descriptors", type=int, multiple=True, hidden=True)
 @log_options
 def serve(
     for_node: str | None,
-    plain_descriptor: int | None,
-    tls_descriptor: int | None,
+    plain_descriptors: tuple[int, ...],
+    tls_descriptors: tuple[int, ...],
     log_format: LogFormat,
     log_level: str,
 ) -> None:
@@ -153,8 +153,6 @@ def serve(
 
     stderr_writer.replace_stderr()
     event_log.configure(log_format, log_level)
-    listener, tls_listener = (
-        None if descriptor is None else socket.socket(fileno=descriptor)
-        for descriptor in (plain_descriptor, tls_descriptor)
-    )
-    run_server(msgspec.json.decode(for_node, type=MqttSettings), listener, tls_listener)
+    listeners = [socket.socket(fileno=descriptor) for descriptor in plain_descriptors]
+    tls_listeners = [socket.socket(fileno=descriptor) for descriptor in tls_descriptors]
+    run_server(msgspec.json.decode(for_node, type=MqttSettings), listeners, tls_listeners)

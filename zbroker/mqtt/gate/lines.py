@@ -1,7 +1,7 @@
 """The two lines that a standby sends to the active server, each at the beginning of a connection.
 
 `PROXY` is version 1 of HAProxy's PROXY protocol, and precedes a client's bytes. `STANDBY` precedes the standby's beats,
-and names the ports on which the standby listens. By these, the active server tells apart standbys on one machine.
+and names one or two of the standby's ports. By these, the active server tells apart standbys on one machine.
 
 Behind the standby's own address, `PROXY` has `+` and the milliseconds for which the connection has waited. Servers up
 to 0.10 take any word there, and their standbys send no age.

@@ -85,6 +85,8 @@ class Relays:
         self._nodes = nodes
         self._clock = clock
         self._settings = settings
+        self._port = settings.addresses[0].port
+        """The active server knows this standby by one port, whichever a client has used."""
         self._claim: Claim | None = None
         self._beats: _Beats | None = None
         self._failures = 0
@@ -120,7 +122,7 @@ class Relays:
                 await self._tasks.sleep(TICK_S)
                 continue
             beats = self._beats = _Beats(socket, self._clock)
-            socket.write(standby_line(address.port for address in self._settings.addresses))
+            socket.write(standby_line([self._port]))
             while beats.is_open:
                 socket.write(BEAT)
                 await self._tasks.sleep(BEAT_S)
@@ -149,7 +151,8 @@ class Relays:
         self.upstreams[client] = upstream
         end = partial(self._on_end, client, on_end)
         _Side(upstream, client, end)
-        _Side(client, upstream, end).on_data(proxy_line(client.peer, client.local, age) + received)
+        line = proxy_line(client.peer, Address(client.local.host, self._port), age)
+        _Side(client, upstream, end).on_data(line + received)
 
     def close(self, client: Socket) -> None:
         """Closes a client's relay, if it has one."""

@@ -32,7 +32,7 @@ GC_THRESHOLD = 20_000
 OWN_DESCRIPTORS = 128
 
 
-def run_server(settings: MqttSettings, listener: socket.socket | None, tls_listener: socket.socket | None) -> None:
+def run_server(settings: MqttSettings, listeners: list[socket.socket], tls_listeners: list[socket.socket]) -> None:
     """Serves on listening sockets until SIGTERM, or until a new server has to start. Raises `ZBrokerError`."""
     context = renewing_context(settings.tls_cert, settings.tls_key, rsa_key_exchange=settings.tls_rsa_key_exchange)
     key = find_key(settings.key)
@@ -43,9 +43,9 @@ def run_server(settings: MqttSettings, listener: socket.socket | None, tls_liste
             host = LoopHost(cluster)
             loop.set_exception_handler(lambda _loop, facts: _on_exception(host, facts))
             server = Server(host, settings, limits_within(raise_descriptor_limit(1 << 15)))
-            if listener is not None:
+            for listener in listeners:
                 host.listen(listener, None, server.accept)
-            if tls_listener is not None:
+            for tls_listener in tls_listeners:
                 host.listen(tls_listener, context, server.accept)
             for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
                 loop.add_signal_handler(number, server.stop)
