@@ -62,6 +62,15 @@ CASES = {
     "a gap of max_gap counts": ([(0, -5), (60, -6)], {}, [("alarm", 60, 0, -5)]),
     "a longer gap starts again": ([(0, -1), (61, -5), (64, -6)], {}, [("alarm", 64, 61, -5)]),
     "a step back starts again": ([(10, -1), (12, -1), (11, -5), (13, -5), (14, -5)], {}, [("alarm", 14, 11, -5)]),
+    "one time far ahead": ([(0, -5), (1, -5), (480, -4), (3, -5)], {}, [("alarm", 3, 0, -4)]),
+    "one time far back": ([(0, -4), (1, -5), (-480, -5), (3, -5)], {}, [("alarm", 3, 0, -4)]),
+    "a repeated time that lasts longer is news": (
+        [(0, -5), (3, -5), (4, -20), (0, -5), (3, -5), (5, -5)], {},
+        [("alarm", 3, 0, -5), ("cleared", 4, 0, -5), ("alarm", 5, 0, -5)],
+    ),
+    "twice in a millisecond": (
+        [(0, -5), (0, -20)] * 2, {"after": "0s"}, [("alarm", 0, 0, -5), ("cleared", 0, 0, -5)] * 2,
+    ),
     "equal times go on": ([(0, -5), (0, -4), (3, -5)], {}, [("alarm", 3, 0, -4)]),
     "raised through gaps and steps": (
         [(5, -5), (8, -5), (500, -4), (1, -5), (600, -20)], {}, [("alarm", 8, 5, -5), ("cleared", 600, 5, -4)],
@@ -86,6 +95,31 @@ CASES = {
 def test_the_rule(case):
     readings, arguments, expected = CASES[case]
     assert results(readings, **arguments) == expected
+
+
+@pytest.mark.parametrize("arguments", [{}, {"hold": True}, {"clear": -18}, {"after": "0s"}])
+def test_a_log_that_is_sent_twice_raises_each_alarm_once(arguments):
+    log = list(enumerate([-20, -5, -5, -5, -5, -16, -5, -5, -5, -5, -20, -5, -5, -5, -5, -20]))
+    once = results(log, **arguments)
+    assert len(once) >= 4
+    assert results(log * 2, **arguments) == once
+
+
+@pytest.mark.parametrize("hold", [False, True])
+def test_a_reading_from_1970_hides_no_alarm_and_ends_none_before_it_began(hold):
+    with alarm_app(above=-15, after="3m", hold=hold).simulate() as test:
+        unset = -test.now // MINUTE + 1
+        start = upload(test, [(0, -5), (1, -5), (unset, -5), (2, -5), (4, -5), (unset, -5), (unset, -20)])
+        test.advance("1m")
+        found = [(one.value["since"], one.value.get("until")) for one in test.read("alarms")]
+        assert found == [(start, None), (start, start + 4 * MINUTE)]
+
+
+def test_a_device_that_boots_into_1970_gets_the_same_alarm_after_each_boot():
+    with alarm_app(above=-15, after="3m").simulate() as test:
+        unset = -test.now // MINUTE + 1
+        upload(test, [(unset, -5), (unset + 3, -5), (unset + 4, -20)] * 2)
+        assert [next(iter(one.value)) for one in test.read("alarms")] == ["alarm", "cleared"] * 2
 
 
 def test_a_held_value_raises_its_alarm_without_a_further_reading():
@@ -220,10 +254,11 @@ def plain_python(readings):
     runs = [list(run) for _, run in groupby(known, lambda reading: reading[1] > -15)]
     found = []
     for run, following in zip(runs, [*runs[1:], None], strict=True):
-        first = 0
+        first = former = 0
         for index, (minute, celsius) in enumerate(run):
             if index and not 0 <= minute - run[index - 1][0] <= 4:
-                first = index
+                is_stray = index > 1 and first == index - 1 and 0 <= minute - run[index - 2][0] <= 4
+                first, former = former if is_stray else index, first
             if celsius > -15 and minute - run[first][0] >= 3:
                 found.append(("alarm", minute, run[first][0], max(one for _, one in run[first : index + 1])))
                 if following:

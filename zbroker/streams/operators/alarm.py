@@ -2,7 +2,7 @@
 
 The rule is a function with `State`, which `operators.process` runs. It compares the timestamps of one key, so neither
 the time of an upload nor the clock of another device matters. Only a value that holds needs a `Timer`. A key has state
-only during an excursion.
+only during an excursion, and once it has had an alarm.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ import math
 from collections.abc import Iterator
 from decimal import Decimal
 from numbers import Real
-from typing import Any, Literal, TypedDict
+from typing import Any, Literal, NotRequired, TypedDict
 
 import msgspec
 
@@ -21,11 +21,14 @@ from zbroker.streams.aggregates import Field, getter
 from zbroker.streams.events import Events
 from zbroker.streams.functions import Function, State, Timer
 from zbroker.streams.operators.base import Operator
+from zbroker.streams.operators.key_clocks import UNSET_CLOCK_MAX, is_unset
 from zbroker.streams.operators.process import ProcessFunction, ProcessWithTimer
 from zbroker.streams.values import from_numpy
 from zbroker.units import format_duration
 
-Side = Literal["above", "below"]
+Side = Literal["above", "below", "within"]
+CLEARED_KEPT = 32
+"""So many of a key's last alarms are recognised if the device sends its readings again."""
 _FILL_IN = (
     ".map(lambda row: {{{field!r}: row.get('OTHER_NAME'), **row}}) before the alarm (with the name that such records "
     "use; the alarm ignores a record that has neither field)"
@@ -36,7 +39,9 @@ class Excursion(TypedDict):
     """The state of a key whose value is beyond a limit. Times are the timestamps of its first and last reading.
 
     `text` is None until the alarm is raised. It is stored, since the program's limits may change before the all-clear.
-    `arrival` is that of the last reading, or 0 if it has none.
+    `arrival` is that of the last reading, or 0 if it has none. `before` has `since`, `last` and `worst` of a count that
+    the last reading's timestamp has interrupted. `cleared` has `since` and `until` of the key's last alarms. Between
+    excursions, only `cleared` counts, and `side` is "within".
     """
 
     side: Side
@@ -45,6 +50,8 @@ class Excursion(TypedDict):
     arrival: int
     worst: float
     text: str | None
+    before: NotRequired[list[Any]]
+    cleared: NotRequired[list[list[int]]]
 
 
 class AlarmRule:
@@ -90,56 +97,78 @@ class AlarmRule:
         number, time = reading.value, reading.timestamp
         if number is None or _is_outdated(reading, state.value):
             return
-        if state.value is not None:
-            if self._hold:  # the earlier value has lasted until now, whether or not its timer has fired
-                yield from self._raise_if_due(state.value, time)
-            if self._goes_on(state.value, number, time):
-                pick = max if state.value["side"] == "above" else min
-                state.value["worst"] = pick(state.value["worst"], number)
-                state.value["last"] = time
+        excursion = state.value
+        if excursion is None or excursion["side"] == "within":
+            state.value = self._begin(number, time, excursion)
+        else:
+            self._undo_stray_time(excursion, time)
+            if self._hold and self._follows(excursion["last"], time):
+                # The earlier value has lasted until now, whether or not its timer has fired.
+                yield from self._raise_if_due(excursion, time)
+            if self._goes_on(excursion, number, time):
+                excursion["worst"] = _worst(excursion, number)
+                if not is_unset(time, excursion["last"]):
+                    excursion["last"] = time
             else:
-                yield from _all_clear(state.value, time)
-                state.value = None
-        if state.value is None:
-            state.value = self._begin(number, time)
-        if state.value is not None:
+                yield from _all_clear(excursion, time)
+                state.value = self._begin(number, time, excursion)
+        if state.value is not None and state.value["side"] != "within":
             state.value["arrival"] = reading.arrival or 0
             yield from self._raise_if_due(state.value, time)
+
+    def _follows(self, last: int, time: int) -> bool:
+        """Returns whether the time between two readings counts for `after`."""
+        return 0 <= time - last <= self._max_gap and not is_unset(last, time)
+
+    def _undo_stray_time(self, excursion: Excursion, time: int) -> None:
+        """Resumes the count that the last reading has interrupted, if a time shows that reading's time to be wrong."""
+        if (before := excursion.pop("before", None)) is None or excursion["text"] is not None:
+            return
+        since, last, worst = before
+        if self._follows(last, time) and not self._follows(excursion["last"], time):
+            excursion.update({"since": since, "last": last, "worst": _worst(excursion, worst)})
 
     def _on_held_reading(self, reading: Record, state: State[Excursion], timer: Timer) -> Iterator[dict[str, Any]]:
         """Yields what `_on_reading` yields, and sets the timer for an alarm that is yet to be raised."""
         yield from self._on_reading(reading, state)
-        if state.value is None or state.value["text"] is not None:
+        if state.value is None or state.value["side"] == "within" or state.value["text"] is not None:
             timer.cancel()
         elif reading.value is not None and not _is_outdated(reading, state.value):
             # Counted from `now`, which may be ahead of the reading: the rest of an upload must get its turn first.
             remaining = state.value["since"] + self._after - reading.timestamp
-            timer.due = timer.now + remaining
+            timer.due = timer.now + max(remaining, 1)
 
     def _on_timer(self, state: State[Excursion]) -> Iterator[dict[str, Any]]:
         """Yields the alarm for a value that has held for long enough."""
         if state.value is not None:
             yield from self._raise_if_due(state.value, state.value["since"] + self._after)
 
-    def _begin(self, number: float, time: int) -> Excursion | None:
-        """Returns the excursion that a reading begins, or None if the reading is within the limits."""
+    def _begin(self, number: float, time: int, ended: Excursion | None) -> Excursion | None:
+        """Returns the state after a reading that continues no excursion, or None if there is nothing to remember."""
+        begun: Excursion = {"side": "within", "since": 0, "last": 0, "arrival": 0, "worst": 0, "text": None}
         for side, limit in self._limits.items():
             if _is_beyond(number, side, limit):
-                return {"side": side, "since": time, "last": time, "arrival": 0, "worst": number, "text": None}
-        return None
+                begun.update({"side": side, "since": time, "last": time, "worst": number})
+        if ended is not None and "cleared" in ended:
+            begun["cleared"] = ended["cleared"]
+        if begun["side"] == "within":
+            return begun if "cleared" in begun else None
+        if ended is not None and ended["side"] == begun["side"]:
+            begun["before"] = [ended["since"], ended["last"], ended["worst"]]
+        return begun
 
     def _goes_on(self, excursion: Excursion, number: float, time: int) -> bool:
         """Returns whether a reading belongs to an excursion."""
         side = excursion["side"]
         if side not in self._limits:  # the program has changed
             return False
-        if excursion["text"] is not None:
+        if excursion["text"] is not None or _is_repeated(excursion, time):
             return _is_beyond(number, side, self._limits[side] if self._clear is None else self._clear)
-        return _is_beyond(number, side, self._limits[side]) and 0 <= time - excursion["last"] <= self._max_gap
+        return _is_beyond(number, side, self._limits[side]) and self._follows(excursion["last"], time)
 
     def _raise_if_due(self, excursion: Excursion, time: int) -> Iterator[dict[str, Any]]:
         """Yields an excursion's alarm, if it is due by a time and has not been raised."""
-        is_due = time - excursion["since"] >= self._after
+        is_due = time - excursion["since"] >= self._after and not _is_repeated(excursion, time)
         if is_due and excursion["text"] is None and excursion["side"] in self._limits:
             excursion["text"] = self._text(excursion["side"])
             yield {"alarm": excursion["text"], "since": excursion["since"], "worst": excursion["worst"]}
@@ -176,10 +205,26 @@ def _is_outdated(reading: Record, excursion: Excursion | None) -> bool:
     return reading.timestamp < excursion["last"] and reading.arrival < excursion["arrival"]
 
 
+def _is_repeated(excursion: Excursion, time: int) -> bool:
+    """Returns whether a cleared alarm has begun at the same millisecond as an excursion, and has covered a time."""
+    return any(since == excursion["since"] <= time <= until for since, until in excursion.get("cleared", ()))
+
+
 def _all_clear(excursion: Excursion, time: int) -> Iterator[dict[str, Any]]:
-    """Yields the record for the end of an excursion, if its alarm was raised."""
-    if excursion["text"] is not None:
-        yield {"cleared": excursion["text"], "since": excursion["since"], "until": time, "worst": excursion["worst"]}
+    """Yields the record for the end of an excursion, and remembers its times, if its alarm was raised."""
+    if excursion["text"] is None:
+        return
+    since, last = excursion["since"], excursion["last"]
+    # A clock that was never set repeats its times after each boot.
+    if UNSET_CLOCK_MAX <= since <= last < time:
+        excursion["cleared"] = [*excursion.get("cleared", ()), [since, time]][-CLEARED_KEPT:]
+    until = time if time >= since else max(since, last)
+    yield {"cleared": excursion["text"], "since": since, "until": until, "worst": excursion["worst"]}
+
+
+def _worst(excursion: Excursion, number: float) -> float:
+    pick = max if excursion["side"] == "above" else min
+    return pick(excursion["worst"], number)
 
 
 def _is_beyond(number: float, side: Side, limit: float) -> bool:
