@@ -97,8 +97,20 @@ def has_stored_end_of_snapshot(node):
     return bool(positions) and json.loads(positions[-1]).get("snapshot_completed", True)
 
 
+def assert_headers_identify_changes(node):
+    """Deletions have the headers too, and different changes of a row never share them."""
+    changes = {}
+    with zbroker.Consumer(node.servers, "shop.public.orders", start="earliest", until_end=True) as consumer:
+        for record in consumer:
+            headers = dict(record.headers)
+            change = (record.key, headers["__op"], int(headers["__lsn"]))
+            assert changes.setdefault(change, record.value) == record.value
+    assert None in changes.values()
+
+
 def test_the_copy_equals_postgresql_through_a_crash_of_the_node(tmp_path):
     need("curl")
+    need("jq")
     need("sqlite3")
     worker = [*java(Path(__file__).parent), "-Xmx300m", "org.apache.kafka.connect.cli.ConnectDistributed"]
     (start_worker, add_connector), _ = session(PAGE, "connect-distributed.sh")
@@ -144,6 +156,10 @@ def test_the_copy_equals_postgresql_through_a_crash_of_the_node(tmp_path):
         node.start(PATIENCE)
         change_orders(source, seed=3)
         assert_becomes_equal(source, copy, "orders", COLUMNS)
+        assert_headers_identify_changes(node)
+        (restart, show_state), state = session(PAGE, "onlyFailed")
+        assert json.loads(reader.type(restart).read_text())["name"] == "shop"
+        wait_for(lambda: reader.type(show_state).read_text() == state, RECOVERY_S, "the task to run")
 
         # The guide's variant for a key of several columns.
         settings = json.loads((tmp_path / "shop.json").read_text())
