@@ -62,6 +62,7 @@ from zbroker.log.read_requests import FindFirstBatches, Read, Search
 from zbroker.log.read_retries import ReadRetries
 from zbroker.log.reader import LogReader
 from zbroker.log.recovery import RecoveredLog
+from zbroker.log.resent_batches import RETRY_MS, ReleaseResent, ResendSearch
 from zbroker.log.retention import Retention
 from zbroker.log.segment import Segment
 from zbroker.log.set_aside import SetAside
@@ -122,6 +123,7 @@ class Log:
         pending_bytes: bytes that are appended and not written yet.
         full: the last write failed for a full disk or another limit. The log takes nothing until a probe finds room.
         limit_error: the error for that limit, or for the one that keeps the log from being opened.
+        resend_search: looks for set-aside batches in the log; None if there are none to look for.
     """
 
     # CPython gives each object with over 30 attributes a dict of its own, and hundreds of these miss the cache.
@@ -130,8 +132,8 @@ class Log:
         "_probed_at", "_refused_size", "_reopen_at", "_retry_at", "_storage", "_truncation", "_written_epochs",
         "checkpointer", "cleaner", "damaged", "end_offset", "epochs", "flushed_offset", "folder", "full", "kept_tails",
         "last_epoch", "last_run_time", "limit_error", "lost", "pending_bytes", "producers", "read_retries", "reader",
-        "removed_until", "retention", "segments", "settings", "size", "start_offset", "state", "tail", "written_offset",
-        "written_run_time",
+        "removed_until", "resend_search", "retention", "segments", "settings", "size", "start_offset", "state", "tail",
+        "written_offset", "written_run_time",
     )  # fmt: skip
 
     def __init__(self, folder: str, settings: LogSettings, storage: Storage) -> None:
@@ -152,6 +154,7 @@ class Log:
         self._now: int = 0
         self.tail = LogTail()
         self.kept_tails = KeptTails()
+        self.resend_search: ResendSearch | None = None
         view: Log = weakref.proxy(self)  # without a reference cycle, the log of a deleted partition is freed at once
         self.checkpointer = Checkpointer(view)
         self.reader = LogReader(view)
@@ -233,6 +236,7 @@ class Log:
         self.damaged = found.damaged
         self.lost = found.lost
         self.kept_tails.ends = found.kept_tail_ends
+        self.resend_search = ResendSearch() if found.has_set_aside else None
         self.start_offset = found.start_offset
         self.removed_until = found.removed_until
         self._take_over(found)
@@ -744,6 +748,8 @@ class Log:
     def _on_truncated(self, completion: Completion, request: Truncation) -> LogEvent:
         error = completion.error
         self._maintenance = self._truncation = None
+        if isinstance(request, SetAside) or self.resend_search is not None:
+            self.resend_search = ResendSearch()
         if isinstance(request, Truncate | TruncateFully):
             self._marked_flushed_offset = -1
             self.reader.invalidate()
@@ -829,6 +835,30 @@ class Log:
         self.proceed()
         return None
 
+    # Resent batches ---
+
+    def release_resent(self, high_watermark: int) -> None:
+        """Continues the search for set-aside batches among the committed batches, if the log has time for that."""
+        search = self.resend_search
+        end = min(high_watermark, self.written_offset)
+        if search is None or search.offset >= end or self._now < search.not_before:
+            return
+        if self.state == "open" and self._maintenance is None and not self.is_truncating:
+            self._maintain(
+                ReleaseResent(
+                    owner=self.folder, lane="flush", search=search, segments=list(self.segments), end=end,
+                    index_interval=self.settings.index_interval,
+                )
+            )  # fmt: skip
+
+    def _on_resent_released(self, completion: Completion) -> None:
+        self._maintenance = None
+        if completion.error is not None:  # the batches stay set aside, and so the finding stays
+            self.resend_search = ResendSearch(not_before=self._now + RETRY_MS)
+        elif not completion.result:
+            self.resend_search = None
+        self.proceed()
+
     # Offsets and epochs ---
 
     @property
@@ -875,6 +905,9 @@ class Log:
         if now > self._now:
             self._now = now
         request = completion.request
+        if isinstance(request, ReleaseResent):
+            self._on_resent_released(completion)
+            return None
         if completion.is_read_error and (delay := self._on_read_error(completion)) is not None:
             return delay
         event: LogEvent | None = None

@@ -21,6 +21,7 @@ Unused space (`unused_space`) is neither a torn write nor damage, and is trimmed
 
 from __future__ import annotations
 
+import contextlib
 from itertools import pairwise
 
 import msgspec
@@ -59,7 +60,7 @@ from zbroker.log.producer_state import ProducerSnapshot, ProducerStates
 from zbroker.log.segment import DamagedRange, ScanCursor, Segment, read_leniently, scan, valid_header_at
 from zbroker.log.segment_copies import SegmentPart, whole_segment
 from zbroker.log.settings import LogSettings
-from zbroker.log.storage import Files, read_failed, watch_lookups, watch_reads
+from zbroker.log.storage import Files, ReadFailed, read_failed, watch_lookups, watch_reads
 from zbroker.log.torn_writes import ScanStart, flushed_below_hole, has_unwritten_blocks, looks_torn
 from zbroker.protocol.batch import HEADER_SIZE, BatchHeader
 
@@ -103,6 +104,7 @@ class RecoveredLog(msgspec.Struct):
     is_listed: bool = False
     lost: LostOffsets | None = None
     kept_tail_ends: list[int] = []
+    has_set_aside: bool = False
 
 
 class _ScannedSegment(msgspec.Struct):
@@ -187,6 +189,8 @@ class _Recovery:
     def run(self, *, is_listed: bool) -> RecoveredLog:
         state = self.state
         state.kept_tail_ends = file_names.offsets(self.listing, file_names.KEPT_TAIL)
+        with contextlib.suppress(OSError, ReadFailed):  # the log does not depend on that folder
+            state.has_set_aside = bool(set_aside.epoch_folders(self.files, self.folder))
         if file_names.LOST_OFFSETS in self.listing:
             state.lost = lost_offsets.load(self.files, self.folder)
         if is_listed and self.checkpoint is None and not self.bases:

@@ -1,7 +1,8 @@
 """Keeps what a follower or recovery has to truncate, if it may be the only copy of acknowledged records.
 
 Each copy is a segment file in the folder `set-aside` of the data folder, where deleting or moving a topic does not
-touch it. `zbroker log show` reads it. No node reads or deletes it: it is a finding until an operator removes it.
+touch it. `zbroker log show` reads it. It is a finding until an operator removes it. A node removes only the batches
+that its log has again (`resent_batches`).
 """
 
 from __future__ import annotations
@@ -33,6 +34,17 @@ def folder_name(log_folder: str, epoch: int) -> str:
     ('c0ffee-2-epoch-7', 'metadata-epoch-3')
     """
     return f"{log_name(log_folder)}-epoch-{epoch}"
+
+
+def is_epoch_folder(name: str) -> bool:
+    """Returns whether a name is one that `folder_name` gives."""
+    return re.fullmatch(r".+-epoch-\d+", name) is not None
+
+
+def epoch_folders(files: Files, log_folder: str) -> list[str]:
+    """Returns the paths of the folders with a log's records that a leader did not have."""
+    prefix = f"{log_name(log_folder)}-epoch-"
+    return [f"{FOLDER}/{name}" for name in files.list(FOLDER) if name.startswith(prefix) and is_epoch_folder(name)]
 
 
 class SetAside(StorageRequest):

@@ -286,13 +286,17 @@ class Replica:
         if self._now < self._rejoin_deadline:
             event.error = NotReady("the records are damaged here, and another replica is catching up; try again")
 
+    @property
+    def _has_all_committed(self) -> bool:
+        return self.leader is not None or (self.follower is not None and self.follower.has_all_committed)
+
     def _release_tails(self) -> None:
         """Releases the kept tails once the log has everything that it will get."""
         appointed = self.leader_and_isr
         follower = self.follower
         if appointed is None or self.is_damaged:
             return
-        if self.leader is not None or (follower is not None and follower.has_all_committed):
+        if self._has_all_committed:
             may_lack_any = appointed.unclean or self.is_overruled
             self.log.release_tails(ALL_EPOCHS if may_lack_any else appointed.unverified_epoch)
         elif follower is not None and follower.is_stuck:
@@ -426,6 +430,8 @@ class Replica:
         """Whether `on_tick` has nothing to do until something else happens, or the log has something `due`."""
         if self.has_resigned or self.log.kept_tails.ends or not self.log.is_idle:
             return False
+        if self.log.resend_search is not None and self.log.resend_search.offset < self.log.end_offset:
+            return False
         return self.leader is None or self.leader.is_idle
 
     def on_tick(self, now: int) -> None:
@@ -435,6 +441,8 @@ class Replica:
             self.log.on_tick(now)
         if self.log.kept_tails.ends:
             self._release_tails()
+        if self.log.resend_search is not None and self._has_all_committed:
+            self.log.release_resent(self.high_watermark)
         if self.leader is not None and self.log.damaged and self.should_resign():
             self._end_role()
             self.state = "idle"
