@@ -51,6 +51,7 @@ SHARED = (
     messages.ServiceCopy,
     messages.PartOutcomes,
     messages.BridgeDrops,
+    messages.BridgeFailure,
     messages.Queue, messages.Failure, messages.LeasedJob, messages.QueueCursor, messages.JobId, messages.JobListing,
 )  # fmt: skip
 

@@ -86,9 +86,8 @@ def test_an_unchanged_publisher_is_replayed_to_an_unchanged_subscriber(servers, 
         "utf-8"
     )
     with contextlib.closing(Reader(tmp_path, servers, {"5556": free_ports(1), "5557": free_ports(1)})) as reader:
-        for command in commands[:-1]:
-            reader.type(command)
-        display = reader.type(f"{commands[-1]} &")
+        *_, display = [reader.type(command) for command in commands[:-1]]
+        reader.type(f"{commands[-1]} &")
         wait_for(lambda: display.read_text().count("\n") >= 3, PATIENCE)
     assert display.read_text().splitlines()[:3] == [str([one.key, one.value]) for one in stored(servers, "daq")[:3]]
 

@@ -160,6 +160,7 @@ def test_two_feeds_of_a_file_reach_two_sockets_in_step(servers, admin, name, bri
     all_three = bridge("--config", tmp_path / "bridges.yaml")
     camera = program(zmq.SUB, connect=bridges["camera"]["sink"].removeprefix("pub:"), subscribe=b"")
     all_three.wait_to_say(f"values: {bridges['values']['sink']} takes no records")
+    assert "and so do all feeds that are replayed in step" in all_three.said
     assert not camera.poll(0), "the replay waits for the other subscriber"
     began = time.monotonic()
     values = program(zmq.SUB, connect=bridges["values"]["sink"].removeprefix("pub:"), subscribe=b"")

@@ -62,7 +62,7 @@ def test_a_file_runs_several_bridges_with_paths_from_its_folder(servers, admin, 
     assert len({record.partition for record in stored(servers, name)}) > 1
     admin.delete_topic(name)
     feed.send_multipart([b"flow", b"8"])
-    assert both.wait() == 1, "a bridge that fails ends the others"
+    assert both.wait() == 1, "no bridge works any more"
 
 
 def test_rep_answers_in_order_and_goes_on_after_a_refusal(servers, admin, name, bridge, program):

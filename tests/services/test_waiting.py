@@ -95,8 +95,11 @@ def test_a_failing_url_is_shown_as_waiting_and_not_as_an_idle_bridge(tmp_path):
 
 
 def test_a_short_wait_is_no_finding():
-    facts = SimpleNamespace(node="hall", services=ServiceFacts(waiting={"short": 299, "long": 300}))
+    facts = SimpleNamespace(
+        node="hall", services=ServiceFacts(waiting={"short": {"a": 299}, "long": {"cryo": 300, "arm": 40}})
+    )
     assert [problem.subject for problem in service_waiting(facts)] == ["long@hall"]
+    assert "('cryo') for over" in next(service_waiting(facts)).sentence
 
 
 def test_a_node_shows_the_cause_in_the_description_and_not_in_the_finding(tmp_path):

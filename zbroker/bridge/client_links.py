@@ -4,9 +4,16 @@ from __future__ import annotations
 
 from math import inf
 
-from zbroker import Consumer, Producer, TopicPartition
+from zbroker import Admin, Consumer, Producer, TopicPartition
+from zbroker.client.admin import operations
+from zbroker.client.admin.partition_history import run_operation
 from zbroker.client.base_client import BaseClient
 from zbroker.protocol.messages import Produce
+
+
+def cluster_id_of(admin: Admin) -> str:
+    """Asks a node for the id of its cluster, which needs no right."""
+    return run_operation(admin, lambda: operations.metadata([])).cluster_id
 
 
 def disconnects(client: BaseClient) -> int:

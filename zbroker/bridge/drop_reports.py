@@ -1,13 +1,15 @@
 """Tells all nodes of the bridge's cluster what the bridge has dropped, for the finding `bridge_dropping`.
 
-A bridge that drops nothing sends nothing, and opens no connection for it.
+It also reports the failed bridges of its file, for `bridge_failing`, since those may lack a topic or a right.
+A bridge with nothing to report opens no connection for it.
 """
 
 from __future__ import annotations
 
 import contextlib
 import threading
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
+from math import inf
 from time import monotonic
 
 from zbroker._util.log_limits import LogLimiter
@@ -18,7 +20,14 @@ from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.outcomes import IDLE_INTERVAL_S, INTERVAL_S
 from zbroker.client.topic_patterns import is_pattern, matches
 from zbroker.errors import ZBrokerError
-from zbroker.protocol.messages import DROPS_KEPT_MS, OUTCOME_ERROR_MAX, BridgeDrops, ReportOutcomes
+from zbroker.protocol.messages import (
+    DROPS_KEPT_MS,
+    OUTCOME_ERROR_MAX,
+    OUTCOME_PARTS_MAX,
+    BridgeDrops,
+    BridgeFailure,
+    ReportOutcomes,
+)
 
 LAST_REPORT_S = 1.0
 """How long a bridge that ends waits for the nodes to take its last report."""
@@ -53,14 +62,36 @@ class DropReports:
             dropped=totals[0] - self._forgotten[0],
             overrun_seconds=totals[1] - self._forgotten[1],
             ago=max(0, int((now - at) * 1000)),
-            cause=cause[:OUTCOME_ERROR_MAX].encode(errors="replace").decode(),
+            cause=_shortened(cause),
         )
+
+
+class FailureReports:
+    """Decides when to report failed bridges. Times are monotonic seconds."""
+
+    def __init__(self) -> None:
+        self._reported: Mapping[str, str] = {}
+        self._reported_at = -inf
+
+    def due(self, causes: Mapping[str, str], now: float) -> list[BridgeFailure]:
+        """Returns the failures that are due, and those that have ended, without a cause."""
+        if causes == self._reported and now < self._reported_at + IDLE_INTERVAL_S:
+            return []
+        names = sorted({*causes, *self._reported})[:OUTCOME_PARTS_MAX]
+        self._reported = causes
+        self._reported_at = now
+        return [BridgeFailure(name[:NAME_MAX], _shortened(causes.get(name, ""))) for name in names]
+
+
+def _shortened(cause: str) -> str:
+    return cause[:OUTCOME_ERROR_MAX].encode(errors="replace").decode()
 
 
 @contextlib.contextmanager
 def reporting_drops(job: BridgeRun) -> Iterator[None]:
     """Reports from a thread, so that a node that does not answer holds no message up."""
     reports = DropReports(job)
+    failure_reports = FailureReports()
     ended = threading.Event()
 
     def report() -> None:
@@ -72,8 +103,10 @@ def reporting_drops(job: BridgeRun) -> Iterator[None]:
             is_last = False
             while not is_last:
                 is_last = ended.wait(INTERVAL_S)
-                if (drops := reports.due(monotonic())) is not None:
-                    _send(job, client, drops)
+                drops = reports.due(monotonic())
+                failures = failure_reports.due({} if is_last else job.failed_bridges.copy(), monotonic())
+                if drops is not None or failures:
+                    _send(job, client, drops, failures)
 
     thread = threading.Thread(target=report, name="zbroker-bridge-drops", daemon=True)
     thread.start()
@@ -84,7 +117,7 @@ def reporting_drops(job: BridgeRun) -> Iterator[None]:
         thread.join(LAST_REPORT_S)
 
 
-def _send(job: BridgeRun, client: BatchClient, drops: BridgeDrops) -> None:
+def _send(job: BridgeRun, client: BatchClient, drops: BridgeDrops | None, failures: list[BridgeFailure]) -> None:
     """Sends a report in the name of a topic on which the bridge has a right."""
     settings = job.settings
     topic = (settings.source if settings.source.kind == "topic" else settings.sink).address
@@ -92,4 +125,4 @@ def _send(job: BridgeRun, client: BatchClient, drops: BridgeDrops) -> None:
         if is_pattern(topic):
             topic = min((one.name for one in client.topics() if matches([topic], one.name)), default="")
         if topic:
-            client.report_outcomes([ReportOutcomes(topic=topic, drops=drops)])
+            client.report_outcomes([ReportOutcomes(topic=topic, drops=drops, failures=failures)])

@@ -61,6 +61,7 @@ class BridgeRun:
     Attributes:
         name: its name in a file of bridges, or that of its service; empty if it has none.
         pace: the clock of `--speed`, from `paces_of`. Other bridges may share it.
+        failed_bridges: why bridges of its file have failed, by name. They all share this dict.
         is_watched: whether a node asks for its waits.
         is_ready: whether the bridge may hold messages, and so needs time to stop.
         messages: how many have reached the sink.
@@ -81,6 +82,7 @@ class BridgeRun:
         self.warn = warn
         self.name = ""
         self.pace: Pace | None = None
+        self.failed_bridges: dict[str, str] = {}
         self.is_watched = False
         self.is_ready = False
         self.messages = 0
@@ -102,6 +104,20 @@ class BridgeRun:
         self._outages: dict[str, tuple[float, LastingWarning]] = {}
         """By subject, the time of the last failure, and the lines of its outage."""
         self._removals = RecurringWarning(inform=self._inform, warn=warn)
+
+    def successor(self) -> BridgeRun:
+        """Returns the next run of a bridge that has failed. It goes on with this run's counts."""
+        job = BridgeRun(self.settings, self.say, self.warn)
+        job.name = self.name
+        job.pace = None if self.settings.speed is None else Pace(self.settings.speed)
+        job.failed_bridges = self.failed_bridges
+        job.is_watched = self.is_watched
+        job.messages = self.messages
+        job.dropped = self.dropped
+        job.overrun_seconds = self.overrun_seconds
+        job.last_drop = self.last_drop
+        job.skipped = self.skipped
+        return job
 
     def stop(self) -> None:
         """Has the bridge end within its timeout. For any thread."""
@@ -264,7 +280,7 @@ class Sink(ABC):
 
     @property
     def has_reader(self) -> bool:
-        """Whether the other side is there to take the first record. A replay's clock does not start before."""
+        """Whether the other side is there to take records, however slowly. A replay's clock runs only then."""
         return True
 
     def on_caught_up(self) -> None:  # noqa: B027

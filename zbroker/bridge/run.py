@@ -18,6 +18,7 @@ from zbroker.bridge.endpoint import TICK_S, Away, BridgeError, BridgeRun, Sink, 
 from zbroker.bridge.inbound.source import Source
 from zbroker.bridge.inbound.topic_retry import retry_into_topic
 from zbroker.bridge.inbound.topic_writer import TopicWriter, describe_for_writing, sink_cluster
+from zbroker.bridge.outbound.empty_period import explain_empty_period
 from zbroker.bridge.outbound.other_members import has_abandoned_partitions
 from zbroker.bridge.outbound.shared_group import watching_group
 from zbroker.bridge.outbound.source_watch import watching_source
@@ -86,10 +87,12 @@ def _reporting(job: BridgeRun) -> Iterator[None]:
         yield
         return
     name = reported_name(job)
+    earlier = job.messages  # the runs before a failure have reported theirs
 
     def count() -> Totals:
         failed = job.set_aside
-        return {(topic, name): PartOutcomes(name, taken=job.messages + failed, malformed=failed, error=job.last_error)}
+        taken = job.messages - earlier + failed
+        return {(topic, name): PartOutcomes(name, taken=taken, malformed=failed, error=job.last_error)}
 
     servers, key = sink_cluster(settings)
     with BatchClient(servers, settings.timeout, key=key) as client, reporting_outcomes(client, OutcomeReports(), count):
@@ -191,7 +194,10 @@ def _run_out_of_topics(job: BridgeRun, admin: BatchClient) -> None:
     read: set[TopicPartition] = set()
     while True:
         read.update(_deliver(job, admin, topics))
-        if settings.group is None or job.stopping.is_set() or job.unfinished:
+        if job.stopping.is_set() or job.unfinished:
+            return
+        if settings.group is None:
+            explain_empty_period(job, admin, topics)
             return
         if not has_abandoned_partitions(job, admin, topics, read):
             return

@@ -112,6 +112,17 @@ class BridgeSettings:
         return self.group is None and self.speed is None and self.until is None and not self.until_end
 
     @property
+    def is_replay(self) -> bool:
+        """Whether each run sends the same stored records."""
+        return self.group is None and self.start not in (None, "latest")
+
+    @property
+    def is_one_off(self) -> bool:
+        """Whether the bridge ends by itself, or replays a period on a clock that other bridges may share."""
+        is_timed = self.speed is not None and self.start not in (None, "latest")
+        return is_timed or self.until_end or self.until is not None or self.source.kind == "parquet"
+
+    @property
     def upsert_key(self) -> tuple[str, ...]:
         """The fields that identify a row; none without `--upsert`."""
         if self.upsert is True:

@@ -1532,6 +1532,13 @@ class BridgeDrops(msgspec.Struct, omit_defaults=True, frozen=True):
     cause: Annotated[str, Meta(description="of that drop or overrun", max_length=OUTCOME_ERROR_MAX)] = ""
 
 
+class BridgeFailure(msgspec.Struct, omit_defaults=True, frozen=True):
+    """A bridge that has failed, while other bridges of its file go on."""
+
+    name: Annotated[str, Meta(description="of the bridge", max_length=255)] = ""
+    cause: Annotated[str, Meta(description="empty if the failure has ended", max_length=OUTCOME_ERROR_MAX)] = ""
+
+
 class ReportOutcomes(Message, tag_field="op", tag="report_outcomes"):
     """Tells a node how pipelines, a bridge or an outbox fare, for its findings.
 
@@ -1549,6 +1556,10 @@ class ReportOutcomes(Message, tag_field="op", tag="report_outcomes"):
     clock_lead: Annotated[
         int | None, Meta(description="ms by which an outbox's clock is ahead of this node's clock; 0: no longer")
     ] = None
+    failures: Annotated[
+        list[BridgeFailure],
+        Meta(description="in a bridge's file; they may come from a reader", max_length=OUTCOME_PARTS_MAX),
+    ] = []
 
 
 class ReportOutcomesReply(Message, tag_field="op", tag="report_outcomes"):

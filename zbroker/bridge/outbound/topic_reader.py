@@ -232,7 +232,7 @@ class TopicReader:
             self._place()
         if self._job.settings.group is not None:
             self._commit_if_due()
-        if self._replay is not None and len(self._backlog) <= self._sink.in_flight:
+        if self._replay is not None:
             self._take_due(self._replay)
         if self._backlog:
             self._write(len(self._backlog))
@@ -262,13 +262,16 @@ class TopicReader:
         replay.steer()
 
     def _take_due(self, replay: Replay) -> None:
-        """Moves the records that are due to the backlog. Before the start, warns of a sink without a reader."""
-        has_reader = replay.is_running or self._sink.has_reader
+        """Moves the records that are due to the backlog. Waits for a sink without a reader, and warns of it."""
+        has_reader = self._sink.has_reader
+        is_missing = bool(replay.merge or self._backlog) and not has_reader
+        replay.note_reader(is_missing=is_missing)
         if not self._backlog:
-            self._watch_start(is_stalled=bool(replay.merge) and not has_reader)
-        self._backlog += replay.take_due(self._unplaced, has_reader=has_reader)
+            self._watch_reader(is_stalled=is_missing)
+        if len(self._backlog) <= self._sink.in_flight:
+            self._backlog += replay.take_due(self._unplaced, has_reader=has_reader)
 
-    def _watch_start(self, *, is_stalled: bool) -> None:
+    def _watch_reader(self, *, is_stalled: bool) -> None:
         if not is_stalled:
             self._stalled_since = None
         elif self._stalled_since is None:
@@ -349,6 +352,8 @@ class TopicReader:
             return
         sink = self._job.settings.sink
         sentence = f"{sink} takes no records; the bridge waits for it"
+        if self._job.pace is not None and self._job.pace.is_shared and not self._sink.has_reader:
+            sentence += ", and so do all feeds that are replayed in step. Start its program, or take it out of the file"
         if sink.kind == "topic":  # its producer logs the cause
             self._job.waits.on_failure("away", sentence, monotonic(), self._job.messages)
         else:

@@ -12,7 +12,7 @@ from zbroker.bridge.settings import BridgeSettings
 class Pace:
     """The clock of one or several bridges. It starts once all are ready, at the earliest of their first records.
 
-    All times count from that moment, so that delays do not add up.
+    All times count from that moment, so that delays do not add up. The clock stands while a bridge lacks its reader.
     """
 
     def __init__(self, speed: float, bridges: int = 1) -> None:
@@ -20,11 +20,38 @@ class Pace:
         self._bridges = bridges
         self._firsts: dict[Hashable, float] = {}
         self._origin: tuple[float, float] | None = None
+        self._deserted: set[Hashable] = set()
+        self._stands_since = inf
         self._lock = threading.Lock()
 
     @property
     def is_running(self) -> bool:
         return self._origin is not None
+
+    @property
+    def is_shared(self) -> bool:
+        return self._bridges > 1
+
+    @property
+    def is_standing(self) -> bool:
+        """Whether the clock has started, and waits for a reader that has left."""
+        return bool(self._deserted)
+
+    def on_reader(self, bridge: Hashable, now: float, *, is_missing: bool) -> None:
+        """Notes whether a bridge has records and nobody to send them to."""
+        with self._lock:
+            if self._origin is None:
+                if is_missing:
+                    self._firsts.pop(bridge, None)
+            elif is_missing:
+                self._deserted.add(bridge)
+                self._stands_since = min(self._stands_since, now)
+            elif bridge in self._deserted:
+                self._deserted.remove(bridge)
+                if not self._deserted:
+                    first, began = self._origin
+                    self._origin = first, began + now - self._stands_since
+                    self._stands_since = inf
 
     def on_ready(self, bridge: Hashable, first: int | None, now: float) -> None:
         """Notes that a bridge could send its first record, which has the timestamp `first`, or that it has none."""
@@ -42,10 +69,11 @@ class Pace:
 
     def due_until(self, now: float) -> float:
         """Returns the latest timestamp that is due."""
-        if self._origin is None:
-            return -inf
-        first, began = self._origin
-        return first + (now - began) / self._seconds_per_ms
+        with self._lock:
+            if self._origin is None:
+                return -inf
+            first, began = self._origin
+            return first + (min(now, self._stands_since) - began) / self._seconds_per_ms
 
 
 def paces_of(bridges: Mapping[str, BridgeSettings]) -> dict[str, Pace]:

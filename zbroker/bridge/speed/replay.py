@@ -38,13 +38,13 @@ class Replay:
         """A pattern or a group may give the bridge no partition, which must not stop the bridges of its clock."""
         self._announced: int | None = None
 
-    @property
-    def is_running(self) -> bool:
-        """Whether the clock has started."""
-        return self._pace.is_running
+    def note_reader(self, *, is_missing: bool) -> None:
+        """Stops the clock while the bridge has records and no reader."""
+        self._pace.on_reader(self._job, monotonic(), is_missing=is_missing)
 
     def leave(self) -> None:
-        """Lets the clock start without this bridge, which has ended."""
+        """Lets the clock run without this bridge, which has ended."""
+        self.note_reader(is_missing=False)
         self._pace.on_ready(self._job, None, monotonic())
 
     def steer(self) -> None:
@@ -66,7 +66,7 @@ class Replay:
                 pace.on_ready(self._job, None, now)
         due = merge.take(pace.due_until(now), unread, DUE_RECORDS_MAX)
         timestamp = merge.next_timestamp
-        if timestamp is None or not (pace.is_running or has_reader):
+        if timestamp is None or pace.is_standing or not (pace.is_running or has_reader):
             self.pause = TICK_S
         elif not pace.is_running or merge.is_waiting(unread):
             self.pause = LOOK_S

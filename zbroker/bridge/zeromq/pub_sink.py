@@ -1,6 +1,7 @@
 """The sink `pub:`, without `--newest`.
 
-A replay waits for its slowest subscriber. A live bridge skips a subscriber whose queue outlasts its `Patience`.
+A replay waits for its slowest subscriber, and while it has none.
+A live bridge skips a subscriber whose queue outlasts its `Patience`.
 
 The queue is short, because ZeroMQ counts messages of any size. It cannot follow the messages' size: a connection
 stops for good if its high-water mark is lowered while it is open.
@@ -15,17 +16,24 @@ from time import monotonic
 import zmq
 
 from zbroker import Admin, Record, TopicPartition
-from zbroker._util.zmq_calls import NOBLOCK, POLLIN, poll
-from zbroker.bridge.endpoint import BridgeRun
+from zbroker._util.text import format_count
+from zbroker._util.zmq_calls import POLLIN, poll
+from zbroker.bridge.client_links import cluster_id_of
+from zbroker.bridge.endpoint import TICK_S, BridgeRun
 from zbroker.bridge.outbound.topic_reader import read_to_end
-from zbroker.bridge.settings import PUB_HWM
+from zbroker.bridge.settings import HWM, PUB_HWM
 from zbroker.bridge.zeromq.last_values import LastValues
 from zbroker.bridge.zeromq.patience import Patience
 from zbroker.bridge.zeromq.sinks import TICK_MS, PushSink
 from zbroker.bridge.zeromq.sockets import frames_of
+from zbroker.bridge.zeromq.subscribers import Subscribers
 
 SUBSCRIBING_S = 0.2
 """Time after the first subscription in which the subscriber's further prefixes arrive."""
+RECONNECTING_S = 1.0
+"""Time after the bind in which all programs connect that were started before. libzmq tries every 0.1 to 0.2 s."""
+MARKING_S = 0.05
+"""How long a running replay sends nothing after a peer's first subscription, which a recorder's mark may follow."""
 HANDOVER_MS = 5
 """How long ZeroMQ's thread may take to make room in the queue of a subscriber that is not slow."""
 LAST_CHANCE_S = 1.0
@@ -40,19 +48,30 @@ class PubSink(PushSink):
         settings = job.settings
         self._hwm = settings.hwm or PUB_HWM
         self._is_live = settings.becomes_live and settings.start in (None, "latest")
-        self._begins_at = -inf if self._is_live else inf
+        self._admin = admin
+        self._begins_at = -inf
         self._patience = Patience(self._hwm)
         self._last_values = LastValues(job, admin)
         self._is_stale = False
 
     def open(self, _topics: Sequence[str]) -> None:
-        self._open(zmq.XPUB, {zmq.XPUB_NODROP: 1, zmq.XPUB_VERBOSE: 1, zmq.SNDHWM: self._hwm})
+        cluster_id = cluster_id_of(self._admin)
+        options: dict[int, int] = {zmq.XPUB_NODROP: 1, zmq.XPUB_MANUAL: 1, zmq.SNDHWM: self._hwm, zmq.RCVHWM: HWM}
+        options[zmq.IMMEDIATE] = 1  # else the next peer inherits the subscriptions and the queue of the last
+        self._open(zmq.XPUB, options)
+        assert self._own is not None
+        self._subscribers = Subscribers(self._job, self._own, cluster_id)
+        if self._job.settings.bind:
+            self._begins_at = monotonic() + RECONNECTING_S
         if self._is_live:
             self._socket.set(zmq.SNDTIMEO, HANDOVER_MS)
 
     @property
     def has_reader(self) -> bool:
-        return monotonic() >= self._begins_at
+        if self._is_live:
+            return True
+        joined_at = min((one.joined_at for one in self._subscribers.readers), default=inf)
+        return monotonic() >= max(self._begins_at, joined_at + SUBSCRIBING_S)
 
     def on_caught_up(self) -> None:
         if not self._is_live and self._job.settings.becomes_live and self.has_reader:
@@ -61,14 +80,42 @@ class PubSink(PushSink):
 
     def write(self, records: Sequence[Record]) -> int:
         self.idle()
-        if not self.has_reader:
+        if not self._may_send():
             poll([(self._socket, POLLIN)], TICK_MS)
             return 0
-        count = self._send_live(records) if self._is_live else self._send(records)
+        count = self._send_live(records) if self._is_live else self._send_replayed(records)
         self._job.messages += count
         if self._job.settings.last_values:
             self._last_values.remember(records[:count])
         return count
+
+    # Replays ---
+
+    def _may_send(self) -> bool:
+        if self._is_live:
+            return True
+        marked_by = monotonic() - MARKING_S
+        return self.has_reader and all(one.joined_at <= marked_by for one in self._subscribers.readers)
+
+    def _send_replayed(self, records: Sequence[Record]) -> int:
+        """Sends the first records, and returns how many. An XPUB without peers takes all, so it looks often."""
+        self._tell_of_latecomers()
+        count, until = 0, monotonic() + TICK_S
+        while True:
+            count += self._send(records[count : count + PUB_HWM])
+            if count == len(records) or monotonic() >= until or poll([(self._socket, POLLIN)], 0):
+                return count
+
+    def _tell_of_latecomers(self) -> None:
+        job = self._job
+        for reader in self._subscribers.readers:
+            if reader.is_new and job.messages and job.settings.is_replay:
+                job.warn(
+                    f"a subscriber has joined {job.settings.sink} late, and has missed "
+                    f"{format_count(job.messages, 'message')}; to give all programs everything, start them before "
+                    "the replay"
+                )
+            reader.is_new = False
 
     # Live ---
 
@@ -97,6 +144,9 @@ class PubSink(PushSink):
         return 1
 
     def close(self) -> bool:
+        if not self._is_live and self._own is not None:
+            self._subscribers.update()
+            self._tell_of_latecomers()
         if self._is_live and self._own is not None:
             own, self._own = self._own, None
             own.close(LAST_CHANCE_S)  # what a slow subscriber misses is no failure
@@ -118,12 +168,14 @@ class PubSink(PushSink):
         self._watch()
         if self._is_stale:
             self.load_last_values()
-        prefixes = []
-        while poll([(self._socket, POLLIN)], 0):
-            event = self._socket.recv(NOBLOCK)
-            if event[:1] == b"\1":
-                self._begins_at = min(self._begins_at, monotonic() + SUBSCRIBING_S)
-                prefixes.append(event[1:])
+        prefixes = self._subscribers.update()
+        if self._subscribers.has_recording_proxy:
+            settings = self._job.settings
+            self._job.warn_seldom(
+                "proxy",
+                f"the proxy at {settings.sink} gets nothing, because a recorder behind it would store the records "
+                f"in {settings.source} again; stop that recorder",
+            )
         if prefixes:
             self._send_last_values(tuple(prefixes))
 

@@ -66,7 +66,7 @@ class PushSink(Sink):
 
     @property
     def has_reader(self) -> bool:
-        return bool(poll([(self._socket, POLLOUT)], 0))
+        return self._own is not None and (self._own.has_peer or bool(poll([(self._socket, POLLOUT)], 0)))
 
     def idle(self) -> None:
         self._watch()

@@ -8,6 +8,7 @@ import os
 import socket as plain
 import stat
 import struct
+from collections.abc import Mapping, Sequence
 from math import inf
 from time import monotonic, sleep
 from typing import TYPE_CHECKING
@@ -18,7 +19,7 @@ from zbroker._system.unix_sockets import connections_at, has_unread
 from zbroker._util.tcp_progress import TcpProgress
 from zbroker._util.zmq_calls import POLLIN, poll
 from zbroker.bridge.endpoint import TICK_S, BridgeError, BridgeRun
-from zbroker.bridge.settings import HWM, PEERS
+from zbroker.bridge.settings import HWM, PEERS, BridgeSettings
 from zbroker.client.lasting_warning import REMIND_S
 from zbroker.formats.message_parts import FRAME_HEADER, further_parts
 
@@ -61,14 +62,17 @@ def frames_of(record: Record) -> list[bytes]:
 class BridgeSocket:
     """A socket in a context of its own, since only the end of a context tells when its messages have left."""
 
-    def __init__(self, job: BridgeRun, kind: int, options: dict[int, int] | None = None) -> None:
-        """Binds or connects. Raises `BridgeError`."""
+    def __init__(
+        self, job: BridgeRun, kind: int, options: dict[int, int] | None = None, prefixes: Sequence[bytes] = ()
+    ) -> None:
+        """Binds or connects. A SUB gets its `prefixes` first, so that they arrive together. Raises `BridgeError`."""
         self._job, settings = job, job.settings
         self._connections: dict[int, TcpProgress] = {}
         self._greeting: list[int] = []
         """The descriptors of the connections whose handshake is not over."""
         self._failed_handshakes = 0
         """How many there were since the last handshake that succeeded."""
+        self._has_had_peer = False
         self._watch_at = -inf
         self._event, self._event_at = int(zmq.EVENT_CONNECT_RETRIED), monotonic()
         self._address = address = settings.outside.address
@@ -84,13 +88,15 @@ class BridgeSocket:
         try:
             for option, value in (common | KEEP_ALIVE | (options or {})).items():
                 self.socket.set(option, value)
+            for prefix in prefixes:
+                self.socket.subscribe(prefix)
             if settings.bind:
                 self._bind(address)
             else:
                 self.socket.connect(address)
         except (zmq.ZMQError, OSError) as error:
             self.close()
-            raise BridgeError(_explain(address, error.errno or 0, binds=settings.bind)) from None
+            raise BridgeError(_explain(settings, error.errno or 0)) from None
 
     def _bind(self, address: str) -> None:
         # With a domain, libzmq refuses ZMTP 1.0 and 2.0, for which it would take a web page's request. Without a
@@ -108,6 +114,16 @@ class BridgeSocket:
             self._read_events()
             if not self._job.settings.bind:
                 self._watch_listener()
+
+    def connections(self) -> Mapping[int, object]:
+        """Returns a token for each open connection, by its descriptor. Descriptors are reused, and tokens are not."""
+        self._read_events()
+        return self._connections
+
+    @property
+    def has_peer(self) -> bool:
+        """Whether a connection is past its handshake."""
+        return len(self.connections()) > len(self._greeting)
 
     def _read_events(self) -> None:
         while poll([(self._monitor, POLLIN)], 0):
@@ -135,6 +151,7 @@ class BridgeSocket:
 
     def _on_greeted(self) -> None:
         del self._greeting[-1:]  # libzmq does not say whose it is
+        self._has_had_peer = True
         self._failed_handshakes = 0
         self._job.waits.on_success("peer")
         self._job.waits.on_success("kind")
@@ -174,10 +191,10 @@ class BridgeSocket:
             self.socket.connect(self._address)
             self._event, self._event_at = int(zmq.EVENT_CONNECT_RETRIED), monotonic()
         elif self._event == zmq.EVENT_CONNECT_RETRIED and age >= settings.timeout:
-            sentence = (
-                f"no {peer} listens at {self._address}; the bridge keeps trying. "
-                "If the program connects too, add --bind"
-            )
+            advice = "The program has stopped, or cannot be reached"
+            if not self._has_had_peer:
+                advice = "Start the program. If it runs and connects too, add --bind"
+            sentence = f"no {peer} listens at {self._address}; the bridge keeps trying. {advice}"
             if settings.source.kind == "topic":  # a sink waits only while a write is due, which its reader notes
                 self._job.warn_seldom("peer", sentence, REMIND_S)
             else:
@@ -233,11 +250,15 @@ def _check_unused(path: str) -> None:
             raise OSError(errno.EADDRINUSE, path)
 
 
-def _explain(address: str, number: int, *, binds: bool) -> str:
-    if not binds:
+def _explain(settings: BridgeSettings, number: int) -> str:
+    address, kind = settings.outside.address, settings.outside.kind
+    if not settings.bind:
         return f"cannot connect to {address}: {zmq.strerror(number)}"
     advice = {
-        errno.EADDRINUSE: "; if your program binds that address, leave out --bind",
+        errno.EADDRINUSE: (
+            f"; stop the device or bridge whose {kind.upper()} has that address, or choose another address. "
+            f"Only if your program's {PEERS[kind].upper()} binds it, leave out --bind"
+        ),
         errno.EADDRNOTAVAIL: "; name an IP address of this machine, or leave out --bind",
         errno.ENODEV: "; name an IP address of this machine, or leave out --bind",
         errno.EEXIST: "; choose another path",

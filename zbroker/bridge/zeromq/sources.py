@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import socket as plain
 from collections import deque
+from collections.abc import Sequence
 from math import inf
 from time import monotonic, sleep
 
@@ -12,6 +13,7 @@ import zmq
 
 from zbroker import Delivery
 from zbroker._util.zmq_calls import NOBLOCK, POLLIN, poll
+from zbroker.bridge.client_links import cluster_id_of
 from zbroker.bridge.early_buffer import ENDED_EARLY, drop_waiting
 from zbroker.bridge.endpoint import TICK_S, BridgeRun
 from zbroker.bridge.inbound.source import Source
@@ -19,7 +21,9 @@ from zbroker.bridge.inbound.topic_writer import TopicWriter
 from zbroker.bridge.settings import HWM
 from zbroker.bridge.waits import STALL_S
 from zbroker.bridge.zeromq.arrivals import Arrivals
+from zbroker.bridge.zeromq.recorder_marks import mark_of
 from zbroker.bridge.zeromq.sockets import BridgeSocket, split_frames
+from zbroker.client.admin.batch_client import BatchClient
 from zbroker.errors import ZBrokerError
 
 TICK_MS = int(TICK_S * 1000)
@@ -57,8 +61,8 @@ class PullSource(Source):
         self._arrivals.limit()
         self._job.ready()
 
-    def _open(self, kind: int, options: dict[int, int] | None = None) -> None:
-        self._own = BridgeSocket(self._job, kind, options)
+    def _open(self, kind: int, options: dict[int, int] | None = None, prefixes: Sequence[bytes] = ()) -> None:
+        self._own = BridgeSocket(self._job, kind, options, prefixes)
         self._socket = self._own.socket
 
     def step(self) -> None:
@@ -159,15 +163,19 @@ class SubSource(PullSource):
 
     def __init__(self, job: BridgeRun) -> None:
         super().__init__(job)
-        self._open(zmq.SUB)
-        for prefix in job.settings.subscribe or (b"",):
-            self._socket.subscribe(prefix)
+        self._cluster_id = ""
+        prefixes = [*(job.settings.subscribe or (b"",)), mark_of(job.settings.sink.address)]
+        self._open(zmq.SUB, {zmq.SNDHWM: 0}, prefixes)  # a full queue would drop subscriptions
 
     def listen(self) -> bool:
         self.step()
         return not self._arrivals.is_full
 
+    def ask_cluster(self, admin: BatchClient) -> None:
+        self._cluster_id = cluster_id_of(admin)
+
     def open(self, writer: TopicWriter) -> None:
+        self._socket.subscribe(mark_of(self._job.settings.sink.address, self._cluster_id))
         self._attach(writer)
 
     def _on_behind(self, seconds: float) -> None:

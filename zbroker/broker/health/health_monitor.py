@@ -16,6 +16,7 @@ from zbroker.broker.cluster.peer_connections import PeerConnections
 from zbroker.broker.health.disk_space import DiskSpace
 from zbroker.broker.health.disk_stalls import DiskStallDetector
 from zbroker.broker.health.dropping_bridges import DroppingBridges
+from zbroker.broker.health.failed_bridges import FailedBridges
 from zbroker.broker.health.failing_parts import FailingParts
 from zbroker.broker.health.limit_usage import LimitUsage
 from zbroker.broker.health.outbox_clocks import OutboxClocks
@@ -90,6 +91,7 @@ class HealthMonitor:
         self.outbox_clocks = OutboxClocks()
         self.failing_parts = FailingParts()
         self.dropping_bridges = DroppingBridges()
+        self.failed_bridges = FailedBridges()
         self._settings = settings
         self._quorum = quorum
         self._peers = peers

@@ -153,6 +153,7 @@ class AdminHandler:
         """Takes the report of pipelines, a bridge or an outbox. A missing topic has no records to tell of."""
         if request.topic in self._quorum.cluster_state.topic_ids:
             self._health.failing_parts.add(request, now)
+            self._health.failed_bridges.add(request.topic, request.failures, now)
             if request.drops is not None:
                 self._health.dropping_bridges.add(request.topic, request.drops, now)
             if request.clock_lead is not None:

@@ -199,8 +199,8 @@ class Authorizer:
             self._check_additions(user, request)
         if isinstance(request, messages.ReportOutcomes) and request.app and not may(user, "group", request.app):
             raise forbidden(user.name, "group", request.app)
-        is_of_drops = isinstance(request, messages.ReportOutcomes) and request.drops and not request.parts
-        if is_of_drops and request.clock_lead is None and may(user, "read", request.topic):
+        is_of_bridge = isinstance(request, messages.ReportOutcomes) and (request.drops or request.failures)
+        if is_of_bridge and not request.parts and request.clock_lead is None and may(user, "read", request.topic):
             return  # a bridge out of a topic may have no right to write
         if need == "known" or hasattr(request, "transactional_id"):
             return

@@ -72,8 +72,8 @@ class ServiceHost(Protocol):
     def failing(self) -> list[FailingService]:
         """Returns the services that keep ending, or whose last scheduled run has failed."""
 
-    def waiting(self) -> dict[str, int]:
-        """Returns the services with a bridge that cannot work, and for how many seconds it has tried."""
+    def waiting(self) -> dict[str, dict[str, int]]:
+        """Returns the services with bridges that cannot work, and for how many seconds each bridge has tried."""
 
     def wrong_file(self) -> str:
         """Returns the node's file if its last reload was refused, else nothing."""

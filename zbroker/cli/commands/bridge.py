@@ -7,7 +7,6 @@ import gc
 import itertools
 import math
 import os
-import threading
 import time
 from collections.abc import Callable, Mapping
 from functools import partial
@@ -307,11 +306,12 @@ def read_settings(ctx: click.Context, config: Path | None, options: dict[str, An
 
 
 def run_all(bridges: Mapping[str, BridgeSettings], *, retry: bool = False) -> int:
-    """Runs bridges until all have ended, one has failed, or a signal comes. Returns the exit status."""
+    """Runs bridges until all have ended or failed, or a signal comes. Returns the exit status."""
     from zbroker._util.heap import HeapKeeper
     from zbroker.bridge.endpoint import BridgeRun
     from zbroker.bridge.run import retry_bridge, run_bridge
     from zbroker.bridge.speed.pacing import paces_of
+    from zbroker.bridge.supervisor import Supervisor
 
     jobs = {name: BridgeRun(settings, print_info, _printer(name, "warning")) for name, settings in bridges.items()}
     paces = paces_of(bridges)
@@ -320,35 +320,21 @@ def run_all(bridges: Mapping[str, BridgeSettings], *, retry: bool = False) -> in
         job.name = name or os.environ.get(NAME_VARIABLE, "")
         job.is_watched = bool(os.environ.get(REPORTS_VARIABLE))
     reported: dict[str, tuple[int, Wait | None]] = {}
-    ended = {name: threading.Event() for name in jobs}
-    failures: dict[str, Exception] = {}
-    over = threading.Event()
+    supervisor = Supervisor(jobs, retry_bridge if retry else run_bridge, error_sentence, is_one_off=retry)
     heap = HeapKeeper()  # an outage can fill gigabytes with a camera's frames
-
-    def run(name: str) -> None:
-        try:
-            (retry_bridge if retry else run_bridge)(jobs[name])
-        except Exception as error:
-            failures[name] = error
-        ended[name].set()
-        if failures or all(one.is_set() for one in ended.values()):
-            over.set()
-
     with contextlib.suppress(KeyboardInterrupt):
-        for name in jobs:
-            # A daemon, since a call of a database or a resolver may never return.
-            threading.Thread(target=run, args=(name,), name=f"zbroker-bridge {name}", daemon=True).start()
-        while not over.wait(1.0):  # on Windows, Ctrl-C does not end a wait
-            _report_to_node(jobs, reported)
+        supervisor.start()
+        while not supervisor.over.wait(1.0):  # on Windows, Ctrl-C does not end a wait
+            supervisor.on_tick(time.monotonic())
+            _report_to_node(supervisor.jobs, reported)
             heap.on_tick()
-    for job in jobs.values():
-        job.stop()
-    for name, job in jobs.items():
-        while job.is_ready and not ended[name].wait(0.1):
+    supervisor.stop()
+    for name, job in supervisor.jobs.items():
+        while job.is_ready and not supervisor.ended[name].wait(0.1):
             if time.monotonic() > job.deadline + CLOSING_S:
                 job.unfinished = f"{job.settings.outside} did not answer within --timeout"
                 break
-    return _report(jobs, dict(failures))
+    return _report(supervisor.jobs, dict(supervisor.failures))
 
 
 def _report_to_node(jobs: Mapping[str, BridgeRun], reported: dict[str, tuple[int, Wait | None]]) -> None:

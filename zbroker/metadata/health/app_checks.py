@@ -50,8 +50,11 @@ def _rejected_key(part: FailingPart) -> Problem:
 
 
 def bridge_failing(facts: NodeFacts) -> Iterator[Problem]:
-    """Yields the bridges that set most records aside."""
-    bridges = {part.name: part for part in facts.failing_parts if not part.app}
+    """Yields the bridges that have failed beside others of their file, or that set most records aside."""
+    failed = facts.failed_bridges
+    for name, cause in islice(failed.items(), NAMED_MAX):
+        yield Problem(name, f"the bridge {name} has failed, while others of its file go on. The cause: {cause}")
+    bridges = {part.name: part for part in facts.failing_parts if not part.app and part.name not in failed}
     for name, part in islice(bridges.items(), NAMED_MAX):
         yield Problem(
             name,

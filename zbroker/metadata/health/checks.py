@@ -170,7 +170,7 @@ NODE_CHECKS = (
         quotes_data=True,
     ),
     Check("app_not_running", True, "an interrupted deployment has left a stream app stopped", app_not_running),
-    Check("bridge_failing", True, "a bridge sets most records aside", bridge_failing, quotes_data=True),
+    Check("bridge_failing", True, "a bridge fails, or sets most records aside", bridge_failing, quotes_data=True),
     Check(
         "bridge_dropping",
         True,

@@ -160,6 +160,7 @@ class NodeFacts(msgspec.Struct, kw_only=True):
         dropping_apps: the apps that have lately reported to any node that they drop late records.
         late_causes: for such apps, a dropped record and why it was late.
         failing_parts: the pipelines and bridges that do not do their job, sorted.
+        failed_bridges: why bridges have failed while others of their files go on, by name.
         dropping_bridges: the bridges that have dropped messages in the last hour, the most recent drop first.
         gateway_certificates: by each gateway's title, a clause if its certificate ends soon; else an empty text.
         service_certificates: the same by each service's name.
@@ -203,6 +204,7 @@ class NodeFacts(msgspec.Struct, kw_only=True):
     late_causes: dict[str, str] = {}
     failing_parts: list[FailingPart] = []
     dropping_bridges: list[DroppingBridge] = []
+    failed_bridges: dict[str, str] = {}
     is_deployed: bool = False
     apps_left_stopped: Sequence[str] = ()
     mqtt_outage: MqttOutage | None = None

@@ -112,11 +112,11 @@ class Service:
         return self._lifecycle.failure(self.orders, time.monotonic())
 
     @property
-    def waited_s(self) -> int:
-        """The longest time for which one of its bridges has waited; 0 if none waits."""
+    def waited_s(self) -> dict[str, int]:
+        """For how long each of its waiting bridges has waited."""
         if self.orders.is_stopped:
-            return 0
-        return max((wait.seconds for wait in self._output.waits().values()), default=0)
+            return {}
+        return {bridge: wait.seconds for bridge, wait in self._output.waits().items()}
 
     @property
     def certificate_problem(self) -> str:

@@ -123,7 +123,7 @@ class Supervisor:
         """See `ServiceHost`."""
         return [failure for service in self._services.values() if (failure := service.failure()) is not None]
 
-    def waiting(self) -> dict[str, int]:
+    def waiting(self) -> dict[str, dict[str, int]]:
         """See `ServiceHost`."""
         return {name: waited_s for name, service in self._services.items() if (waited_s := service.waited_s)}
 

@@ -1,0 +1,135 @@
+"""Who gets a replay, when it waits, and what it advises. The bridges are threads."""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+
+import pytest
+import zmq
+from support.bridges import fill, numbers, tcp, values
+from support.patience import PATIENCE
+
+from zbroker import Producer
+from zbroker.bridge.endpoint import BridgeRun
+from zbroker.bridge.run import run_bridge
+from zbroker.bridge.settings import BridgeSettings, parse_sink, parse_source
+from zbroker.bridge.speed.pacing import Pace, paces_of
+from zbroker.bridge.zeromq.recorder_marks import is_recorder_of, mark_of
+from zbroker.bridge.zeromq.sockets import BridgeSocket
+from zbroker.testing.nodes import wait_for
+
+FIRST = 1_700_000_000_000
+REPLAY = {"start": "earliest", "until_end": True, "speed": 1}
+
+
+@pytest.fixture
+def said():
+    return []
+
+
+@pytest.fixture
+def start(servers, said):
+    def start(source, sink, **options):
+        settings = BridgeSettings(parse_source(source), parse_sink(sink), servers, **options)
+        job = BridgeRun(settings, said.append, said.append)
+        job.pace = paces_of({"": settings}).get("")
+        thread = threading.Thread(target=run_bridge, args=(job,), daemon=True)
+        thread.start()
+        stack.callback(thread.join, PATIENCE)
+        stack.callback(job.stop)
+        wait_for(lambda: job.is_ready, PATIENCE)
+        return job
+
+    with contextlib.ExitStack() as stack:
+        yield start
+
+
+@pytest.mark.parametrize("transport", ["tcp", "ipc"])
+def test_a_replay_reaches_all_earlier_programs_but_its_own_recorder(
+    transport, servers, admin, topic, program, tmp_path, monkeypatch, start
+):
+    monkeypatch.chdir(tmp_path)
+    address = tcp() if transport == "tcp" else "ipc://feed"
+    other = admin.create_topic(f"{topic}.other").name
+    fill(servers, topic, numbers(0, 50))
+    start(f"sub:{address}", f"topic:{topic}", hwm=1)
+    start(f"sub:{address}", f"topic:{other}")
+    readers = [program(zmq.SUB, connect=address, subscribe=b"", reconnect_ivl=ms) for ms in (1, 300)]
+    start(f"topic:{topic}", f"pub:{address}", bind=True, **REPLAY)
+    for reader in readers:
+        assert [reader.recv() for _ in range(50)] == numbers(0, 50)
+    wait_for(lambda: values(servers, other) == numbers(0, 50), PATIENCE)
+    assert values(servers, topic) == numbers(0, 50)
+
+
+def test_a_recorder_is_known_by_its_topic_and_cluster():
+    assert is_recorder_of("run.*", "here", [mark_of("run.a"), mark_of("run.a", "here")])
+    assert is_recorder_of("feed", "here", [mark_of("feed")])
+    assert not is_recorder_of("feed", "here", [mark_of("feed"), mark_of("feed", "there")])
+    assert not is_recorder_of("feed", "here", [mark_of("feed2", "here")])
+
+
+def test_a_proxy_gets_the_replay_once_its_recorder_has_left(servers, topic, program, start, said):
+    fill(servers, topic, [b"1"])
+    proxy = program(zmq.XSUB, bind=(address := tcp()))
+    proxy.send(b"\1")
+    proxy.send(b"\1" + mark_of(topic))
+    start(f"topic:{topic}", f"pub:{address}", **REPLAY)
+    wait_for(lambda: proxy.poll(0) or "stop that recorder" in said[-1], PATIENCE)
+    assert not proxy.poll(400)
+    proxy.send(b"\0" + mark_of(topic))
+    assert proxy.recv() == b"1"
+
+
+@pytest.mark.parametrize("kind", ["pub", "push"])
+def test_a_replay_waits_for_a_program_that_is_restarted(kind, servers, topic, program, start, said):
+    with Producer(servers) as producer:
+        for at in (0, 1):
+            producer.send(topic, b"%d" % at, timestamp=FIRST + 1500 * at)
+    peer = {"kind": zmq.SUB, "subscribe": b""} if kind == "pub" else {"kind": zmq.PULL}
+    job = start(f"topic:{topic}", f"{kind}:{(address := tcp())}", bind=True, **REPLAY)
+    with program(connect=address, **peer) as first:
+        assert first.recv() == b"0"
+    wait_for(lambda: job.pace.is_standing, PATIENCE)
+    assert program(connect=address, **peer).recv() == b"1"
+    assert any("has missed 1 message;" in line for line in said) == (kind == "pub")
+
+
+def test_a_shared_clock_stands_until_all_readers_are_back():
+    pace = Pace(1, bridges=2)
+    pace.on_ready("a", 0, 100)
+    pace.on_ready("b", 0, 100)
+    pace.on_reader("a", 101, is_missing=True)
+    pace.on_reader("b", 102, is_missing=True)
+    pace.on_reader("a", 150, is_missing=False)
+    assert pace.due_until(160) == 1000
+    pace.on_reader("b", 200, is_missing=False)
+    assert pace.time_of(3000) == 202
+
+
+@pytest.mark.parametrize("until", ["2020-01-01", "2020-01-08"])
+def test_an_empty_period_is_told_the_period_of_the_topic(until, servers, topic, run):
+    fill(servers, topic, [b"1"], timestamp=FIRST)
+    fill(servers, topic, [b"2"], timestamp=FIRST + 30 * 86_400_000)
+    status, said = run(f"topic:{topic}", f"pub:{tcp()}", "--bind", "--from", "2020-01-01", "--until", until)
+    assert status == 0
+    assert "its records are from 2023-11-1" in said
+    assert " to 2023-12-1" in said
+    assert ("--until is not after --from" in said) == (until == "2020-01-01")
+
+
+def test_a_replay_on_the_port_of_a_running_device_says_to_stop_it(topic, run, program):
+    program(zmq.PUB, bind=(address := tcp()))
+    assert "stop the device" in run(f"topic:{topic}", f"pub:{address}", "--bind")[1]
+
+
+def test_a_device_that_has_stopped_needs_no_bind(program, said):
+    device = program(zmq.PUB, bind=(address := tcp()))
+    settings = BridgeSettings(parse_source(f"sub:{address}"), parse_sink("topic:t"), timeout=0.1)
+    job = BridgeRun(settings, said.append, said.append)
+    with contextlib.closing(BridgeSocket(job, zmq.SUB)) as own:
+        wait_for(lambda: own.has_peer, PATIENCE)
+        device.close()
+        wait = wait_for(lambda: own.watch() or job.waits.longest(0, 0), PATIENCE)
+    assert wait.cause.endswith("The program has stopped, or cannot be reached")

@@ -1,0 +1,58 @@
+"""One bridge's failure among the bridges of a file."""
+
+from __future__ import annotations
+
+import time
+
+import zmq
+from support.bridges import tcp, values
+from support.patience import PATIENCE
+
+from zbroker.bridge.endpoint import BridgeError, BridgeRun
+from zbroker.bridge.run import run_bridge
+from zbroker.bridge.settings import BridgeSettings, parse_sink, parse_source
+from zbroker.bridge.supervisor import RECOVERED_S, Supervisor
+from zbroker.testing.nodes import wait_for
+
+
+def job_of(source, sink, **options):
+    return BridgeRun(BridgeSettings(parse_source(source), parse_sink(sink), **options), print, print)
+
+
+def test_a_missing_topic_is_a_finding_and_stops_no_other_recorder(servers, admin, topic, program):
+    def failing():
+        return {one.subject: one.sentence for one in admin.cluster().findings if one.code == "bridge_failing"}
+
+    device = program(zmq.PUB, bind=(address := tcp()))
+    topics = {"good": topic, "typo": f"{topic}.later"}
+    jobs = {name: job_of(f"sub:{address}", f"topic:{to}", servers=servers) for name, to in topics.items()}
+    supervisor = Supervisor(jobs, run_bridge, str)
+    supervisor.start()
+    try:
+        assert "there is no topic" in wait_for(failing, PATIENCE)["typo"]
+        admin.create_topic(topics["typo"])
+        wait_for(lambda: device.send(b"1") or all(values(servers, to) for to in topics.values()), PATIENCE)
+        supervisor.on_tick(time.monotonic())
+        supervisor.on_tick(time.monotonic() + RECOVERED_S)
+        wait_for(lambda: not failing(), PATIENCE)
+    finally:
+        supervisor.stop()
+        assert all(ended.wait(PATIENCE) for ended in supervisor.ended.values())
+    assert not supervisor.failures
+
+
+def test_a_failed_replay_ends_the_replays_and_no_recorder():
+    def run(job):
+        if job is jobs["bad"]:
+            raise BridgeError("no")
+        job.stopping.wait(PATIENCE)
+
+    jobs = {name: job_of("topic:t", "pub:ipc://a", start="earliest", speed=1) for name in ("bad", "in step")}
+    jobs["recorder"] = job_of("sub:ipc://b", "topic:t")
+    supervisor = Supervisor(jobs, run, str)
+    supervisor.start()
+    assert all(supervisor.ended[name].wait(PATIENCE) for name in ("bad", "in step"))
+    assert not supervisor.over.is_set()
+    assert not jobs["recorder"].stopping.is_set()
+    assert list(supervisor.failures) == ["bad"]
+    supervisor.stop()

@@ -1,0 +1,113 @@
+"""Who subscribes to a `pub:` sink. Grants their subscriptions, except to a recorder of the sink's own source."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from time import monotonic
+
+import zmq
+
+from zbroker._util.zmq_calls import NOBLOCK, POLLIN, poll
+from zbroker.bridge.endpoint import BridgeRun
+from zbroker.bridge.zeromq.recorder_marks import MARK, is_recorder_of
+from zbroker.bridge.zeromq.sockets import BridgeSocket
+
+SUBSCRIBE = b"\1"
+CANCEL = b"\0"
+
+
+@dataclass
+class Subscriber:
+    """One connection's subscriptions.
+
+    Attributes:
+        joined_at: the monotonic time of the first subscription.
+        granted: the prefixes whose messages the socket sends to it.
+        is_new: whether the sink has yet to send it anything.
+    """
+
+    joined_at: float
+    is_proxy: bool = False
+    prefixes: set[bytes] = field(default_factory=set)
+    marks: set[bytes] = field(default_factory=set)
+    granted: set[bytes] = field(default_factory=set)
+    is_new: bool = True
+
+
+class Subscribers:
+    """The peers of an XPUB with `XPUB_MANUAL`, on which a grant is for the peer whose event was received last."""
+
+    def __init__(self, job: BridgeRun, own: BridgeSocket, cluster_id: str) -> None:
+        self._job = job
+        self._own = own
+        self._cluster_id = cluster_id
+        self._by_connection: dict[object, Subscriber] = {}
+
+    @property
+    def readers(self) -> list[Subscriber]:
+        """The subscribers that get messages, as of the last `update`."""
+        return [one for one in self._by_connection.values() if one.granted]
+
+    @property
+    def has_recording_proxy(self) -> bool:
+        """Whether a proxy gets nothing, because it would pass the messages on to the source's recorder."""
+        return any(one.is_proxy and self._is_recorder(one) for one in self._by_connection.values())
+
+    def update(self) -> list[bytes]:
+        """Takes note of who has come and gone. Returns the prefixes that readers have just subscribed to."""
+        subscribed = []
+        while poll([(self._own.socket, POLLIN)], 0):
+            event = self._own.socket.recv(NOBLOCK, copy=False)
+            subscriber = self._on_event(event)
+            if subscriber is not None and event.bytes.startswith(SUBSCRIBE):
+                subscribed.append((subscriber, event.bytes[1:]))
+        for gone in self._by_connection.keys() - self._own.connections().values():
+            del self._by_connection[gone]
+        return [prefix for subscriber, prefix in subscribed if prefix in subscriber.granted]
+
+    def _on_event(self, event: zmq.Frame) -> Subscriber | None:
+        """Applies a subscription or its end, and returns whose it is."""
+        action, prefix = event.bytes[:1], event.bytes[1:]
+        descriptor = _property(event, "__fd")
+        if not descriptor:  # the end of a connection, or a transport that does not name its peers
+            return self._on_unnamed(prefix) if action == SUBSCRIBE else None
+        connection = self._own.connections().get(int(descriptor))
+        if connection is None or action not in (SUBSCRIBE, CANCEL):
+            return None
+        is_proxy = _property(event, "Socket-Type") == "XSUB"
+        subscriber = self._by_connection.setdefault(connection, Subscriber(monotonic(), is_proxy))
+        subscriptions = subscriber.marks if prefix.startswith(MARK) else subscriber.prefixes
+        if action == SUBSCRIBE:
+            subscriptions.add(prefix)
+        else:
+            subscriptions.discard(prefix)
+        self._grant(subscriber)
+        return subscriber
+
+    def _on_unnamed(self, prefix: bytes) -> Subscriber | None:
+        """Grants a subscription that may be that of any connection."""
+        self._own.socket.subscribe(prefix)
+        subscriber = None
+        for connection in self._own.connections().values():
+            subscriber = self._by_connection.setdefault(connection, Subscriber(monotonic()))
+            subscriber.granted.add(prefix)
+        return subscriber
+
+    def _grant(self, subscriber: Subscriber) -> None:
+        wanted = set() if self._is_recorder(subscriber) else subscriber.prefixes.copy()
+        for prefix in sorted(wanted - subscriber.granted):
+            self._own.socket.subscribe(prefix)
+        for prefix in sorted(subscriber.granted - wanted):
+            self._own.socket.unsubscribe(prefix)
+        subscriber.granted = wanted
+
+    def _is_recorder(self, subscriber: Subscriber) -> bool:
+        return is_recorder_of(self._job.settings.source.address, self._cluster_id, subscriber.marks)
+
+
+def _property(event: zmq.Frame, name: str) -> str:
+    """Returns a property of an event's connection; nothing if it has none. `__fd` is what `ZMQ_SRCFD` reads."""
+    try:
+        return str(event[name])
+    except zmq.ZMQError:
+        return ""
