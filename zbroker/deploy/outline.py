@@ -66,8 +66,8 @@ class Service(msgspec.Struct, frozen=True):
     is_app: bool
     is_scheduled: bool
     stop_timeout_s: float
-    sets_aside: bool
-    """Whether it is a bridge with a topic for errors."""
+    may_fail_inside: bool
+    """Whether it is a bridge with a topic for errors, or a file of bridges. Their failures do not end the process."""
     variables: Mapping[str, str]
     urls: frozenset[str]
     """Where it sends notifications, as far as the deployed files show."""
@@ -241,7 +241,9 @@ class _Reader:
             is_app=service.needs.is_app,
             is_scheduled=bool(service.schedule),
             stop_timeout_s=service.stop_timeout / 1000,
-            sets_aside=service.needs.reports and bool(re.search("errors[-_]to", text)),
+            may_fail_inside=service.needs.reports
+            and not service.needs.is_notifier
+            and bool(re.search("errors[-_]to|--config", text)),
             variables=variables,
             urls=_urls(service, variables) if service.needs.is_notifier else frozenset(),
         )

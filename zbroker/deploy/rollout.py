@@ -275,7 +275,7 @@ class Rollout(msgspec.Struct, kw_only=True):
     def _try_out(self, stopped: trial.Apps, switched: float) -> None:
         """Watches the changed apps and bridges until they have worked, have stayed idle, or cause a finding."""
         has_apps = any(service.is_app for service in self._changed_services())
-        has_bridges = any(service.sets_aside for service in self._changed_services())
+        has_bridges = any(service.may_fail_inside for service in self._changed_services())
         if self.provision is None or self.provision.awaits_restore or not (has_apps or has_bridges):
             return
         began = time.monotonic()
