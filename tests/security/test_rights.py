@@ -285,6 +285,9 @@ def test_a_reader_reports_the_drops_of_its_bridge_and_nothing_else(lab: Lab) -> 
     assert isinstance(reader.ask(m.ReportOutcomes(topic=topic, drops=drops)), m.ReportOutcomesReply)
     assert reader.ask(m.ReportOutcomes(topic=other, drops=drops)).code == "forbidden"
     assert reader.ask(m.ReportOutcomes(topic=topic, drops=drops, parts=[m.PartOutcomes("p")])).code == "forbidden"
+    failures = [m.BridgeFailure("sibling")]
+    assert isinstance(reader.ask(m.ReportOutcomes(topic=topic, failures=failures)), m.ReportOutcomesReply)
+    assert reader.ask(m.ReportOutcomes(topic=other, failures=failures)).code == "forbidden"
 
 
 def test_the_advice_for_a_load_covers_all_files_of_its_topic():
