@@ -202,6 +202,20 @@ def test_a_lasting_storm_is_one_message_in_each_interval():
     assert 10 <= len(site.inbox) <= BURST + 30 * MINUTE // AFTER_S
 
 
+def test_a_flapping_device_delays_no_other_devices_alarm():
+    digest, pacer = RecordDigest(), Pacer(0, AFTER_S)
+    sent = {}
+    for now in range(0, HOUR, 10):
+        keys = [b"flapping", b"press"] if now in (1010, 1030) else [b"flapping"]
+        digest.add(Record("alarms", 0, now, now, key, b"%d" % now, ()) for key in keys)
+        if pacer.is_due(now, has_news=True, may_borrow=digest.has_quiet_source):
+            sent[now] = digest.next_lines()
+            digest.on_delivered(sent[now])
+            pacer.on_delivered(now)
+    assert [now for now, lines in sent.items() if any("press" in line.source for line in lines)] == [1010, 1030]
+    assert len(sent) <= BURST + HOUR // AFTER_S
+
+
 def test_a_message_is_tried_again_ever_more_seldom(site):
     site.set_service(is_up=False)
     site.run(2 * HOUR, cluster(down("node2")))

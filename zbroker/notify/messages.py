@@ -5,6 +5,7 @@ Keys and values never reach a title, which becomes a mail's header, and stay on 
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Iterable, Sequence
 from datetime import datetime
 from itertools import islice
@@ -16,6 +17,7 @@ from zbroker._util.text import command_line, escape_text, format_count
 from zbroker.errors import ZBrokerError
 from zbroker.formats.values import readable
 from zbroker.notify.alarm_sentences import Cleared, Raised, describe_alarm, local_time, parse_alarm
+from zbroker.notify.pacing import BURST
 from zbroker.protocol.messages import TopicSchema
 
 if TYPE_CHECKING:
@@ -123,6 +125,8 @@ class RecordDigest:
         self._lines: dict[str, dict[tuple[str | None, bool], Line]] = {}
         """By source, and then by value and `is_return`."""
         self._kept = 0
+        self._told: deque[set[str]] = deque(maxlen=BURST)
+        """The sources of the last messages."""
 
     def __len__(self) -> int:
         return self._kept
@@ -131,6 +135,11 @@ class RecordDigest:
     def settled(self) -> int:
         """How many records were added before the first record that still waits."""
         return min((line.first for lines in self._lines.values() for line in lines.values()), default=self.added)
+
+    @property
+    def has_quiet_source(self) -> bool:
+        """Whether a record waits whose key was not in most of the last messages, and so has not caused the storm."""
+        return any(2 * sum(source in told for told in self._told) < BURST for source in self._lines)
 
     def add(self, records: Iterable[Record]) -> None:
         """Adds records."""
@@ -181,8 +190,9 @@ class RecordDigest:
         turns.sort(key=lambda pair: pair[0])
         return [line._replace(first_back=self.added - line.first) for _, line in turns[:ITEMS_MAX]]
 
-    def on_delivered(self, named: Iterable[Line]) -> None:
+    def on_delivered(self, named: Sequence[Line]) -> None:
         """Removes the lines that a message has named. Equal records that have come meanwhile stay."""
+        self._told.append({sent.source for sent in named})
         for sent in named:
             lines = self._lines.pop(sent.source)
             slot = (sent.value, sent.is_return)

@@ -39,14 +39,15 @@ class Pacer:
         """Whether news waits because a delivery has failed."""
         return self._retry_s > 0
 
-    def is_due(self, now: float, *, has_news: bool) -> bool:
-        """Returns whether to send now."""
+    def is_due(self, now: float, *, has_news: bool, may_borrow: bool = False) -> bool:
+        """Returns whether to send now. News that `may_borrow` has a second burst, which later messages pay back."""
         if not has_news:
             self._reset()
             return False
         if self._waiting_since is None:
             self._waiting_since = now
-        allowed_at = self._rested_at - (BURST - 1) * self._interval_s
+        burst = 2 * BURST if may_borrow else BURST
+        allowed_at = self._rested_at - (burst - 1) * self._interval_s
         return now >= max(self._waiting_since + self._gather_s, allowed_at, self._retry_at)
 
     def should_hand_over(self, now: float) -> bool:

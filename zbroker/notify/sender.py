@@ -108,7 +108,9 @@ class Sender:
 
     def step(self) -> None:
         """Sends what is due."""
-        if self._record_pacer.is_due(monotonic(), has_news=bool(self._digest)):
+        with self._mutex:
+            may_borrow = self._digest.has_quiet_source
+        if self._record_pacer.is_due(monotonic(), has_news=bool(self._digest), may_borrow=may_borrow):
             self._send_records()
         if self._is_report_due():
             self._report_once()
