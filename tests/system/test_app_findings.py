@@ -107,6 +107,14 @@ def test_a_report_makes_the_cluster_unhealthy_and_names_the_remedy():
     assert all("secret" in one.sentence and "secret" not in without_data(one).sentence for one in reply.findings)
 
 
+@pytest.mark.parametrize("malformed", [1, 40])
+def test_a_bridges_refused_key_outlasts_its_restart_for_a_day(malformed):
+    parts = FailingParts()
+    parts.add(report(app="", taken=40, malformed=malformed, rejected_key="oven-3"), 0)
+    assert [part.key for part in parts.failing(failing_parts.QUIET_MS - 1)] == ["oven-3"]
+    assert parts.failing(failing_parts.QUIET_MS) == []
+
+
 def test_a_rejected_key_is_named_to_administrators_and_leaves_the_cluster_healthy():
     parts = FailingParts()
     parts.add(report(taken=40, malformed=10, rejected_key="oven-3", error="no celsius"), 0)

@@ -10,7 +10,8 @@ its functions keep raising             its records are retried: the next excepti
 all records of one key are malformed   no worker names such a key any more
 ====================================== ===============================================================
 
-All end when another program starts, when the reports end, and after a day without a failure.
+All end when another program starts, when the reports end, and after a day without a failure. Only a bridge's
+key outlasts its reports: its records stay set aside, and a restarted bridge does not know of them.
 """
 
 from __future__ import annotations
@@ -59,7 +60,8 @@ class _Sample(NamedTuple):
 class _Count:
     """One part's latest records, from all its workers."""
 
-    def __init__(self, now: int) -> None:
+    def __init__(self, now: int, key_ms: int) -> None:
+        self._key_ms = key_ms
         self.heard_at = now
         self.error = ""
         self.fails_mostly = False
@@ -95,8 +97,15 @@ class _Count:
 
     def rejected_key(self, now: int) -> str:
         """Returns the key whose records are all malformed; empty if there is none, or if a larger failure is known."""
-        is_past = now >= min(self._key_at + KEY_MS, self._set_aside_at + QUIET_MS)
+        is_past = now >= min(self._key_at + self._key_ms, self._set_aside_at + QUIET_MS)
         return "" if is_past or self.fails_mostly or self.keeps_raising else self._key
+
+    def keep_up(self, now: int) -> bool:
+        """Ends the failures of a part that no longer reports. Returns whether the count is still needed."""
+        if now < self.heard_at + UNHEARD_MS:
+            return True
+        self._begin_again(now)
+        return bool(self.rejected_key(now))
 
     def _begin_again(self, now: int) -> None:
         self._raised = 0
@@ -145,7 +154,7 @@ class FailingParts:
         for part in report.parts:
             key = _Key(report.topic, report.app, report.program, part.name)
             if key not in self._counts and self._has_room(report.topic):
-                self._counts[key] = _Count(now)
+                self._counts[key] = _Count(now, KEY_MS if report.app else QUIET_MS)
             if key in self._counts:
                 self._counts[key].add(part, now)
 
@@ -158,7 +167,7 @@ class FailingParts:
 
     def failing(self, now: int) -> list[FailingPart]:
         """Returns the parts that fail, and forgets those that no longer report. Call it regularly."""
-        self._counts = {key: count for key, count in self._counts.items() if now < count.heard_at + UNHEARD_MS}
+        self._counts = {key: count for key, count in self._counts.items() if count.keep_up(now)}
         return sorted(
             FailingPart(key.app, key.name, key.topic, count.fails_mostly, count.error, count.rejected_key(now))
             for key, count in self._counts.items()
