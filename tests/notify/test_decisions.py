@@ -454,25 +454,22 @@ def test_a_silent_key_is_told_at_its_limit_and_its_return_at_once(site, detector
 
 
 @pytest.mark.parametrize("form", [b'{"shot": %d}', b"\x81\xa4shot\xa2%02d"])
-def test_a_feed_whose_first_frame_describes_each_message_is_one_device(site, detector, form):
-    for _ in range(2):
-        detector.on_old_record(form % 99, 1, 0)
-    for shot in range(30):
-        detector.on_record(form % shot, shot)
-        site.run(MINUTE, writing(detector))
+def test_a_feed_whose_first_frame_describes_each_message_is_one_device(site, form):
+    reader = SilenceReader(Mock(settings=Mock(silent={"readings": 600_000})), "readings")
+    for shot in [*range(15), *range(15)]:
+        reader._feed([Record("readings", 0, 0, shot, form % shot, bytes(100), ())], {}, None)
+        site.run(MINUTE, writing(reader._detector))
     assert site.inbox == []
-    site.run(20 * MINUTE, writing(detector))
-    detector.on_record(form % 30, 30)
-    site.run(MINUTE, writing(detector))
-    assert site.titles == ["silent readings", "resolved: silent readings"]
-    assert "readings has had no record at all for 10m" in site.body(0)
+    site.run(20 * MINUTE, writing(reader._detector))
+    assert site.titles == ["silent readings"]
+    assert "the feed has not written to readings for 10m" in site.body(0)
 
 
-def test_a_json_key_that_recurs_is_a_device(site, detector):
-    detector.on_record(b'{"id": 7}', 1)
-    detector.on_record(b'{"id": 7}', 2)
-    site.run(20 * MINUTE, writing(detector, b"press"))
-    assert '{"id": 7} has not written' in site.body(0)
+@pytest.mark.parametrize(
+    ("key", "value"), [(b'{"id": 7}', b'{"c": 1}'), (b'{"id": 7}', None), (b"cam", bytes(9)), (b"\x81\xc1", bytes(9))]
+)
+def test_other_keys_are_devices(key, value):
+    assert silence.device_of(key, value) == key
 
 
 def test_time_in_which_the_topic_cannot_be_read_silences_no_key(site, detector):

@@ -17,7 +17,7 @@ from zbroker.errors import Diverged, MemberFenced, TopicChanged, ZBrokerError
 from zbroker.notify.context import TICK_S, Context
 from zbroker.notify.problems import Observation
 from zbroker.notify.shared_ledger import SavedSilences, ledger_topic
-from zbroker.notify.silence import KEYS_MAX, SAVE_EVERY_S, KeyOrder, SilenceDetector
+from zbroker.notify.silence import KEYS_MAX, SAVE_EVERY_S, KeyOrder, SilenceDetector, device_of
 
 RETRY_S = 2.0
 PAUSE_S = 5.0
@@ -189,11 +189,12 @@ class SilenceReader(TopicReader):
         now = time.time()
         for record in records:
             is_old = record.offset < ends.get(record.partition, 0)
-            if order and not order.admit(record.key, record.partition, record.timestamp, is_old=is_old):
+            key = device_of(record.key, record.value)
+            if order and not order.admit(key, record.partition, record.timestamp, is_old=is_old):
                 continue
             if record.value is None:
-                self._detector.on_tombstone(record.key)
+                self._detector.on_tombstone(key)
             elif is_old:
-                self._detector.on_old_record(record.key, now - record.timestamp / 1000, record.timestamp)
+                self._detector.on_old_record(key, now - record.timestamp / 1000, record.timestamp)
             else:
-                self._detector.on_record(record.key, record.timestamp)
+                self._detector.on_record(key, record.timestamp)

@@ -8,18 +8,16 @@ saved, and the next run continues from there. The keys are saved too, because th
 
 Each copy has its own clock, so a key that one copy reports may still be within its limit for another copy. Only a
 record that is known to be recent therefore shows that a key is not silent.
-
-A key that is binary or a JSON object may describe one message, as the first frame before an array does. Such a key is
-a device from its second record on. Its first record only shows that the topic is written.
 """
 
 from __future__ import annotations
 
 import zlib
-from collections import OrderedDict
 from math import inf
 from typing import NamedTuple
 
+from zbroker.formats.fields import FieldReader
+from zbroker.formats.values import MESSAGEPACK_MAPS
 from zbroker.notify.messages import show_bytes
 from zbroker.notify.problems import SILENT, WHOLE_TOPIC, Observation, Problem, ProblemId
 from zbroker.units import format_duration
@@ -34,6 +32,18 @@ MARGIN = 0.25
 """The part of the limit by which the copies' clocks may differ."""
 CATCH_UP_S = 30.0
 """The most time that a reader gets for the records that it has missed."""
+FEED = b"the feed"
+"""Stands for the keys that describe one message each."""
+
+_read_fields = FieldReader().read
+
+
+def device_of(key: bytes | None, value: bytes | None) -> bytes | None:
+    """Returns a record's key, unless that describes a binary value, as a camera's first frame describes its pixels."""
+    if not (key and value):
+        return key
+    is_object = (key.startswith(b"{") or key[:1] in MESSAGEPACK_MAPS) and _read_fields(key)
+    return FEED if is_object and not _read_fields(value) else key
 
 
 class Silence(NamedTuple):
@@ -89,9 +99,6 @@ class SilenceDetector:
         self._alive: set[str] = set()
         """Keys that have written since the start. An older record does not show that a key has returned."""
         self._deleted: dict[str, None] = {}
-        self._seen_once: OrderedDict[str, int] = OrderedDict()
-        """The newest keys that may describe one message, each with its record's timestamp."""
-        self._topic_written_at = -inf
 
     def silences(self) -> Silences:
         """Returns what the next run needs: all keys, since a new URL has yet to hear of the silent keys."""
@@ -115,8 +122,6 @@ class SilenceDetector:
         After an error, the reader gives the old records again. So a known key gets no new time from them.
         """
         text = _key_text(key)
-        if not self._is_device(key, text, timestamp):
-            return
         written_at = self._clock_s - max(age_s, 0.0)
         if text not in self._written_at:
             self._note(text, max(written_at, self._clock_s - self.limit_ms / 2000), timestamp)
@@ -129,9 +134,7 @@ class SilenceDetector:
     def on_record(self, key: bytes | None, timestamp: int) -> None:
         """Takes a new record."""
         text = _key_text(key)
-        self._topic_written_at = self._clock_s
-        if self._is_device(key, text, timestamp):
-            self._note(text, self._clock_s, timestamp)
+        self._note(text, self._clock_s, timestamp)
         if text in self._written_at:
             self._alive.add(text)
 
@@ -159,20 +162,11 @@ class SilenceDetector:
         }
         recent = max(oldest + self._margin_s, self._caught_up_at)
         known = {key for key in self._alive if self._written_at[key] >= recent} | self._deleted.keys()
-        if self._written_at or self._deleted or self._topic_written_at >= recent:
+        if self._written_at or self._deleted:
             known.add(WHOLE_TOPIC)
-        elif oldest >= max(self._topic_written_at, 0):
+        elif oldest >= 0:
             problems[ProblemId(SILENT, self.topic, WHOLE_TOPIC)] = self._describe(WHOLE_TOPIC)
         return Observation(problems, lambda name: name[:2] == (SILENT, self.topic) and name.key in known)
-
-    def _is_device(self, key: bytes | None, text: str, timestamp: int) -> bool:
-        """Notes a record's key, and returns whether to watch it. A record that is read again is no second record."""
-        if not key or text in self._written_at or _is_name(key):
-            return True
-        first = self._seen_once.setdefault(text, timestamp)
-        if len(self._seen_once) > KEYS_MAX:
-            self._seen_once.popitem(last=False)
-        return timestamp != first
 
     def _advance_clock(self, now: float) -> None:
         elapsed_s = now - self._readable_at
@@ -199,10 +193,6 @@ class SilenceDetector:
         elif key == WHOLE_TOPIC:
             sentence = f"{self.topic} has had no record at all for {limit}"
         return Problem(sentence, unhealthy=False, age_s=self.limit_ms / 1000)
-
-
-def _is_name(key: bytes) -> bool:
-    return not key.startswith(b"{") and key.decode(errors="surrogateescape").isprintable()
 
 
 def _key_text(key: bytes | None) -> str:
