@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import sys
 import threading
 
 import pytest
@@ -63,9 +64,19 @@ def test_a_replay_reaches_all_earlier_programs_but_its_own_recorder(
     assert values(servers, topic) == numbers(0, 50)
 
 
+@pytest.mark.skipif(sys.platform != "linux", reason="the claim is an abstract socket")
+def test_a_recorder_that_is_started_twice_is_refused(topic, start, run):
+    command = (f"sub:{tcp()}", f"topic:{topic}")
+    start(*command, subscribe=(b"a",))
+    start(*command, subscribe=(b"b",))
+    status, said = run(*command, "--subscribe", "a")
+    assert (status, "would be stored twice" in said) == (1, True), said
+
+
 def test_a_recorder_is_known_by_its_topic_and_cluster():
     assert is_recorder_of("run.*", "here", [mark_of("run.a"), mark_of("run.a", "here")])
     assert is_recorder_of("feed", "here", [mark_of("feed")])
+    assert is_recorder_of("replay.feed", "here", [mark_of("feed", "here")])
     assert not is_recorder_of("feed", "here", [mark_of("feed"), mark_of("feed", "there")])
     assert not is_recorder_of("feed", "here", [mark_of("feed2", "here")])
 

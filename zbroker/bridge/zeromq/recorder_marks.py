@@ -11,6 +11,8 @@ from collections.abc import Iterable
 from zbroker.client.topic_patterns import matches
 
 MARK = b"~zbroker-records "
+FROM_ARCHIVE = "replay."
+"""The topic `replay.imu` has old records of `imu`."""
 
 
 def mark_of(topic: str, cluster_id: str = "") -> bytes:
@@ -23,6 +25,6 @@ def is_recorder_of(source: str, cluster_id: str, marks: Iterable[bytes]) -> bool
     clusters: dict[str, set[str]] = {}
     for mark in marks:
         topic, _, cluster = mark.removeprefix(MARK).decode(errors="replace").partition(" ")
-        if matches([source], topic):
+        if matches([source], topic) or matches([source], FROM_ARCHIVE + topic):
             clusters.setdefault(topic, set()).add(cluster)
     return any(cluster_id in named or named == {""} for named in clusters.values())

@@ -15,12 +15,13 @@ from zbroker import Delivery
 from zbroker._util.zmq_calls import NOBLOCK, POLLIN, poll
 from zbroker.bridge.client_links import cluster_id_of
 from zbroker.bridge.early_buffer import ENDED_EARLY, drop_waiting
-from zbroker.bridge.endpoint import TICK_S, BridgeRun
+from zbroker.bridge.endpoint import TICK_S, BridgeError, BridgeRun
 from zbroker.bridge.inbound.source import Source
 from zbroker.bridge.inbound.topic_writer import TopicWriter
 from zbroker.bridge.settings import HWM
 from zbroker.bridge.waits import STALL_S
 from zbroker.bridge.zeromq.arrivals import Arrivals
+from zbroker.bridge.zeromq.recorder_claim import claiming_feed
 from zbroker.bridge.zeromq.recorder_marks import mark_of
 from zbroker.bridge.zeromq.sockets import BridgeSocket, split_frames
 from zbroker.client.admin.batch_client import BatchClient
@@ -164,6 +165,7 @@ class SubSource(PullSource):
     def __init__(self, job: BridgeRun) -> None:
         super().__init__(job)
         self._cluster_id = ""
+        self._claim = contextlib.ExitStack()
         prefixes = [*(job.settings.subscribe or (b"",)), mark_of(job.settings.sink.address)]
         self._open(zmq.SUB, {zmq.SNDHWM: 0}, prefixes)  # a full queue would drop subscriptions
 
@@ -175,8 +177,17 @@ class SubSource(PullSource):
         self._cluster_id = cluster_id_of(admin)
 
     def open(self, writer: TopicWriter) -> None:
+        try:
+            self._claim.enter_context(claiming_feed(self._job.settings, self._cluster_id))
+        except BridgeError:
+            self._arrivals = Arrivals(self._hwm)  # the other bridge has these messages, so they are no drops
+            raise
         self._socket.subscribe(mark_of(self._job.settings.sink.address, self._cluster_id))
         self._attach(writer)
+
+    def _close_socket(self) -> None:
+        super()._close_socket()
+        self._claim.close()
 
     def _on_behind(self, seconds: float) -> None:
         is_full = self._arrivals.is_full
