@@ -311,7 +311,9 @@ def test_a_service_that_has_recovered_before_it_was_news_is_not_reported():
     assert site.titles == []
 
 
-@pytest.mark.parametrize("name", ["disk_filling node3", "schema_violations sales"])
+@pytest.mark.parametrize(
+    "name", ["disk_filling node3", "schema_violations sales", "app_drops_late fleet", "outbox_clock_differs van"]
+)
 def test_a_restarted_node_gets_time_to_notice_a_finding_again(name):
     site = Site(1)
     site.run(5 * MINUTE, cluster(Finding(*name.split(), "wrong", "", False), nodes=UP))
