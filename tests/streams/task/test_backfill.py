@@ -180,6 +180,17 @@ def test_a_backfill_is_refused_once_windows_have_closed():
             test.backfill()
 
 
+def test_a_held_alarm_that_has_run_does_not_stand_in_the_way_of_a_backfill():
+    app = App("app")
+    app.stream("in").alarm("open", above=0, after="5m", hold=True).to("out")
+    with Backfilled(app) as test:
+        test.send("in", {"open": 1}, "door")
+        test.run()
+        test.backfill()
+        test.advance("6m")
+        assert len(values(test)) == 1
+
+
 def test_a_finished_backfill_can_be_repeated_only_without_new_records():
     with Backfilled(window_counter(tumbling("1d"))) as test:
         send_at(test, 2 * DAY, 0, run=False)

@@ -54,9 +54,13 @@ async def plan_backfill(pipeline: Pipeline, registered: Ends, workers: Sequence[
             f"pipeline {pipeline.name} continues its backfill, which does not cover the records that have come since"
         )
         return registered
+    timed = [planned.step for stage in pipeline.stages for planned in stage.steps if planned.step.timed]
+    if all(step.state.startswith("held alarm(") for step in timed):  # like other alarms, these find no record late
+        return registered
+    done = "closed its windows" if any(step.is_window for step in timed) else "moved its event time on"
     reset = command_line("app reset", pipeline.app, pipeline=pipeline.name)
     raise InvalidApp(
-        f"pipeline {pipeline.name} cannot be backfilled, because an earlier run has closed its windows. To compute all "
+        f"pipeline {pipeline.name} cannot be backfilled, because an earlier run has {done}. To compute all "
         f"results again, run `{command_line('app reset', pipeline.app)}` first, or `{reset}` for this pipeline alone; "
         "the output topics keep their old results. To continue where the app has stopped, leave out --backfill"
     )
