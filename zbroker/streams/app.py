@@ -71,7 +71,8 @@ class App:
         clock: with `"key"`, each key has its own clock for windows and timers, so a device may upload late or have a
             wrong clock. With `"shared"`, any record moves the time of all keys. The default is like `"key"`, with two
             exceptions: windows with a `late` topic share the clock, and in old data, other keys' records fire timers.
-        late: a topic for late records. Late records are counted and logged even without this topic.
+        late: a topic for late records. Late records are counted and logged even without this topic. If devices upload
+            late, also set `clock="key"`, or their uploads go to this topic.
         idle: if a partition has no new record for this long, event time advances without waiting for the partition.
         future: a record is treated as late if its time is ahead of the broker's clock by more than this duration.
 

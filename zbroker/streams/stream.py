@@ -117,6 +117,7 @@ class Builder:
         self._forget([earlier for earlier in self._definitions if added.replaces(earlier)])
         self._definitions.append(added)
         self._find_updated_topics()
+        self._find_read_outputs()
         self.caution(lineage.output_cautions, root, topic)
         self._warn()
         forget_classes()
@@ -128,6 +129,12 @@ class Builder:
             self._definitions = [definition for definition in self._definitions if definition not in replaced]
             self._cautions = [(sentences, run) for sentences, run in self._cautions if run not in runs]
             self.warnings.clear()
+
+    def _find_read_outputs(self) -> None:
+        pipelines = [definition.pipeline for definition in self._definitions]
+        read = {source.topic for pipeline in pipelines for source in pipeline.sources if not source.is_table}
+        for pipeline in pipelines:
+            pipeline.is_read_by_app = pipeline.output in read
 
     def _find_updated_topics(self) -> None:
         roots = [(one.pipeline.output, one.root) for one in self._definitions if one.pipeline.output is not None]
@@ -227,17 +234,18 @@ class Stream:
         *,
         timestamp: Literal["start", "end"] = "end",
         late: str | None = None,
-        allowed_lateness: Duration = "0",
+        allowed_lateness: Duration | None = None,
     ) -> WindowedStream:
         """Groups each key's records by `tumbling`, `hopping` or `session` windows, for `aggregate`.
 
         Args:
             timestamp: which bound of its window a result has as its timestamp. With `"start"`, a query by time finds a
                 day's result under that day. Later windows, joins and timers get the result at the window's end.
-            late: the topic for records whose window has closed. Defaults to the app's `late`.
+            late: the topic for records whose window has closed. Defaults to the app's `late`. If devices upload late,
+                the app also needs `clock="key"`.
             allowed_lateness: how long a closed window still accepts records, in event time. For these records, the
                 window emits a corrected result. Windows and joins later in the chain accept the corrected results for
-                the same duration.
+                the same duration. The default is 0, but up to 7 days for windows with few keys around `.key()`.
         """
         if not isinstance(windows, Windows):
             raise InvalidApp(
@@ -245,7 +253,7 @@ class Stream:
             )
         if timestamp not in ("start", "end"):
             raise InvalidApp(f"timestamp: found {timestamp!r}, expected 'start' or 'end'")
-        lateness = milliseconds("allowed_lateness", allowed_lateness)
+        lateness = None if allowed_lateness is None else milliseconds("allowed_lateness", allowed_lateness)
         if lateness and isinstance(windows, SessionWindows):
             raise InvalidApp(
                 "allowed_lateness: a late record could join two sessions whose results are written already; "
@@ -485,7 +493,7 @@ class WindowedStream:
     """A stream after `.window(…)`."""
 
     def __init__(
-        self, builder: Builder, node: Node, windows: Windows, late: str | None, lateness: int, stamps_start: bool
+        self, builder: Builder, node: Node, windows: Windows, late: str | None, lateness: int | None, stamps_start: bool
     ) -> None:
         self._stamps_start = stamps_start
         self._builder = builder
@@ -520,12 +528,15 @@ class WindowedStream:
         windows = msgspec.structs.replace(self._windows, grace=grace)
         make: Callable[..., Operator]
         combine = None
+        small_windows = None
         lateness = 0
         if isinstance(windows, SessionWindows):
             make = partial(SessionAggregation, aggregates, windows, self._late, changes, self._stamps_start)
         else:
             inherited = lineage.lateness_of(self._node)
-            lateness = max(self._lateness, inherited)
+            lateness = max(self._lateness or 0, inherited)
+            if not any(aggregate.is_set or aggregate.is_fold for aggregate in aggregates.values()):
+                small_windows = windows
             make = partial(
                 TimeWindowAggregation,
                 aggregates,
@@ -547,6 +558,8 @@ class WindowedStream:
             timed=True,
             is_window=True,
             final_windows=None if changes else windows,
+            small_windows=small_windows,
+            sets_lateness=self._lateness is not None,
             late=self._late,
             combine=combine,
             functions=_functions_of(aggregates),

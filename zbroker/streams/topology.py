@@ -19,7 +19,7 @@ from zbroker.client.serializers import ToBytes
 from zbroker.errors import InvalidApp
 from zbroker.streams.functions import Function
 from zbroker.streams.operators.base import Operator
-from zbroker.streams.windows import Windows
+from zbroker.streams.windows import CalendarWindows, FixedWindows, Windows
 
 PREFIX = "_streams"
 """The beginning of the names of all internal topics."""
@@ -67,6 +67,8 @@ class Step(msgspec.Struct, frozen=True, eq=False):
         drops: whether it may give no result for a record, as a filter does.
         call: the method and the name of the function of a step without state, to tell that the program has changed.
         functions: the functions of the program that the step calls, for the same purpose.
+        small_windows: the step's windows, if they are no sessions and their accumulators have a bounded size.
+        sets_lateness: whether the program has given the window an `allowed_lateness`, even one of 0.
     """
 
     inputs: tuple[Node, ...]
@@ -87,6 +89,8 @@ class Step(msgspec.Struct, frozen=True, eq=False):
     call: str = ""
     functions: tuple[Callable[..., Any] | None, ...] = ()
     final_windows: Windows | None = None
+    small_windows: FixedWindows | CalendarWindows | None = None
+    sets_lateness: bool = False
 
     @property
     def is_keyed(self) -> bool:
@@ -162,6 +166,8 @@ class Pipeline(msgspec.Struct, eq=False):
     stages: list[Stage] = []
     encoding: str | None = None
     """`"json"` or `"msgpack"`, if `serialize` writes that encoding."""
+    is_read_by_app: bool = False
+    """Whether a pipeline of the same app reads the output as a stream."""
 
     @property
     def sources(self) -> list[Source]:

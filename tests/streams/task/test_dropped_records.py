@@ -2,7 +2,9 @@
 
 import pytest
 
+from zbroker.broker.health.late_drops import LateDrops
 from zbroker.streams.events import END_OF_TIME, Events, Origin
+from zbroker.streams.task.late_keys import LateKeys
 from zbroker.streams.task.lateness import LateRecords
 
 NOW, MINUTE = 1_767_225_600_000, 60_000
@@ -24,16 +26,38 @@ def arrives_now(time, highest, key=b"van"):
 def test_the_cause_is_a_setting_or_a_clock(time, highest, watermark, ending):
     late = LateRecords("app")
     late.add_dropped(arrives_now(time, highest), watermark, None)
-    cause = late.take_dropped()
+    cause = late.take_dropped().cause()
     assert cause.startswith("topic in, partition 0, offset 7, key 'van', whose time ")
-    assert cause.endswith(ending)
+    assert cause.endswith(f"{ending}. Dropped records: 1, of 1 key")
 
 
 def test_the_first_record_is_named_once_and_a_long_key_leaves_room_for_the_cause():
     late = LateRecords("app")
     late.add_dropped(arrives_now(NOW - MINUTE, NOW, b"a" * 5000), NOW, "its window is gone")
     late.add_dropped(arrives_now(NOW - MINUTE, NOW, b"second"), NOW, None)
-    cause = late.take_dropped()
+    cause = late.take_dropped().cause()
     assert f"key '{'a' * 100}'," in cause
-    assert cause.endswith("its window is gone")
-    assert late.take_dropped() == ""
+    assert "its window is gone. " in cause
+    assert late.take_dropped().cause() == ""
+
+
+def test_the_log_and_each_node_name_the_keys_with_the_most_records():
+    late, worker, coordinator, peer = LateRecords("app"), LateKeys(), LateDrops(), LateDrops()
+    for now, key in enumerate([b"a", b"van", b"b", b"van", b"van", b"b", b"c"]):
+        late.add(arrives_now(NOW - MINUTE, NOW, key), NOW, None)
+        late.add_dropped(arrives_now(NOW - MINUTE, NOW, key), NOW, None)
+        worker.merge(late.take_dropped())
+        coordinator.add("app", now, worker.cause())
+        coordinator.on_handshake(peer.ages(now), now, peer.causes())
+        peer.on_handshake(coordinator.ages(now), now, coordinator.causes())
+    keys = "of 4 keys (3 with key 'van', 2 with key 'b', 1 with key 'a', and so on)"
+    assert keys in late.take_description()
+    assert "key 'van', whose time" in peer.causes()["app"]
+    assert peer.causes()["app"].endswith(f"Dropped records: 7, {keys}")
+
+
+def test_a_flood_of_keys_hides_no_key_with_many_records():
+    keys = LateKeys()
+    keys.add({b"van": 9})
+    keys.add({b"%d" % number: 1 for number in range(3000)})
+    assert "Dropped records: 3009, of over 2,000 keys (9 with key 'van'" in keys.cause()

@@ -117,7 +117,7 @@ def test_a_batch_of_a_newer_format_stops_its_receiver(monkeypatch):
 
 
 def test_a_late_partial_aggregate_is_counted_and_not_written():
-    with ovens().simulate() as test:
+    with ovens(clock="shared").simulate() as test:
         send(test, 180)
         test.finish()
         test.run()

@@ -198,6 +198,28 @@ def test_the_end_of_the_input_gives_the_results_that_are_held():
     assert newest(test, "van") == {0: 1}
 
 
+@pytest.mark.parametrize("build", [counting, chained])
+@pytest.mark.parametrize("keys_min", [1, 1000], ids=["backlog", "entries"])
+@pytest.mark.parametrize("run", [False, True])
+def test_a_timestamp_far_ahead_in_an_upload_makes_no_other_record_late(build, keys_min, run, monkeypatch):
+    monkeypatch.setattr("zbroker.streams.operators.bulk_times.KEYS_MIN", keys_min)
+    test = build().simulate()
+    test.advance("10h")
+    for time in 0, 8 * HOUR, 1, 5 * MINUTE, 8 * HOUR + 1, 5 * MINUTE + 1, 2 * HOUR, 2 * HOUR + 1:
+        send_at(test, time, key="van", run=run)
+    test.finish()
+    assert (sum(newest(test, "van").values()), committed(test).counts.late) == (8, 0)
+
+
+@pytest.mark.parametrize("following", [2 * HOUR + 1, 4 * HOUR])
+def test_a_key_that_goes_on_from_a_jump_has_passed_the_windows_before_it(following):
+    test = counting().simulate()
+    for time in 0, 2 * HOUR, following, 1:
+        test.crash()
+        send_at(test, time)
+    assert (newest(test, "k")[0], committed(test).counts.late) == (1, 1)
+
+
 # Chains ---
 
 
@@ -267,6 +289,18 @@ def test_an_app_with_a_topic_for_late_records_keeps_the_shared_clock_unless_it_a
     live(test, 3)
     send_at(test, 0, key="van")
     assert times(test) == late
+
+
+@pytest.mark.parametrize(("clock", "late"), [(None, []), ("shared", [0])])
+def test_adding_a_topic_for_late_records_keeps_the_clock_of_the_last_run(clock, late):
+    test = counting(on_error="late").simulate()
+    live(test, 1)
+    for app in counting(clock=clock), counting(late="late"), counting(late="late"):
+        change_to(test, app)
+        live(test, 1)
+    send_at(test, 0, key="van")
+    assert times(test) == late
+    assert ('write App(clock="key")' in test.warnings[0]) == (clock is None)
 
 
 def test_an_unknown_clock_is_refused():

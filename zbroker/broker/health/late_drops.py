@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from itertools import pairwise
 
@@ -17,6 +18,7 @@ QUIET_MIN_MS = 300_000
 APPS_MAX = 1000
 SHARED_MAX = 100
 """The most apps in a handshake."""
+_TOTAL = re.compile(r"\. Dropped records: ([0-9]{1,18}), of ")
 
 
 class LateDrops:
@@ -31,6 +33,8 @@ class LateDrops:
         times = self._times.get(app, [])
         if not times or now >= times[-1] + APART_MS:
             times.append(now)
+            self._causes[app] = escape_text(cause)
+        elif _total(cause) > _total(self._causes.get(app, "")):
             self._causes[app] = escape_text(cause)
         self._keep(app, times[-DROPS:])
 
@@ -56,8 +60,11 @@ class LateDrops:
             if is_newer or len(times) > len(known):
                 self._keep(app, times)
                 self._causes.pop(app, None)
-            if causes and app in causes and not self._causes.get(app):
-                self._causes[app] = causes[app]
+            if causes and app in causes:
+                own = self._causes.get(app)
+                is_current = times[-1] > self._times[app][-1] - APART_MS // 2
+                if not own or (is_current and _total(causes[app]) > _total(own)):
+                    self._causes[app] = causes[app]
 
     def _keep(self, app: str, times: list[int]) -> None:
         self._times.pop(app, None)
@@ -70,6 +77,12 @@ class LateDrops:
         self._times = {app: times for app, times in self._times.items() if _lasts(times, now)}
         self._causes = {app: cause for app, cause in self._causes.items() if app in self._times}
         return sorted(self._times)
+
+
+def _total(cause: str) -> int:
+    """Returns how many records a worker's text covers. Of the reports of one drop, the fullest is shown."""
+    found = _TOTAL.search(cause)
+    return int(found[1]) if found else 0
 
 
 def _lasts(times: list[int], now: int) -> bool:

@@ -8,7 +8,7 @@ clock       meaning
 =========== ===========================================================================================
 watermark   the event time that all keys share
 capped      the watermark, but no later than the broker's time
-highest     a key's highest timestamp
+highest     a key's highest timestamp. In windows, a jump counts only once it is confirmed
 listened    ms for which the task has found its inputs read to their ends. It measures a key's silence
 =========== ===========================================================================================
 
@@ -111,11 +111,21 @@ class KeyClocks:
         return self.load((key,))[0]
 
     def peek(self, keys: Iterable[bytes]) -> dict[bytes, Entry | None]:
-        """Returns the stored entries of those keys that this transaction has not used, for reading. None: no entry."""
+        """Returns the stored entries of keys, for reading. None: no entry."""
         values = self._store.values
-        names = {key: name for key in keys if (name := self._entries + key) not in values}
+        names = {key: self._entries + key for key in keys}
         self._store.load(names.values())
         return {key: values[name] for key, name in names.items()}
+
+    def highest(self, keys: Iterable[bytes]) -> dict[bytes, int]:
+        """Returns the clocks of those keys that have a clock, and makes no entries."""
+        times = self.bulk.times
+        entries = self.peek(keys)
+        found = {key: times[key] for key in entries.keys() & times.keys()}
+        found.update(
+            {key: one[HIGHEST] for key, one in entries.items() if one and one[HIGHEST] > times.get(key, NO_TIME)}
+        )
+        return found
 
     def _begin(self, keys: list[bytes]) -> None:
         """Makes the entries of new keys, and puts the keys into the queue."""

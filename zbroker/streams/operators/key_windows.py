@@ -7,6 +7,7 @@ The watermark closes a window, as with the shared clock. The key's clock decides
 - Its result is *held* until the key passes it, in two cases. If only a fast clock has closed the window, the result
   waits at most for the capped clock. If the window is being uploaded, the result waits at most for a silence of `idle`.
 - A later step keeps a result as a member until the result's window is gone, and then adds it to its accumulators.
+- A *jump* may be a wrong timestamp. It counts in its window, but moves the key's clock only if the key goes on from it.
 
 A *visit* does what is due for one key. A slot has these items:
 
@@ -16,6 +17,7 @@ A *visit* does what is due for one key. A slot has these items:
 `GONE`      the key's windows that close by this time are gone, or may have been forgotten
 `REOPENED`  the latest closing time of a window that has taken a record only because of the key's clock
 `KEPT`      the closed windows that the key has not passed, in order: closing time, start, whether the result is held
+`JUMP`      the key's clock at its last jump, and the time of that jump. Absent if there was none
 =========== ==========================================================================================================
 
 ==================== ==================================================================================================
@@ -45,8 +47,11 @@ from zbroker.streams.operators.key_clocks import FIRST_SLOT, HEARD, HIGHEST, Ent
 from zbroker.streams.operators.time_windows import TimeWindowAggregation
 from zbroker.streams.state_store import TimeIndex, time_at, time_bytes
 from zbroker.streams.windows import Pane
+from zbroker.topics import HOUR
 
-NEXT, MEMBERS, GONE, REOPENED, KEPT = range(5)
+NEXT, MEMBERS, GONE, REOPENED, KEPT, JUMP = range(6)
+STEP_MAX = HOUR
+"""A record that is further ahead of its key's clock is a jump."""
 _is_held = itemgetter(2)
 
 PASSED = (
@@ -62,6 +67,15 @@ FORGOTTEN = (
 def _awaits_visit(entry: Entry) -> bool:
     """Returns whether an operator waits for a key to reach a time."""
     return any(slot[NEXT] < END_OF_TIME for slot in entry[FIRST_SLOT:])
+
+
+def _latest_time(entry: Entry) -> int:
+    """Returns a key's clock, or the time of its jump if that is later."""
+    latest: int = entry[HIGHEST]
+    for slot in entry[FIRST_SLOT:]:
+        if len(slot) > JUMP:
+            latest = max(latest, slot[JUMP][1])
+    return latest
 
 
 class KeyAggregation(KeyClocked, Aggregation):
@@ -221,6 +235,8 @@ class KeyWindowAggregation(KeyAggregation, TimeWindowAggregation):
         self._newest_time = NO_TIME
         self._noted = 0
         """How many of the events in `_route` are in `_newest`."""
+        self._far_behind: dict[bytes, int] = {}
+        """The clocks of the keys for which an event in `_route` may be a jump."""
         self._closing: list[tuple[Window, Entry]] = []
         """From `_to_emit` to `_close`: the closing windows that concern the entries of their keys."""
         first = NO_TIME, NO_TIME, prefix + b"x"
@@ -253,17 +269,41 @@ class KeyWindowAggregation(KeyAggregation, TimeWindowAggregation):
         return marks if self._flushed <= self.watermark else [max(mark, self._flushed) for mark in marks]
 
     def _route(self, events: Events) -> tuple[list[bytes], list[int], list[int], list[tuple[int, Pane]]]:
-        self._noted = 0
-        routed = super()._route(events)
         if self.follows_window:
-            return routed
-        times = events.times
-        if events.watermarks is None and self._newest_time <= times[0] and times == sorted(times):
+            return super()._route(events)
+        times = sorted(events.times)
+        self._noted = 0
+        self._far_behind = self._clocks_before(events.keys, times[-1] - STEP_MAX)
+        routed = super()._route(events)
+        may_jump = bool(self._far_behind) or times[-1] - times[0] > STEP_MAX
+        if events.watermarks is None and self._newest_time <= times[0] and times == events.times and not may_jump:
             self._newest.update(zip(events.keys, times, strict=True))
             self._newest_time = times[-1]
         else:
             self._note(events, len(events))
         return routed
+
+    def _clocks_before(self, keys: list[bytes], time: int) -> dict[bytes, int]:
+        """Returns the clocks of those keys that have a clock before a time."""
+        newest, bulk = self._newest, self.clocks.bulk.times
+        if min(map((bulk or newest).get, keys, repeat(NO_TIME))) >= time:
+            return {}
+        doubtful = [key for key in dict.fromkeys(keys) if newest.get(key, NO_TIME) < time > bulk.get(key, NO_TIME)]
+        clocks = self.clocks.highest(doubtful)
+        clocks.update({key: max(newest[key], clocks.get(key, NO_TIME)) for key in newest.keys() & doubtful})
+        return {key: clock for key, clock in clocks.items() if clock < time}
+
+    def _clock_after_jump(self, key: bytes, time: int) -> int:
+        """Returns a key's clock after a record that may be a jump, and remembers a jump."""
+        entry = self.clocks.entry(key)
+        slot = entry[self.slot]
+        clock: int = max(entry[HIGHEST], self._newest.get(key, NO_TIME))
+        for origin, target in slot[JUMP:]:
+            if origin == clock and target < time:
+                clock = target
+        is_jump = time - clock > STEP_MAX
+        slot[JUMP:] = [[clock, time]] if is_jump else []
+        return clock if is_jump else time
 
     def _note(self, events: Events, end: int) -> None:
         """Moves the clocks of keys by the events before an index."""
@@ -272,8 +312,11 @@ class KeyWindowAggregation(KeyAggregation, TimeWindowAggregation):
         times = events.times[first:end]
         marks = events.watermarks[first:end] if events.watermarks else repeat(NO_TIME)
         for key, time, mark in zip(events.keys[first:end], times, marks, strict=False):
-            if time > newest.get(key, NO_TIME) and mark != END_OF_TIME:
-                newest[key] = time
+            clock = newest.get(key, NO_TIME)
+            if time > clock and mark != END_OF_TIME:
+                if clock == NO_TIME:
+                    clock = self._far_behind.get(key, time)
+                newest[key] = time if time - clock <= STEP_MAX else self._clock_after_jump(key, time)
         self._newest_time = max([self._newest_time, *times])
 
     def _remaining(self, events: Events, index: int, pane: Pane, watermark: int) -> list[tuple[int, bytes]]:
@@ -520,7 +563,7 @@ class KeyWindowAggregation(KeyAggregation, TimeWindowAggregation):
 
     def _last_closings(self, keys: list[tuple[bytes, Entry]]) -> list[int]:
         """Returns for each key a time by which all its windows close."""
-        times = highest = [entry[HIGHEST] for _, entry in keys]
+        times = highest = [_latest_time(entry) for _, entry in keys]
         for operator in self.clocks.operators[: self.clocks.operators.index(self) + 1]:
             if isinstance(operator, KeyWindowAggregation):  # a result counts at the end of its window
                 times = operator._last_moments(times if operator.follows_window else highest)

@@ -156,12 +156,17 @@ class TimeWindowAggregation(WindowAggregation):
         """No window that closes after this time has been closed."""
         return self.watermark
 
+    @property
+    def _may_have_closed_early(self) -> bool:
+        """Whether the end of the input may have closed a window without moving `_closed_until`."""
+        return self._gets_corrections
+
     def _route(self, events: Events) -> tuple[list[bytes], list[int], list[int], list[tuple[int, Pane]]]:
         """The store's keys to add to, their events (or none if in order), the late events, and the keys of panes."""
         times = sorted(events.times)
         pane = self._windows.pane(times[0])
         closes = pane.end + self.grace
-        is_plain = not (self._overlap or self._gets_corrections)
+        is_plain = not (self._overlap or self._may_have_closed_early)
         if is_plain and times[-1] < pane.end and max([self._closed_until, *(events.watermarks or ())]) < closes:
             window = self.index.key(closes, time_bytes(pane.start))  # the usual case: one window, and nothing late
             return [window + key for key in events.keys], [], [], []
@@ -331,7 +336,8 @@ class TimeWindowAggregation(WindowAggregation):
         self._delete_panes(windows)
         if self.lateness:
             closed = {
-                self.expiry.key(end + self.grace, time_bytes(start) + key): kept for key, start, end, kept in windows
+                self.expiry.key(end + self.grace, time_bytes(start) + key): kept
+                for key, start, end, kept in self._to_keep(windows)
             }
             self.store.load(closed)
             self.store.values.update({key: kept for key, kept in closed.items() if not isinstance(kept, Exception)})
@@ -339,6 +345,10 @@ class TimeWindowAggregation(WindowAggregation):
             for *_, kept in windows:
                 assert not isinstance(kept, Exception)  # sets have no panes
                 self._forget(kept or self._aggregates.initial())
+
+    def _to_keep(self, windows: list[Window]) -> list[Window]:
+        """Returns those of the closing windows that take records for `lateness`."""
+        return windows
 
     def _delete_panes(self, windows: list[Window]) -> None:
         """Deletes the panes that no window behind the closing windows has."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
 from zbroker.streams.lineage import has_windows
 from zbroker.streams.operators.base import Context, Operator
@@ -11,17 +11,45 @@ from zbroker.streams.operators.key_timers import KeyTimers
 from zbroker.streams.operators.key_windows import KeyRunningAggregation, KeyWindowAggregation
 from zbroker.streams.operators.process import ProcessWithTimer
 from zbroker.streams.task.progress import Clock
-from zbroker.streams.topology import SINK, Stage, Step
+from zbroker.streams.topology import SINK, Pipeline, Stage, Step
+
+LATE_ADDED = (
+    'its windows go on taking late uploads, as they did before the app had late=; write App(clock="key") to keep that '
+    'after a reset and in new pipelines, or App(clock="shared") to have uploads set aside as late'
+)
 
 
-def add_key_clocks(stage: Stage, operators: list[Operator], context: Context, clock: Clock | None) -> list[KeyClocks]:
-    """Replaces the operators that are to follow the clocks of their keys, and returns the clocks of each chain."""
+def takes_uploads(
+    pipeline: Pipeline, steps: Sequence[Step], context: Context, clock: Clock | None, *, has_taken: bool
+) -> bool:
+    """Returns whether windows are to take records that only other keys have passed.
+
+    An app that begins with a topic for late records expects them there. Adding that topic must not lose uploads.
+    """
+    if clock is not None:
+        return clock == "key"
+    if not any(step.is_window and (step.late or pipeline.late) for step in steps):
+        return True
+    if has_taken:
+        context.warn(LATE_ADDED)
+    return has_taken
+
+
+def add_key_clocks(
+    stage: Stage, operators: list[Operator], context: Context, clock: Clock | None, former: Sequence[tuple[str, Clock]]
+) -> list[KeyClocks]:
+    """Replaces the operators that are to follow the clocks of their keys, and returns the clocks of each chain.
+
+    Args:
+        former: `Progress.window_clocks` of the last run.
+    """
+    windows = [index for index, planned in enumerate(stage.steps) if planned.step.is_window]
+    followed_keys = {index for index, (_, rule) in zip(reversed(windows), former, strict=False) if rule == "key"}
     found = []
     for chain in _chains(stage, operators):
         prefix = stage.steps[chain[0]].prefix
         steps = [stage.steps[index].step for index in chain]
-        has_late_topic = any(step.is_window and (step.late or stage.pipeline.late) for step in steps)
-        is_on = clock == "key" or (clock is None and not has_late_topic)
+        is_on = takes_uploads(stage.pipeline, steps, context, clock, has_taken=not followed_keys.isdisjoint(chain))
         if clock == "key" and isinstance(last := operators[chain[0]], ProcessWithTimer):
             last.own_clock_only = True
         if is_on or KeyClocks.exist(context, prefix):

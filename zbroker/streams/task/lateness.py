@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from datetime import UTC, datetime, timedelta
 
 from zbroker._util.text import command_line
 from zbroker.protocol.timestamps import CLOCK_DIFFERENCE_MAX_MS, TIMESTAMP_MAX
 from zbroker.streams.events import END_OF_TIME, NO_TIME, Events, Origin
 from zbroker.streams.operators.key_clocks import UNSET_CLOCK_MAX
+from zbroker.streams.task.late_keys import LateKeys, show_key
 from zbroker.topics import DAY, HOUR
 from zbroker.units import format_duration
-
-KEY_BYTES_SHOWN = 100
 
 
 class LateRecords:
@@ -22,27 +22,23 @@ class LateRecords:
         self._lateness = -1
         self._worst = ""
         self._wrong_clock = ""
-        self._dropped = ""
+        self._keys = LateKeys()
+        self._dropped = LateKeys()
 
     def add_dropped(self, events: Events, watermark: int, why: str | None) -> None:
         """Notes late events that no topic keeps, besides `add`."""
-        if self._dropped:
-            return
-        mark = events.watermarks[0] if events.watermarks else NO_TIME
-        if fault := _clock_fault(events.times[0], mark, watermark):
-            self._dropped = f"{_name(events, 0)} {fault}; check the clock of its producer"
-        else:
-            cause = _why_late(events.times[0], max(events.times[0], mark), watermark, why)
-            self._dropped = f"{_name(events, 0)} {cause}{_fast_clock(max(mark, watermark), events.origins[0])}"
+        last: dict[bytes | None, int] = {key: index for index, key in enumerate(events.keys)}
+        self._dropped.add(Counter(events.keys), lambda key: _describe_dropped(events, last[key], watermark, why))
 
-    def take_dropped(self) -> str:
-        """Returns the first dropped record since the last call and its cause, for the finding, or empty text."""
-        dropped, self._dropped = self._dropped, ""
+    def take_dropped(self) -> LateKeys:
+        """Returns the dropped records since the last call, for the finding."""
+        dropped, self._dropped = self._dropped, LateKeys()
         return dropped
 
     def add(self, events: Events, watermark: int, why: str | None) -> None:
         """Notes late events. `why` is the cause, if the operator knows it."""
         marks = events.watermarks or [NO_TIME] * len(events)
+        self._keys.add(Counter(events.keys))
         worst = wrong_clock = None
         for index, (time, mark) in enumerate(zip(events.times, marks, strict=True)):
             lateness = max(time, mark, watermark) - time
@@ -61,7 +57,8 @@ class LateRecords:
 
     def take_description(self) -> str:
         """Returns the text for a warning, and forgets the records."""
-        sentences = []
+        sentences = [f"they are {self._keys.describe()}"] if self._keys.has_several else []
+        self._keys = LateKeys()
         if self._worst:
             sentences.append(
                 f"the worst one is {self._worst}. To process old data in any order, stop the app, run "
@@ -86,6 +83,16 @@ def rounded_up(milliseconds: int) -> str:
     return format_duration(-(-milliseconds // unit) * unit)
 
 
+def _describe_dropped(events: Events, index: int, watermark: int, why: str | None) -> str:
+    """Returns the name of a dropped record, and the cause."""
+    time = events.times[index]
+    mark = events.watermarks[index] if events.watermarks else NO_TIME
+    if fault := _clock_fault(time, mark, watermark):
+        return f"{_name(events, index)} {fault}; check the clock of its producer"
+    cause = _why_late(time, max(time, mark), watermark, why)
+    return f"{_name(events, index)} {cause}{_fast_clock(max(mark, watermark), events.origins[index])}"
+
+
 def _clock_fault(time: int, mark: int, watermark: int) -> str:
     """Returns what is wrong with a late record's own clock, or empty text. `mark` is from `Events.watermarks`."""
     if mark == END_OF_TIME:
@@ -104,9 +111,7 @@ def _fast_clock(event_time: int, origin: Origin) -> str:
 
 
 def _name(events: Events, index: int) -> str:
-    key = events.keys[index]
-    shown = "no key" if key is None else f"key {key[:KEY_BYTES_SHOWN].decode(errors='backslashreplace')!r}"
-    return f"{events.origins[index]}, {shown}, whose time {_format_time(events.times[index])}"
+    return f"{events.origins[index]}, {show_key(events.keys[index])}, whose time {_format_time(events.times[index])}"
 
 
 def _format_time(milliseconds: int) -> str:

@@ -17,6 +17,7 @@ from zbroker.streams.operators.key_clocks import KeyClocked
 from zbroker.streams.operators.key_windows import KeyWindowAggregation
 from zbroker.streams.task import routes
 from zbroker.streams.task.chains import add_key_clocks
+from zbroker.streams.task.default_lateness import add_default_lateness, default_lateness
 from zbroker.streams.task.grace import added_grace
 from zbroker.streams.task.placement import Placement
 from zbroker.streams.task.progress import Clock, Progress
@@ -48,7 +49,8 @@ class OperatorTree:
         self._context = context
         self._placement = placement
         self._operators = [planned.step.make() for planned in stage.steps]
-        self._chains = add_key_clocks(stage, self._operators, context, clock)
+        self._chains = add_key_clocks(stage, self._operators, context, clock, progress.window_clocks)
+        add_default_lateness(stage, self._operators, context, clock)
         rows = RowHeaders(stage, self._operators, sink)
         self._sink = rows.write
         watermarks, added = progress.operator_watermarks, added_grace(stage, progress.fingerprint) or {}
@@ -71,7 +73,7 @@ class OperatorTree:
         )
         self._routes: Operator | None = None
         if stage.repartitions and stage.sends_watermarks and has_windows(*last_steps(stage)):
-            self._routes = routes.Routes(lateness_of(*last_steps(stage)))
+            self._routes = routes.Routes(lateness_of(*last_steps(stage)) or default_lateness(stage.pipeline))
             self._routes.place = _place(stage, task, routes.PREFIX)
             self._routes.open(context, routes.PREFIX, self._write)
 

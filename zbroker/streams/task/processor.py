@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Callable, Sequence
+from functools import partial
 from math import inf, nextafter
 from typing import Any, NamedTuple
 
@@ -149,6 +150,8 @@ class Processor:
         self._attempts = 0
         self._ends_here = False
         self.late = LateRecords(stage.pipeline.app)
+        self._late_notes: list[Callable[[], None]] = []
+        """The calls that tell `late` of this attempt's records. An attempt that is undone must not count."""
         self.has_dropped_late = False
         self._last_origin: Origin | None = None
         self._idle_marker_at: dict[str, float] = {}
@@ -208,6 +211,7 @@ class Processor:
     def _undo(self) -> None:
         self.error = None
         self.store.rollback()
+        self._late_notes.clear()
         self._sink.clear()
         self._set_aside.clear()
         self._malformed.clear()
@@ -257,6 +261,9 @@ class Processor:
         progress.is_behind = self.tree.is_behind
         progress.operator_watermarks, progress.finished = self.tree.watermarks(), finished
         self._count_outcomes()
+        for note in self._late_notes:
+            note()
+        self._late_notes.clear()
         if self._set_aside:
             progress.skipped = [name for name in progress.skipped if name not in map(str, self._set_aside)]
             progress.error = describe_failure(*self._set_aside.popitem())
@@ -519,7 +526,7 @@ class Processor:
         if not events.values:
             return
         self._progress.counts.late += len(events)
-        self.late.add(events, self._progress.watermark, why)
+        self._late_notes.append(partial(self.late.add, events, self._progress.watermark, why))
         if topic := topic or self._stage.pipeline.late:
             # Partial aggregates are from a program without such a topic. They no longer have their records.
             records = [index for index, value in enumerate(events.values) if type(value) is not Partial]
@@ -527,7 +534,7 @@ class Processor:
             self.has_dropped_late |= len(records) < len(events)
         else:
             self.has_dropped_late = True
-            self.late.add_dropped(events, self._progress.watermark, why)
+            self._late_notes.append(partial(self.late.add_dropped, events, self._progress.watermark, why))
 
     def join_tally(self, prefix: bytes) -> JoinTally:
         # Versions before 0.8.0 kept no tally, and a task that has written results may have had matches.

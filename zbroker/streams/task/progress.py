@@ -250,7 +250,7 @@ class Progress(msgspec.Struct):
         from_tables: how many of the processed records were those of tables.
         joins: by the operator's prefix.
         capped, listened: two of the clocks of `operators.key_clocks`.
-        window_clocks: each window of the stage and the clock that it follows, for people.
+        window_clocks: each window of the stage and the clock that it follows.
     """
 
     fingerprint: str = ""

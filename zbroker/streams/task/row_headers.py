@@ -29,7 +29,7 @@ Emit = Callable[[Events], None]
 
 DIGEST_BYTES = 12
 KEY_BYTES_MAX = 32
-_KEEP_ROWS = (Map, Filter, Operator)
+KEEP_ROWS = (Map, Filter, Operator)
 """A plain `Operator` is a merge."""
 
 
@@ -53,7 +53,7 @@ class RowHeaders:
 
     def _keeps(self, target: int) -> bool:
         """Returns whether the events for a step reach the application's topic as rows."""
-        while target != SINK and type(self._operators[target]) in _KEEP_ROWS:
+        while target != SINK and type(self._operators[target]) in KEEP_ROWS:
             target = self._stage.steps[target].target
         return target == SINK and not self._stage.repartitions
 

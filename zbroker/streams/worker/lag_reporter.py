@@ -18,6 +18,7 @@ from zbroker.client.records import APP_NOTE
 from zbroker.errors import GroupNotEmpty, ZBrokerError
 from zbroker.protocol import messages
 from zbroker.streams.task.commit_log import read_progress
+from zbroker.streams.task.late_keys import LateKeys
 from zbroker.streams.task.partition import RemotePartition, describe
 from zbroker.streams.task.progress import Place, Position
 from zbroker.streams.task.scheduler import TOPIC_GONE, Host, Scheduler
@@ -33,6 +34,8 @@ REREAD_INTERVAL = 5.0
 COMPARE_INTERVAL = 60.0
 """Seconds between two reads of the group's offsets, which a late commit of a task's former owner may have set back."""
 LAST_REPORT_TIMEOUT = 3.0
+RECOUNT_AFTER = 7200.0
+"""Seconds without a dropped record after which the finding has ended, and the count begins again."""
 
 
 class InputPartition(NamedTuple):
@@ -68,7 +71,8 @@ class LagReporter:
         self._compared_at = -inf
         self._has_warned = False
         self._has_dropped_late = False
-        self._late_cause = ""
+        self._dropped = LateKeys()
+        self._dropped_at = -inf
         self._scheduler = Scheduler(host, patient=False)
         self._scheduler.spawn(self._run())
         self._scheduler.spawn(self._give_up_later())
@@ -123,8 +127,7 @@ class LagReporter:
             processor = self._tasks[task_id].processor
             self._has_dropped_late |= processor.has_dropped_late
             processor.has_dropped_late = False
-            cause = processor.late.take_dropped()
-            self._late_cause = self._late_cause or cause[: messages.LATE_CAUSE_MAX]
+            self._count_dropped(processor.late.take_dropped())
         if self._host.clock() >= self._compared_at + COMPARE_INTERVAL:
             await self._compare()
         slowest = _lowest(place for places in own.values() for place in places)
@@ -137,6 +140,14 @@ class LagReporter:
         has_news = bool(changed) or self._has_dropped_late
         await self._commit(changed)
         return has_news
+
+    def _count_dropped(self, dropped: LateKeys) -> None:
+        if not dropped.total:
+            return
+        if self._host.clock() > self._dropped_at + RECOUNT_AFTER:
+            self._dropped = LateKeys()
+        self._dropped_at = self._host.clock()
+        self._dropped.merge(dropped)
 
     async def _compare(self) -> None:
         """Reads the group's offsets. The first time, deletes those in topics that the program no longer reads."""
@@ -176,12 +187,12 @@ class LagReporter:
         if self._has_dropped_late and not parts:  # a slower task keeps the offsets where they are
             parts.append([])
         for part in parts:
+            cause = self._dropped.cause()[: messages.LATE_CAUSE_MAX] if self._has_dropped_late else ""
             request = messages.CommitOffsets(
-                group=self._app, offsets=part, dropped_late=self._has_dropped_late, late_cause=self._late_cause
+                group=self._app, offsets=part, dropped_late=self._has_dropped_late, late_cause=cause
             )
             await self._scheduler.request(request)
             self._has_dropped_late = False
-            self._late_cause = ""
         self._reported |= offsets
 
 
