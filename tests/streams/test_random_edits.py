@@ -115,6 +115,8 @@ def check(name, seed, monkeypatch):
             assert sorted(record.value["id"] for record in test.read("copy")) == list(range(len(run.readings))), report
         # The app cannot know that the filter behind the window lets every correction pass.
         warnings = [line for line in test.warnings if "a filter or flat_map gets the corrections" not in line]
+        if new.late:
+            warnings = [line for line in warnings if "as they did before the app had late=" not in line]
         assert [line for line in warnings if not (late and "late records" in line)] == [], report
     return bool(refusal)
 
