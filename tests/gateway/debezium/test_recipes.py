@@ -36,3 +36,12 @@ def test_sums_follow_updates_moves_deletions_and_repeats():
             test.send("shop.public.orders", customer and {"id": key, "customer": customer, "amount": amount}, key=key)
         sums |= {record.key: Decimal(record.value["amount"]) for record in test.read("revenue")}
         assert sums == {"ann": Decimal("12.20"), "bob": Decimal("0.70")}
+
+
+def test_sums_are_right_again_after_null_and_nan():
+    test = run_example("aggregate")["app"].simulate()
+    sums = []
+    for customer, amount in ("ann", "10"), ("ann", "NaN"), ("ann", "500"), (None, "500"), ("ann", "7"), ("ann", None):
+        test.send("shop.public.orders", {"customer": customer, "amount": amount}, key="1")
+        sums.append(Decimal(test.read("revenue")[-1].value["amount"]))
+    assert sums == [10, 0, 500, 0, 7, 0]
