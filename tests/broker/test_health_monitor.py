@@ -45,12 +45,14 @@ def test_a_finding_is_told_once_it_lasts_and_again_and_when_it_is_over() -> None
     assert told(simulated) == ["finding", "finding", "finding_over"]
 
 
-@pytest.mark.parametrize("code", ["files_differ", "services_differ"])
-def test_files_that_differ_are_told_only_once_they_outlast_a_rolling_change(code, monkeypatch) -> None:
+@pytest.mark.parametrize(
+    ("code", "usual"), [("files_differ", 240), ("services_differ", 240), ("records_set_aside", 45)]
+)
+def test_a_finding_that_often_passes_is_told_only_once_it_lasts_longer_than_usual(code, usual, monkeypatch) -> None:
     simulated = SimulatedNode()
-    monkeypatch.setattr(simulated.start().health, "findings", lambda: [Finding(code, "", "the files differ")])
+    monkeypatch.setattr(simulated.start().health, "findings", lambda: [Finding(code, "", "something is wrong")])
     for expected in ([], ["finding"]):
-        pass_time(simulated, 240)
+        pass_time(simulated, usual)
         assert [event for event, facts in simulated.reports if facts.get("code") == code] == expected
 
 

@@ -51,7 +51,8 @@ if TYPE_CHECKING:
 REPORT_AFTER_MS = 5000
 """How long a finding lasts before the log tells of it: a node that is started again is none."""
 RESTART_MS = 60_000
-"""The same for the findings that every ordinary restart has: the node opens its logs, and then catches up."""
+"""The same for the findings that every ordinary restart has: the node opens its logs, and then catches up.
+Only then does it find out whether the records that it has set aside were resent."""
 REBOOT_MS = 180_000
 """The same for a node that was stopped in order: a small machine takes minutes to boot."""
 ROLLING_CHANGE_MS = 300_000
@@ -290,7 +291,7 @@ class HealthMonitor:
             return ROLLING_CHANGE_MS
         if finding.code == "no_leader" and now < self._waited_at + RESTART_MS:
             return RESTART_MS  # the other machines may still be booting
-        return RESTART_MS if finding.code in ("waiting", "not_in_sync") else REPORT_AFTER_MS
+        return RESTART_MS if finding.code in ("waiting", "not_in_sync", "records_set_aside") else REPORT_AFTER_MS
 
     def _report_strangers(self, now: int) -> None:
         """The ports for nodes are PULL sockets, so a plain PUSH can connect and sees no error."""
