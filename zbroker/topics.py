@@ -151,6 +151,11 @@ def app_registry(app: str) -> str:
     return f"{APP_TOPIC_PREFIX}{app}.pipelines"
 
 
+def app_errors(app: str) -> str:
+    """Returns the name of the topic in which a running stream app without `on_error` sets malformed records aside."""
+    return f"{APP_TOPIC_PREFIX}{app}.errors"
+
+
 def is_repartition_topic(name: str) -> bool:
     """Returns whether a topic carries records between the stages of a stream app."""
     return name.startswith(APP_TOPIC_PREFIX) and name.endswith(".repartition")

@@ -29,3 +29,8 @@ def test_an_older_finding_counts_only_for_an_app_that_fails_again_after_its_chan
     )
     assert watch.failing_parts(before, now) == [new]
     assert watch.failing_parts(before, now, ["ovens"]) == [old, new]
+
+
+def test_an_app_whose_few_records_have_all_failed_is_named():
+    done = {"typo": [trial.Counts(2, 2)], "idle": [trial.Counts()], "well": [trial.Counts(3, 1)]}
+    assert trial.without_success(done) == ["typo"]

@@ -1,7 +1,10 @@
 """An app with a misspelt field on a real node: the finding, the correction and the retry."""
 
+import pytest
 from support.patience import PATIENCE
 
+from zbroker.errors import AppFailed
+from zbroker.streams import App
 from zbroker.testing.nodes import wait_for
 
 PROGRAM = """
@@ -42,3 +45,30 @@ def test_a_typo_in_a_rare_branch_is_a_finding_until_it_is_corrected_and_a_retry_
     assert deployment.command("retry", "app") == "pipeline alarms: retried 5 records\n"
     assert deployment.command("retry", "app") == "app app has no records to retry\n"
     assert (deployment.values(), deployment.size("all")) == ([0, 10, 20, 30, 40], 50)
+
+
+def test_a_malformed_record_stops_only_a_run_with_an_end_or_an_app_that_asks_for_it(deployment):
+    def program(**options):
+        app = App("app", **options)
+        app.stream("in").alarm("bar", above=250).to("out")
+        return app
+
+    def findings():
+        return [one for one in deployment.admin.cluster().findings if one.code == "app_failing"]
+
+    deployment.create("in", "out")
+    deployment.producer.send_many("in", [{"baar": 1}, {"bar": 300}], [b"p4", b"p1"]).result(PATIENCE)
+    with pytest.raises(AppFailed, match="its key is 'p4'"):
+        program().run(until_end=True)
+    with pytest.raises(AppFailed, match="its key is 'p4'"):
+        program(on_malformed="raise").run()
+    with program().started():
+        deployment.wait_for_results(1)
+        (finding,) = wait_for(findings, PATIENCE, "the finding")
+        assert "malformed records, most recently with the key 'p4'" in finding.sentence
+        assert not finding.unhealthy
+        assert deployment.values("_streams.app.errors") == [{"baar": 1}]
+        deployment.send(range(5))
+        wait_for(lambda: findings()[0].unhealthy, PATIENCE, "the finding that most records fail")
+    deployment.admin.delete_app("app")
+    assert [topic.name for topic in deployment.admin.topics()] == ["in", "out"]

@@ -10,6 +10,7 @@ from concurrent.futures import ThreadPoolExecutor, wait
 import msgspec
 from msgspec.structs import replace
 
+from zbroker._util.text import command_line
 from zbroker.client.records import Finding, ServiceDescription
 from zbroker.deploy import staging, trial, watch
 from zbroker.deploy.model import Contents, DeployError, Files, Terminal
@@ -287,9 +288,12 @@ class Rollout(msgspec.Struct, kw_only=True):
             if time.monotonic() - began >= trial.duration(done, has_uncounted=has_bridges or not done):
                 break
             time.sleep(POLL_S)
-        self._watch(self.plan.steps, switched, is_last=True)  # an app without `on_error` exits at its first failure
+        self._watch(self.plan.steps, switched, is_last=True)  # an app without `on_error` exits if its function raises
         for app in sorted(app for app, stages in done.items() if not any(map(any, stages))):
             self.terminal.say(f"The app {app} has had no record yet. If records fail later, that is a finding.")
+        for app in trial.without_success(done):
+            show = command_line("app show", app)
+            self.terminal.say(f"A pipeline of the app {app} has set aside every record so far. `{show}` says why.")
 
     def _check_parts(self, findings: Sequence[Finding]) -> None:
         if findings and self.package is not None:  # a rollback has nothing better to return to

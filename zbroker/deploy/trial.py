@@ -57,6 +57,11 @@ def progress(stopped: Apps, now: Apps) -> dict[str, list[Counts]]:
     return done
 
 
+def without_success(done: Mapping[str, list[Counts]]) -> list[str]:
+    """Returns the apps with a stage whose records have all failed. They may be too few to fail the deployment."""
+    return sorted(app for app, stages in done.items() if any(0 < one.processed <= one.failed for one in stages))
+
+
 def duration(done: Mapping[str, list[Counts]], *, has_uncounted: bool) -> float:
     """Returns for how many seconds the watch must last, by what is known so far.
 

@@ -19,6 +19,7 @@ from zbroker.errors import InvalidApp
 from zbroker.streams import accumulators
 from zbroker.streams.codec import IMMUTABLE, identity, pack, snapshot, unpack
 from zbroker.streams.functions import FIELD
+from zbroker.streams.malformed import blame_record
 
 Field = str | Callable[[Any], Any] | None
 FILL_IN = ".map(lambda row: {{{field!r}: None, **row}}) before the window or aggregate"
@@ -64,14 +65,16 @@ class Aggregate(msgspec.Struct, frozen=True):
 
     def explain(self, item: Any, error: Exception) -> Exception:
         """The error for an item that could not be added."""
-        if self.is_fold or not isinstance(error, TypeError | ValueError):
+        if self.is_fold:
             return error
+        if not isinstance(error, TypeError | ValueError):
+            return blame_record(error)
         field = item[0] if self.ranks and item else item
         explained = (TypeError if isinstance(error, TypeError) else ValueError)(
             f"{self.description} cannot take the {type(field).__name__} {field!r:.80}: {error}{self._advice(field)}"
         )
         explained.__cause__ = error
-        return explained
+        return blame_record(explained)
 
     def _advice(self, field: Any) -> str:
         """Returns the way out for a field that the aggregate cannot take, or empty text if none is known."""
@@ -108,7 +111,7 @@ def _field_reader(field: str, way_out: str) -> Callable[[Any], Any]:
             if way_out and isinstance(value, dict):  # a function in place of the field's name would need a reset
                 advice = f"if only some records lack it, put {way_out}, which keeps the state"
                 missing.add_note(f"so check the spelling; {advice}")
-            raise missing from None
+            raise blame_record(missing) from None
 
     setattr(read, FIELD, field)
     return read

@@ -37,6 +37,7 @@ from zbroker.topics import MIB, PARTITIONS_MAX, check_name
 from zbroker.units import UnitError, parse_address, parse_size
 
 F = TypeVar("F", bound=Callable[..., Any])
+OnMalformed = Literal["set_aside", "raise"]
 Guarantee = Literal["exactly_once", "at_least_once"]
 OutOfRange = Literal["raise", "earliest"]
 
@@ -64,7 +65,10 @@ class App:
             beginning.
         on_out_of_range: what to do if records were deleted before the app processed them. With `"earliest"`, the app
             logs a warning and continues.
-        on_error: a topic for records that raise an exception. Without `on_error`, an exception stops the app.
+        on_error: a topic for records that raise an exception. Without it, an exception in your function stops the app.
+        on_malformed: what a pipeline without `on_error` does with a record that cannot be decoded, or lacks a usable
+            time, key or field. By default, it sets the record aside in the topic `_streams.NAME.errors`. With
+            `"raise"`, the app stops, as it always does with `until_end` and in a simulation.
         guarantee: `"at_least_once"` is faster than the default, but results may be written twice. A pipeline's last
             stage then writes its results before it commits. The setting has no effect if that stage has state.
 
@@ -103,6 +107,7 @@ class App:
         start: Literal["earliest", "latest"] | datetime = "earliest",
         on_out_of_range: OutOfRange = "raise",
         on_error: str | None = None,
+        on_malformed: OnMalformed = "set_aside",
         guarantee: Guarantee = "exactly_once",
         clock: Clock | None = None,
         late: str | None = None,
@@ -121,10 +126,13 @@ class App:
         for option, given, choices in (
             ("guarantee", guarantee, Guarantee),
             ("on_out_of_range", on_out_of_range, OutOfRange),
+            ("on_malformed", on_malformed, OnMalformed),
             ("clock", "key" if clock is None else clock, Clock),
         ):
             if given not in get_args(choices):
                 raise InvalidApp(f"{option}: found {given!r}, expected {' or '.join(map(repr, get_args(choices)))}")
+        if on_error is not None and on_malformed == "raise":
+            raise InvalidApp('on_error sets malformed records aside too; leave out either it or on_malformed="raise"')
         for option, number in (("tasks", 1 if tasks is None else tasks), ("concurrency", concurrency)):
             if not isinstance(number, int) or not 1 <= number <= PARTITIONS_MAX:
                 raise InvalidApp(f"{option}: found {number!r}, expected a number from 1 to {PARTITIONS_MAX}")
@@ -144,6 +152,7 @@ class App:
             session_timeout=_seconds("session_timeout", session_timeout, 1000),
             stuck_after=_seconds("stuck_after", stuck_after, 1000),
             http=None if http is None else _parse("http", parse_address, http),
+            stops_at_malformed=on_malformed == "raise",
         )  # fmt: skip
         self._builder = Builder(name, on_error, late)
         self._decoder = cache(decoder)  # a stage tells by the decoder that two streams read a topic alike

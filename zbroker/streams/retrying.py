@@ -14,12 +14,13 @@ import msgspec
 from zbroker._util.text import command_line
 from zbroker.errors import InvalidApp, WaitTimedOut
 from zbroker.protocol.batch import NO_PRODUCER, set_producer
-from zbroker.streams.retry_routes import CUT_SHORT, FailedRecord, InputPlace, KnownTask, Refusal, Route, Router
+from zbroker.streams.retry_routes import CUT_SHORT, RESET, FailedRecord, InputPlace, KnownTask, Refusal, Route, Router
 from zbroker.streams.task.commit_log import encode_records, read_progress
 from zbroker.streams.task.failed_records import APP, split_headers
 from zbroker.streams.task.partition import CATCH_UP_WAIT_MS, RemotePartition, max_batch, partitions_of
 from zbroker.streams.task.retries import Parcel
 from zbroker.streams.task.scheduler import Scheduler
+from zbroker.topics import app_errors
 
 PARCEL_BYTES = 256 << 10
 AHEAD_BYTES = 4 << 20
@@ -180,6 +181,8 @@ class Retry:
         return self._pipeline in (None, task.pipeline) and offset >= task.progress.retried.get(partition, 0)
 
     def _refuse(self, refusal: Refusal, part: RemotePartition, offset: int) -> None:
+        if refusal.reason == RESET and part.topic.name == app_errors(self._app):
+            return  # the pipeline has begun again, and this record would fail each retry, since it never expires
         if self._pipeline is None or refusal.pipeline in ("", self._pipeline):
             known = self._refusals.get(refusal) or UnusableRecords(*refusal, 0, f"{part.name}, offset {offset}")
             self._refusals[refusal] = msgspec.structs.replace(known, count=known.count + 1)

@@ -293,7 +293,7 @@ def test_a_pipeline_counts_its_malformed_records_apart_from_its_exceptions():
     send(test, [1, 2, "{", 3, 4])
     counts = {name: msgspec.structs.astuple(one) for name, one in test.manager.outcomes.items()}
     assert (counts["all"][:3], counts["alarms"][:3]) == ((5, 1, 0), (5, 1, 2))
-    assert counts["alarms"][4].startswith("AttributeError: celcius, in check")
+    assert counts["alarms"][4].startswith("key 'key 3': AttributeError: celcius, in check")
 
 
 def test_a_key_is_named_while_all_its_records_are_malformed():

@@ -332,7 +332,7 @@ def _print_app(found: AppDescription) -> None:
 def retry(servers: str, timeout: float, name: str, pipeline: str | None, as_json: bool) -> None:
     """Retry the records that an app has set aside.
 
-    Start the corrected app first. Each record in its on_error= topic goes to the pipeline in which it failed, once,
+    Start the corrected app first. Each record that was set aside goes to the pipeline in which it failed, once,
     even if the command is repeated or killed. A record that fails again is set aside again. A record whose window has
     closed is late. The exit status is 1 if records have failed, were late, or cannot be used.
     """

@@ -9,6 +9,7 @@ from zbroker._util.text import command_line, format_count
 from zbroker.metadata.health.node_checks import DroppingBridge, FailingPart, NodeFacts
 from zbroker.metadata.health.problem import DEPLOY, Problem
 from zbroker.metadata.health.queue_checks import NAMED_MAX
+from zbroker.topics import app_errors
 
 PIPELINES_NAMED = 3
 DROPS_MIN = 5
@@ -39,11 +40,15 @@ def app_failing(facts: NodeFacts) -> Iterator[Problem]:
 
 
 def _rejected_key(part: FailingPart) -> Problem:
+    what = f"cannot read any of the latest records with the key {part.key!r}"
+    if part.topic == app_errors(part.app):
+        what = f"has got malformed records, most recently with the key {part.key!r}"
+    error = part.error.removeprefix(f"key {part.key!r}: ")
+    cause = f" ({error})" if error else ""  # a node that has restarted has not heard it
     return Problem(
         part.app,
-        f"the app {part.app} cannot read any of the latest records with the key {part.key!r}: its pipeline {part.name} "
-        f"sets them aside in the topic {part.topic} ({part.error}). Correct that sender. Or let the program accept "
-        "such records, and retry them",
+        f"the app {part.app} {what}: its pipeline {part.name} sets them aside in the topic {part.topic}{cause}. "
+        "Correct that sender. Or let the program accept such records, and retry them",
         command_line("app retry", part.app),
         is_warning=True,
     )

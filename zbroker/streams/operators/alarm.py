@@ -20,6 +20,7 @@ from zbroker.errors import InvalidApp
 from zbroker.streams.aggregates import Field, getter
 from zbroker.streams.events import Events
 from zbroker.streams.functions import Function, State, Timer
+from zbroker.streams.malformed import blame_record
 from zbroker.streams.operators.base import Operator
 from zbroker.streams.operators.key_clocks import UNSET_CLOCK_MAX, is_unset
 from zbroker.streams.operators.process import ProcessFunction, ProcessWithTimer
@@ -86,10 +87,11 @@ class AlarmRule:
             return None
         number = _as_number(found)
         if number is None:
-            raise TypeError(
+            error = TypeError(
                 f"the alarm on {self._name} cannot take the {type(found).__name__} {found!r:.80}; give it a function "
                 "that returns a number, such as lambda row: float(row['x']), or lambda row: row['door'] == 'open'"
             )
+            raise blame_record(error)
         return None if number != number else number
 
     def _on_reading(self, reading: Record, state: State[Excursion]) -> Iterator[dict[str, Any]]:

@@ -12,6 +12,7 @@ from typing import Any, Protocol
 from zbroker.errors import InvalidRecord
 from zbroker.streams.codec import unpack
 from zbroker.streams.events import END_OF_TIME, NO_TIME, Events, EventsFailed, Origin
+from zbroker.streams.malformed import blame_record
 from zbroker.streams.operators.join_tally import JoinTally
 from zbroker.streams.state_store import LocalStore, StateStore, TimeIndex
 from zbroker.streams.values import key_bytes
@@ -351,6 +352,7 @@ def require_keys(events: Events) -> None:
             "the record has no key, and state, joins and tables need one; have its producer send a key, or choose "
             "one with .key(…) after filtering out records whose field is null"
         )
+        blame_record(error)
         raise EventsFailed(
             {origin: error for origin, key in zip(events.origins, events.keys, strict=True) if key is None}
         )

@@ -10,6 +10,7 @@ import msgspec
 
 from zbroker.streams.events import Events, EventsFailed
 from zbroker.streams.functions import Function
+from zbroker.streams.malformed import blame_record
 from zbroker.streams.operators.base import Operator, is_pending
 
 
@@ -78,8 +79,15 @@ class SelectKey(FunctionOperator):
         try:
             keys: list[Any] = list(map(str.encode, results))
         except (TypeError, ValueError):  # not all of them are text
-            events, keys = self._call_each(self._key_bytes, results, events)
+            events, keys = self._call_each(self._usable_key, results, events)
         self.emit(msgspec.structs.replace(events, keys=keys))
+
+    def _usable_key(self, key: Any) -> bytes | None:
+        try:
+            return self._key_bytes(key)
+        except Exception as error:
+            blame_record(error)
+            raise
 
 
 def flatten(events: Events, results: list[list[Any]]) -> Events:

@@ -10,12 +10,18 @@ from typing import Any
 
 import msgspec
 
+from zbroker.protocol.messages import OUTCOME_ERROR_MAX
 from zbroker.schemas.foreign_values import ADVICE, looks_like
 from zbroker.streams.codec import Partial, unpack
 from zbroker.streams.events import Origin
+from zbroker.streams.malformed import blames_record
+from zbroker.streams.task.rejected_keys import shown_key
 from zbroker.streams.values import without_mark
 
 VALUE_MAX, CAUSE_MAX = 200, 700
+NOTE_MAX = 400
+CAUSE_MIN = 80
+"""Advice that leaves less room for the cause is left out."""
 _LIBRARIES = (__file__.rpartition("streams")[0], sysconfig.get_path("stdlib"), sysconfig.get_path("purelib"), "<frozen")
 _INSTALLED = re.compile(r"[/\\](site|dist)-packages[/\\]")
 _FOLDERS = re.compile(r".*[/\\]")
@@ -28,18 +34,30 @@ def describe_failure(origin: Origin, error: Exception) -> str:
     'KeyError at topic in, partition 0, offset 7: there is no field or key \\'celsius\\'; the record is {"c": 1}'
     """
     value = f"; the record is {_shown(origin)}" if origin.value is not None and not _combined(origin) else ""
-    return f"{type(error).__name__} at {origin}: {describe_cause(origin, error)}{value}".encode(
-        errors="replace"
-    ).decode()
+    key = f"; its key is {shown_key(origin.key)!r}" if origin.key and origin.offset >= 0 else ""
+    sentence = f"{type(error).__name__} at {origin}: {describe_cause(origin, error)}{value}{key}"
+    return sentence.encode(errors="replace").decode()
 
 
-def describe_error(origin: Origin, error: Exception) -> str:
-    """Returns an exception's type and cause, without the record."""
-    return f"{type(error).__name__}: {describe_cause(origin, error)}"
+def describe_for_finding(origin: Origin, error: Exception) -> str:
+    """Returns a record's key and its error, as short as a report to the nodes needs them."""
+    key = f"key {shown_key(origin.key)!r:.{VALUE_MAX}}: " if origin.key else ""
+    return key + describe_error(origin, error, OUTCOME_ERROR_MAX - len(key))
 
 
-def describe_cause(origin: Origin, error: Exception) -> str:
-    """An exception's text, with what it leaves out."""
+def is_malformed(origin: Origin, error: Exception) -> bool:
+    """Returns whether one input record is to blame. A window's result and a partial aggregate stand for many."""
+    return blames_record(error) and origin.offset >= 0 and not _combined(origin)
+
+
+def describe_error(origin: Origin, error: Exception, limit: int) -> str:
+    """Returns an exception's type and cause, without the record, in at most `limit` characters."""
+    kind = f"{type(error).__name__}: "
+    return (kind + describe_cause(origin, error, limit - len(kind)))[:limit]
+
+
+def describe_cause(origin: Origin, error: Exception, limit: int = 2 * CAUSE_MAX) -> str:
+    """Returns an exception's text, with what it leaves out. To fit a limit, it cuts the text and not the advice."""
     text = str(error)
     if type(error) is KeyError and len(error.args) == 1 and text == repr(error.args[0]) and " " not in text:
         text = f"there is no field or key {text}"
@@ -57,9 +75,16 @@ def describe_cause(origin: Origin, error: Exception) -> str:
         text = f"the aggregate of {records} records of this key, from this one on, does not fit its window: {text}"
     own = [frame for frame in traceback.extract_tb(error.__traceback__) if not is_library(frame.filename)]
     line = [f"in {frame.name}, {_FOLDERS.sub('', frame.filename)}, line {frame.lineno}" for frame in own[-1:]]
-    return ", ".join(
-        [text[:CAUSE_MAX], *(str(note)[:VALUE_MAX] for note in getattr(error, "__notes__", ())[-1:]), *line]
-    )
+    notes = [_cut(str(note), NOTE_MAX) for note in getattr(error, "__notes__", ())[-1:]]
+    ending = ", ".join(["", *notes, *line])
+    if len(ending) + min(len(text), CAUSE_MIN) > limit:
+        ending = ", ".join(["", *line])
+    room = max(CAUSE_MIN, limit - len(ending))
+    return _cut(text, min(CAUSE_MAX, room)) + ending
+
+
+def _cut(text: str, limit: int) -> str:
+    return text if len(text) <= limit else f"{text[: limit - 1]}…"
 
 
 def is_library(path: str) -> bool:

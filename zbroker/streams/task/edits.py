@@ -30,6 +30,7 @@ from zbroker.streams.task.progress import Offsets, Position, unmarked
 from zbroker.streams.task.scheduler import Scheduler
 from zbroker.streams.task.watermarks import Marker
 from zbroker.streams.topology import SINK, Pipeline, Stage, StageInput, commit_log_topic, has_updates, is_app_topic
+from zbroker.topics import app_errors
 
 _COMPILER = f"{sys.implementation.name} {sys.hexversion:x} -O{sys.flags.optimize}"
 _decode_row = msgspec.msgpack.Decoder(Origin | Marker).decode
@@ -145,17 +146,19 @@ def check_state(pipeline: Pipeline, fingerprints: Mapping[str, str], former: Map
 async def is_unused(app: str, pipeline: str, stages: Iterable[str], starts: Offsets, scheduler: Scheduler) -> bool:
     """Returns whether no record has passed a pipeline, so that it can begin again without a loss or a duplicate.
 
-    Tables do not count. Nor do records that have only been sent on to the last stage, if their topic still has them.
+    Tables do not count. Nor do records that have only been sent on to the last stage, or set aside in the app's own
+    topic, if their input topic still has them. So a misspelt field can be corrected without a reset.
     """
     last = commit_log_topic(app, pipeline)
     for log in await partitions_of(scheduler, [commit_log_topic(app, stage) for stage in stages]):
         progress = await read_progress(log)
         counts = progress.counts
-        if counts.late or counts.failed:
+        malformed = counts.failed if progress.error_topics == (app_errors(app),) and not progress.from_tables else 0
+        if counts.late or counts.failed > malformed:
             return False
         if counts.processed == progress.from_tables:
             continue
-        if log.topic.name == last or counts.state_keys:
+        if counts.processed != malformed and (log.topic.name == last or counts.state_keys):
             return False
         for position in progress.positions.values():
             if not is_app_topic(position.topic) and not await _can_be_read_again(scheduler, position, starts):

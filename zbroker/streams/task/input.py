@@ -28,6 +28,7 @@ from zbroker.schemas.protobuf import decoder_of
 from zbroker.streams.codec import unpack
 from zbroker.streams.events import NO_TIME, Events, Origin
 from zbroker.streams.functions import Function, event_time
+from zbroker.streams.malformed import blame_record
 from zbroker.streams.task.partition import FETCH_BYTES, RemotePartition
 from zbroker.streams.task.progress import Position, Skip, StateFormat, failure
 from zbroker.streams.task.scheduler import TOPIC_GONE, Scheduler
@@ -377,7 +378,7 @@ class Input:
                     values.append((decode or (unpack if origin.packed else decoders[origin.topic]))(raw))
             except Exception as error:
                 if source is None or not _is_blank(origin, error):
-                    errors[origin] = error
+                    errors[origin] = error if source is None else blame_record(error)
                     self._add_advice(origin, error)
                 values.append(NO_VALUE)
         return values
@@ -398,12 +399,20 @@ def _is_blank(origin: Origin, error: Exception) -> bool:
     return not text.strip() and isinstance(error, ValueError | msgspec.DecodeError)
 
 
+def _usable_time(time: Any) -> int:
+    try:
+        return event_time(time)
+    except Exception as error:
+        blame_record(error)
+        raise
+
+
 def _read_times(function: Function, field: str, events: Events, errors: dict[Origin, Exception]) -> None:
     call, times, plausible = function.call, events.times, LIKELY_SECONDS.stop
     for index, argument in enumerate(function.arguments(events)):
         try:
             time = 0 if events.values[index] is NO_VALUE else call(argument)
-            times[index] = time if type(time) is int and plausible < time < TIMESTAMP_MAX else event_time(time)
+            times[index] = time if type(time) is int and plausible < time < TIMESTAMP_MAX else _usable_time(time)
         except Exception as error:
             error.add_note(f"while reading the record's time ({field})")
             errors[events.origins[index]] = error

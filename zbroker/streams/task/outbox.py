@@ -45,7 +45,7 @@ from zbroker.streams.task.partition import RemotePartition, unreadable_topics
 from zbroker.streams.task.progress import OutputProgress, Skip, Undelivered, failure
 from zbroker.streams.task.scheduler import TOPIC_GONE, Scheduler
 from zbroker.streams.topology import is_app_topic
-from zbroker.topics import DAY
+from zbroker.topics import DAY, is_repartition_topic
 
 SLOTS = 5
 """The most commits whose outputs wait for one partition. The task processes nothing while so many do."""
@@ -152,7 +152,7 @@ class Outbox:
             output.epoch, output.sequence = epoch + 1, 0
         elif skip == Skip("output", name, output.sequence) and output.queue and expected <= output.sequence:
             self._scheduler.host.warn(f"skipping {format_count(self._pop(output), 'result')} for {name}")
-        elif output.queue and not is_app_topic(output.topic):  # the next stage drops repeats by itself
+        elif output.queue and not is_repartition_topic(output.topic):  # the next stage drops repeats by itself
             if ages[output.queue[0].key] > REMEMBERED_MS:
                 await self._search(name)
             elif not expected and 0 <= output.offset < (await self._ends(name)).log_start_offset:

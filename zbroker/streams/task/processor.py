@@ -9,6 +9,8 @@ an event raises, with `on_error`     sets the event aside, and ends after it
 an event raises, without             ends before the record; the task commits that much, and stops
 is too large for one batch           takes fewer records and windows; a single one counts as an exception
 ==================================== =====================================================================
+
+With `TaskSettings.malformed_to`, a malformed record is set aside even without `on_error`.
 """
 
 from __future__ import annotations
@@ -26,7 +28,7 @@ from zbroker.streams.events import END_OF_TIME, NO_TIME, Events, EventsFailed, O
 from zbroker.streams.operators.base import Halt, Job
 from zbroker.streams.operators.join_tally import JoinTally
 from zbroker.streams.state_store import Changes, StateStore
-from zbroker.streams.task.causes import describe_error, describe_failure
+from zbroker.streams.task.causes import describe_failure, describe_for_finding, is_malformed
 from zbroker.streams.task.clock_names import input_name, sender_name
 from zbroker.streams.task.failed_records import InputEvent
 from zbroker.streams.task.input import NO_VALUE, Input
@@ -141,7 +143,7 @@ class Processor:
         self._errors: dict[Origin, Exception] = {}
         self._set_aside: dict[Origin, Exception] = {}
         self._malformed: set[Origin] = set()
-        """Those of `_set_aside` that could not be decoded."""
+        """Those of `_set_aside` that could not be decoded, or that go to the app's own topic."""
         self._outcomes = outcomes
         self._from_sources = 0
         """The records that this attempt has taken from the application's topics."""
@@ -285,7 +287,10 @@ class Processor:
         raised = [origin for origin in self._set_aside if origin not in self._malformed]
         if self._set_aside:
             origin = raised[-1] if raised else next(reversed(self._set_aside))
-            outcomes.error = describe_error(origin, self._set_aside[origin])
+            outcomes.error = describe_for_finding(origin, self._set_aside[origin])
+        for origin in self._set_aside:
+            if origin in self._malformed:
+                outcomes.unretried.on_set_aside(origin)
         outcomes.taken += self._from_sources
         outcomes.malformed += len(self._malformed)
         outcomes.raised += len(raised)
@@ -359,6 +364,8 @@ class Processor:
             self._last_origin = present.origins[-1]
             if source.planned.source is not None:
                 self._outcomes.keys.on_wellformed(present.origins)
+            if source is self.retry:
+                self._outcomes.unretried.on_retried(present.origins)
             self.tree.process(target, source.planned.side, present)
         kept, self._in_slice = self._in_slice, Events()
         source.take(len(kept))
@@ -591,11 +598,15 @@ class Processor:
         return InputEvent(input_name(f"{origin.topic}/{origin.partition}", 0), origin.key, origin.timestamp, origin)
 
     def _write_failed(self, origin: Origin, value: Any, error: Exception, event: InputEvent | None) -> bool:
-        if self._stage.pipeline.on_error is None:
-            return False
+        topic = self._stage.pipeline.on_error
+        if topic is None:
+            topic = self._settings.malformed_to
+            if topic is None or not is_malformed(origin, error):
+                return False
+            self._malformed.add(origin)
         self._set_aside[origin] = error
         self._progress.counts.failed += 1
-        self._sink.write_failed(self._stage.pipeline.on_error, origin, value, error, event)
+        self._sink.write_failed(topic, origin, value, error, event)
         return True
 
     def run_jobs(self, jobs: Sequence[Job]) -> None:

@@ -12,7 +12,7 @@ import msgspec
 from zbroker.errors import AppFailed
 from zbroker.streams.events import NO_TIME
 from zbroker.streams.operators.join_tally import JoinTally
-from zbroker.streams.task.rejected_keys import RejectedKeys
+from zbroker.streams.task.rejected_keys import RejectedKeys, UnretriedKeys
 from zbroker.version import written_by
 
 FORMAT = 4
@@ -33,6 +33,7 @@ class TaskSettings(msgspec.Struct, frozen=True):
         commit_interval: within this time, work is committed that no result waits for (`deferred`).
         cluster_id: the cluster in which the worker has started.
         clock: None stands for `"key"`, except in windows with a topic for late records.
+        malformed_to: the topic for the malformed records of pipelines without `on_error`. None: they stop the task.
     """
 
     idle: float = 5.0
@@ -46,6 +47,7 @@ class TaskSettings(msgspec.Struct, frozen=True):
     cluster_id: str = ""
     commit_interval: float = 5.0
     clock: Clock | None = None
+    malformed_to: str | None = None
 
     @property
     def tick(self) -> float:
@@ -210,6 +212,7 @@ class Outcomes(msgspec.Struct):
     retried: int = 0
     error: str = ""
     keys: RejectedKeys = msgspec.field(default_factory=RejectedKeys)
+    unretried: UnretriedKeys = msgspec.field(default_factory=UnretriedKeys)
 
 
 class RateMeter:

@@ -1,4 +1,4 @@
-"""Finds a sender whose records are all malformed, among many senders whose records are well-formed. Pure."""
+"""Finds the sender of malformed records that a finding names. Pure."""
 
 from __future__ import annotations
 
@@ -50,4 +50,35 @@ class RejectedKeys:
         key = max(runs, key=lambda key: runs[key].length, default=None)
         if key is None or runs[key].length < IN_A_ROW:
             return ""
-        return key[:KEY_SHOWN].decode(errors="replace")
+        return shown_key(key)
+
+
+class UnretriedKeys:
+    """The keys whose last malformed record has not been retried."""
+
+    def __init__(self) -> None:
+        self._places: dict[str, str] = {}
+
+    def on_set_aside(self, origin: Origin) -> None:
+        """Makes a record's key the latest key."""
+        key = shown_key(origin.key)
+        self._places.pop(key, None)
+        self._places[key] = str(origin)
+        if len(self._places) > KEYS_MAX:
+            del self._places[next(iter(self._places))]
+
+    def on_retried(self, origins: Iterable[Origin]) -> None:
+        """Forgets the keys whose last malformed record is among these."""
+        for origin in origins:
+            key = shown_key(origin.key)
+            if self._places.get(key) == str(origin):
+                del self._places[key]
+
+    def latest(self) -> str:
+        """Returns the key of the last record that was set aside; empty if there is none. Any thread may call it."""
+        return next(reversed(self._places.copy()), "")
+
+
+def shown_key(key: bytes | None) -> str:
+    """Returns a key as errors and findings show it, which is never empty."""
+    return key[:KEY_SHOWN].decode(errors="replace") if key else "(none)"

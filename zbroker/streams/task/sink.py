@@ -150,7 +150,7 @@ class Sink:
             value = _unpacked(origin.value) if origin.packed and origin.value else origin.value
         if type(value) is Partial:  # it no longer has its records, and the error says so
             value = None
-        text = describe_error(origin, error)[:ERROR_TEXT_MAX].encode(errors="replace")
+        text = describe_error(origin, error, ERROR_TEXT_MAX).encode(errors="replace")
         pipeline = self._stage.pipeline
         headers = (
             *place_headers(origin),

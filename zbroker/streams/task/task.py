@@ -61,6 +61,7 @@ from zbroker.streams.task.scheduler import TOPIC_GONE, Host, Scheduler
 from zbroker.streams.task.sink import Sink
 from zbroker.streams.task.table_writers import TableWriter, table_writers
 from zbroker.streams.topology import Pipeline, Stage, is_app_topic
+from zbroker.topics import app_errors
 
 TaskState = Literal["restoring", "running", "stopping", "closed", "failed"]
 TaskEvent = Literal["restored", "stop", "stopped", "migrated", "error"]
@@ -149,6 +150,8 @@ class Task:
         self._processed = processed
         self._outcomes = outcomes
         self._backfill = backfill
+        self._errors_to = stage.pipeline.on_error or settings.malformed_to
+        self._outputs = list(dict.fromkeys(filter(None, (*stage.outputs, self._errors_to))))
         self._table_writers = [TableWriter(self.scheduler, writer) for writer in table_writers(app, stage)]
         self._awaited_writer = "", inf
         self._fills_table = any(stage.pipeline in table_writers(app, other) for one in app for other in one.stages)
@@ -225,7 +228,7 @@ class Task:
         stage, version = self.stage, self._host.metadata_version()
         senders = [planned.sender.commit_log for planned in stage.inputs if planned.sender]
         topics = await self._find_topics(
-            [stage.commit_log, *senders, *(planned.topic for planned in stage.inputs), *stage.outputs]
+            [stage.commit_log, *senders, *(planned.topic for planned in stage.inputs), *self._outputs]
         )
         earlier = await _describe_earlier_inputs(self.scheduler, stage)
         for warning in self._processed.take_losses(topics):
@@ -266,6 +269,8 @@ class Task:
                 waiting = f"topic {missing}, which is being restored"
             elif self._settings.cluster_id not in ("", cluster):
                 waiting = "`zbroker restore`, because the cluster is not the one on which the app started"
+            elif missing == app_errors(self.stage.pipeline.app):
+                raise failure(f"the topic {missing} was deleted; start the app again, which creates it")
             elif is_app_topic(missing):
                 reset = command_line("app reset", self.stage.pipeline.app)
                 raise failure(f"the internal topic {missing} was deleted; run `{reset}`")
@@ -296,20 +301,16 @@ class Task:
             progress.unmarked_failed = progress.counts.failed
         self._retries = Retries(self._log, progress, self.inputs, self.stage.pipeline.decoders())
         former = [
-            output.topic
-            for output in progress.outputs.values()
-            if output.queue and output.topic not in self.stage.outputs
+            output.topic for output in progress.outputs.values() if output.queue and output.topic not in self._outputs
         ]
-        outputs = {name: topics[name] for name in self.stage.outputs} | (
-            await self._find_topics(former) if former else {}
-        )
+        outputs = {name: topics[name] for name in self._outputs} | (await self._find_topics(former) if former else {})
         self.outbox = Outbox(self.scheduler, self._log, progress.outputs)
         await self.outbox.open(self.stage.pipeline.app, outputs, skip)
         if skip is not None and skip.kind == "event":
             progress.skipped.append(skip.name)
         elif skip is not None and skip.kind == "sequences":
             progress.serial += 1 << 32  # beyond the lost commits, or the next stage would take new batches for repeats
-        entries = (*progress.skipped, *progress.outputs, *progress.positions, *progress.clocks, *self.stage.outputs)
+        entries = (*progress.skipped, *progress.outputs, *progress.positions, *progress.clocks, *self._outputs)
         reserved = PROGRESS_BYTES + 2 * len(progress.fingerprint)
         reserved += sum(ENTRY_BYTES + 2 * len(name) for name in entries)
         reserved += sum(planned.step.is_keyed for planned in self.stage.steps) * ENTRY_BYTES
@@ -333,11 +334,19 @@ class Task:
         pipeline = self.stage.pipeline
         late = (planned.step.late or pipeline.late for planned in self.stage.steps if planned.step.timed)
         progress.late_topics = tuple(dict.fromkeys(filter(None, late)))
-        progress.error_topics = (pipeline.on_error,) if pipeline.on_error else ()
+        progress.error_topics = self._error_topics()
         if not self._settings.until_end:
             progress.goal, progress.finished = NO_GOAL, False
         await self._commit(dict.fromkeys(self._log.local.get_many([SKIP, DELETED])), {})
         await self._until_written()
+
+    def _error_topics(self) -> tuple[str, ...]:
+        """Returns the topics that a retry reads. The app's own topic may have records from an earlier run."""
+        topics = [self._errors_to] if self._errors_to else []
+        own = app_errors(self.stage.pipeline.app)
+        if own not in topics and own in self.progress.error_topics and self.progress.counts.failed:
+            topics.append(own)
+        return tuple(topics)
 
     async def _open_inputs(self, topics: Mapping[str, messages.Topic], skip: Skip | None) -> None:
         tasks, clocks = len(self._log.partition.topic.partitions), []
@@ -694,7 +703,7 @@ class Task:
                 self._host.warn(f"task {self.name}: late records: {counts.late - late}; {description}")
             if counts.failed > failed:
                 self._host.warn(
-                    f"task {self.name}: records set aside in {self.stage.pipeline.on_error}: {counts.failed - failed}; "
+                    f"task {self.name}: records set aside in {self._errors_to}: {counts.failed - failed}; "
                     f"the last one raised {self.progress.error}"
                 )
             late, failed = counts.late, counts.failed

@@ -6,6 +6,7 @@ topic                              content
 `_streams.APP.pipelines`           a `PipelineEntry` for each pipeline, written once its topics exist
 `_streams.APP.STAGE.commits`       the stage's commit log
 `_streams.APP.STAGE.repartition`   the stage's results on their way to the tasks of their keys
+`_streams.APP.errors`              malformed records. It is not registered, since no result depends on it
 ================================== ==========================================================================
 
 The registration tells a first start from a deleted topic. Making such a topic again would write every result twice.
@@ -21,8 +22,9 @@ from typing import Any
 import msgspec
 
 from zbroker._util.text import command_line
+from zbroker.client.cluster_wait import is_cluster_away
 from zbroker.client.records import APP_NOTE, GroupDescription
-from zbroker.errors import Forbidden, InvalidApp, InvalidRecord, TopicExists, UnknownGroup, UnknownTopic
+from zbroker.errors import Forbidden, InvalidApp, InvalidRecord, TopicExists, UnknownGroup, UnknownTopic, ZBrokerError
 from zbroker.protocol import messages
 from zbroker.protocol.batch import DECODE_ERRORS, NO_PRODUCER, PayloadRecord, set_producer
 from zbroker.streams.task.backfill import Ends, plan_backfill, present_ends
@@ -33,7 +35,7 @@ from zbroker.streams.task.progress import FORMAT, StateFormat, marked
 from zbroker.streams.task.scheduler import TOPIC_GONE, Scheduler
 from zbroker.streams.topology import Pipeline, internal_topic
 from zbroker.streams.worker.host import ClusterHost
-from zbroker.topics import MIB
+from zbroker.topics import MIB, app_errors
 from zbroker.version import __version__
 
 REGISTRY = "pipelines"
@@ -42,6 +44,8 @@ MAX_BATCH = 7 * MIB
 _DURABLE = {"fsync": "always", "retention": "forever", "retention_size": "unlimited", "segment_size": "16MiB"}
 COMPACTED = {**_DURABLE, "cleanup": "compact", "timestamp": "append", "tombstone_grace": "30m", "min_dirty": 50}
 REPARTITION = {**_DURABLE, "cleanup": "delete", "timestamp": "create"}
+ERRORS = {**_DURABLE, "cleanup": "delete", "timestamp": "append", "retention_size": "1GiB"}
+"""No record expires before it is retried, but a faulty device must not fill the disk."""
 
 
 class PipelineEntry(msgspec.Struct):
@@ -176,6 +180,25 @@ def register(
             write_record(host, registry, 0, pipeline.name.encode(), msgspec.json.encode(entry))
         entries[pipeline.name] = entry
     return entries
+
+
+def provide_error_topic(host: ClusterHost, app: str) -> str | None:
+    """Returns the name of a registered app's topic for malformed records, or None if the cluster refuses to make it."""
+    name = app_errors(app)
+    try:
+        if name not in _topics(host):
+            with contextlib.suppress(TopicExists):
+                host.client.create_topic(name, 1, None, **ERRORS, max_batch=_batch_limit(host))
+    except ZBrokerError as error:
+        if is_cluster_away(error):
+            raise
+        host.warn(f"app {app} will stop at a malformed record, because it cannot create the topic {name}: {error}")
+        return None
+    return name
+
+
+def _batch_limit(host: ClusterHost) -> int:
+    return min(MAX_BATCH, host.client.frame_max() * 7 // 8)
 
 
 def plan_backfills(
@@ -369,7 +392,7 @@ def _create(
     wanted = internal_topics(pipeline, {name: len(topic.partitions) for name, topic in topics.items()}, tasks)
     for name, settings in wanted.items():
         with contextlib.suppress(TopicExists):
-            client.create_topic(name, **settings | {"max_batch": min(MAX_BATCH, client.frame_max() * 7 // 8)})
+            client.create_topic(name, **settings | {"max_batch": _batch_limit(host)})
     topics = _topics(host)
     made = {name: (topics[name].topic_id, len(topics[name].partitions)) for name in wanted}
     return PipelineEntry(

@@ -26,7 +26,7 @@ from zbroker.streams.worker.host import ClusterHost, log
 from zbroker.streams.worker.lag_reporter import LagReporter
 from zbroker.streams.worker.membership import Membership
 from zbroker.streams.worker.program import program_digest
-from zbroker.streams.worker.registry import check_program, plan_backfills, register
+from zbroker.streams.worker.registry import check_program, plan_backfills, provide_error_topic, register
 from zbroker.streams.worker.stuck import StuckWatch
 from zbroker.units import Address
 
@@ -46,6 +46,7 @@ class WorkerSettings(msgspec.Struct, frozen=True):
     stuck_after: float
     http: Address | None
     backfill: bool = False
+    stops_at_malformed: bool = False
 
 
 def state_folder(chosen: Path | None, cluster_id: str, app: str) -> Path:
@@ -68,19 +69,21 @@ def register_app(pipelines: list[Pipeline], settings: WorkerSettings) -> None:
         register(ClusterHost(client), pipelines, start=settings.start, tasks=settings.tasks, backfill=settings.backfill)
 
 
-def totals(pipelines: list[Pipeline], manager: TaskManager) -> Totals:
+def totals(pipelines: list[Pipeline], manager: TaskManager, malformed_to: str | None = None) -> Totals:
     """Returns the counts of the pipelines that set records aside. Any other pipeline stops at its first failure."""
     return {
-        (pipeline.on_error, pipeline.name): _report(pipeline, manager.outcomes[pipeline.name])
+        (topic, pipeline.name): _report(pipeline, manager.outcomes[pipeline.name])
         for pipeline in pipelines
-        if pipeline.on_error
+        if (topic := pipeline.on_error or malformed_to)
     }
 
 
 def _report(pipeline: Pipeline, counts: Outcomes) -> PartOutcomes:
+    # Nobody has chosen the app's own topic, so nobody would look there without a finding.
+    key = counts.keys.worst() if pipeline.on_error else counts.unretried.latest()
     return PartOutcomes(
         name=pipeline.name, taken=counts.taken, malformed=counts.malformed, raised=counts.raised,
-        retried=counts.retried, error=counts.error, rejected_key=counts.keys.worst(),
+        retried=counts.retried, error=counts.error, rejected_key=key,
         is_typed=all(source.is_typed for source in pipeline.sources if not source.is_table),
     )  # fmt: skip
 
@@ -111,15 +114,20 @@ class Worker:
             entries = register(host, pipelines, start=settings.start, tasks=settings.tasks, backfill=settings.backfill)
             starts = {name: entry.starts for name, entry in entries.items()}
             task_settings = msgspec.structs.replace(task_settings, cluster_id=client.metadata().cluster_id)
+            stops = settings.stops_at_malformed or task_settings.until_end  # its caller is there to see the error
+            if not stops and not all(pipeline.on_error for pipeline in pipelines):
+                own_topic = provide_error_topic(host, self._app)
+                task_settings = msgspec.structs.replace(task_settings, malformed_to=own_topic)
             host.folder = state_folder(settings.state_dir, task_settings.cluster_id, self._app)
             self._manager = TaskManager(pipelines, host, task_settings, starts)
             self._manager.backfills = {name: entry.backfill for name, entry in entries.items()}
             resources.callback(self._manager.close)
             self._lag_reporter = LagReporter(pipelines, host, self._manager)
             resources.callback(self._lag_reporter.close)
-            if any(pipeline.on_error for pipeline in pipelines):
+            count = partial(totals, pipelines, self._manager, task_settings.malformed_to)
+            if count():
                 reports = OutcomeReports(self._app, program_digest(pipelines))
-                resources.enter_context(reporting_outcomes(client, reports, partial(totals, pipelines, self._manager)))
+                resources.enter_context(reporting_outcomes(client, reports, count))
             if settings.http is not None:
                 from zbroker.streams.worker.metrics import serve_metrics
 
