@@ -63,6 +63,7 @@ CASES = {
     "a longer gap starts again": ([(0, -1), (61, -5), (64, -6)], {}, [("alarm", 64, 61, -5)]),
     "a step back starts again": ([(10, -1), (12, -1), (11, -5), (13, -5), (14, -5)], {}, [("alarm", 14, 11, -5)]),
     "one time far ahead": ([(0, -5), (1, -5), (480, -4), (3, -5)], {}, [("alarm", 3, 0, -4)]),
+    "a reboot without a clock": ([(0, -5), (-900, -5), (-899, -4), (3, -5)], {}, [("alarm", 3, 0, -4)]),
     "one time far back": ([(0, -4), (1, -5), (-480, -5), (3, -5)], {}, [("alarm", 3, 0, -4)]),
     "a repeated time that lasts longer is news": (
         [(0, -5), (3, -5), (4, -20), (0, -5), (3, -5), (5, -5)], {},
@@ -254,11 +255,11 @@ def plain_python(readings):
     runs = [list(run) for _, run in groupby(known, lambda reading: reading[1] > -15)]
     found = []
     for run, following in zip(runs, [*runs[1:], None], strict=True):
-        first = former = 0
+        first, former = 0, None
         for index, (minute, celsius) in enumerate(run):
             if index and not 0 <= minute - run[index - 1][0] <= 4:
-                is_stray = index > 1 and first == index - 1 and 0 <= minute - run[index - 2][0] <= 4
-                first, former = former if is_stray else index, first
+                is_back = former is not None and 0 <= minute - run[first - 1][0] <= 4
+                first, former = (former, None) if is_back else (index, first)
             if celsius > -15 and minute - run[first][0] >= 3:
                 found.append(("alarm", minute, run[first][0], max(one for _, one in run[first : index + 1])))
                 if following:

@@ -41,7 +41,7 @@ class Excursion(TypedDict):
 
     `text` is None until the alarm is raised. It is stored, since the program's limits may change before the all-clear.
     `arrival` is that of the last reading, or 0 if it has none. `before` has `since`, `last` and `worst` of a count that
-    the last reading's timestamp has interrupted. `cleared` has `since` and `until` of the key's last alarms. Between
+    a step of the key's clock has interrupted. `cleared` has `since` and `until` of the key's last alarms. Between
     excursions, only `cleared` counts, and `side` is "within".
     """
 
@@ -123,12 +123,13 @@ class AlarmRule:
         return 0 <= time - last <= self._max_gap and not is_unset(last, time)
 
     def _undo_stray_time(self, excursion: Excursion, time: int) -> None:
-        """Resumes the count that the last reading has interrupted, if a time shows that reading's time to be wrong."""
-        if (before := excursion.pop("before", None)) is None or excursion["text"] is not None:
+        """Resumes an interrupted count, if a time shows that the readings since then had wrong times."""
+        if (before := excursion.get("before")) is None or excursion["text"] is not None:
             return
         since, last, worst = before
         if self._follows(last, time) and not self._follows(excursion["last"], time):
             excursion.update({"since": since, "last": last, "worst": _worst(excursion, worst)})
+            del excursion["before"]
 
     def _on_held_reading(self, reading: Record, state: State[Excursion], timer: Timer) -> Iterator[dict[str, Any]]:
         """Yields what `_on_reading` yields, and sets the timer for an alarm that is yet to be raised."""
