@@ -11,6 +11,7 @@ import pytest
 from zbroker.client.records import ClusterDescription, Finding, NodeDescription, Record, ServiceDescription
 from zbroker.errors import ClientClosed, RequestTimedOut
 from zbroker.metadata.health.checks import CLUSTER_CHECKS, NODE_CHECKS, run_checks
+from zbroker.metadata.health.node_checks import FailingPart, NodeFacts
 from zbroker.metadata.health.queue_report import QueueReport
 from zbroker.notify import messages, silence, tracker
 from zbroker.notify.context import NotifySettings
@@ -334,6 +335,16 @@ def test_a_restarted_node_gets_time_to_notice_a_finding_again(name):
     for uptime, later in (10 * MINUTE, []), (2 * HOUR, [f"resolved: {name}"]):
         site.run(5 * MINUTE, cluster(nodes=[NodeDescription("node3", "store", 5550, software="1", uptime=uptime)]))
         assert site.titles == [name, *later]
+
+
+@pytest.mark.parametrize("app", ["fleet", ""], ids=["app", "bridge"])
+def test_each_further_unreadable_key_is_told_once(app):
+    site = Site(1)
+    for key in ("van-1", "van-2", "van-1", "van-2"):
+        facts = NodeFacts(node="hall", failing_parts=[FailingPart(app, "hours", "bad", False, "no celsius", key)])
+        (found,) = run_checks(NODE_CHECKS, facts)
+        site.run(HOUR, cluster(Finding(found.code, found.subject, found.sentence, "", False)))
+    assert ["van-2" in message.body for message in site.inbox] == [False, True]
 
 
 def test_a_dead_node_does_not_hold_open_what_began_after_its_death(site):

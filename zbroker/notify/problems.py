@@ -45,6 +45,13 @@ UNAVAILABLE = ProblemId("unavailable")
 """No node answers, or there is no majority. An outage that is each in turn is one problem."""
 NOT_ADMIN = ProblemId("not_admin")
 _FAILED_JOBS = re.compile(r"queue '[^']*' has (?:lost )?([\d,]+) (?:dead )?job")
+_REFUSED_KEY = re.compile(r"""the (?:app|bridge) .*? (?:with|for) the key ('.*?'|".*?")[: ]""")
+
+
+def refused_keys(sentence: str) -> frozenset[str]:
+    """Returns the key whose records an app or a bridge sets aside, or no key for another kind of problem."""
+    found = _REFUSED_KEY.match(sentence)
+    return frozenset(found.groups() if found else ())
 
 
 def count_failed_jobs(sentence: str) -> int:

@@ -32,6 +32,7 @@ from zbroker.notify.problems import (
     Problem,
     ProblemId,
     count_failed_jobs,
+    refused_keys,
     watch_id,
 )
 
@@ -97,6 +98,7 @@ class _Episode:
         consequences: the problems that it explained when it was last present.
         is_late: whether it began long after its cause; None until it has had a cause.
         told_before_start: the Unix time of the last message, if that was before this copy's start.
+        told_keys: the unreadable keys that messages have named.
         told_jobs: the dead or lost jobs that the last message counted, or fewer if some have been removed since.
     """
 
@@ -112,6 +114,7 @@ class _Episode:
     since: str = ""
     told_at: float = 0.0
     told_before_start: int | None = None
+    told_keys: frozenset[str] = frozenset()
     told_jobs: int = 0
     consequences: tuple[Problem, ...] = ()
     is_late: bool | None = None
@@ -254,7 +257,9 @@ class ProblemTracker:
         return None
 
     def _has_grown(self, episode: _Episode) -> bool:
-        if not episode.is_present or count_failed_jobs(episode.problem.sentence) <= episode.told_jobs:
+        sentence = episode.problem.sentence
+        has_more = count_failed_jobs(sentence) > episode.told_jobs or refused_keys(sentence) - episode.told_keys
+        if not (episode.is_present and has_more):
             return False
         return self._time_since_told(episode) >= GROWTH_FACTOR * self._after_s
 
@@ -350,6 +355,7 @@ class ProblemTracker:
             episode.has_lasted = True
             episode.told_at = self._now
             episode.told_jobs = count_failed_jobs(entry.sentence)
+            episode.told_keys |= refused_keys(entry.sentence)
             episode.told_before_start = int(times[3]) if times and is_old else None
             if times:
                 episode.since = times[2]

@@ -169,3 +169,10 @@ def test_a_report_has_the_key_and_the_whole_advice(on_error):
 def test_an_app_cannot_both_stop_and_set_aside():
     with pytest.raises(InvalidApp, match="leave out either"):
         App("app", on_error="bad", on_malformed="raise")
+
+
+def test_a_device_that_has_long_been_unreadable_hides_no_other():
+    test = running(program(alarm, Reading, on_error="bad"))
+    for key in ["van-1"] * 15 + ["van-2", "van-1"] * 10:
+        test.send("in", {}, key)
+    assert report(test).rejected_key == "van-2"

@@ -299,14 +299,14 @@ def test_a_pipeline_counts_its_malformed_records_apart_from_its_exceptions():
 def test_a_key_is_named_while_all_its_records_are_malformed():
     test = two_pipelines(Typo(lambda value: value == 3)).simulate()
 
-    def worst_after(values):
+    def named_after(values):
         for number, value in enumerate(values):
             test.send("in", number, key="well", run=False)
             test.send("in", value, key="oven-3", run=False)
         test.run()
-        return {one.keys.worst() for one in test.manager.outcomes.values()}
+        return {one.keys.latest() for one in test.manager.outcomes.values()}
 
-    assert worst_after(["{"] * 9) == {""}
-    assert worst_after(["{"]) == {"oven-3"}
-    assert worst_after([1]) == {""}
-    assert worst_after(["{", "{", 1] * 10) == {""}
+    assert named_after(["{"] * 9) == {""}
+    assert named_after(["{"]) == {"oven-3"}
+    assert named_after([1]) == {""}
+    assert named_after(["{", "{", 1] * 10) == {""}

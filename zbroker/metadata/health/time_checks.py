@@ -53,7 +53,7 @@ def app_drops_late(facts: NodeFacts) -> Iterator[Problem]:
         yield Problem(
             app,
             f"the app {app} has dropped records as late, so its results lack them. {advice}. To keep such records in a "
-            'topic, write App(late="TOPIC", clock="key")',
+            'topic, write App(late="TOPIC", clock="key"). Only `zbroker app reset` reopens windows',
             command_line("app show", app),
         )
     if unnamed := facts.dropping_apps[NAMED_MAX:]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from itertools import count
 from typing import NamedTuple
 
 from zbroker.streams.events import Origin
@@ -16,6 +17,8 @@ KEY_SHOWN = 100
 class _Run(NamedTuple):
     length: int
     last: Origin
+    number: int
+    """Runs are numbered as they begin."""
 
 
 class RejectedKeys:
@@ -23,6 +26,7 @@ class RejectedKeys:
 
     def __init__(self) -> None:
         self._runs: dict[bytes, _Run] = {}
+        self._numbers = count()
 
     def on_malformed(self, origin: Origin) -> None:
         """Counts a record, unless it has no key or was counted before."""
@@ -30,9 +34,9 @@ class RejectedKeys:
             return
         run = self._runs.pop(origin.key, None)
         if run is None:
-            run = _Run(1, origin)
+            run = _Run(1, origin, next(self._numbers))
         elif origin.offset > run.last.offset or origin.topic != run.last.topic:
-            run = _Run(run.length + 1, origin)
+            run = _Run(run.length + 1, origin, run.number)
         self._runs[origin.key] = run
         if len(self._runs) > KEYS_MAX:
             del self._runs[next(iter(self._runs))]
@@ -44,13 +48,10 @@ class RejectedKeys:
                 if origin.key in runs and runs[origin.key].last.topic == origin.topic:
                     del runs[origin.key]
 
-    def worst(self) -> str:
-        """Returns the key with the longest run, if that run is long enough. Any thread may call it."""
-        runs = self._runs.copy()
-        key = max(runs, key=lambda key: runs[key].length, default=None)
-        if key is None or runs[key].length < IN_A_ROW:
-            return ""
-        return shown_key(key)
+    def latest(self) -> str:
+        """Returns the key whose long run has begun last, so that a known key hides no other. For any thread."""
+        runs = {run.number: key for key, run in self._runs.copy().items() if run.length >= IN_A_ROW}
+        return shown_key(runs[max(runs)]) if runs else ""
 
 
 class UnretriedKeys:

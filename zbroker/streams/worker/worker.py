@@ -80,7 +80,7 @@ def totals(pipelines: list[Pipeline], manager: TaskManager, malformed_to: str | 
 
 def _report(pipeline: Pipeline, counts: Outcomes) -> PartOutcomes:
     # Nobody has chosen the app's own topic, so nobody would look there without a finding.
-    key = counts.keys.worst() if pipeline.on_error else counts.unretried.latest()
+    key = counts.keys.latest() if pipeline.on_error else counts.unretried.latest()
     return PartOutcomes(
         name=pipeline.name, taken=counts.taken, malformed=counts.malformed, raised=counts.raised,
         retried=counts.retried, error=counts.error, rejected_key=key,
