@@ -315,7 +315,7 @@ CHANGES = [
     ),
     Change(
         "adding or removing `.changes()`",
-        "The state is kept. If you add `.changes()`, each open window immediately emits its current result",
+        "The state is kept. If added, each open window immediately emits its current result",
         "goes on",
         [setting(f"changes of {core}", (core,), changes=(False, True)) for core in (*WINDOWS, CHAINS[0])],
     ),
@@ -350,8 +350,7 @@ CHANGES = [
     ),
     Change(
         "adding or removing a pipeline",
-        "The other pipelines continue. A new pipeline begins at the app's `start`. The app keeps the state of a "
-        "removed pipeline, and reports this",
+        "The other pipelines continue. The app keeps the state of a removed pipeline, and reports this",
         "goes on",
         [setting("other pipeline", ANY, has_copy=(False, True))],
     ),
@@ -363,7 +362,7 @@ CHANGES = [
     ),
     Change(
         "renaming a pipeline's function or topic, without `name=`",
-        "The pipeline counts as a new pipeline",
+        "The pipeline counts as new",
         "begins again",
         [setting("name", ANY, given={"name": None}, output=("out", "renamed"))],
     ),

@@ -26,7 +26,9 @@ def results(windows, moments, aggregate, *, rekey=False):
 def results_with(clock, windows, moments, aggregate, rekey):
     app = App("app", clock=clock)
     stream = app.stream("in")
-    (stream.key(lambda _: "k") if rekey else stream).window(windows).aggregate(n=aggregate).to("out")
+    if rekey:
+        stream = stream.key(lambda _: "k")
+    stream.window(windows, allowed_lateness="0").aggregate(n=aggregate).to("out")
     test = app.simulate()
     for number, moment in enumerate(moments):
         test.send("in", number, "k", timestamp=moment, run=number % 25 == 0)
