@@ -95,6 +95,20 @@ def test_a_relayed_devices_will_is_published_while_its_standby_lives(new_rig):
     assert published_between(rig, 0, 0.6)
 
 
+@pytest.mark.parametrize(("stays_s", "is_published"), [(0, False), (5, True)])
+def test_a_device_that_gives_up_just_as_its_late_connack_comes_gets_the_grace(new_rig, stays_s, is_published):
+    rig = new_rig(2)
+    rig.servers["n1"].kill()
+    rig.run()
+    oven = rig.open("n2")
+    oven.send(packets.connect("oven", will=WILL))
+    rig.run_until(lambda: oven.received)
+    rig.run(stays_s)
+    oven.drop()
+    rig.run(1)
+    assert bool(rig.values()) == is_published
+
+
 def test_a_standby_with_many_ports_is_the_witness_for_each_of_them(new_rig):
     rig = new_rig(2, settings={"further_listen": (Address("0.0.0.0", 9001), Address("0.0.0.0", 9002))})
     address = Address(rig.servers["n2"].host, 9002)

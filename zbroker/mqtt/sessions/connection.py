@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from functools import partial
 from typing import Any
 
-from zbroker.mqtt.clock import AFTERMATH_S
+from zbroker.mqtt.clock import AFTERMATH_S, PAUSE_S
 from zbroker.mqtt.interfaces import Socket
 from zbroker.mqtt.sessions.accounts import Account
 from zbroker.mqtt.sessions.early import WAIT_FACTOR, WAIT_MAX_S, EarlyPackets, first_early_id
@@ -57,7 +57,7 @@ class Connection:
     __slots__ = (
         "_all", "_began_at", "_early", "_has_connack", "_has_disconnected", "_has_ended", "_has_heard", "_heard_at",
         "_is_blocked", "_is_doubted", "_is_in_intake", "_is_stopping", "_link", "_made_at", "_needed", "_packet_max",
-        "_parts", "_publishing", "_socket", "_standby", "_unread", "client", "session",
+        "_parts", "_publishing", "_socket", "_standby", "_unread", "_was_kept_waiting", "client", "session",
     )  # fmt: skip
 
     def __init__(
@@ -74,6 +74,7 @@ class Connection:
         self._packet_max = min(parts.log.record_max, encoding.PACKET_MAX - 5)
         self._unread = bytearray()
         self._needed = 0
+        self._was_kept_waiting = False
         self._early: EarlyPackets | None = None
         self._made_at: float | None = None
         """By the host's clock. It is set only until the bytes from before the CONNACK are read."""
@@ -102,6 +103,7 @@ class Connection:
     def note_age(self, seconds: float) -> None:
         """Notes for how long the client has waited so far. Call it before `on_data`."""
         self._made_at = self._parts.host.clock() - seconds
+        self._was_kept_waiting = seconds >= PAUSE_S
 
     def _connack(self, connect: Connect, client_id: bytes, *, is_present: bool) -> bytes:
         parts = self._parts
@@ -151,6 +153,8 @@ class Connection:
         """See `Receiver`. Packets that wait are still carried out."""
         self._has_ended = True
         self._is_doubted |= self._parts.is_troubled() or not self._has_connack
+        # A client that gives up waiting may do so while its CONNACK is on the way.
+        self._is_doubted |= self._was_kept_waiting and self._parts.clock.now() < self._began_at + AFTERMATH_S
         if not self._is_blocked or not self._unread:
             self._finish()
 

@@ -7,6 +7,7 @@ a direct one                                              is published after its
 a relayed one, while its standby's beats are steady       the same
 a relayed one otherwise                                   gets the grace
 during a stall or a pause, before CONNACK, or at a stop   gets the grace
+just after a CONNACK that was late                        gets the grace
 with the former server                                    gets the grace
 ========================================================= ===========================================================
 
