@@ -13,7 +13,6 @@ from support.bridges import fill, query, row_count, stored
 from support.patience import PATIENCE
 from support.sql import as_json, columns_of, connect, open_sink, rows_of, write_all
 
-from zbroker.bridge.endpoint import BridgeError
 from zbroker.bridge.sql import sink as sql
 from zbroker.testing.nodes import wait_for
 
@@ -215,8 +214,10 @@ def test_a_running_bridge_notices_a_column_that_has_begun_to_round(servers, topi
         write_all(sink, whole)
         query(postgres.url, f"alter table {topic} alter n type integer")
         monkeypatch.setattr(sql, "monotonic", lambda: time.monotonic() + sql.COLUMNS_KEPT_S)
-        with pytest.raises(BridgeError, match="holds whole numbers"):
-            write_all(sink, [fraction])
+        write_all(sink, [fraction])
+    (refused,) = stored(servers, f"zbroker.refused.{topic}")
+    assert b"holds whole numbers" in dict(refused.headers)["zbroker.error"]
+    assert query(postgres.url, f"select n from {topic} order by n") == [(1,), (2,)]
 
 
 def test_a_trigger_sees_the_rows_in_order(servers, topic, url, load):

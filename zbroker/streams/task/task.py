@@ -334,19 +334,11 @@ class Task:
         pipeline = self.stage.pipeline
         late = (planned.step.late or pipeline.late for planned in self.stage.steps if planned.step.timed)
         progress.late_topics = tuple(dict.fromkeys(filter(None, late)))
-        progress.error_topics = self._error_topics()
+        progress.error_topics = _error_topics(pipeline.app, self._errors_to, progress)
         if not self._settings.until_end:
             progress.goal, progress.finished = NO_GOAL, False
         await self._commit(dict.fromkeys(self._log.local.get_many([SKIP, DELETED])), {})
         await self._until_written()
-
-    def _error_topics(self) -> tuple[str, ...]:
-        """Returns the topics that a retry reads. The app's own topic may have records from an earlier run."""
-        topics = [self._errors_to] if self._errors_to else []
-        own = app_errors(self.stage.pipeline.app)
-        if own not in topics and own in self.progress.error_topics and self.progress.counts.failed:
-            topics.append(own)
-        return tuple(topics)
 
     async def _open_inputs(self, topics: Mapping[str, messages.Topic], skip: Skip | None) -> None:
         tasks, clocks = len(self._log.partition.topic.partitions), []
@@ -746,3 +738,12 @@ def _fits(rest: Rest | None, topics: Mapping[str, messages.Topic]) -> bool:
 def goal_of(ends: Offsets) -> Goal:
     """The `Progress.goal` for the end offsets of a pipeline's inputs."""
     return Goal(crc32("".join(sorted(ends)).encode()), sum(sum(offsets.values()) for offsets in ends.values()))
+
+
+def _error_topics(app: str, errors_to: str | None, progress: Progress) -> tuple[str, ...]:
+    """Returns the topics that a retry reads. The app's own topic may have records from an earlier run."""
+    topics = [errors_to] if errors_to else []
+    own = app_errors(app)
+    if own not in topics and own in progress.error_topics and progress.counts.failed:
+        topics.append(own)
+    return tuple(topics)
