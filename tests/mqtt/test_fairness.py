@@ -87,6 +87,13 @@ def test_a_packet_has_a_limited_number_of_filters(rig, build):
     assert "more than 5,000 filters" in rig.log
 
 
+def test_a_packet_has_a_limited_number_of_levels(rig):
+    client = rig.connect()
+    client.send(packets.subscribe({f"{number}{'/' * 199}": 0 for number in range(501)}))
+    assert [(one.kind, one.reason) for one in client.take()] == [(DISCONNECT, QUOTA_EXCEEDED)]
+    assert "more than 100,000 levels" in rig.log
+
+
 def test_wrong_passwords_do_not_empty_the_caches_of_all_clients(new_rig):
     rig = new_rig(users=[user("u")])
     client = rig.connect("a", user="u")

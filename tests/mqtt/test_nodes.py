@@ -207,8 +207,11 @@ def test_the_status_commands_name_twins_and_the_holder_of_a_filling_limit(served
         line = "ESP8266Client of user anonymous, at 127.0.0.1:"
         wait_for(lambda: line in run("mqtt", "status", "--servers", node.servers)[1], PATIENCE)
         # Deep filters reach three quarters of a limit with the least work.
-        filters = {f"{number}{'/' * 199}": 0 for number in range(2800)}
-        board.sendall(packets.subscribe(filters, version=4))
+        answers = stack.enter_context(board.makefile("rb"))
+        for packet in range(28):
+            filters = {f"{packet}-{number}{'/' * 199}": 0 for number in range(100)}
+            board.sendall(packets.subscribe(filters, version=4))
+            assert answers.read(104) == b"\x90\x66\x00\x01" + bytes(100)
         wait_for(lambda: any(one.code == "mqtt_filling" for one in node.admin.cluster().findings), PATIENCE)
         code, output = run("cluster", "status", "--servers", node.servers)
     assert code == 0

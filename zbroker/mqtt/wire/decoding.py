@@ -27,6 +27,8 @@ RETAINED_IF_NEW, RETAINED_NEVER = 0x10, 0x20
 
 FILTERS_MAX = 5000
 """Of one packet, which is carried out in one turn of the event loop."""
+LEVELS_MAX = 20 * FILTERS_MAX
+"""Of all filters in one SUBSCRIBE. With more, a slow server misses its heartbeats, and all clients are disconnected."""
 
 DUP = 0x08
 _SHARE_PREFIX = SHARE_PREFIX.encode()
@@ -204,6 +206,9 @@ def decode_subscribe(first: int, body: bytes, version: int, *, is_bridge: bool =
         filters.append((topic_filter, options))
     if not filters:
         raise protocol_error("a SUBSCRIBE has no filter")
+    if sum(topic_filter.count(b"/") + 1 for topic_filter, _ in filters) > LEVELS_MAX:
+        sentence = f"the filters of a packet have more than {LEVELS_MAX:,} levels; send several packets"
+        raise Refusal(Reason.QUOTA_EXCEEDED, sentence)
     return Subscribe(packet_id, properties.get(Property.SUBSCRIPTION_ID, 0), filters)
 
 
