@@ -466,7 +466,7 @@ def test_a_silent_key_is_told_at_its_limit_and_its_return_at_once(site, detector
     assert 600 <= site.times[0] - MINUTE <= 620
 
 
-@pytest.mark.parametrize("form", [b'{"shot": %d}', b"\x81\xa4shot\xa2%02d"])
+@pytest.mark.parametrize("form", [b'{"shot": %d}', b'{"t": 17000000%02d.5}', b"\x81\xa4shot\xa2%02d"])
 def test_a_feed_whose_first_frame_describes_each_message_is_one_device(site, form):
     reader = SilenceReader(Mock(settings=Mock(silent={"readings": 600_000})), "readings")
     for shot in [*range(15), *range(15)]:
@@ -479,7 +479,16 @@ def test_a_feed_whose_first_frame_describes_each_message_is_one_device(site, for
 
 
 @pytest.mark.parametrize(
-    ("key", "value"), [(b'{"id": 7}', b'{"c": 1}'), (b'{"id": 7}', None), (b"cam", bytes(9)), (b"\x81\xc1", bytes(9))]
+    ("key", "value"),
+    [
+        (b'{"n": 7}', b'{"c": 1}'),
+        (b'{"n": 7}', None),
+        (b"cam", bytes(9)),
+        (b"\x81\xc1", bytes(9)),
+        (b'{"id": 7}', b"open"),
+        (b'{"hall": "a", "oven": 7}', b"\x08\x96\x01"),
+        (b'{"frame_id": "left", "dtype": "uint8", "shape": [3, 3]}', bytes(9)),
+    ],
 )
 def test_other_keys_are_devices(key, value):
     assert silence.device_of(key, value) == key

@@ -12,11 +12,12 @@ record that is known to be recent therefore shows that a key is not silent.
 
 from __future__ import annotations
 
+import re
 import zlib
 from math import inf
 from typing import NamedTuple
 
-from zbroker.formats.fields import FieldReader
+from zbroker.formats.fields import FieldReader, as_number, time_in
 from zbroker.formats.values import MESSAGEPACK_MAPS
 from zbroker.notify.messages import show_bytes
 from zbroker.notify.problems import SILENT, WHOLE_TOPIC, Observation, Problem, ProblemId
@@ -35,15 +36,20 @@ CATCH_UP_S = 30.0
 FEED = b"the feed"
 """Stands for the keys that describe one message each."""
 
+_COUNTER = re.compile(r"n|(frame|shot|seq|sequence|count|counter)_?(id|no|nr|num|number|idx|index)?", re.IGNORECASE)
 _read_fields = FieldReader().read
 
 
 def device_of(key: bytes | None, value: bytes | None) -> bytes | None:
-    """Returns a record's key, unless that describes a binary value, as a camera's first frame describes its pixels."""
-    if not (key and value):
+    """Returns a record's key, unless the key numbers or dates a binary value, as a camera's metadata does."""
+    if not (key and value and (key.startswith(b"{") or key[:1] in MESSAGEPACK_MAPS)):
         return key
-    is_object = (key.startswith(b"{") or key[:1] in MESSAGEPACK_MAPS) and _read_fields(key)
-    return FEED if is_object and not _read_fields(value) else key
+    is_metadata = any(_is_counter_or_time(str(name), field) for name, field in _read_fields(key).items())
+    return FEED if is_metadata and not _read_fields(value) else key
+
+
+def _is_counter_or_time(name: str, field: object) -> bool:
+    return (as_number(field) if _COUNTER.fullmatch(name) else time_in(name, field)) is not None
 
 
 class Silence(NamedTuple):
