@@ -92,6 +92,14 @@ def actions(plan):
     return [{step.node.name: step.restart or step.services for step in steps} for steps in plan.rounds]
 
 
+def test_bridges_that_outlive_their_failures_get_a_trial(site):
+    site.append("shared/bridges.yaml", "one: {source: 'pull:tcp://*:6000', sink: 'topic:t'}")
+    for name, arguments in {"file": "--config bridges.yaml", "feed": "pull:tcp://*:6001 topic:t"}.items():
+        site.append("shared/cluster.yaml", f'  {name}: {{zbroker: "bridge {arguments}", key: cluster.key, nodes: [a]}}')
+    services = site.plan().steps[0].node.wanted.services
+    assert {name for name, service in services.items() if service.may_fail_inside} == {"archive", "file"}
+
+
 def test_a_protobuf_topic_brings_the_extra_to_the_nodes_with_services(tmp_path):
     def planned_extras(topic):
         (tmp_path / "resources.yaml").write_text(f"topics: {{ovens: {topic}}}")

@@ -67,7 +67,7 @@ class Service(msgspec.Struct, frozen=True):
     is_scheduled: bool
     stop_timeout_s: float
     may_fail_inside: bool
-    """Whether it is a bridge with a topic for errors, or a file of bridges. Their failures do not end the process."""
+    """Whether it is a bridge that sets records aside, or a file of bridges. Their failures do not end the process."""
     variables: Mapping[str, str]
     urls: frozenset[str]
     """Where it sends notifications, as far as the deployed files show."""
@@ -243,7 +243,7 @@ class _Reader:
             stop_timeout_s=service.stop_timeout / 1000,
             may_fail_inside=service.needs.reports
             and not service.needs.is_notifier
-            and bool(re.search("errors[-_]to|--config", text)),
+            and bool(re.search("errors[-_]to|--config|sql:", text)),
             variables=variables,
             urls=_urls(service, variables) if service.needs.is_notifier else frozenset(),
         )
