@@ -13,7 +13,11 @@ queues:
 # A user for each service, with only the rights that it needs. Users that are not listed are removed.
 users:
   sensors: {publish: [plant/#]}   # the ovens log in with its password
-  archive: {read: [readings], group: [archive], write: [zbroker.refused.*], manage: [zbroker.refused.*]}
+  archive:
+    read: [readings, zbroker.refused.archive]
+    group: [archive]
+    write: [zbroker.refused.archive]
+    manage: [zbroker.refused.archive]
   ovens: {app: [ovens], read: [readings], write: [averages, alarms, rejected]}
   tickets: {read: [alarms], group: [tickets]}
   web: {}

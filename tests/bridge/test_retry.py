@@ -9,7 +9,8 @@ from support.patience import PATIENCE
 from support.sql import as_json
 
 from zbroker import Producer
-from zbroker.testing.nodes import wait_for
+from zbroker.security.keys import cluster_key
+from zbroker.testing.nodes import running_node, wait_for
 
 NUMBERS = {"type": "integer"}
 
@@ -49,7 +50,7 @@ def test_one_devices_record_keeps_no_other_out_of_the_table(servers, admin, topi
 
     command = (f"topic:{topic}", f"sql:{sqlite_url}", "--table", topic, "--group", topic)
     status, said = run(*command, "--retry")
-    assert (status, "nothing is retried" in said) == (0, True), said
+    assert (status, "nothing is retried" in said) == (1, True), said
     fill(servers, topic, as_json({"n": 1}, {"n": "two"}, {"n": 3}), [b"good", b"bad", b"good"])
     bridge(*command)
     (finding,) = wait_for(findings, PATIENCE, "the finding")
@@ -58,6 +59,30 @@ def test_one_devices_record_keeps_no_other_out_of_the_table(servers, admin, topi
     query(sqlite_url, f"alter table {topic} rename column n to former")
     assert run(*command, "--retry")[0] == 0
     assert rows() == [("good", 0), ("bad", 1), ("good", 2)]
+    wait_for(lambda: not findings(), PATIENCE, "the end of the finding")
+
+
+def test_the_rights_that_the_errors_name_suffice_for_the_bridges_own_topic(sqlite_url, bridge, run, tmp_path):
+    cluster_key(tmp_path / "cluster.key").write()
+    with running_node(tmp_path / "node", key=tmp_path / "cluster.key") as node:
+        node.admin.create_topic("t")
+        node.admin.add_user("db", tmp_path / "db.key", read="t", group="db")
+        with Producer(node.servers, key=node.key) as producer:
+            producer.send_many("t", as_json({"n": 1}, {"n": "two"}, {"n": 3}))
+        there = ("--servers", node.servers, "--key", tmp_path / "db.key")
+        command = ("topic:t", f"sql:{sqlite_url}", "--table", "t", "--group", "db", *there)
+        assert "nothing is retried" in run(*command, "--retry")[1]
+        assert "the rights write and manage on zbroker.refused.db" in run(*command)[1]
+
+        node.admin.allow("db", write="zbroker.refused.db", manage="zbroker.refused.db")
+        bridge(*command)
+        wait_for(lambda: "bridge_failing" in {one.code for one in node.admin.cluster().findings}, PATIENCE)
+        query(sqlite_url, "alter table t rename column n to former")
+        assert "user allow db --read zbroker.refused.db" in run(*command, "--retry")[1]
+
+        node.admin.allow("db", read="zbroker.refused.db")
+        assert run(*command, "--retry")[0] == 0
+        assert len(query(sqlite_url, "select * from t")) == 3
 
 
 def test_a_retried_record_does_not_replace_a_newer_row(servers, topic, errors, url, load):

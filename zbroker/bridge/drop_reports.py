@@ -17,12 +17,11 @@ from zbroker.bridge.endpoint import BridgeRun
 from zbroker.bridge.inbound.topic_writer import NAME_MAX
 from zbroker.bridge.set_aside.error_topic import bridge_name
 from zbroker.client.admin.batch_client import BatchClient
-from zbroker.client.outcomes import IDLE_INTERVAL_S, INTERVAL_S
+from zbroker.client.outcomes import IDLE_INTERVAL_S, INTERVAL_S, reportable
 from zbroker.client.topic_patterns import is_pattern, matches
 from zbroker.errors import ZBrokerError
 from zbroker.protocol.messages import (
     DROPS_KEPT_MS,
-    OUTCOME_ERROR_MAX,
     OUTCOME_PARTS_MAX,
     BridgeDrops,
     BridgeFailure,
@@ -62,7 +61,7 @@ class DropReports:
             dropped=totals[0] - self._forgotten[0],
             overrun_seconds=totals[1] - self._forgotten[1],
             ago=max(0, int((now - at) * 1000)),
-            cause=_shortened(cause),
+            cause=reportable(cause),
         )
 
 
@@ -80,11 +79,7 @@ class FailureReports:
         names = sorted({*causes, *self._reported})[:OUTCOME_PARTS_MAX]
         self._reported = causes
         self._reported_at = now
-        return [BridgeFailure(name[:NAME_MAX], _shortened(causes.get(name, ""))) for name in names]
-
-
-def _shortened(cause: str) -> str:
-    return cause[:OUTCOME_ERROR_MAX].encode(errors="replace").decode()
+        return [BridgeFailure(name[:NAME_MAX], reportable(causes.get(name, ""))) for name in names]
 
 
 @contextlib.contextmanager

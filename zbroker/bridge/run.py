@@ -35,7 +35,7 @@ from zbroker.client.admin.partition_history import find_topic
 from zbroker.client.outcomes import OutcomeReports, Totals, reporting_outcomes
 from zbroker.client.topic_patterns import is_pattern, matches
 from zbroker.errors import ClientClosed, UnknownGroup, UnknownTopic, ZBrokerError
-from zbroker.protocol.messages import PartOutcomes
+from zbroker.protocol.messages import PartOutcomes, ReportOutcomes
 
 LIBRARIES = {"mqtt": "paho", "parquet": "pyarrow", "sql": "sqlalchemy"}
 """The kinds of end that need the extra of the same name, and what that installs."""
@@ -72,17 +72,30 @@ def retry_bridge(job: BridgeRun) -> None:
             find_own_topic(job, admin)
             settings = job.settings
         if settings.errors_to is None:
-            job.say(f"there is no topic {own_topic(settings)}, and no --errors-to, so nothing is retried")
+            problem = f"nothing is retried: there is no topic {own_topic(settings)} to which this user may write"
+            if not job.name:  # in a file, the retry may be meant for another bridge
+                raise BridgeError(f"{problem}; give the --group, --errors-to and --key of the running bridge")
+            job.say(problem)
         elif settings.sink.kind == "topic":
             retry_into_topic(job, admin)
         else:
             from zbroker.bridge.sql.retry import retry_into_table
 
             retry_into_table(job, admin)
+            _report_retry(job, admin)
     if job.stopping.is_set():
         job.unfinished = "the retry was stopped; repeat the command for the other records"
     elif job.set_aside:
         job.unfinished = f"records that still do not fit, and are in {settings.errors_to!r} again: {job.set_aside}"
+
+
+def _report_retry(job: BridgeRun, admin: BatchClient) -> None:
+    """Ends the warning about the bridge's own topic for errors, if the retry has left no record there."""
+    topic = own_topic(job.settings)
+    if topic and topic == job.settings.errors_to and not (job.stopping.is_set() or job.set_aside):
+        part = PartOutcomes(reported_name(job), retried=job.messages)
+        with contextlib.suppress(ZBrokerError):  # the warning then ends after a day
+            admin.report_outcomes([ReportOutcomes(topic=topic, parts=[part])])
 
 
 @contextlib.contextmanager

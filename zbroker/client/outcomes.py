@@ -51,10 +51,15 @@ class OutcomeReports:
         self._reported_at = now
 
 
+def reportable(error: str) -> str:
+    """Returns as much of an error as a report takes, without characters that UTF-8 cannot encode."""
+    return error[:OUTCOME_ERROR_MAX].encode(errors="replace").decode()
+
+
 def _since(before: PartOutcomes, total: PartOutcomes) -> PartOutcomes:
     malformed = total.malformed - before.malformed
     raised = total.raised - before.raised
-    error = total.error[:OUTCOME_ERROR_MAX].encode(errors="replace").decode()
+    error = reportable(total.error)
     return PartOutcomes(
         name=total.name, taken=total.taken - before.taken, malformed=malformed, raised=raised,
         retried=total.retried - before.retried, is_typed=total.is_typed, error=error if malformed or raised else "",

@@ -56,7 +56,11 @@ _RESOURCES = """\
 # Each new user gets a key file. It goes where a service's `key` names it, such as shared/keys/archive.key. Any other
 # key goes to keys/ beside this file, and stays off the nodes. Users that are not listed are removed, after a question.
 # users:
-#   archive: {read: [readings], group: [archive], write: [zbroker.refused.*], manage: [zbroker.refused.*]}
+#   archive:
+#     read: [readings, zbroker.refused.archive]
+#     group: [archive]
+#     write: [zbroker.refused.archive]
+#     manage: [zbroker.refused.archive]
 #   averages: {app: [averages], read: [readings], write: [alarms]}
 #   oven-1: {write: [readings], rate: 100KiB/s}
 #   oven-2: {publish: [plant/oven-2/#]}   # an MQTT device gets no key, but `zbroker user password oven-2`

@@ -42,10 +42,10 @@ def use_own_topic(job: BridgeRun, admin: BatchClient, misfit: str) -> None:
 
 
 def find_own_topic(job: BridgeRun, admin: BatchClient) -> None:
-    """Makes the bridge's own topic its `--errors-to` for a retry, if that topic exists."""
+    """Makes the bridge's own topic its `--errors-to` for a retry, if the bridge can have written to that topic."""
     name = own_topic(job.settings)
-    with contextlib.suppress(UnknownTopic, InvalidTopic):
-        admin.describe_topic(str(name))
+    with contextlib.suppress(UnknownTopic, InvalidTopic, Forbidden):
+        describe_for_writing(admin, str(name))
         job.settings = replace(job.settings, errors_to=name)
 
 

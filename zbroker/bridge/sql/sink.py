@@ -415,9 +415,9 @@ class SqlSink(Sink):
         self._errors.forget(places)
         for place in places:
             self._refused.pop(place, None)
-        record, reason = batch.misfits[0]
+        record, reason = batch.misfits[-1]
         job.last_key = escaped_text((record.key or b"(none)")[:KEY_BYTES_SHOWN])
-        job.note_set_aside(len(places), describe(places[0]), reason)
+        job.note_set_aside(len(places), describe(places[-1]), reason)
 
 
 def _listed(columns: dict[str, Column]) -> str:

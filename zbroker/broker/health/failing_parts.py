@@ -11,7 +11,7 @@ all records of one key are malformed   no worker names such a key any more
 ====================================== ===============================================================
 
 All end when another program starts, when the reports end, and after a day without a failure. Only a bridge's
-key outlasts its reports: its records stay set aside, and a restarted bridge does not know of them.
+key outlasts its reports, until a retry: its records stay set aside, and a restarted bridge does not know of them.
 """
 
 from __future__ import annotations
@@ -60,8 +60,8 @@ class _Sample(NamedTuple):
 class _Count:
     """One part's latest records, from all its workers."""
 
-    def __init__(self, now: int, key_ms: int) -> None:
-        self._key_ms = key_ms
+    def __init__(self, now: int, *, is_bridge: bool) -> None:
+        self._is_bridge = is_bridge
         self.heard_at = now
         self.error = ""
         self.fails_mostly = False
@@ -80,7 +80,8 @@ class _Count:
             self._begin_again(now)
         if part.retried:
             self._retry_ends_at = now + RETRY_GAP_MS
-        if part.rejected_key:
+        # A bridge repeats its last key for good, also after another process has retried the records.
+        if part.rejected_key and (part.malformed or not self._is_bridge):
             self._key = part.rejected_key
             self._key_at = now
         failed = part.malformed + part.raised
@@ -97,8 +98,12 @@ class _Count:
 
     def rejected_key(self, now: int) -> str:
         """Returns the key whose records are all malformed; empty if there is none, or if a larger failure is known."""
-        is_past = now >= min(self._key_at + self._key_ms, self._set_aside_at + QUIET_MS)
+        key_ms = QUIET_MS if self._is_bridge else KEY_MS
+        is_past = now >= min(self._key_at + key_ms, self._set_aside_at + QUIET_MS)
         return "" if is_past or self.fails_mostly or self.keeps_raising else self._key
+
+    def forget_key(self) -> None:
+        self._key = ""
 
     def keep_up(self, now: int) -> bool:
         """Ends the failures of a part that no longer reports. Returns whether the count is still needed."""
@@ -151,16 +156,24 @@ class FailingParts:
         """Takes a report."""
         if report.is_first and report.app:
             self._forget_other_programs(report)
+        if not report.app and any(part.retried for part in report.parts):
+            self._forget_bridges_keys(report.topic)
         for part in report.parts:
             key = _Key(report.topic, report.app, report.program, part.name)
             if key not in self._counts and self._has_room(report.topic):
-                self._counts[key] = _Count(now, KEY_MS if report.app else QUIET_MS)
+                self._counts[key] = _Count(now, is_bridge=not report.app)
             if key in self._counts:
                 self._counts[key].add(part, now)
 
     def _forget_other_programs(self, report: ReportOutcomes) -> None:
         for key in [key for key in self._counts if key.app == report.app and key.program != report.program]:
             del self._counts[key]
+
+    def _forget_bridges_keys(self, topic: str) -> None:
+        # A retry from a shell lacks the name of the bridge's service.
+        for key, count in self._counts.items():
+            if key.topic == topic and not key.app:
+                count.forget_key()
 
     def _has_room(self, topic: str) -> bool:
         return len(self._counts) < PARTS_MAX and sum(key.topic == topic for key in self._counts) < TOPIC_PARTS_MAX
