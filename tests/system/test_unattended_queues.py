@@ -94,7 +94,7 @@ def test_a_weekly_long_job_stays_usual_among_short_jobs_and_a_single_one_is_forg
     measured = pace.Pace()
     longest = []
     for day in range(1, 32):
-        now = day * pace.DAY_MS
+        now = day * pace.DAY
         measured.on_finished(now - (HOUR - day if day in (1, 8, 15) else 10), now)
         longest.append(measured.longest_job)
     assert longest == [HOUR - 1] * 23 + [pace.SHORT_MS] * 8

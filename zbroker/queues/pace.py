@@ -10,10 +10,10 @@ from collections.abc import Collection
 from typing import Protocol
 
 from zbroker.queues.records import CursorValue
+from zbroker.topics import DAY
 
 SHORT_MS = 120_000
 """Shorter jobs count as this long, and shorter waits are not stored, so a busy queue writes nothing more."""
-DAY_MS = 86_400_000
 REMEMBERED_DAYS = 8
 """For how long a long job counts. A weekly report is still usual."""
 
@@ -52,7 +52,7 @@ class Pace:
         """Notes that a worker has acknowledged a job."""
         self.on_attended()
         duration = max(run_time - leased_at, SHORT_MS)
-        day = run_time // DAY_MS
+        day = run_time // DAY
         if day > self._longest_day + REMEMBERED_DAYS:
             self.longest_job = 0
         if 2 * duration >= self.longest_job:
