@@ -20,21 +20,24 @@ def ms(local):
 def results(windows, moments, aggregate, *, rekey=False):
     found = results_with("shared", windows, moments, aggregate, rekey)
     assert results_with("key", windows, moments, aggregate, rekey) == found
+    if rekey:
+        assert results_with("key", windows, moments, aggregate, rekey, lateness=None) == found
     return found
 
 
-def results_with(clock, windows, moments, aggregate, rekey):
+def results_with(clock, windows, moments, aggregate, rekey, lateness="0"):
     app = App("app", clock=clock)
     stream = app.stream("in")
     if rekey:
         stream = stream.key(lambda _: "k")
-    stream.window(windows, allowed_lateness="0").aggregate(n=aggregate).to("out")
+    stream.window(windows, allowed_lateness=lateness).aggregate(n=aggregate).to("out")
     test = app.simulate()
     for number, moment in enumerate(moments):
         test.send("in", number, "k", timestamp=moment, run=number % 25 == 0)
     test.finish()
     assert test.warnings == []
-    assert committed(test).counts.state_keys == 0 or (clock, rekey) == ("key", False)  # a later run may add to them
+    takes_uploads = lateness is None or (clock, rekey) == ("key", False)
+    assert committed(test).counts.state_keys == 0 or takes_uploads
     return [(one["start"], one["end"], one["n"]) for one in values(test)]
 
 
