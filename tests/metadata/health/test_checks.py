@@ -67,6 +67,12 @@ def test_an_assumed_frame_limit_is_a_finding_only_while_the_node_is_behind() -> 
     assert "probably 960KiB (limits: frame" in small.sentence
 
 
+def test_a_peer_that_reports_an_impossible_frame_limit_is_a_finding() -> None:
+    state = cluster()
+    topic(state, "abc")
+    assert [one.code for one in found(state, frame_limits={"c": FrameLimit(7)})] == ["frame_too_small"]
+
+
 def test_a_node_is_down_until_it_is_registered_again() -> None:
     state = cluster()
     topic(state, "abc")

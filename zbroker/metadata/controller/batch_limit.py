@@ -25,7 +25,7 @@ class FrameLimit(NamedTuple):
     @property
     def batch(self) -> int:
         """The largest `max_batch` that the node takes."""
-        return self.frame - FRAME_OVERHEAD
+        return max(0, self.frame - FRAME_OVERHEAD)
 
 
 def frame_limits(node: str, frame: int, memory: int, reported: Mapping[str, int]) -> dict[str, FrameLimit]:
