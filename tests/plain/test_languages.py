@@ -239,9 +239,16 @@ def test_an_example_tries_each_cluster_key_and_follows_each_kind_of_reply(langua
         address = f"127.0.0.1:{free_ports(1)}"
         port.bind(f"tcp://{address}")
         with Example(language, examples, key.path, ["read", address, "ovens", "max=2"], tmp_path / "out") as reader:
+            last_request = last_reply = None
             for request, reply in dialogue:
-                assert port.recv_multipart() == request.encode().split(b"|")
-                port.send_multipart(reply.encode().split(b"|"))
+                expected = request.encode().split(b"|")
+                while (received := port.recv_multipart()) != expected:
+                    # On a busy machine, a cold JVM decrypts the large reply for longer than the example waits.
+                    assert (received, reader.said().endswith("no answer; trying again\n")) == (last_request, True)
+                    port.send_multipart(last_reply)
+                last_request = expected
+                last_reply = reply.encode().split(b"|")
+                port.send_multipart(last_reply)
             assert reader.finish() > 0
     assert reader.printed() == ["k " + "v" * 1_000_000, "k "]
     for sentence in ("a gap", "an election", "no right"):

@@ -19,6 +19,7 @@ from client.consumer.member_harness import MemberHarness, topic_id, tp
 from client.tracing import traced_by
 from support.fakebroker import FakeBroker
 from support.fakegroups import FakeGroups
+from support.patience import PATIENCE
 
 from zbroker import AsyncConsumer, Consumer, OffsetOutOfRange, Producer, Record, ZBrokerError
 from zbroker.client.aio.consumer import LOOP_SLICE
@@ -75,7 +76,7 @@ def begin(consumer: Consumer | AsyncConsumer, items: int) -> None:
         found = consumer._fetcher.ready.copy()
         return sum(item.batch is not None or item.error is not None for item in found) >= items
 
-    wait_for(ready, 10, "what is to be ready")
+    wait_for(ready, PATIENCE, "what is to be ready")
 
 
 def offsets(records: list[Record]) -> list[int]:
