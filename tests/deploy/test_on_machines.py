@@ -249,7 +249,8 @@ def test_a_folder_of_the_last_release_is_upgraded_and_rolled_back(tmp_path, new_
         plant.use_wheels(new_wheels)
         output = plant.deploy()
         assert "~ topic readings" in output
-        assert not re.search("user|key of|test message", output)
+        new_rights = [f"user archive: {right} zbroker.refused.archive" for right in ("manage", "read", "write")]
+        assert re.findall("(?:user|key of|test message).*", output) == new_rights
         assert "return to zbroker" in plant.deploy("--rollback")
         plant.assert_alarm_limit(240)
 
