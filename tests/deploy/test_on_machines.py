@@ -247,11 +247,18 @@ def test_a_folder_of_the_last_release_is_upgraded_and_rolled_back(tmp_path, new_
         shutil.copy(ROOT / "examples/plant/resources.yaml", plant.home / "plant")
         keep_the_bridges_user(plant)
         plant.use_wheels(new_wheels)
-        output = plant.deploy()
+        with plant.without_the_app():
+            output = plant.deploy("--yes")
         assert "~ topic readings" in output
         new_rights = [f"user archive: {right} zbroker.refused.archive" for right in ("manage", "read", "write")]
         assert re.findall("(?:user|key of|test message).*", output) == new_rights
         assert "return to zbroker" in plant.deploy("--rollback")
+        plant.assert_alarm_limit(240)
+
+        plant.deploy()
+        refusal = plant.deploy("--rollback", fails=True)
+        assert "this zbroker knows up to 3" in refusal
+        assert "Nothing has changed on the nodes" in refusal
         plant.assert_alarm_limit(240)
 
 

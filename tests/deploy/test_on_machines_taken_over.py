@@ -66,7 +66,8 @@ def test_a_plant_that_was_installed_by_hand_keeps_its_records_and_its_state(tmp_
             records = stored(plant)
             plant.use_wheels(new_wheels)
 
-            plant.deploy("--yes")
+            with plant.without_the_app():
+                plant.deploy("--yes")
             plant.deploy("--rollback")
             for name, pid in plant.node_pids().items():
                 assert "/opt/zbroker/.venv/" in plant.machines[name].run(f"cat /proc/{pid}/cmdline").stdout

@@ -181,6 +181,15 @@ class Plant:
         assert old in text
         (self.shared / file).write_text(text.replace(old, new), encoding="utf-8")
 
+    @contextlib.contextmanager
+    def without_the_app(self):
+        """Leaves the app out of the folder. Once today's workers have run, old releases refuse the app's state."""
+        file = self.shared / "cluster.yaml"
+        text = file.read_text(encoding="utf-8")
+        self.edit(file.name, re.search(r"(?m)^  ovens:\n(    .*\n)+", text)[0], "")
+        yield
+        file.write_text(text, encoding="utf-8")
+
     def admin(self):
         return Admin(key=self.variables["ZBROKER_KEY"], timeout=PATIENCE)
 

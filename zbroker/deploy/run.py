@@ -104,7 +104,9 @@ class Deployment:
                     f"The nodes' files are unchanged, and {RESOURCES} may be applied in part. Run the command again."
                 )
         elif self._options.rollback:
-            advice = "The rollback is not finished. Run the command again to finish it."
+            advice = (
+                "The rollback is not finished. Run the command again to finish it, or leave out --rollback to undo it."
+            )
         else:
             advice = "The deployment is not finished. Run the command again to finish it, or add --rollback to go back."
         return "\n".join([*self._stopped_apps(), advice])
