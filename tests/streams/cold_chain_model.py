@@ -45,7 +45,9 @@ def alarms(readings, *, clear=LIMIT, hold=False):
                 warm = []
         if reading.celsius <= (clear if is_raised else LIMIT):
             if is_raised:
-                report(reading.time, "cleared", until=reading.time)
+                # A clock that was set back must not end an alarm before it began.
+                until = next(one.time for one in (reading, warm[-1], warm[0]) if one.time >= warm[0].time)
+                report(reading.time, "cleared", until=until)
             warm, is_raised = [], False
             continue
         warm.append(reading)
