@@ -128,10 +128,10 @@ class Input:
         wait_ms = FETCH_WAIT_MS if self.end >= 0 else 0
         size = min(FETCH_BYTES, self.buffer_limit)
         reply, batches = await self.partition.fetch(self.fetched, self._fetched_epoch, size=size, wait_ms=wait_ms)
-        if self.planned.is_table and self.end < 0 and 0 < self.fetched < reply.tombstones_removed_below:
+        if self._takes_deletions and self.end < 0 and 0 < self.fetched < reply.tombstones_removed_below:
             scheduler.host.warn(
-                f"the table {self.partition.name} may still have deleted keys, as the app was away for longer than "
-                "the topic's tombstone_grace; `zbroker app reset` reads it again"
+                f"results may still count keys that were deleted from {self.partition.name}, as the app was away for "
+                "longer than the topic's tombstone_grace; `zbroker app reset` reads the topic again"
             )
         if wait_ms and reply.replicated_end > reply.high_watermark == self.fetched:
             self._on_held_back(scheduler)
@@ -147,6 +147,11 @@ class Input:
                 reply.last_fetched_epoch,
                 reply.high_watermark,
             )
+
+    @property
+    def _takes_deletions(self) -> bool:
+        source = self.planned.source
+        return source is not None and (source.is_table or source.nullable)
 
     def _on_held_back(self, scheduler: Scheduler) -> None:
         """Names the open transaction once: at once if it lies before a required end, else if it stays open."""
