@@ -8,7 +8,7 @@ import psutil
 import pytest
 from streams.apps import window_counter
 
-from zbroker.streams import tumbling
+from zbroker.streams import App, count, tumbling
 from zbroker.streams.worker.worker import register_app
 
 pytestmark = pytest.mark.slow
@@ -107,3 +107,21 @@ def test_ten_times_the_backlog_stays_within_the_workers_memory(deployment):
     tenfold = peak_mib(deployment, 70)
     print(f"peak memory: {usual} MiB for a week, {tenfold} MiB for ten weeks")
     assert tenfold - usual <= MEMORY_MIB
+
+
+def test_the_advice_of_a_reset_keeps_an_app_from_counting_its_own_results_twice(deployment):
+    deployment.create("in", "between", "out")
+    app = App("app")
+    app.stream("in").key(str).to("between")
+    app.stream("between").aggregate(n=count()).to("out")
+    deployment.send([7])
+    for _ in range(2):  # the second pipeline's end is set before the first pipeline has written
+        app.run(until_end=True)
+    assert deployment.admin.reread_outputs("app", "between") == ["between"]
+    assert deployment.admin.reread_outputs("app", "out") == []
+    assert "`zbroker topic delete-records between --before latest`" in deployment.command("reset", "app", "--yes")
+    for partition, end in deployment.admin.offsets("between").items():
+        deployment.admin.delete_records("between", partition, end)
+    for _ in range(2):
+        app.run(until_end=True)
+    assert [record.value for record in deployment.read()] == [{"n": 1}, {"n": 1}]

@@ -28,7 +28,7 @@ from zbroker.streams.retrying import POLL_INTERVAL, Retry, StageName, UnusableRe
 from zbroker.streams.skipping import find_skips
 from zbroker.streams.task.commit_log import read_progress_as
 from zbroker.streams.task.partition import RemotePartition, describe, partitions_of
-from zbroker.streams.task.progress import Place, ProgressSummary
+from zbroker.streams.task.progress import Destination, Place, ProgressSummary
 from zbroker.streams.task.scheduler import Scheduler
 from zbroker.streams.topology import check_app_name, commit_log_topic, internal_topic, is_app_topic
 from zbroker.streams.worker.host import ClusterHost
@@ -244,6 +244,32 @@ class AppAdmin(StreamsClient):
             is_behind = any(task.lag and any(map(is_app_topic, task.inputs)) for task in found.tasks)
             if not is_behind or time.monotonic() >= deadline:
                 return found
+
+    def reread_outputs(self, name: str, pipeline: str | None = None) -> list[str]:
+        """Returns the topics that an app, or one pipeline, writes and that the app also reads.
+
+        After a reset, the app reads the earlier results in these topics as well as the new results.
+        """
+        registry = self._registry(name)
+        _check_pipeline(name, pipeline, registry)
+        writers = _stages(name, {pipeline: registry[pipeline]} if pipeline else registry)
+        read: set[str] = set()
+        written: set[str] = set()
+
+        async def note_task(log: RemotePartition) -> None:
+            progress = await read_progress_as(log, ProgressSummary)
+            places = _decode(log, progress.positions, dict[str, Place], POSITIONS_BYTES_MAX)
+            read.update(place.topic for place in places.values())
+            if log.topic.name in writers:
+                outputs = _decode(log, progress.outputs, dict[str, Destination], POSITIONS_BYTES_MAX)
+                written.update(output.topic for output in outputs.values())
+
+        async def note_tasks(scheduler: Scheduler) -> None:
+            logs = await partitions_of(scheduler, list(_stages(name, registry)))
+            await scheduler.gather(partial(note_task, log) for log in logs)
+
+        ClusterHost(self).call(note_tasks)
+        return sorted(topic for topic in read & written if not is_app_topic(topic))[:INPUTS_MAX]
 
     def reset_app(self, name: str, pipeline: str | None = None) -> None:
         """Discards the state and the positions of a stopped app, or of one pipeline. Output topics are unchanged."""

@@ -299,6 +299,12 @@ class Place(msgspec.Struct, array_like=True, frozen=True, gc=False):
     offset: int
 
 
+class Destination(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """The beginning of an `OutputProgress`."""
+
+    topic: str
+
+
 class ProgressSummary(msgspec.Struct):
     """What people are shown of a `Progress`. An app's user can write anything there, so collections stay encoded."""
 
@@ -311,6 +317,7 @@ class ProgressSummary(msgspec.Struct):
     late_topics: msgspec.Raw = msgspec.Raw(b"\x90")
     error_topics: msgspec.Raw = msgspec.Raw(b"\x90")
     window_clocks: msgspec.Raw = msgspec.Raw(b"\x90")
+    outputs: msgspec.Raw = msgspec.Raw(b"\x80")
     rate: int | None = None
 
 
