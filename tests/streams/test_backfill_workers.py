@@ -117,11 +117,26 @@ def test_the_advice_of_a_reset_keeps_an_app_from_counting_its_own_results_twice(
     deployment.send([7])
     for _ in range(2):  # the second pipeline's end is set before the first pipeline has written
         app.run(until_end=True)
-    assert deployment.admin.reread_outputs("app", "between") == ["between"]
-    assert deployment.admin.reread_outputs("app", "out") == []
+    assert "reset the pipelines that read that topic" in deployment.admin.reset_risks("app", "between")[0]
+    assert deployment.admin.reset_risks("app", "out") == []
     assert "`zbroker topic delete-records between --before latest`" in deployment.command("reset", "app", "--yes")
     for partition, end in deployment.admin.offsets("between").items():
         deployment.admin.delete_records("between", partition, end)
     for _ in range(2):
         app.run(until_end=True)
     assert [record.value for record in deployment.read()] == [{"n": 1}, {"n": 1}]
+
+
+def test_a_reset_warns_if_state_has_records_that_the_input_has_lost(deployment):
+    deployment.create("in", "copy", "out")
+    app = App("app")
+    app.stream("in").to("copy")
+    app.stream("in").aggregate(n=count()).to("out")
+    deployment.send([7])
+    app.run(until_end=True)
+    assert deployment.admin.reset_risks("app") == []
+    for partition, end in deployment.admin.offsets("in").items():
+        deployment.admin.delete_records("in", partition, end)
+    (risk,) = deployment.admin.reset_risks("app")
+    assert risk.startswith("the oldest records of in are gone")
+    assert deployment.admin.reset_risks("app", "copy") == []

@@ -7,6 +7,7 @@ import shutil
 import time
 from collections import Counter
 from functools import partial
+from itertools import islice
 from typing import TypeVar
 
 import msgspec
@@ -24,11 +25,12 @@ from zbroker.errors import (
 )
 from zbroker.protocol import messages
 from zbroker.protocol.batch import DECODE_ERRORS
+from zbroker.streams.reset_risks import Footprint, describe_risks
 from zbroker.streams.retrying import POLL_INTERVAL, Retry, StageName, UnusableRecords
 from zbroker.streams.skipping import find_skips
 from zbroker.streams.task.commit_log import read_progress_as
 from zbroker.streams.task.partition import RemotePartition, describe, partitions_of
-from zbroker.streams.task.progress import Destination, Place, ProgressSummary
+from zbroker.streams.task.progress import Destination, Offsets, Place, ProgressSummary
 from zbroker.streams.task.scheduler import Scheduler
 from zbroker.streams.topology import check_app_name, commit_log_topic, internal_topic, is_app_topic
 from zbroker.streams.worker.host import ClusterHost
@@ -245,31 +247,20 @@ class AppAdmin(StreamsClient):
             if not is_behind or time.monotonic() >= deadline:
                 return found
 
-    def reread_outputs(self, name: str, pipeline: str | None = None) -> list[str]:
-        """Returns the topics that an app, or one pipeline, writes and that the app also reads.
-
-        After a reset, the app reads the earlier results in these topics as well as the new results.
-        """
+    def reset_risks(self, name: str, pipeline: str | None = None) -> list[str]:
+        """Returns a sentence for each topic that would make the results wrong after `reset_app`."""
         registry = self._registry(name)
         _check_pipeline(name, pipeline, registry)
-        writers = _stages(name, {pipeline: registry[pipeline]} if pipeline else registry)
-        read: set[str] = set()
-        written: set[str] = set()
 
-        async def note_task(log: RemotePartition) -> None:
-            progress = await read_progress_as(log, ProgressSummary)
-            places = _decode(log, progress.positions, dict[str, Place], POSITIONS_BYTES_MAX)
-            read.update(place.topic for place in places.values())
-            if log.topic.name in writers:
-                outputs = _decode(log, progress.outputs, dict[str, Destination], POSITIONS_BYTES_MAX)
-                written.update(output.topic for output in outputs.values())
+        async def footprint_of(scheduler: Scheduler, entry: PipelineEntry) -> Footprint:
+            footprint = Footprint()
+            logs = await partitions_of(scheduler, [commit_log_topic(name, stage) for stage in entry.stages])
+            await scheduler.gather(partial(_add_task, scheduler, footprint, log, entry.starts) for log in logs)
+            return footprint
 
-        async def note_tasks(scheduler: Scheduler) -> None:
-            logs = await partitions_of(scheduler, list(_stages(name, registry)))
-            await scheduler.gather(partial(note_task, log) for log in logs)
-
-        ClusterHost(self).call(note_tasks)
-        return sorted(topic for topic in read & written if not is_app_topic(topic))[:INPUTS_MAX]
+        host = ClusterHost(self)
+        footprints = {owner: host.call(partial(footprint_of, entry=entry)) for owner, entry in registry.items()}
+        return describe_risks(footprints, pipeline)
 
     def reset_app(self, name: str, pipeline: str | None = None) -> None:
         """Discards the state and the positions of a stopped app, or of one pipeline. Output topics are unchanged."""
@@ -363,6 +354,23 @@ def _decode(log: RemotePartition, encoded: msgspec.Raw, kind: type[T], limit: in
         return msgspec.msgpack.decode(encoded, type=kind)
     except DECODE_ERRORS as error:
         raise _forged(log, error) from None
+
+
+async def _add_task(scheduler: Scheduler, footprint: Footprint, log: RemotePartition, starts: Offsets) -> None:
+    """Adds what a task has read and written to the footprint of its pipeline."""
+    progress = await read_progress_as(log, ProgressSummary)
+    places = _decode(log, progress.positions, dict[str, Place], POSITIONS_BYTES_MAX)
+    outputs = _decode(log, progress.outputs, dict[str, Destination], POSITIONS_BYTES_MAX)
+    footprint.has_state |= progress.counts.state_keys > 0
+    footprint.written.update(output.topic for output in outputs.values())
+    for place in islice(places.values(), INPUTS_MAX):
+        if is_app_topic(place.topic):
+            continue
+        footprint.read.add(place.topic)
+        partition = await find_partition(scheduler, place.topic, place.partition)
+        first_read = starts.get(place.topic_id, {}).get(place.partition, 0)
+        if (await partition.offsets()).log_start_offset > first_read:
+            footprint.expired.add(place.topic)
 
 
 async def _total_lag(

@@ -406,26 +406,12 @@ def reset(servers: str, timeout: float, name: str, pipeline: str | None, yes: bo
     """
     what = f"app {name}" if pipeline is None else f"pipeline {pipeline} of app {name}"
     with _open_admin(servers, timeout) as admin:
+        with contextlib.suppress(ZBrokerError):  # a reset is also the way out of a state that cannot be read
+            for risk in admin.reset_risks(name, pipeline):
+                print_error(risk, kind="warning")
         confirm(lambda: f"discard the state of {what} for good?", yes=yes)
-        warnings = _reread_warnings(admin, name, pipeline)
         admin.reset_app(name, pipeline)
     print_info(f"reset {what}; its earlier results are still in their topics")
-    for warning in warnings:
-        print_error(warning, kind="warning")
-
-
-def _reread_warnings(admin: AppAdmin, name: str, pipeline: str | None) -> list[str]:
-    """Returns a warning for each topic whose records the app would count twice after a reset."""
-    try:
-        topics = admin.reread_outputs(name, pipeline)
-    except ZBrokerError:  # a reset is also the way out of a state that cannot be read
-        return []
-    readers = "" if pipeline is None else ", and reset the pipelines that read that topic"
-    return [
-        f"the app reads its own results in {topic}, so its counts and sums would include them twice. Before the app "
-        f"runs again, run `{command_line('topic delete-records', topic, before='latest')}`{readers}"
-        for topic in topics
-    ]
 
 
 @app.command(epilog=epilog("zbroker app delete spending"))

@@ -1,0 +1,41 @@
+"""Decides which topics would make an app's results wrong after a reset. Pure.
+
+A reset changes no topic of the user's, since only the user knows which records are still needed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+import msgspec
+
+from zbroker._util.text import command_line
+
+
+class Footprint(msgspec.Struct):
+    """The topics of one pipeline. The `expired` inputs have lost records that the pipeline has processed."""
+
+    read: set[str] = set()
+    written: set[str] = set()
+    expired: set[str] = set()
+    has_state: bool = False
+
+
+def describe_risks(footprints: Mapping[str, Footprint], pipeline: str | None) -> list[str]:
+    """Returns the warnings before the reset of one pipeline, or of all pipelines."""
+    reset = list(footprints.values()) if pipeline is None else [footprints[pipeline]]
+    read = {topic for one in footprints.values() for topic in one.read}
+    reread = {topic for one in reset for topic in one.written & read}
+    expired = {topic for one in reset if one.has_state for topic in one.expired}
+    readers = "" if pipeline is None else "reset the pipelines that read that topic too, and then "
+    twice = [
+        f"the app reads its own results in {topic}, so its counts and sums would include them twice. Before the app "
+        f"runs again, {readers}run `{command_line('topic delete-records', topic, before='latest')}`"
+        for topic in sorted(reread)
+    ]
+    partial = [
+        f"the oldest records of {topic} are gone, so totals and the oldest window would be computed without them, and "
+        "replace whole results. To keep those results, run a copy of the app with another name and output instead"
+        for topic in sorted(expired - reread)
+    ]
+    return twice + partial
