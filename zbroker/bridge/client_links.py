@@ -21,10 +21,18 @@ def disconnects(client: BaseClient) -> int:
     return client._connection.handler.network.disconnects
 
 
+def read_positions(consumer: Consumer) -> dict[TopicPartition, int]:
+    """Returns how far a consumer has read each partition.
+
+    `Consumer.position` says where a later consumer has to start, so it goes back at the end of a period.
+    """
+    return consumer._collector.positions()
+
+
 def unread_partitions(consumer: Consumer) -> list[TopicPartition]:
     """Returns the partitions that have records before their end which no poll has returned, or may have some."""
     fetchers = consumer._fetcher.partitions.copy()
-    positions = consumer.position()
+    positions = read_positions(consumer)
     unread = []
     for tp in consumer.assignment():
         fetcher = fetchers.get(tp)

@@ -16,7 +16,7 @@ from typing import Any
 
 from zbroker import Admin, Consumer, Record, TopicPartition
 from zbroker._util.text import format_count
-from zbroker.bridge.client_links import disconnects, unread_partitions
+from zbroker.bridge.client_links import disconnects, read_positions, unread_partitions
 from zbroker.bridge.endpoint import TICK_S, Away, BridgeError, BridgeRun, PositionsMoved, Sink, Stopped
 from zbroker.bridge.outbound.delivered_positions import DeliveredPositions
 from zbroker.bridge.outbound.shared_group import client_id_of
@@ -300,7 +300,7 @@ class TopicReader:
 
     def _poll(self, timeout: float) -> None:
         if self._delivered is not None:
-            self._offsets_before_poll = self._consumer.position()
+            self._offsets_before_poll = read_positions(self._consumer)
             if self._replay is not None:
                 self._offsets_before_poll |= self._backlog_starts()
             self._notice_deleted_topics()
@@ -433,7 +433,7 @@ class TopicReader:
             self._settle()
         if partitions is None:
             partitions = sorted({*self._consumer.assignment(), *self._backlog_starts()})
-        positions = self._consumer.position()
+        positions = read_positions(self._consumer)
         for tp, offset in self._backlog_starts().items():
             if tp in partitions and offset <= positions.get(tp, offset):  # a rewritten log has set the position back
                 self._steer(self._consumer.seek, tp, offset)
@@ -445,7 +445,7 @@ class TopicReader:
             with self._job.calling("sink"):
                 starts = self._sink.starts(sorted(self._unplaced))
         else:
-            starts = self._delivered.starts(sorted(self._unplaced), self._consumer.position())
+            starts = self._delivered.starts(sorted(self._unplaced), read_positions(self._consumer))
             if starts:
                 self._sink.on_source_rewritten()
         self._unverified -= self._unplaced
