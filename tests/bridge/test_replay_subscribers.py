@@ -16,7 +16,7 @@ from zbroker.bridge.endpoint import BridgeRun
 from zbroker.bridge.run import run_bridge
 from zbroker.bridge.settings import BridgeSettings, parse_sink, parse_source
 from zbroker.bridge.speed.pacing import Pace, paces_of
-from zbroker.bridge.zeromq.recorder_marks import is_recorder_of, mark_of
+from zbroker.bridge.zeromq.recorder_marks import describe_recordings, is_recorder_of, mark_of
 from zbroker.bridge.zeromq.sockets import BridgeSocket
 from zbroker.testing.nodes import wait_for
 
@@ -48,7 +48,7 @@ def start(servers, said):
 
 @pytest.mark.parametrize("transport", ["tcp", "ipc"])
 def test_a_replay_reaches_all_earlier_programs_but_its_own_recorder(
-    transport, servers, admin, topic, program, tmp_path, monkeypatch, start
+    transport, servers, admin, topic, program, tmp_path, monkeypatch, start, said
 ):
     monkeypatch.chdir(tmp_path)
     address = tcp() if transport == "tcp" else "ipc://feed"
@@ -58,6 +58,9 @@ def test_a_replay_reaches_all_earlier_programs_but_its_own_recorder(
     start(f"sub:{address}", f"topic:{other}")
     readers = [program(zmq.SUB, connect=address, subscribe=b"", reconnect_ivl=ms) for ms in (1, 300)]
     start(f"topic:{topic}", f"pub:{address}", bind=True, **REPLAY)
+    assert readers[0].poll(PATIENCE * 1000)
+    [notice] = [line for line in said if line.startswith("a recorder subscribes")]
+    assert f"of topic:{topic} in topic:{other} as new records" in notice
     for reader in readers:
         assert [reader.recv() for _ in range(50)] == numbers(0, 50)
     wait_for(lambda: values(servers, other) == numbers(0, 50), PATIENCE)
@@ -79,6 +82,11 @@ def test_a_recorder_is_known_by_its_topic_and_cluster():
     assert is_recorder_of("replay.feed", "here", [mark_of("feed", "here")])
     assert not is_recorder_of("feed", "here", [mark_of("feed"), mark_of("feed", "there")])
     assert not is_recorder_of("feed", "here", [mark_of("feed2", "here")])
+
+
+def test_a_recording_is_named_once_and_with_its_cluster():
+    marks = [mark_of("a"), mark_of("a", "here"), mark_of("b"), mark_of("b", "there"), mark_of("c")]
+    assert describe_recordings("here", marks) == {"a": "topic:a", "b": "topic:b of another cluster", "c": "topic:c"}
 
 
 def test_a_proxy_gets_the_replay_once_its_recorder_has_left(servers, topic, program, start, said):

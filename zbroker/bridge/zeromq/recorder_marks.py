@@ -22,9 +22,28 @@ def mark_of(topic: str, cluster_id: str = "") -> bytes:
 
 def is_recorder_of(source: str, cluster_id: str, marks: Iterable[bytes]) -> bool:
     """Returns whether a peer records a topic of the source, or may do so because its cluster is not known yet."""
+    return any(
+        matches([source], topic) or matches([source], FROM_ARCHIVE + topic)
+        for topic, clusters in _clusters_by_topic(marks).items()
+        if _may_be_here(cluster_id, clusters)
+    )
+
+
+def describe_recordings(cluster_id: str, marks: Iterable[bytes]) -> dict[str, str]:
+    """Returns the topics that a peer records, each with its name for a sentence."""
+    return {
+        topic: f"topic:{topic}" if _may_be_here(cluster_id, clusters) else f"topic:{topic} of another cluster"
+        for topic, clusters in _clusters_by_topic(marks).items()
+    }
+
+
+def _clusters_by_topic(marks: Iterable[bytes]) -> dict[str, set[str]]:
     clusters: dict[str, set[str]] = {}
-    for mark in marks:
+    for mark in sorted(marks):
         topic, _, cluster = mark.removeprefix(MARK).decode(errors="replace").partition(" ")
-        if matches([source], topic) or matches([source], FROM_ARCHIVE + topic):
-            clusters.setdefault(topic, set()).add(cluster)
-    return any(cluster_id in named or named == {""} for named in clusters.values())
+        clusters.setdefault(topic, set()).add(cluster)
+    return clusters
+
+
+def _may_be_here(cluster_id: str, clusters: set[str]) -> bool:
+    return cluster_id in clusters or clusters == {""}

@@ -9,7 +9,7 @@ import zmq
 
 from zbroker._util.zmq_calls import NOBLOCK, POLLIN, poll
 from zbroker.bridge.endpoint import BridgeRun
-from zbroker.bridge.zeromq.recorder_marks import MARK, is_recorder_of
+from zbroker.bridge.zeromq.recorder_marks import MARK, describe_recordings, is_recorder_of
 from zbroker.bridge.zeromq.sockets import BridgeSocket
 
 SUBSCRIBE = b"\1"
@@ -24,6 +24,7 @@ class Subscriber:
         joined_at: the monotonic time of the first subscription.
         granted: the prefixes whose messages the socket sends to it.
         is_new: whether the sink has yet to send it anything.
+        announced: the topics of which the bridge has said that this subscriber records them.
     """
 
     joined_at: float
@@ -32,6 +33,7 @@ class Subscriber:
     marks: set[bytes] = field(default_factory=set)
     granted: set[bytes] = field(default_factory=set)
     is_new: bool = True
+    announced: set[str] = field(default_factory=set)
 
 
 class Subscribers:
@@ -63,7 +65,25 @@ class Subscribers:
                 subscribed.append((subscriber, event.bytes[1:]))
         for gone in self._by_connection.keys() - self._own.connections().values():
             del self._by_connection[gone]
+        if subscribed:
+            self._announce_recorders()
         return [prefix for subscriber, prefix in subscribed if prefix in subscriber.granted]
+
+    def _announce_recorders(self) -> None:
+        """Says in which topics the readers store the messages.
+
+        A recorder on a mistyped address looks the same as one that is meant to get them. So it is served, and this is
+        no warning.
+        """
+        settings = self._job.settings
+        for reader in self.readers:
+            for topic, name in describe_recordings(self._cluster_id, reader.marks).items():
+                if topic not in reader.announced:
+                    reader.announced.add(topic)
+                    self._job.say(
+                        f"a recorder subscribes to {settings.sink}, and stores the messages of {settings.source} in "
+                        f"{name} as new records; if they do not belong there, stop this bridge and check its address"
+                    )
 
     def _on_event(self, event: zmq.Frame) -> Subscriber | None:
         """Applies a subscription or its end, and returns whose it is."""
