@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 
+import pytest
 import zmq
 from support.bridges import tcp, values
 from support.patience import PATIENCE
@@ -56,3 +57,21 @@ def test_a_failed_replay_ends_the_replays_and_no_recorder():
     assert not jobs["recorder"].stopping.is_set()
     assert list(supervisor.failures) == ["bad"]
     supervisor.stop()
+
+
+@pytest.mark.parametrize("is_retried", [False, True])
+def test_a_bridge_says_that_it_keeps_trying_only_if_it_does(is_retried, monkeypatch):
+    def run(job):
+        runs.append(job)
+        if job.settings.sink.address == "other":
+            wait_for(lambda: len(runs) > 3 if is_retried else supervisor.failures, PATIENCE)
+        raise BridgeError("no")
+
+    monkeypatch.setattr("zbroker.bridge.supervisor.FIRST_PAUSE_S", 0.001 if is_retried else PATIENCE)
+    runs, said = [], []
+    jobs = {name: job_of("sub:ipc://a", f"topic:{name}") for name in ("first", "other")}
+    jobs["first"].warn = said.append
+    supervisor = Supervisor(jobs, run, str)
+    supervisor.start()
+    assert all(ended.wait(PATIENCE) for ended in supervisor.ended.values())
+    assert said == (["no; the bridge keeps trying"] if is_retried else [])

@@ -47,6 +47,8 @@ class Supervisor:
         self._working = set(jobs)
         self._ready_since: dict[str, float] = {}
         self._causes: dict[str, str] = {}
+        self._untold: dict[str, str] = {}
+        """The warnings that wait for a bridge's next run. If all bridges fail meanwhile, there is no next run."""
         self._lock = threading.Lock()
         for job in jobs.values():
             job.failed_bridges = self._causes
@@ -90,6 +92,8 @@ class Supervisor:
                 with self._lock:
                     if self.over.is_set():
                         return
+                    if name in self._untold:
+                        self.jobs[name].warn(self._untold.pop(name))
                     self.jobs[name] = self.jobs[name].successor()
                     self._working.add(name)
         finally:
@@ -121,8 +125,10 @@ class Supervisor:
         is_retried = name not in self._one_offs and not would_repeat
         outlook = "the bridge keeps trying" if is_retried else "the bridge has ended"
         cause = f"{self._explain(error).rstrip('.')}; {outlook}"
-        if cause != self._causes.get(name):
+        if not is_retried:
             job.warn(cause)
+        elif cause != self._causes.get(name):
+            self._untold[name] = cause
         self._causes[name] = cause
         return is_retried
 
