@@ -115,6 +115,15 @@ def test_a_replay_waits_for_a_program_that_is_restarted(kind, servers, topic, pr
     assert any("has missed 1 message;" in line for line in said) == (kind == "pub")
 
 
+def test_a_replay_that_is_stopped_without_a_reader_says_that_it_has_sent_nothing(servers, topic, start, monkeypatch):
+    monkeypatch.setattr("zbroker.bridge.outbound.topic_reader.STALL_S", 0)
+    fill(servers, topic, [b"1"])
+    job = start(f"topic:{topic}", f"pub:{tcp()}", bind=True, **REPLAY)
+    wait_for(lambda: job.waits.longest(0, 0), PATIENCE)
+    job.stop()
+    assert "has taken no records" in wait_for(lambda: job.unfinished, PATIENCE)
+
+
 def test_a_shared_clock_stands_until_all_readers_are_back():
     pace = Pace(1, bridges=2)
     pace.on_ready("a", 0, 100)

@@ -211,7 +211,9 @@ class TopicReader:
             if self._replay is not None:
                 self._replay.leave()
             if self._sink.in_flight or self._stalled_since is not None:
-                job.unfinished = f"{job.settings.sink} has not taken the last records, which stay in their topic"
+                has_begun = job.messages or self._sink.in_flight
+                outcome = "has not taken the last records, which" if has_begun else "has taken no records; they"
+                job.unfinished = f"{job.settings.sink} {outcome} stay in their topic"
             self._close()
 
     def _has_ended(self) -> bool:
