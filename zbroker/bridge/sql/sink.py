@@ -5,7 +5,7 @@ So after a refusal, transactions begin again with one row, double while they suc
 that is refused alone does not fit. That costs a few attempts, however long the backlog is.
 
 A record that needs a new column has a transaction to itself. So the table is locked only briefly, and a record that is
-refused leaves no columns behind.
+refused leaves no columns behind. `zbroker.bridge.sql.shares` limits what one key adds.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
-from functools import cache
+from functools import cache, lru_cache
 from itertools import groupby
 from math import inf
 from time import monotonic
@@ -26,13 +26,27 @@ from zbroker import Record, TopicPartition
 from zbroker.bridge.endpoint import TICK_S, Away, BridgeRun, PositionsMoved, Sink
 from zbroker.bridge.outbound.newest import CONFLICT_WARNING_S, Ages, describe_conflict
 from zbroker.bridge.set_aside.own_topic import use_own_topic
+from zbroker.bridge.sql.added import AddedColumns
 from zbroker.bridge.sql.database import Database, Locked, Refused, Unsuitable, may_pass, reason_of
 from zbroker.bridge.sql.errors import Place, SqlMisfits, describe, place_of
 from zbroker.bridge.sql.filled import FilledColumns
 from zbroker.bridge.sql.layout import rules_of
 from zbroker.bridge.sql.positions import POSITIONS, Positions
 from zbroker.bridge.sql.row_versions import RowVersions
-from zbroker.bridge.sql.rows import KEY, OFFSET, PARTITION, ROW, TIMESTAMP, TOPIC, Column, Columns, Misfit, Row
+from zbroker.bridge.sql.rows import (
+    KEY,
+    OFFSET,
+    PARTITION,
+    ROW,
+    TIMESTAMP,
+    TOPIC,
+    Column,
+    Columns,
+    Misfit,
+    Row,
+    key_text,
+)
+from zbroker.bridge.sql.shares import Cause, Shares
 from zbroker.bridge.sql.stale_rows import StaleRows
 from zbroker.bridge.sql.table import Table
 from zbroker.client.admin.batch_client import BatchClient
@@ -43,7 +57,7 @@ from zbroker.formats.message_parts import USE_ARCHIVE, OmittedParts
 from zbroker.formats.row_versions import has_rows, row_in
 from zbroker.formats.values import are_json, escaped_text
 from zbroker.protocol.messages import TopicSchema
-from zbroker.schemas.fields import ColumnType, column_types
+from zbroker.schemas.fields import ColumnType, column_types, schema_fields
 from zbroker.schemas.foreign_values import ADVICE, JSON_NULL, NULL_ADVICE, looks_like, with_advice
 
 COLUMNS_TRUSTED_S = 1.0
@@ -95,6 +109,9 @@ class SqlSink(Sink):
         self._stale_rows = StaleRows(job, admin, self._positions)
         self._is_retry = retried is not None
         self._filled = FilledColumns(job, self._table)
+        self._added = AddedColumns(self._table)
+        self._shares: Shares | None = None
+        """None until a record needs a column, and again whenever the columns are read."""
         self._versions = RowVersions(job, self._table)
         self._can_update = False
         self._errors: SqlMisfits | None = None
@@ -107,12 +124,14 @@ class SqlSink(Sink):
         self._refused: dict[Place, str] = {}
         self._last_schemas: dict[str, TopicSchema | None] = {}
         self._schema_of = cache(self._find_schema)
+        self._declared_in = lru_cache(maxsize=64)(schema_fields)
         self._omitted = OmittedParts(job.warn, "an SQL table", USE_ARCHIVE)
 
     def open(self, _topics: Sequence[str]) -> None:
         self._open_error_topic()
         with self._database.transaction(changes_table=True) as connection:
             self._positions.create(connection)
+            self._added.prepare(connection)
 
     def _open_error_topic(self) -> None:
         errors_to = self._job.settings.errors_to
@@ -191,6 +210,7 @@ class SqlSink(Sink):
         settings = self._job.settings
         name = self._table.name
         self._columns = None
+        self._shares = None
         self._schema_of.cache_clear()
         with self._database.transaction() as connection:
             self._table.read(connection, for_updates=bool(self._key))
@@ -259,6 +279,8 @@ class SqlSink(Sink):
                 if self._refused and (reason := self._refused.get(place_of(record))):
                     raise Misfit(reason)
                 row = columns.row(record)
+                if row.new_columns:
+                    self._check_share(row, columns)
             except Misfit as misfit:
                 reason = self._refused.get(place_of(record)) or self._explain(misfit, record)
                 if self._errors is None:
@@ -275,6 +297,26 @@ class SqlSink(Sink):
             if len(batch.rows) == self._limit:
                 break
         return batch
+
+    def _check_share(self, row: Row, columns: Columns) -> None:
+        """Raises `Misfit` if a row's key may not add the columns that the row needs."""
+        names = self._names_in_share(row)
+        if not names:
+            return
+        if self._shares is None:
+            with self._database.transaction() as connection:
+                causes = self._added.read(connection)
+            width_max = rules_of(self._database.dialect).width_max
+            present = self._table.columns | columns.missing
+            self._shares = Shares(causes, present, width_max, limits_changes=not self._is_retry)
+        self._shares.check(_cause_of(row).key, names)
+
+    def _names_in_share(self, row: Row) -> list[str]:
+        """Returns those of a row's new columns that count against its key."""
+        if row.record.key is None:
+            return []
+        declared = self._declared_in(self._schema_of(row.record.topic))
+        return [name for name in row.new_columns if name != ROW and name not in declared]
 
     def _deletes_nothing(self, record: Record) -> bool:
         """A tombstone must not create the table, since it lacks the fields that the primary key may need."""
@@ -318,9 +360,13 @@ class SqlSink(Sink):
 
     def _commit(self, batch: Batch, records: Sequence[Record], columns: Columns) -> None:
         written = [row.record for row in batch.rows]
+        # It may have to ask the cluster for a schema, which must not happen while the table is locked.
+        in_share = self._names_in_share(batch.rows[0]) if batch.added else []
         with self._database.transaction(written, changes_table=bool(batch.added)) as connection:
             if batch.added:
                 self._change_table(connection, batch.rows[0], columns)
+                if in_share:
+                    self._added.add(connection, in_share, _cause_of(batch.rows[0]))
                 if ROW in batch.added and self._versions.keeps_newest:
                     self._table.index_rows(connection)
             # Positions come first if a row can collide with that of another bridge, or would be blamed for it. Else
@@ -418,6 +464,10 @@ class SqlSink(Sink):
         record, reason = batch.misfits[-1]
         job.last_key = escaped_text((record.key or b"(none)")[:KEY_BYTES_SHOWN])
         job.note_set_aside(len(places), describe(places[-1]), reason)
+
+
+def _cause_of(row: Row) -> Cause:
+    return Cause(key_text(row.record.key) or "", describe(place_of(row.record)))
 
 
 def _listed(columns: dict[str, Column]) -> str:

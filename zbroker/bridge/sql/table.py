@@ -36,6 +36,7 @@ TYPES: dict[Kind, sa.types.TypeEngine[Any]] = {
     "time": sa.DateTime(timezone=True),
 }
 FILLED_NAME = "zbroker_columns"
+ADDED_NAME = "zbroker_added_columns"
 TIME_INDEX = "zbroker_times"
 """Begins the name of a new table's index, and so marks a table that may get `ROW`. Up to 0.9.5, it lacked the `s`."""
 KEYS_AT_ONCE = 100
@@ -381,7 +382,7 @@ def _check_name(written: str, dialect: sa.Dialect) -> None:
     longest = dialect.max_identifier_length
     if not 0 < len(name.encode()) <= longest:
         raise BridgeError(f"a table's name has 1 to {longest} bytes in this database; choose another --table")
-    if name.lower() in (POSITIONS.name, FILLED_NAME):
+    if name.lower() in (POSITIONS.name, FILLED_NAME, ADDED_NAME):
         raise BridgeError(f"{name.lower()} is the bridge's own table; choose another --table")
 
 

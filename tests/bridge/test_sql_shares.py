@@ -1,0 +1,95 @@
+"""One key can neither use up a table's columns, nor keep the bridge busy with changes of the table."""
+
+import pytest
+from support.bridges import fill, query, stored
+from support.sql import as_json, columns_of, rows_of
+
+from zbroker.bridge.sql import shares
+from zbroker.bridge.sql.rows import OWN_COLUMNS, Misfit
+from zbroker.bridge.sql.shares import Cause, Shares
+
+
+class Table:
+    def __init__(self, width_max):
+        self.columns = set(OWN_COLUMNS)
+        self.causes = {}
+        self._width_max = width_max
+
+    def add(self, key, count):
+        """Returns whether a record gets that many new columns."""
+        names = [f"f{len(self.causes) + at}" for at in range(count)]
+        try:
+            Shares(self.causes, self.columns, self._width_max).check(key, names)
+        except Misfit:
+            return False
+        self.columns.update(names)
+        self.causes |= dict.fromkeys(names, Cause(key, names[0]))
+        return True
+
+
+@pytest.mark.parametrize("width_max", [1600, 2000])
+@pytest.mark.parametrize("at_once", [1, 9, 100, 800, 1500])
+def test_ever_new_names_leave_room_for_a_wide_record_and_its_next_firmware(width_max, at_once):
+    table = Table(width_max)
+    changes = sum(table.add("bad", at_once) for _ in range(120))
+    assert changes <= 100
+    assert table.add("plc", 500)
+    assert table.add("plc", 50)
+    assert table.add("pump", 1)
+
+
+def test_a_key_leaves_columns_in_a_table_that_is_wide_already():
+    table = Table(2000)
+    assert all(table.add(plc, 500) for plc in "abc")
+    while table.add("bad", 8):
+        pass
+    assert table.add("pump", 20)
+
+
+def test_dropped_columns_do_not_count():
+    table = Table(2000)
+    assert table.add("a", 1000)
+    assert not table.add("a", 1)
+    table.columns = set(OWN_COLUMNS)
+    assert table.add("a", 1)
+
+
+@pytest.fixture
+def errors(admin, topic, monkeypatch):
+    monkeypatch.setattr(shares, "CHANGES_MAX", 2)
+    return admin.create_topic(f"{topic}.errors").name
+
+
+def test_a_keys_limit_outlasts_the_bridge_and_a_retry_lifts_it(servers, admin, topic, errors, url, load):
+    admin.set_schema(topic, {"properties": {"declared": {}}})
+    fill(servers, topic, as_json({"e0": 1}, {"e1": 1}, {"e2": 1}), [b"bad"] * 3)
+    assert load("--errors-to", errors)[0] == 0
+    fill(servers, topic, as_json({"e3": 1}, {"declared": 1}, {"e0": 2}, {"fault": 1}), [*[b"bad"] * 3, b"good"])
+    fill(servers, topic, as_json({"a": 1}, {"b": 1}, {"c": 1}))
+    status, said = load("--errors-to", errors)
+    assert status == 0
+    assert "2 records with this key have added columns already" in said
+    assert columns_of(url, topic)[4:] == ["e0", "e1", "declared", "fault", "a", "b", "c"]
+    assert [record.value for record in stored(servers, errors)] == as_json({"e2": 1}, {"e3": 1})
+
+    assert load("--errors-to", errors, "--retry")[0] == 0
+    assert [row["_offset"] for row in rows_of(url, topic)] == list(range(10))
+
+
+def test_a_first_record_cannot_use_up_the_columns(servers, topic, errors, url, load):
+    fill(servers, topic, as_json({f"e{at}": True for at in range(1500)}, {"bar": 3}), [b"bad", b"good"])
+    status, said = load("--errors-to", errors)
+    assert status == 0
+    assert "one key may add at most" in said
+    assert query(url, f"select _key from {topic}") == [("good",)]
+
+
+def test_the_limit_holds_without_the_rights_for_the_list(servers, topic, errors, postgres, run):
+    query(postgres.url, f"create user {topic} password 's3cret'; create schema authorization {topic}")
+    columns = "table_name text, column_name text, _key text, place text"
+    query(postgres.url, f"create table {topic}.zbroker_added_columns ({columns})")
+    url = postgres.url.replace("ada", topic) + f"?options=-csearch_path%3D{topic}"
+    fill(servers, topic, as_json({"e0": 1}, {"e1": 1}, {"e2": 1}), [b"bad"] * 3)
+    options = ("--table", "t", "--group", topic, "--until-end", "--errors-to", errors)
+    assert run(f"topic:{topic}", f"sql:{url}", *options)[0] == 0
+    assert columns_of(url, "t")[4:] == ["e0", "e1"]

@@ -1,0 +1,58 @@
+"""Remembers for which key each column of a table was added, so that a restart gives no key a new share of columns."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+import sqlalchemy as sa
+from sqlalchemy import exc
+
+from zbroker.bridge.sql.database import lacks_right
+from zbroker.bridge.sql.shares import Cause
+from zbroker.bridge.sql.table import ADDED_NAME, Table
+
+ADDED = sa.Table(
+    ADDED_NAME, sa.MetaData(), *(sa.Column(name, sa.Text) for name in ("table_name", "column_name", "_key", "place"))
+)
+
+
+class AddedColumns:
+    """The causes of one table's columns. The caller owns the transactions.
+
+    Without the rights for the list, the causes are kept only in memory: a bridge does not need the list to be correct.
+    """
+
+    def __init__(self, table: Table) -> None:
+        self._table = table
+        self._is_stored = False
+        self._in_memory: dict[str, Cause] = {}
+
+    def prepare(self, connection: sa.Connection) -> None:
+        """Creates the list, and finds out whether the bridge may use it."""
+        try:
+            with connection.begin_nested():
+                ADDED.create(connection, checkfirst=True)
+                connection.execute(ADDED.insert().from_select(ADDED.c.keys(), ADDED.select().where(sa.false())))
+                connection.execute(ADDED.delete().where(sa.false()))
+        except exc.DBAPIError as error:
+            if not lacks_right(error):
+                raise
+        else:
+            self._is_stored = True
+
+    def read(self, connection: sa.Connection) -> Mapping[str, Cause]:
+        """Returns the causes by the names of their columns, some of which the table may lack."""
+        if not self._is_stored:
+            return self._in_memory
+        found = connection.execute(ADDED.select().where(ADDED.c.table_name == self._table.full_name))
+        return {name: Cause(key, place) for _, name, key, place in found}
+
+    def add(self, connection: sa.Connection, names: list[str], cause: Cause) -> None:
+        """Notes the cause of new columns, in place of that of dropped columns with the same names."""
+        if not self._is_stored:
+            self._in_memory |= dict.fromkeys(names, cause)
+            return
+        table = self._table.full_name
+        connection.execute(ADDED.delete().where(ADDED.c.table_name == table, ADDED.c.column_name.in_(names)))
+        entry = {"table_name": table, "_key": cause.key, "place": cause.place}
+        connection.execute(ADDED.insert(), [entry | {"column_name": name} for name in names])
