@@ -85,6 +85,22 @@ def test_recent_misfits_need_force(run, servers, admin, plain, file):
     assert run("schema", "set", plain, file, *OPTIONS, "--force")[0] == 0
 
 
+def test_old_misfits_do_not_keep_a_field_from_being_added(run, servers, admin, plain, file):
+    admin.set_schema(plain, file, **PROTOBUF)
+    fill(servers, plain, [oven("cycles: 1"), b"SENSOR ERROR"], [b"p1", b"p4"])
+    file.write_bytes(NEWER)
+    resources = file.with_name("resources.yaml")
+    entry = {"schema": file.name, "schema_encoding": "protobuf", "schema_message": "plant.Oven"}
+    resources.write_text(json.dumps({"topics": {plain: entry}}))
+    for command in (("apply", resources, "--yes"), ("schema", "set", plain, file)):
+        status, printed, said = run(*command)
+        assert status == 0, said
+        assert "(1 did not fit the previous schema either): key 'p4'" in printed + said
+    assert "fan" in admin.schema(plain)["properties"]
+    assert run("schema", "check", plain, file)[0] == 1
+    admin.set_schema(plain, OVENS, **PROTOBUF)
+
+
 def test_admin_takes_a_path_or_bytes(servers, admin, plain, file):
     async def set_it():
         async with AsyncAdmin(servers) as other:

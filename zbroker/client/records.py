@@ -247,16 +247,19 @@ class SchemaMisfit(msgspec.Struct, frozen=True):
     """A record that does not fit a schema.
 
     `field` is the path of the invalid field, such as `oven.celsius`. It is empty if the value as a whole is invalid.
+    `key` is the start of the record's key, as text.
     """
 
     partition: int
     offset: int
     field: str
     cause: str
+    key: str | None = None
 
     def __str__(self) -> str:
         field = f", field {self.field!r}" if self.field else ""
-        return f"partition {self.partition}, offset {self.offset}{field}: {self.cause}"
+        key = "" if self.key is None else f"key '{self.key}', "
+        return f"{key}partition {self.partition}, offset {self.offset}{field}: {self.cause}"
 
 
 class SchemaCheck(msgspec.Struct, frozen=True):
@@ -269,7 +272,14 @@ class SchemaCheck(msgspec.Struct, frozen=True):
     checked: int
     misfits: int
     examples: tuple[SchemaMisfit, ...]
-    """Up to three of the records that do not fit the schema."""
+    """Up to three of the records that do not fit the schema. They are old misfits only if there are no others."""
+    old_misfits: int = 0
+    """How many of the misfits do not fit the topic's present schema either."""
+
+    @property
+    def new_misfits(self) -> int:
+        """The number of misfits that are a reason to refuse the schema."""
+        return self.misfits - self.old_misfits
 
     def __str__(self) -> str:
         if not self.checked:
@@ -278,7 +288,8 @@ class SchemaCheck(msgspec.Struct, frozen=True):
             return f"the recent records of {self.topic} fit ({self.checked:,} tried)"
         verb = "does" if self.misfits == 1 else "do"
         examples = "; ".join(map(str, self.examples))
-        return f"{self.misfits:,} of the last {self.checked:,} records of {self.topic} {verb} not fit: {examples}"
+        old = f" ({self.old_misfits:,} did not fit the previous schema either)" if self.old_misfits else ""
+        return f"{self.misfits:,} of the last {self.checked:,} records of {self.topic} {verb} not fit{old}: {examples}"
 
 
 class GroupSummary(msgspec.Struct, frozen=True):

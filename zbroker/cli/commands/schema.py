@@ -94,8 +94,9 @@ def set_schema(
 ) -> None:
     """Give a topic the schema in a JSON or YAML file, or in a Protobuf descriptor set.
 
-    The last 1,000 records are checked first. With --mode refuse, they must all fit. The command refuses a file with a
-    misspelled keyword or with the same key twice, and a document that would check nothing, such as a sample record.
+    The last 1,000 records are checked first. With --mode refuse, they must all fit, except those that did not fit the
+    previous schema either. The command refuses a file with a misspelled keyword or with the same key twice, and a
+    document that would check nothing, such as a sample record.
 
     A descriptor set comes from `protoc --include_imports --descriptor_set_out`. Readers then decode the topic's values.
     Nodes do not check Protobuf values.
@@ -106,7 +107,7 @@ def set_schema(
         raise click.UsageError("nodes do not check Protobuf values; leave out --mode")
     if not force:
         found = _try_records(admin, name, chosen)
-        if found.misfits and mode != "warn":
+        if found.new_misfits and mode != "warn":
             other_way = "" if is_protobuf else " begin with --mode warn,"
             raise click.ClickException(f"{found}; correct the schema,{other_way} or use --force")
         print_info(str(found))

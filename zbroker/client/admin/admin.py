@@ -259,7 +259,7 @@ class Admin(BaseAdmin):
             mode: `"refuse"` rejects values that do not fit the schema, and `"warn"` stores them. In both modes, the
                 cluster reports values that do not fit in `cluster().findings`. With Protobuf, nodes store any value.
             force: set the schema without checking the topic's last 1,000 records. Without `force`, the mode `"refuse"`
-                requires that all these records fit the schema.
+                requires that all these records fit the schema, except those that did not fit the previous schema.
 
         Raises:
             InvalidSchema: the schema is invalid or too costly to check, or recent records do not fit it.

@@ -9,6 +9,7 @@ from typing import Any, Literal, get_args
 
 import msgspec
 
+from zbroker._util.text import escape_text
 from zbroker.client.admin import operations
 from zbroker.client.admin.fetching import fetch_batches
 from zbroker.client.admin.operations import Operation, ask, find_topic, new_request_id
@@ -16,12 +17,12 @@ from zbroker.client.base_client import require
 from zbroker.client.batch_records import records_of
 from zbroker.client.logger import log
 from zbroker.client.records import Record, SchemaCheck, SchemaMisfit
-from zbroker.errors import InvalidSchema, OffsetOutOfRange, ZBrokerError
+from zbroker.errors import ConfigError, InvalidSchema, OffsetOutOfRange, ZBrokerError
 from zbroker.protocol import messages
 from zbroker.protocol.messages import ProtobufSchema, SchemaEncoding, SchemaMode, TopicSchema
 from zbroker.protocol.unreadable import find_gap
 from zbroker.schemas import inference
-from zbroker.schemas.checker import VALUE_BYTES_MAX, checker_of, parse_document
+from zbroker.schemas.checker import VALUE_BYTES_MAX, Checker, checker_of, parse_document
 from zbroker.schemas.encodings import has_packed_numbers
 from zbroker.schemas.mistakes import check_mistakes, ignored_keywords
 from zbroker.schemas.models import model_schema
@@ -29,6 +30,7 @@ from zbroker.schemas.protobuf import ProtobufChecker, protobuf_schema
 
 RECENT_RECORDS = 1000
 EXAMPLES = 3
+KEY_BYTES_SHOWN = 100
 
 Encoding = Literal["json", "msgpack", "protobuf"]
 SchemaSource = Mapping[str, Any] | type | bytes | str | os.PathLike[str]
@@ -85,13 +87,15 @@ def set_schema(name: str, schema: TopicSchema, force: bool) -> Operation[None]:
     _, topic = yield from find_topic(name, "manage")
     if schema.mode != "warn" and not force:
         found = yield from check_schema(name, schema)
-        if found.misfits:
+        if found.new_misfits:
             other_way = "" if isinstance(schema, ProtobufSchema) else " begin with mode='warn',"
             raise InvalidSchema(
                 f"{found}; correct the schema,{other_way} or pass force=True",
                 checked=found.checked,
                 misfits=found.misfits,
             )
+        if found.old_misfits:
+            log.warning("%s", found)
     json_schema, protobuf = messages.split_schema(schema)
     message = messages.AlterTopic(
         name=name, topic_id=topic.topic_id, request_id=new_request_id(), schema=json_schema, protobuf=protobuf
@@ -140,33 +144,71 @@ def get_schema(name: str) -> Operation[dict[str, Any] | None]:
 
 def check_schema(name: str, schema: TopicSchema) -> Operation[SchemaCheck]:
     """See `Admin.check_schema`."""
-    records = yield from _recent_records(name)
-    checker = ProtobufChecker(schema) if isinstance(schema, ProtobufSchema) else checker_of(schema)
-    if isinstance(schema, ProtobufSchema):  # a value that was cut would not parse
-        records = [record for record in records if len(record.value or b"") <= VALUE_BYTES_MAX]
-    misfits = [records[index] for index in checker.misfits([record.value for record in records])]
+    _, topic = yield from find_topic(name)
+    records = yield from _recent_records(topic)
+    return try_records(name, records, schema, topic.schema)
+
+
+def try_records(name: str, records: Sequence[Record], schema: TopicSchema, present: TopicSchema | None) -> SchemaCheck:
+    """Returns how a topic's records fit a schema that is to replace the topic's `present` schema."""
+    checker = _checker_for(schema)
+    tried = [record for record in records if _can_judge(schema, record)]
+    misfits = [tried[index] for index in checker.misfits([record.value for record in tried])]
+    old = _old_misfits(misfits, schema, present)
+    new = [record for index, record in enumerate(misfits) if index not in old]
     examples = []
-    for record in misfits[-EXAMPLES:]:
+    for record in (new or misfits)[-EXAMPLES:]:
         violation = checker.explain(record.value or b"")
         assert violation is not None
-        examples.append(SchemaMisfit(record.partition, record.offset, violation.field, violation.cause))
-    return SchemaCheck(name, len(records), len(misfits), tuple(examples))
+        key = (
+            None if record.key is None else escape_text(record.key[:KEY_BYTES_SHOWN].decode(errors="backslashreplace"))
+        )
+        examples.append(SchemaMisfit(record.partition, record.offset, violation.field, violation.cause, key))
+    return SchemaCheck(name, len(tried), len(misfits), tuple(examples), len(old))
+
+
+def _old_misfits(misfits: Sequence[Record], schema: TopicSchema, present: TopicSchema | None) -> set[int]:
+    """Returns the indexes of the misfits that the present schema does not take either."""
+    if present is None or not misfits or _ends_trial(schema, present):
+        return set()
+    try:
+        checker = _checker_for(present)
+    except (InvalidSchema, ConfigError):  # this client cannot read it, which must not keep it from being replaced
+        return set()
+    found = checker.misfits([record.value for record in misfits])
+    return {index for index in found if _can_judge(present, misfits[index])}
+
+
+def _ends_trial(schema: TopicSchema, present: TopicSchema) -> bool:
+    """Returns whether a schema that only warned is to refuse. Its misfits are then just what the check is for."""
+    if isinstance(present, ProtobufSchema) or present.mode != "warn" or present.encoding != schema.encoding:
+        return False
+    return parse_document(present.text) == parse_document(schema.text)
+
+
+def _checker_for(schema: TopicSchema) -> Checker | ProtobufChecker:
+    return ProtobufChecker(schema) if isinstance(schema, ProtobufSchema) else checker_of(schema)
+
+
+def _can_judge(schema: TopicSchema, record: Record) -> bool:
+    """Returns False for a Protobuf value that was cut, and so would not parse."""
+    return not isinstance(schema, ProtobufSchema) or len(record.value or b"") <= VALUE_BYTES_MAX
 
 
 def infer_schema(name: str, encoding: SchemaEncoding) -> Operation[dict[str, Any]]:
     """See `Admin.infer_schema`."""
     require(encoding in get_args(SchemaEncoding), f"a schema is inferred from 'json' or 'msgpack', not {encoding!r}")
-    values = [record.value for record in (yield from _recent_records(name)) if record.value is not None]
+    _, topic = yield from find_topic(name)
+    values = [record.value for record in (yield from _recent_records(topic)) if record.value is not None]
     if not values:
         raise InvalidSchema(f"topic {name!r} has no values to infer a schema from; write some records first")
     return inference.infer_schema(values, encoding)
 
 
-def _recent_records(name: str) -> Operation[list[Record]]:
+def _recent_records(topic: messages.Topic) -> Operation[list[Record]]:
     """Returns the records at the last `RECENT_RECORDS` offsets, to which all partitions contribute alike."""
-    _, topic = yield from find_topic(name)
-    starts = yield from operations.offsets(name, "earliest", None)
-    ends = yield from operations.offsets(name, "latest", None, "committed")
+    starts = yield from operations.offsets(topic.name, "earliest", None)
+    ends = yield from operations.offsets(topic.name, "latest", None, "committed")
     numbers = sorted(starts)
     shares = _shares([max(0, ends[number] - starts[number]) for number in numbers], RECENT_RECORDS)
     records = []

@@ -55,15 +55,18 @@ class Application:
         if files and wanted.users and present.users is not None:
             self.keys = files.missing_in(wanted.users, present.users, is_first=is_first)
             self.changes.lines += [f"+ key of {key.user}: {key.path}" for key in self.keys]
+        self._notes: list[str] = []
         for change in self.changes.topics:
             if client and not change.is_new:
-                _check_records(client, change)
+                self._notes += _check_records(client, change)
 
     def run(self, client: BatchClient, say: Callable[[str], None]) -> None:
         """Makes the changes. After an interruption, a new `Application` has the changes that are left."""
         for change in self.changes.topics:
             with change.topic.errors():
                 _change_topic(client, change)
+        for note in self._notes:
+            say(note)
         for name in self.changes.mqtt_topics:
             settings: dict[str, Any] = OWN_TOPICS[name]
             client.create_topics([name], exist_ok=True, **settings)
@@ -84,16 +87,18 @@ class Application:
             client.add_public_keys({key.user: key.pair.public for key in self.keys})
 
 
-def _check_records(client: BatchClient, change: TopicChange) -> None:
+def _check_records(client: BatchClient, change: TopicChange) -> list[str]:
+    """Raises if a topic's records speak against its new schema. Returns what to say of misfits that do not."""
     schema = change.topic.schema
     if not change.changes_schema or schema is None or schema.mode == "warn":
-        return
+        return []
     with change.topic.errors("schema"):
         found = client.check_schema(change.topic.name, **_arguments_of(schema))
-        if found.misfits:
+        if found.new_misfits:
             is_protobuf = isinstance(schema, ProtobufSchema)
             other_way = "set it with `zbroker schema set --force`" if is_protobuf else "begin with `schema_mode: warn`"
             raise InvalidSchema(f"{found}; correct the schema, or {other_way}")
+    return [str(found)] if found.old_misfits else []
 
 
 def _arguments_of(schema: TopicSchema) -> dict[str, Any]:
