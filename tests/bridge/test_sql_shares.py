@@ -1,38 +1,38 @@
-"""One key can neither use up a table's columns, nor keep the bridge busy with changes of the table."""
+"""One key cannot use up a table's columns."""
 
 import pytest
 from support.bridges import fill, query, stored
 from support.sql import as_json, columns_of, rows_of
 
-from zbroker.bridge.sql import shares
+from zbroker.bridge.sql import sink
 from zbroker.bridge.sql.rows import OWN_COLUMNS, Misfit
-from zbroker.bridge.sql.shares import Cause, Shares
+from zbroker.bridge.sql.shares import Shares
 
 
 class Table:
     def __init__(self, width_max):
         self.columns = set(OWN_COLUMNS)
-        self.causes = {}
+        self.keys = {}
         self._width_max = width_max
 
     def add(self, key, count):
         """Returns whether a record gets that many new columns."""
-        names = [f"f{len(self.causes) + at}" for at in range(count)]
+        names = [f"f{len(self.keys) + at}" for at in range(count)]
         try:
-            Shares(self.causes, self.columns, self._width_max).check(key, names)
+            Shares(self.keys, self.columns, self._width_max).check(key, names)
         except Misfit:
             return False
         self.columns.update(names)
-        self.causes |= dict.fromkeys(names, Cause(key, names[0]))
+        self.keys |= dict.fromkeys(names, key)
         return True
 
 
 @pytest.mark.parametrize("width_max", [1600, 2000])
-@pytest.mark.parametrize("at_once", [1, 9, 100, 800, 1500])
+@pytest.mark.parametrize("at_once", [9, 100, 800, 1500])
 def test_ever_new_names_leave_room_for_a_wide_record_and_its_next_firmware(width_max, at_once):
     table = Table(width_max)
-    changes = sum(table.add("bad", at_once) for _ in range(120))
-    assert changes <= 100
+    while table.add("bad", at_once):
+        pass
     assert table.add("plc", 500)
     assert table.add("plc", 50)
     assert table.add("pump", 1)
@@ -46,6 +46,11 @@ def test_a_key_leaves_columns_in_a_table_that_is_wide_already():
     assert table.add("pump", 20)
 
 
+def test_a_controller_may_report_its_fields_one_by_one():
+    table = Table(1600)
+    assert all(table.add("plc", 1) for _ in range(500))
+
+
 def test_dropped_columns_do_not_count():
     table = Table(2000)
     assert table.add("a", 1000)
@@ -55,12 +60,22 @@ def test_dropped_columns_do_not_count():
 
 
 @pytest.fixture
-def errors(admin, topic, monkeypatch):
-    monkeypatch.setattr(shares, "CHANGES_MAX", 2)
+def errors(admin, topic):
     return admin.create_topic(f"{topic}.errors").name
 
 
-def test_a_keys_limit_outlasts_the_bridge_and_a_retry_lifts_it(servers, admin, topic, errors, url, load):
+@pytest.fixture
+def two_columns_each(monkeypatch):
+    def narrow(keys, columns, width_max):
+        shares = Shares(keys, columns, width_max)
+        shares._width_max = 4
+        return shares
+
+    monkeypatch.setattr(sink, "Shares", narrow)
+
+
+@pytest.mark.usefixtures("two_columns_each")
+def test_a_keys_limit_outlasts_the_bridge_and_a_schema_lifts_it(servers, admin, topic, errors, url, load):
     admin.set_schema(topic, {"properties": {"declared": {}}})
     fill(servers, topic, as_json({"e0": 1}, {"e1": 1}, {"e2": 1}), [b"bad"] * 3)
     assert load("--errors-to", errors)[0] == 0
@@ -68,10 +83,11 @@ def test_a_keys_limit_outlasts_the_bridge_and_a_retry_lifts_it(servers, admin, t
     fill(servers, topic, as_json({"a": 1}, {"b": 1}, {"c": 1}))
     status, said = load("--errors-to", errors)
     assert status == 0
-    assert "2 records with this key have added columns already" in said
+    assert "one key may add at most 2 " in said
     assert columns_of(url, topic)[4:] == ["e0", "e1", "declared", "fault", "a", "b", "c"]
     assert [record.value for record in stored(servers, errors)] == as_json({"e2": 1}, {"e3": 1})
 
+    admin.set_schema(topic, {"properties": {"e2": {}, "e3": {}}})
     assert load("--errors-to", errors, "--retry")[0] == 0
     assert [row["_offset"] for row in rows_of(url, topic)] == list(range(10))
 
@@ -84,9 +100,10 @@ def test_a_first_record_cannot_use_up_the_columns(servers, topic, errors, url, l
     assert query(url, f"select _key from {topic}") == [("good",)]
 
 
+@pytest.mark.usefixtures("two_columns_each")
 def test_the_limit_holds_without_the_rights_for_the_list(servers, topic, errors, postgres, run):
     query(postgres.url, f"create user {topic} password 's3cret'; create schema authorization {topic}")
-    columns = "table_name text, column_name text, _key text, place text"
+    columns = "table_name text, column_name text, _key text"
     query(postgres.url, f"create table {topic}.zbroker_added_columns ({columns})")
     url = postgres.url.replace("ada", topic) + f"?options=-csearch_path%3D{topic}"
     fill(servers, topic, as_json({"e0": 1}, {"e1": 1}, {"e2": 1}), [b"bad"] * 3)

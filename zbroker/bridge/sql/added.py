@@ -8,24 +8,23 @@ import sqlalchemy as sa
 from sqlalchemy import exc
 
 from zbroker.bridge.sql.database import lacks_right
-from zbroker.bridge.sql.shares import Cause
 from zbroker.bridge.sql.table import ADDED_NAME, Table
 
 ADDED = sa.Table(
-    ADDED_NAME, sa.MetaData(), *(sa.Column(name, sa.Text) for name in ("table_name", "column_name", "_key", "place"))
+    ADDED_NAME, sa.MetaData(), *(sa.Column(name, sa.Text) for name in ("table_name", "column_name", "_key"))
 )
 
 
 class AddedColumns:
-    """The causes of one table's columns. The caller owns the transactions.
+    """The keys for which one table's columns were added. The caller owns the transactions.
 
-    Without the rights for the list, the causes are kept only in memory: a bridge does not need the list to be correct.
+    Without the rights for the list, the keys are kept only in memory: a bridge does not need the list to be correct.
     """
 
     def __init__(self, table: Table) -> None:
         self._table = table
         self._is_stored = False
-        self._in_memory: dict[str, Cause] = {}
+        self._in_memory: dict[str, str] = {}
 
     def prepare(self, connection: sa.Connection) -> None:
         """Creates the list, and finds out whether the bridge may use it."""
@@ -40,19 +39,18 @@ class AddedColumns:
         else:
             self._is_stored = True
 
-    def read(self, connection: sa.Connection) -> Mapping[str, Cause]:
-        """Returns the causes by the names of their columns, some of which the table may lack."""
+    def read(self, connection: sa.Connection) -> Mapping[str, str]:
+        """Returns the keys by the names of their columns, some of which the table may lack."""
         if not self._is_stored:
             return self._in_memory
         found = connection.execute(ADDED.select().where(ADDED.c.table_name == self._table.full_name))
-        return {name: Cause(key, place) for _, name, key, place in found}
+        return {name: key for _, name, key in found}
 
-    def add(self, connection: sa.Connection, names: list[str], cause: Cause) -> None:
-        """Notes the cause of new columns, in place of that of dropped columns with the same names."""
+    def add(self, connection: sa.Connection, names: list[str], key: str) -> None:
+        """Notes the key of new columns, in place of that of dropped columns with the same names."""
         if not self._is_stored:
-            self._in_memory |= dict.fromkeys(names, cause)
+            self._in_memory |= dict.fromkeys(names, key)
             return
         table = self._table.full_name
         connection.execute(ADDED.delete().where(ADDED.c.table_name == table, ADDED.c.column_name.in_(names)))
-        entry = {"table_name": table, "_key": cause.key, "place": cause.place}
-        connection.execute(ADDED.insert(), [entry | {"column_name": name} for name in names])
+        connection.execute(ADDED.insert(), [{"table_name": table, "column_name": name, "_key": key} for name in names])

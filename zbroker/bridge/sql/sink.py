@@ -46,7 +46,7 @@ from zbroker.bridge.sql.rows import (
     Row,
     key_text,
 )
-from zbroker.bridge.sql.shares import Cause, Shares
+from zbroker.bridge.sql.shares import Shares
 from zbroker.bridge.sql.stale_rows import StaleRows
 from zbroker.bridge.sql.table import Table
 from zbroker.client.admin.batch_client import BatchClient
@@ -305,11 +305,11 @@ class SqlSink(Sink):
             return
         if self._shares is None:
             with self._database.transaction() as connection:
-                causes = self._added.read(connection)
+                keys = self._added.read(connection)
             width_max = rules_of(self._database.dialect).width_max
             present = self._table.columns | columns.missing
-            self._shares = Shares(causes, present, width_max, limits_changes=not self._is_retry)
-        self._shares.check(_cause_of(row).key, names)
+            self._shares = Shares(keys, present, width_max)
+        self._shares.check(_key_of(row), names)
 
     def _names_in_share(self, row: Row) -> list[str]:
         """Returns those of a row's new columns that count against its key."""
@@ -366,7 +366,7 @@ class SqlSink(Sink):
             if batch.added:
                 self._change_table(connection, batch.rows[0], columns)
                 if in_share:
-                    self._added.add(connection, in_share, _cause_of(batch.rows[0]))
+                    self._added.add(connection, in_share, _key_of(batch.rows[0]))
                 if ROW in batch.added and self._versions.keeps_newest:
                     self._table.index_rows(connection)
             # Positions come first if a row can collide with that of another bridge, or would be blamed for it. Else
@@ -466,8 +466,8 @@ class SqlSink(Sink):
         job.note_set_aside(len(places), describe(places[-1]), reason)
 
 
-def _cause_of(row: Row) -> Cause:
-    return Cause(key_text(row.record.key) or "", describe(place_of(row.record)))
+def _key_of(row: Row) -> str:
+    return key_text(row.record.key) or ""
 
 
 def _listed(columns: dict[str, Column]) -> str:
