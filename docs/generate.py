@@ -49,7 +49,7 @@ SHARED = (
     messages.Client,
     messages.Slowed,
     messages.ServiceCopy,
-    messages.PartOutcomes,
+    messages.PartOutcomes, messages.KeyOutcomes,
     messages.BridgeDrops,
     messages.BridgeFailure,
     messages.Queue, messages.Failure, messages.LeasedJob, messages.QueueCursor, messages.JobId, messages.JobListing,

@@ -62,6 +62,33 @@ def test_one_devices_record_keeps_no_other_out_of_the_table(servers, admin, topi
     wait_for(lambda: not findings(), PATIENCE, "the end of the finding")
 
 
+@pytest.mark.parametrize("kind", ["table", "table with --errors-to", "copy", "pull"])
+def test_one_devices_flood_is_a_warning(kind, servers, admin, topic, errors, sqlite_url, bridge, program, tmp_path):
+    aside = f"zbroker.refused.{topic}" if kind == "table" else errors
+    options = () if kind == "table" else ("--errors-to", errors)
+
+    def findings():
+        return [one for one in admin.cluster().findings if one.code == "bridge_failing" and aside in one.sentence]
+
+    # With so many keys, a node does not wait for more before it judges.
+    keys = [b"p%d" % number for number in range(10)] + [b"bad"] * 30
+    values = [b"1" if kind in ("copy", "pull") else b'{"n": 1}'] * 10 + [b'{"n": "SENSOR ERROR"}'] * 30
+    sink = admin.create_topic(f"{topic}.sink").name
+    admin.set_schema(sink, NUMBERS)
+    if kind == "pull":
+        address = f"ipc://{tmp_path}/s"
+        bridge(f"pull:{address}", f"topic:{sink}", "--bind", "--frames", "key,value", *options)
+        push = program(zmq.PUSH, connect=address)
+        for message in zip(keys, values, strict=True):
+            push.send_multipart(message)
+    else:
+        fill(servers, topic, values, keys)
+        end = (f"topic:{sink}",) if kind == "copy" else (f"sql:{sqlite_url}", "--table", topic)
+        bridge(f"topic:{topic}", *end, "--group", topic, *options)
+    (finding,) = wait_for(findings, PATIENCE, "the finding")
+    assert (finding.unhealthy, "the key 'bad'" in finding.sentence) == (False, True), finding.sentence
+
+
 def test_the_rights_that_the_errors_name_suffice_for_the_bridges_own_topic(sqlite_url, bridge, run, tmp_path):
     cluster_key(tmp_path / "cluster.key").write()
     with running_node(tmp_path / "node", key=tmp_path / "cluster.key") as node:

@@ -5,6 +5,7 @@ from simulation.scenario import Scenario
 
 from zbroker.broker.health import failing_parts
 from zbroker.broker.health.failing_parts import FailingParts
+from zbroker.client.key_tally import RECORDS_MAX, KeyTally
 from zbroker.client.outcomes import OutcomeReports
 from zbroker.metadata.health.checks import NODE_CHECKS, run_checks, without_data
 from zbroker.metadata.health.node_checks import FailingPart, NodeFacts
@@ -64,6 +65,96 @@ def test_a_pipeline_is_counted_over_all_its_workers_and_apart_from_other_pipelin
         parts.add(report(taken=3, malformed=3), now + 1)
         parts.add(report(name="averages", taken=3, malformed=3), now + 2)
     assert [part.name for part in parts.failing(20_000)] == ["averages"]
+
+
+def keyed_report(good=(), bad=(), *, raised=0, **options):
+    """Returns a worker's report of records with these keys."""
+    tally = KeyTally()
+    tally.on_processed(key and key.encode() for key in good)
+    for key in bad:
+        tally.on_failed(key and key.encode())
+    for _ in range(raised):
+        tally.on_failed(None, has_raised=True)
+    taken = len(good) + len(bad) + raised
+    return report(taken=taken, malformed=len(bad), raised=raised, keys=tally.take(), **options)
+
+
+def fleet(count, prefix="p"):
+    return [f"{prefix}{number}" for number in range(count)]
+
+
+PUMPS = fleet(3)
+FLOOD = ["p4"] * 50
+KEY_CASES = {
+    "one key floods": (lambda s: [(PUMPS, FLOOD)], []),
+    "one of two keys floods": (lambda s: [(["p1"], FLOOD)], []),
+    "it is alone in its worker, which reports first": (lambda s: [([], FLOOD), (PUMPS * (s > 1), [])], []),
+    "the good keys are slow": (lambda s: [(PUMPS * (s % 60 == 0), FLOOD * (s > 20))], []),
+    "it recovers": (lambda s: [(PUMPS, FLOOD) if s < 40 else ([*PUMPS, "p4"], [])], []),
+    "a tenth of a large fleet floods": (lambda s: [(fleet(450), fleet(50, "bad") * 12)], []),
+    "the only key": (lambda s: [([], FLOOD)], range(5, 80)),
+    "the only key, with a few good records": (lambda s: [(["p4"], FLOOD * (s % 2 == 0))], range(5, 80)),
+    "most keys": (lambda s: [(["good"], PUMPS * 2)], range(5, 80)),
+    "most of a large fleet": (lambda s: [(fleet(100), fleet(400, "bad"))], range(80)),
+    "all keys begin to fail": (lambda s: [(PUMPS, []) if s < 40 else ([], PUMPS)], range(45, 80)),
+    "keys that never repeat begin to fail": (
+        lambda s: [([f"order{s}"], []) if s < 40 else ([], [f"order{s}"])],
+        range(45, 80),
+    ),
+    "most records lack a key": (lambda s: [(PUMPS, [None] * 9)], range(80)),
+    "a flood hides no failure of records without a key": (lambda s: [(PUMPS, FLOOD + [None] * 9)], range(80)),
+}
+
+
+@pytest.mark.parametrize("app", ["ovens", ""])
+@pytest.mark.parametrize("case", KEY_CASES)
+def test_a_few_keys_are_a_warning_however_much_they_send(case, app):
+    workers_at, expected = KEY_CASES[case]
+    parts = FailingParts()
+    errors = []
+    warnings = []
+    for second in range(80):
+        for good, bad in workers_at(second):
+            parts.add(keyed_report(good, bad, app=app), second * 1000)
+        for part in parts.failing(second * 1000):
+            (warnings if part.key else errors).append(second)
+    assert errors == list(expected)
+    assert errors or warnings
+
+
+def test_a_flood_hides_no_exception():
+    parts = FailingParts()
+    parts.add(keyed_report(PUMPS, FLOOD, raised=3, error="typo"), 0)
+    parts.add(keyed_report(PUMPS, FLOOD, error="SENSOR ERROR"), 1000)
+    assert [(part.key, part.error) for part in parts.failing(1000)] == [("", "typo")]
+
+
+def test_a_changed_program_is_not_blamed_for_a_flood_before_the_good_keys_have_reported():
+    parts = FailingParts()
+    parts.add(keyed_report(PUMPS, FLOOD), 0)
+    parts.add(keyed_report([], FLOOD, program="2", is_first=True), 20_000)
+    assert [part.key for part in parts.failing(30_000)] == ["p4"]
+    parts.add(keyed_report([], PUMPS, program="2"), 31_000)
+    assert [part.key for part in parts.failing(31_000)] == [""]
+
+
+def test_a_tally_looks_at_a_limited_number_of_records_between_two_reports():
+    tally = KeyTally()
+    keys = iter([b"p1"] * (RECORDS_MAX + 7))
+    tally.on_processed(keys)
+    tally.on_processed(keys)
+    assert len(list(keys)) == 7
+    assert (len(tally.take().processed), tally.take().processed, tally.room) == (1, [], RECORDS_MAX)
+
+
+def test_a_process_reports_each_failure_without_a_key_once():
+    reports = OutcomeReports()
+    tally = KeyTally()
+    for now in range(2):
+        tally.on_failed(None)
+        totals = {("rejected", "db"): m.PartOutcomes("db", keys=tally.take())}
+        assert [one.parts[0].keys.other_malformed for one in reports.due(totals, now)] == [1]
+        reports.on_sent(totals, now)
 
 
 def test_a_failure_ends_when_the_app_is_stopped_or_has_not_failed_for_a_day():

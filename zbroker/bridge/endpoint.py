@@ -15,6 +15,7 @@ from zbroker._util.log_limits import USUAL_GAP_S, LogLimiter
 from zbroker.bridge.settings import BridgeSettings
 from zbroker.bridge.speed.pacing import Pace
 from zbroker.bridge.waits import Waits
+from zbroker.client.key_tally import KeyTally
 from zbroker.client.lasting_warning import LastingWarning, RecurringWarning, grace_for
 from zbroker.errors import UnknownPartition, UnknownTopic, ZBrokerError
 
@@ -70,6 +71,7 @@ class BridgeRun:
         last_drop: the monotonic time and the cause of the last drop or overrun.
         set_aside: how many have gone to `--errors-to`. `last_error` says why the last one has.
         last_key: the key of the last record that did not fit a table, as text.
+        tally: the keys of the messages that have reached a table or a topic, and of those that were set aside.
         unfinished: what was still on its way when the bridge ended; empty if nothing was.
         diverged_at: by source partition, the offset from which its leader epochs say that it was rewritten. It is kept
             until the sink has got a record of the new history.
@@ -93,6 +95,7 @@ class BridgeRun:
         self.set_aside = 0
         self.last_error = ""
         self.last_key = ""
+        self.tally = KeyTally()
         self.unfinished = ""
         self.diverged_at: dict[tuple[str, int], int] = {}
         self.skipped: set[tuple[TopicPartition, range]] = set()

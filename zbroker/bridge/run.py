@@ -115,7 +115,9 @@ def _reporting(job: BridgeRun) -> Iterator[None]:
         taken = job.messages - earlier + failed
         # Nobody has chosen the bridge's own topic, so nobody would look there without a finding.
         key = job.last_key if topic == own_topic(settings) else ""
-        outcomes = PartOutcomes(name, taken=taken, malformed=failed, error=job.last_error, rejected_key=key)
+        outcomes = PartOutcomes(
+            name, taken=taken, malformed=failed, error=job.last_error, rejected_key=key, keys=job.tally.take()
+        )
         return {(topic, name): outcomes}
 
     servers, key = sink_cluster(settings)

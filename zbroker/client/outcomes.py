@@ -8,16 +8,18 @@ from collections.abc import Callable, Iterator, Mapping
 from math import inf
 from time import monotonic
 
+from msgspec.structs import replace
+
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.errors import ZBrokerError
-from zbroker.protocol.messages import OUTCOME_ERROR_MAX, OUTCOME_PARTS_MAX, PartOutcomes, ReportOutcomes
+from zbroker.protocol.messages import OUTCOME_ERROR_MAX, OUTCOME_PARTS_MAX, KeyOutcomes, PartOutcomes, ReportOutcomes
 
 INTERVAL_S = 1.0
 IDLE_INTERVAL_S = 10.0
 """Nodes forget a part that they do not hear from."""
 
 Totals = Mapping[tuple[str, str], PartOutcomes]
-"""The counts since the process has started, by the topic for errors and the part's name."""
+"""The counts since the process has started, by the topic for errors and the part's name. The keys are the new ones."""
 
 
 class OutcomeReports:
@@ -63,8 +65,14 @@ def _since(before: PartOutcomes, total: PartOutcomes) -> PartOutcomes:
     return PartOutcomes(
         name=total.name, taken=total.taken - before.taken, malformed=malformed, raised=raised,
         retried=total.retried - before.retried, is_typed=total.is_typed, error=error if malformed or raised else "",
-        rejected_key=total.rejected_key,
+        rejected_key=total.rejected_key, keys=total.keys and _keys_since(before.keys or KeyOutcomes(), total.keys),
     )  # fmt: skip
+
+
+def _keys_since(before: KeyOutcomes, total: KeyOutcomes) -> KeyOutcomes:
+    malformed = total.other_malformed - before.other_malformed
+    raised = total.other_raised - before.other_raised
+    return replace(total, other_malformed=malformed, other_raised=raised)
 
 
 @contextlib.contextmanager

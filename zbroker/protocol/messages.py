@@ -1502,7 +1502,18 @@ class ServiceCopy(msgspec.Struct, omit_defaults=True, kw_only=True):
 
 OUTCOME_ERROR_MAX = 400
 OUTCOME_PARTS_MAX = 25
+OUTCOME_KEYS_MAX = 100
 """So many parts fit into the smallest frame."""
+
+
+class KeyOutcomes(msgspec.Struct, omit_defaults=True, frozen=True):
+    """A sample of the keys of a report's records, each as its CRC-32. It tells one bad sender from a bad program."""
+
+    processed: Annotated[list[Uint], Meta(description="keys without a failure", max_length=OUTCOME_KEYS_MAX)] = []
+    failed: Annotated[list[Uint], Meta(description="keys with a malformed record", max_length=OUTCOME_KEYS_MAX)] = []
+    last_key: Annotated[str, Meta(description="the key of the last such record, as text", max_length=255)] = ""
+    other_malformed: Annotated[Uint, Meta(description="of `malformed`, those for which no key is to blame")] = 0
+    other_raised: Annotated[Uint, Meta(description="of `raised`, those for which no key is to blame")] = 0
 
 
 class PartOutcomes(msgspec.Struct, omit_defaults=True, frozen=True):
@@ -1516,6 +1527,7 @@ class PartOutcomes(msgspec.Struct, omit_defaults=True, frozen=True):
     is_typed: Annotated[bool, Meta(description="its functions get only records that fit a type")] = False
     error: Annotated[str, Meta(description="why a record was set aside", max_length=OUTCOME_ERROR_MAX)] = ""
     rejected_key: Annotated[str, Meta(description="a key whose latest records are all malformed", max_length=255)] = ""
+    keys: Annotated[KeyOutcomes | None, Meta(description="without it, no key is to blame for any failure")] = None
 
 
 DROPS_KEPT_MS = 3_600_000

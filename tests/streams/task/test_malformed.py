@@ -5,8 +5,9 @@ import pytest
 from streams.apps import values
 from streams.task.test_retries import retry
 
+from zbroker.broker.health.failing_parts import FailingParts
 from zbroker.errors import AppFailed, InvalidApp
-from zbroker.protocol.messages import OUTCOME_ERROR_MAX
+from zbroker.protocol.messages import OUTCOME_ERROR_MAX, ReportOutcomes
 from zbroker.streams import App, count, mean, tumbling
 from zbroker.streams.simulation import START
 from zbroker.streams.worker.worker import totals
@@ -121,6 +122,21 @@ def test_a_corrected_program_gets_the_record_once_even_if_it_names_another_topic
     change(test, program(lambda rows: alarm(rows.map(lambda row: {"bar": row["pressure"]})), on_error=on_error))
     assert (retry(test), retry(test)) == (({"out": 1}, []), ({}, []))
     assert [record.key for record in test.read("out")] == ["p4"]
+
+
+@pytest.mark.parametrize("on_error", [None, "bad"])
+@pytest.mark.parametrize("bad", ['{"ba', GOOD | {"bar": "ERR"}], ids=str)
+@pytest.mark.parametrize(("field", "named"), [("bar", "p4"), ("baar", "")])
+def test_a_flood_of_one_key_is_told_from_a_typo(on_error, bad, field, named):
+    test = running(program(lambda rows: rows.alarm(field, above=250), on_error=on_error))
+    for key in ("p1", "p2", "p3"):
+        test.send("in", GOOD, key, run=False)
+    for _ in range(12):
+        test.send("in", bad, "p4", run=False)
+    test.advance("1s")
+    parts = FailingParts()
+    parts.add(ReportOutcomes(topic="bad", app="app", parts=[report(test)]), 0)
+    assert [part.key for part in parts.failing(10_000)] == [named]
 
 
 def test_a_key_is_named_until_its_record_is_retried_with_success():

@@ -13,7 +13,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Sequence
 from functools import partial
-from itertools import groupby
+from itertools import compress, groupby
 from math import inf
 from operator import attrgetter
 from time import monotonic
@@ -346,6 +346,8 @@ class TopicSink(Sink):
             if not copies:
                 continue
             self._job.messages += len(copies)
+            copied = compress(records[start:end], self._deliveries[start:end])
+            self._job.tally.on_processed(record.key for record in copied)
             self._job.note_progress(monotonic())
             self._begun.add(tp[0])
             self._unwritten.discard(tp)

@@ -260,6 +260,8 @@ class TopicWriter:
         error = record[0].exception()
         if error is None:
             self._job.messages += 1
+            if record[1] is not None and self._job.tally.room > 0:
+                self._job.tally.on_processed([record[1].key])
         elif isinstance(error, MessageTooLarge):  # it was sent before the topic's limit was known
             self._refuse(error)
         elif is_schema_refusal(error):

@@ -30,6 +30,7 @@ class RefusedMessages:
         if self._topic is None or original is None:
             self._job.drop(f"{error}; --errors-to TOPIC keeps such messages")
             return
+        self._job.tally.on_failed(original.key)
         self._job.note_set_aside(1, "a message", str(error))
         while (delivery := self._topic.send(original, str(error), _PROBLEM)) is None:
             self.wait(0)

@@ -409,12 +409,15 @@ class SqlSink(Sink):
         job = self._job
         self._positions.committed()
         job.messages += len(batch.rows)
+        job.tally.on_processed(row.record.key for row in batch.rows)
         if not batch.misfits or self._errors is None:
             return
         places = [place_of(record) for record, _ in batch.misfits]
         self._errors.forget(places)
         for place in places:
             self._refused.pop(place, None)
+        for record, _ in batch.misfits:
+            job.tally.on_failed(record.key)
         record, reason = batch.misfits[-1]
         job.last_key = escaped_text((record.key or b"(none)")[:KEY_BYTES_SHOWN])
         job.note_set_aside(len(places), describe(places[-1]), reason)

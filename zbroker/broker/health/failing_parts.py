@@ -10,6 +10,8 @@ its functions keep raising             its records are retried: the next excepti
 all records of one key are malformed   no worker names such a key any more
 ====================================== ===============================================================
 
+If the records are malformed, and at most half of the keys send such records, the first two are only the third.
+
 All end when another program starts, when the reports end, and after a day without a failure. Only a bridge's
 key outlasts its reports, until a retry: its records stay set aside, and a restarted bridge does not know of them.
 """
@@ -19,8 +21,9 @@ from __future__ import annotations
 from collections import deque
 from typing import NamedTuple
 
+from zbroker.broker.health.recent_keys import RecentKeys
 from zbroker.metadata.health.node_checks import FailingPart
-from zbroker.protocol.messages import PartOutcomes, ReportOutcomes
+from zbroker.protocol.messages import KeyOutcomes, PartOutcomes, ReportOutcomes
 
 FAILED_MIN = 5
 """Fewer records are only a few, whatever their share."""
@@ -57,66 +60,25 @@ class _Sample(NamedTuple):
     failed: int
 
 
-class _Count:
-    """One part's latest records, from all its workers."""
+class _Failures:
+    """Judges a stream of counts, whatever the records' keys."""
 
-    def __init__(self, now: int, *, is_bridge: bool) -> None:
-        self._is_bridge = is_bridge
-        self.heard_at = now
-        self.error = ""
+    def __init__(self) -> None:
         self.fails_mostly = False
         self.keeps_raising = False
-        self._key = ""
-        self._key_at = now
-        self._raised = 0
-        self._failed_at = now
-        self._set_aside_at = now
-        self._retry_ends_at = now
+        self.raised = 0
         self._samples: deque[_Sample] = deque()
 
-    def add(self, part: PartOutcomes, now: int) -> None:
-        self.heard_at = now
-        if (part.retried and now >= self._retry_ends_at) or now >= self._failed_at + QUIET_MS:
-            self._begin_again(now)
-        if part.retried:
-            self._retry_ends_at = now + RETRY_GAP_MS
-        # A bridge repeats its last key for good, also after another process has retried the records.
-        if part.rejected_key and (part.malformed or not self._is_bridge):
-            self._key = part.rejected_key
-            self._key_at = now
-        failed = part.malformed + part.raised
-        if failed:
-            self._set_aside_at = now
-            self._failed_at = now
-            self._raised += part.raised
-            if part.raised or not self._raised:  # a malformed record must not hide the program's mistake
-                self.error = part.error
-        self.keeps_raising = self._raised >= (RAISED_MIN if part.is_typed else UNTYPED_RAISED_MIN)
-        if part.taken or failed:
-            self._add_sample(_Sample(now, part.taken, failed))
+    @property
+    def is_failing(self) -> bool:
+        return self.fails_mostly or self.keeps_raising
+
+    def add(self, now: int, *, taken: int, malformed: int, raised: int, is_typed: bool) -> None:
+        self.raised += raised
+        self.keeps_raising = self.raised >= (RAISED_MIN if is_typed else UNTYPED_RAISED_MIN)
+        if taken or malformed or raised:
+            self._add_sample(_Sample(now, taken, malformed + raised))
             self._judge_share(now)
-
-    def rejected_key(self, now: int) -> str:
-        """Returns the key whose records are all malformed; empty if there is none, or if a larger failure is known."""
-        key_ms = QUIET_MS if self._is_bridge else KEY_MS
-        is_past = now >= min(self._key_at + key_ms, self._set_aside_at + QUIET_MS)
-        return "" if is_past or self.fails_mostly or self.keeps_raising else self._key
-
-    def forget_key(self) -> None:
-        self._key = ""
-
-    def keep_up(self, now: int) -> bool:
-        """Ends the failures of a part that no longer reports. Returns whether the count is still needed."""
-        if now < self.heard_at + UNHEARD_MS:
-            return True
-        self._begin_again(now)
-        return bool(self.rejected_key(now))
-
-    def _begin_again(self, now: int) -> None:
-        self._raised = 0
-        self.fails_mostly = False
-        self._failed_at = now
-        self._samples.clear()
 
     def _add_sample(self, sample: _Sample) -> None:
         samples = self._samples
@@ -146,6 +108,86 @@ class _Count:
         return taken, failed
 
 
+class _Count:
+    """One part's latest records, from all its workers."""
+
+    def __init__(self, now: int, keys: RecentKeys, *, is_bridge: bool) -> None:
+        self._is_bridge = is_bridge
+        self.heard_at = now
+        self.keys = keys
+        self._error = ""
+        self._all = _Failures()
+        self._others = _Failures()
+        """Without the failures for which a key is to blame."""
+        self._key = ""
+        self._key_at = now
+        self._failed_at = now
+        self._set_aside_at = now
+        self._retry_ends_at = now
+
+    def add(self, part: PartOutcomes, now: int) -> None:
+        self.heard_at = now
+        if (part.retried and now >= self._retry_ends_at) or now >= self._failed_at + QUIET_MS:
+            self._begin_again(now)
+        if part.retried:
+            self._retry_ends_at = now + RETRY_GAP_MS
+        # A bridge repeats its last key for good, also after another process has retried the records.
+        if part.rejected_key and (part.malformed or not self._is_bridge):
+            self._key = part.rejected_key
+            self._key_at = now
+        # An older program tells of no keys.
+        keys = part.keys or KeyOutcomes(other_malformed=part.malformed, other_raised=part.raised)
+        self.keys.add(keys, now)
+        if part.malformed or part.raised:
+            self._set_aside_at = now
+            self._failed_at = now
+            self._note_error(part, keys)
+        self._all.add(now, taken=part.taken, malformed=part.malformed, raised=part.raised, is_typed=part.is_typed)
+        blamed = part.malformed + part.raised - keys.other_malformed - keys.other_raised
+        taken = max(0, part.taken - blamed)
+        self._others.add(
+            now, taken=taken, malformed=keys.other_malformed, raised=keys.other_raised, is_typed=part.is_typed
+        )
+
+    def _note_error(self, part: PartOutcomes, keys: KeyOutcomes) -> None:
+        """Keeps the report's error, unless a malformed record would hide the program's mistake."""
+        if self._others.raised and not keys.other_raised:
+            return
+        if part.raised or not self._all.raised:
+            self._error = part.error
+
+    def finding(self, key: _Key, now: int) -> FailingPart | None:
+        """Returns how the part fails, if it does."""
+        failures = self._all if self._all.is_failing else self._others
+        sender = self._rejected_key(now)
+        if self._all.is_failing and not self._others.is_failing and self.keys.few_fail(now):
+            sender = self.keys.last_failed
+        elif failures.is_failing:
+            return FailingPart(key.app, key.name, key.topic, failures.fails_mostly, self._error)
+        return FailingPart(key.app, key.name, key.topic, False, self._error, sender) if sender else None
+
+    def _rejected_key(self, now: int) -> str:
+        """Returns the key that a worker or a bridge has named; empty if there is none."""
+        key_ms = QUIET_MS if self._is_bridge else KEY_MS
+        is_past = now >= min(self._key_at + key_ms, self._set_aside_at + QUIET_MS)
+        return "" if is_past else self._key
+
+    def forget_key(self) -> None:
+        self._key = ""
+
+    def keep_up(self, now: int) -> bool:
+        """Ends the failures of a part that no longer reports. Returns whether the count is still needed."""
+        if now < self.heard_at + UNHEARD_MS:
+            return True
+        self._begin_again(now)
+        return bool(self._rejected_key(now))
+
+    def _begin_again(self, now: int) -> None:
+        self._all = _Failures()
+        self._others = _Failures()
+        self._failed_at = now
+
+
 class FailingParts:
     """The counts of all pipelines and bridges that set records aside."""
 
@@ -154,16 +196,23 @@ class FailingParts:
 
     def add(self, report: ReportOutcomes, now: int) -> None:
         """Takes a report."""
-        if report.is_first and report.app:
-            self._forget_other_programs(report)
         if not report.app and any(part.retried for part in report.parts):
             self._forget_bridges_keys(report.topic)
         for part in report.parts:
             key = _Key(report.topic, report.app, report.program, part.name)
             if key not in self._counts and self._has_room(report.topic):
-                self._counts[key] = _Count(now, is_bridge=not report.app)
+                self._counts[key] = _Count(now, self._known_keys(key), is_bridge=not report.app)
             if key in self._counts:
                 self._counts[key].add(part, now)
+        if report.is_first and report.app:
+            self._forget_other_programs(report)
+
+    def _known_keys(self, new: _Key) -> RecentKeys:
+        """Returns the keys that an earlier program's pipeline of that name has processed."""
+        for key, count in self._counts.items():
+            if (key.topic, key.app, key.name) == (new.topic, new.app, new.name):
+                return count.keys.for_next_program()
+        return RecentKeys()
 
     def _forget_other_programs(self, report: ReportOutcomes) -> None:
         for key in [key for key in self._counts if key.app == report.app and key.program != report.program]:
@@ -181,8 +230,4 @@ class FailingParts:
     def failing(self, now: int) -> list[FailingPart]:
         """Returns the parts that fail, and forgets those that no longer report. Call it regularly."""
         self._counts = {key: count for key, count in self._counts.items() if count.keep_up(now)}
-        return sorted(
-            FailingPart(key.app, key.name, key.topic, count.fails_mostly, count.error, count.rejected_key(now))
-            for key, count in self._counts.items()
-            if count.fails_mostly or count.keeps_raising or count.rejected_key(now)
-        )
+        return sorted(filter(None, (count.finding(key, now) for key, count in self._counts.items())))

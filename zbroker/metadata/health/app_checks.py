@@ -40,7 +40,7 @@ def app_failing(facts: NodeFacts) -> Iterator[Problem]:
 
 
 def _rejected_key(part: FailingPart) -> Problem:
-    what = f"cannot read any of the latest records with the key {part.key!r}"
+    what = f"cannot read the latest records with the key {part.key!r}"
     if part.topic == app_errors(part.app):
         what = f"has got malformed records, most recently with the key {part.key!r}"
     error = part.error.removeprefix(f"key {part.key!r}: ")

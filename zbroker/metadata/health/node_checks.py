@@ -101,7 +101,7 @@ class FailingPart(NamedTuple):
     fails_mostly: bool
     error: str
     key: str = ""
-    """Set if only the records of this key fail, and all of them."""
+    """Set if only a few keys are to blame, such as this one."""
 
 
 class DroppingBridge(NamedTuple):

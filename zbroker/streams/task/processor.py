@@ -18,7 +18,9 @@ from __future__ import annotations
 import copy
 from collections.abc import Callable, Sequence
 from functools import partial
+from itertools import chain
 from math import inf, nextafter
+from operator import attrgetter
 from typing import Any, NamedTuple
 
 from zbroker._util.log_limits import LogLimiter
@@ -147,6 +149,8 @@ class Processor:
         self._outcomes = outcomes
         self._from_sources = 0
         """The records that this attempt has taken from the application's topics."""
+        self._decoded: list[list[Origin]] = []
+        """Those of them that have reached the operators, without the records of tables."""
         self._from_tables = 0
         self._has_set_aside = False
         self._attempts = 0
@@ -225,6 +229,7 @@ class Processor:
     def _attempt(self, *, reads: bool) -> Transaction | None:
         self._ends_here = False
         self._from_sources = self._from_tables = 0
+        self._decoded.clear()
         taken = self._read() if reads else 0
         record = self._last_origin
         closed, finished = self._advance(0 if taken == self._limit == 1 else min(self._limit, self._due.size))
@@ -288,9 +293,14 @@ class Processor:
         if self._set_aside:
             origin = raised[-1] if raised else next(reversed(self._set_aside))
             outcomes.error = describe_for_finding(origin, self._set_aside[origin])
-        for origin in self._set_aside:
-            if origin in self._malformed:
+        for origin, error in self._set_aside.items():
+            has_raised = origin not in self._malformed
+            if not has_raised:
                 outcomes.unretried.on_set_aside(origin)
+            is_to_blame = not has_raised or is_malformed(origin, error)
+            outcomes.tally.on_failed(origin.key if is_to_blame else None, has_raised=has_raised)
+        outcomes.tally.on_processed(map(attrgetter("key"), chain.from_iterable(self._decoded)))
+        self._decoded.clear()
         outcomes.taken += self._from_sources
         outcomes.malformed += len(self._malformed)
         outcomes.raised += len(raised)
@@ -364,6 +374,8 @@ class Processor:
             self._last_origin = present.origins[-1]
             if source.planned.source is not None:
                 self._outcomes.keys.on_wellformed(present.origins)
+                if not source.planned.is_table:
+                    self._decoded.append(present.origins)
             if source is self.retry:
                 self._outcomes.unretried.on_retried(present.origins)
             self.tree.process(target, source.planned.side, present)

@@ -9,6 +9,7 @@ from typing import Literal, NamedTuple
 
 import msgspec
 
+from zbroker.client.key_tally import KeyTally
 from zbroker.errors import AppFailed
 from zbroker.streams.events import NO_TIME
 from zbroker.streams.operators.join_tally import JoinTally
@@ -213,6 +214,7 @@ class Outcomes(msgspec.Struct):
     error: str = ""
     keys: RejectedKeys = msgspec.field(default_factory=RejectedKeys)
     unretried: UnretriedKeys = msgspec.field(default_factory=UnretriedKeys)
+    tally: KeyTally = msgspec.field(default_factory=KeyTally)
 
 
 class RateMeter:

@@ -83,7 +83,7 @@ def _report(pipeline: Pipeline, counts: Outcomes) -> PartOutcomes:
     key = counts.keys.latest() if pipeline.on_error else counts.unretried.latest()
     return PartOutcomes(
         name=pipeline.name, taken=counts.taken, malformed=counts.malformed, raised=counts.raised,
-        retried=counts.retried, error=counts.error, rejected_key=key,
+        retried=counts.retried, error=counts.error, rejected_key=key, keys=counts.tally.take(),
         is_typed=all(source.is_typed for source in pipeline.sources if not source.is_table),
     )  # fmt: skip
 
