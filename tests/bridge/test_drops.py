@@ -14,8 +14,10 @@ from support.patience import PATIENCE
 from zbroker import Admin
 from zbroker.bridge.drop_reports import DropReports
 from zbroker.bridge.endpoint import BridgeRun
+from zbroker.bridge.set_aside.refused_messages import RefusedMessages
 from zbroker.bridge.settings import BridgeSettings, End
 from zbroker.broker.health.dropping_bridges import DroppingBridges
+from zbroker.errors import InvalidRecord
 from zbroker.metadata.health.app_checks import bridge_dropping
 from zbroker.metadata.health.node_checks import NodeFacts
 from zbroker.protocol.messages import BridgeDrops
@@ -66,6 +68,25 @@ def test_reports_are_repeated_for_an_hour_and_then_count_anew():
     assert reports.due(now + 3601) is None
     job.note_overrun("full")
     assert reports.due(job.last_drop[0]) == BridgeDrops("topic:t", overrun_seconds=1, cause="full")
+
+
+@pytest.mark.parametrize(
+    ("good", "bad", "too_large", "is_warning"),
+    [([b"p1"], b"p4", 0, True), ([], b"p4", 0, False), ([b"p1"], None, 0, False), ([b"p1"], b"p4", 5, False)],
+)
+def test_the_misfits_of_one_key_among_others_are_a_warning(good, bad, too_large, is_warning):
+    job = BridgeRun(BridgeSettings(End("sub", "ipc://x"), End("topic", "t")), print, print)
+    reports = DropReports(job)
+    job.tally.on_processed(good)
+    for _ in range(50):
+        RefusedMessages(job, None).add(InvalidRecord("no number"), bad, None)
+    job.note_dropped(too_large, "too large")
+    reports.due(monotonic())
+    bridges = DroppingBridges()
+    bridges.add("t", reports.due(monotonic() + 11), 11_000)
+    (problem,) = bridge_dropping(NodeFacts(node="n1", dropping_bridges=bridges.dropping(11_000)))
+    assert problem.is_warning == is_warning
+    assert "the key 'p4'" in problem.sentence or not is_warning
 
 
 def test_the_finding_becomes_a_warning_after_five_minutes_and_ends_after_an_hour():

@@ -63,6 +63,7 @@ def test_one_devices_record_keeps_no_other_out_of_the_table(servers, admin, topi
 
 
 @pytest.mark.parametrize("kind", ["table", "table with --errors-to", "copy", "pull"])
+@pytest.mark.long_cases("table")
 def test_one_devices_flood_is_a_warning(kind, servers, admin, topic, errors, sqlite_url, bridge, program, tmp_path):
     aside = f"zbroker.refused.{topic}" if kind == "table" else errors
     options = () if kind == "table" else ("--errors-to", errors)
@@ -77,7 +78,7 @@ def test_one_devices_flood_is_a_warning(kind, servers, admin, topic, errors, sql
     admin.set_schema(sink, NUMBERS)
     if kind == "pull":
         address = f"ipc://{tmp_path}/s"
-        bridge(f"pull:{address}", f"topic:{sink}", "--bind", "--frames", "key,value", *options)
+        bridge(f"pull:{address}", f"topic:{sink}", "--bind", *options)
         push = program(zmq.PUSH, connect=address)
         for message in zip(keys, values, strict=True):
             push.send_multipart(message)

@@ -67,11 +67,12 @@ class BridgeRun:
         is_ready: whether the bridge may hold messages, and so needs time to stop.
         messages: how many have reached the sink.
         dropped: how many never will. `note_dropped` counts them.
+        keyed_misfits: how many of those had a key, and did not fit the sink's schema.
         overrun_seconds: for how long the bridge has left a publisher's messages unread. It cannot count those drops.
         last_drop: the monotonic time and the cause of the last drop or overrun.
         set_aside: how many have gone to `--errors-to`. `last_error` says why the last one has.
         last_key: the key of the last record that did not fit a table, as text.
-        tally: the keys of the messages that have reached a table or a topic, and of those that were set aside.
+        tally: the keys of the messages that have reached a table or a topic, and of those that did not fit it.
         unfinished: what was still on its way when the bridge ended; empty if nothing was.
         diverged_at: by source partition, the offset from which its leader epochs say that it was rewritten. It is kept
             until the sink has got a record of the new history.
@@ -90,6 +91,7 @@ class BridgeRun:
         self.is_ready = False
         self.messages = 0
         self.dropped = 0
+        self.keyed_misfits = 0
         self.overrun_seconds = 0
         self.last_drop = (-inf, "")
         self.set_aside = 0
@@ -119,6 +121,7 @@ class BridgeRun:
         job.is_watched = self.is_watched
         job.messages = self.messages
         job.dropped = self.dropped
+        job.keyed_misfits = self.keyed_misfits
         job.overrun_seconds = self.overrun_seconds
         job.last_drop = self.last_drop
         job.skipped = self.skipped

@@ -1,6 +1,6 @@
 """Notes which keys' records a pipeline or a bridge processes, and which fail, for its reports. Pure.
 
-It only collects. The nodes decide whether a few senders are to blame, since one worker may see only the bad sender.
+It only collects. `RecentKeys` decides whether a few senders are to blame.
 """
 
 from __future__ import annotations

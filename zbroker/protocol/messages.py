@@ -1542,6 +1542,8 @@ class BridgeDrops(msgspec.Struct, omit_defaults=True, frozen=True):
     overrun_seconds: Annotated[Uint, Meta(description="for how long it has left a publisher's messages unread")] = 0
     ago: Annotated[Uint, Meta(description="ms since the last drop or overrun")] = 0
     cause: Annotated[str, Meta(description="of that drop or overrun", max_length=OUTCOME_ERROR_MAX)] = ""
+    of_few_keys: Annotated[Uint, Meta(description="of `dropped`, the misfits of at most half of the keys")] = 0
+    last_key: Annotated[str, Meta(description="the key of the last such misfit, as text", max_length=255)] = ""
 
 
 class BridgeFailure(msgspec.Struct, omit_defaults=True, frozen=True):

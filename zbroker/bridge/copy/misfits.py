@@ -43,7 +43,7 @@ class CopyMisfits:
         if self._refusals or any(sink.schema for sink in self._sinks.values()):
             for record, error in self._misfits(records):
                 if not self.is_aside(record) and not is_left_out(record):
-                    self._refused.add(error, record)
+                    self._refused.add(error, record.key, record)
                     self.aside.add(_identity_of(record))
         return self._refused.wait()
 

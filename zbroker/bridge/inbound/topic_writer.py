@@ -39,7 +39,8 @@ WATCH_S = 1.0
 OFFER_S = 0.005
 """How long `offer` waits for room. A message that arrives meanwhile gets its timestamp so much later."""
 
-_Pending = tuple[Delivery, Message | None]
+_Pending = tuple[Delivery, bytes | None, Message | None]
+"""A record's delivery, its key, and its message if `--errors-to` may need that."""
 """A record's delivery. With `--errors-to`, also its message."""
 
 
@@ -190,7 +191,7 @@ class TopicWriter:
         kept = None
         if self._keeps_messages:
             kept = Message(key, value, headers, int(time() * 1000) if timestamp is None else timestamp)
-        self._pending.append((delivery, kept))
+        self._pending.append((delivery, key, kept))
         return delivery
 
     def send_early(self, buffer: EarlyBuffer) -> Iterator[Delivery]:
@@ -250,22 +251,23 @@ class TopicWriter:
         """Counts all finished records, so that they do not pile up behind a record whose partition has no leader."""
         pending = self._pending
         # Records finish meanwhile, in their partition's order. Asking the newest first keeps that order for misfits.
-        newest_first = [delivery.done() for delivery, _ in reversed(pending)]
+        newest_first = [delivery.done() for delivery, _, _ in reversed(pending)]
         for is_done in reversed(newest_first):
             record = pending.popleft()
             (self._count if is_done else pending.append)(record)
         self._sweep_at = 2 * len(pending) + SWEEP_MIN
 
     def _count(self, record: _Pending) -> None:
-        error = record[0].exception()
+        delivery, key, message = record
+        error = delivery.exception()
         if error is None:
             self._job.messages += 1
-            if record[1] is not None and self._job.tally.room > 0:
-                self._job.tally.on_processed([record[1].key])
+            if key and self._job.tally.room > 0:
+                self._job.tally.on_processed([key])
         elif isinstance(error, MessageTooLarge):  # it was sent before the topic's limit was known
             self._refuse(error)
         elif is_schema_refusal(error):
-            self._refused.add(error, record[1])
+            self._refused.add(error, key, message)
         else:
             self.unstored += 1
             self._failure = self._failure or error

@@ -25,12 +25,13 @@ class RefusedMessages:
         self._topic = topic
         self._deliveries: deque[Delivery] = deque()
 
-    def add(self, error: ZBrokerError, original: Record | Message | None) -> None:
+    def add(self, error: ZBrokerError, key: bytes | None, original: Record | Message | None) -> None:
         """Drops a message, or sends it to the topic for errors. Without that topic, `original` may be None."""
+        self._job.tally.on_failed(key)
         if self._topic is None or original is None:
+            self._job.keyed_misfits += bool(key)
             self._job.drop(f"{error}; --errors-to TOPIC keeps such messages")
             return
-        self._job.tally.on_failed(original.key)
         self._job.note_set_aside(1, "a message", str(error))
         while (delivery := self._topic.send(original, str(error), _PROBLEM)) is None:
             self.wait(0)

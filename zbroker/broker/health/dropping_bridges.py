@@ -29,6 +29,15 @@ class DroppingBridges:
         """Returns the bridges, the most recent drop first, and forgets old drops. Call it regularly."""
         self._latest = {key: (at, drops) for key, (at, drops) in self._latest.items() if now < at + DROPS_KEPT_MS}
         return sorted(
-            DroppingBridge(now - at, drops.name, topic, drops.dropped, drops.overrun_seconds, drops.cause)
+            DroppingBridge(
+                now - at,
+                drops.name,
+                topic,
+                drops.dropped,
+                drops.overrun_seconds,
+                drops.cause,
+                drops.of_few_keys,
+                drops.last_key,
+            )
             for (topic, _), (at, drops) in self._latest.items()
         )

@@ -21,9 +21,9 @@ from __future__ import annotations
 from collections import deque
 from typing import NamedTuple
 
-from zbroker.broker.health.recent_keys import RecentKeys
 from zbroker.metadata.health.node_checks import FailingPart
 from zbroker.protocol.messages import KeyOutcomes, PartOutcomes, ReportOutcomes
+from zbroker.protocol.recent_keys import RecentKeys
 
 FAILED_MIN = 5
 """Fewer records are only a few, whatever their share."""

@@ -89,10 +89,12 @@ def bridge_dropping(facts: NodeFacts) -> Iterator[Problem]:
         is_recent = bridge.ago_ms < RECENT_DROP_MS
         what = " and ".join(losses) or "has dropped messages"
         since = "" if is_recent else f", but not in the last {RECENT_DROP_MS // 60_000} minutes"
+        sender = f" Misfits have come most recently with the key {bridge.last_key!r}." if bridge.of_few_keys else ""
+        losses_of_all = bridge.dropped - bridge.of_few_keys + bridge.overrun_seconds
         yield Problem(
             name,
-            f"the bridge {name} of the topic {bridge.topic} {what}{since}. The last cause: {bridge.cause}",
-            is_warning=not is_recent or bridge.dropped + bridge.overrun_seconds < DROPS_MIN,
+            f"the bridge {name} of the topic {bridge.topic} {what}{since}.{sender} The last cause: {bridge.cause}",
+            is_warning=not is_recent or losses_of_all < DROPS_MIN,
         )
 
 

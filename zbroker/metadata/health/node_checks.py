@@ -113,6 +113,8 @@ class DroppingBridge(NamedTuple):
     dropped: int
     overrun_seconds: int
     cause: str
+    of_few_keys: int = 0
+    last_key: str = ""
 
 
 class OutboxClock(NamedTuple):

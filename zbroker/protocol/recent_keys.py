@@ -1,6 +1,7 @@
 """Decides whether only a few senders are to blame for the failed records of a pipeline or a bridge.
 
 It counts keys and not records, so a sender gains no weight by repeating itself. Times are monotonic ms.
+Nodes ask it about records that were set aside, and a bridge about the messages that it has dropped.
 """
 
 from __future__ import annotations
