@@ -15,7 +15,7 @@ def test_a_bridge_waits_while_its_topic_for_errors_takes_nothing():
     topic = Mock(moved_at=-inf)
     topic.wait.side_effect = [False, False, True]
     refused = RefusedMessages(Mock(waits=waits), topic)
-    refused.add(InvalidRecord("no number"), Message(None, b"ovf", (), 0))
+    refused.add(InvalidRecord("no number"), None, Message(None, b"ovf", (), 0))
     assert not refused.wait()
     later = monotonic() + 40
     assert "--errors-to" in waits.longest(later, messages=7).cause
