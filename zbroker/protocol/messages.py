@@ -1502,8 +1502,8 @@ class ServiceCopy(msgspec.Struct, omit_defaults=True, kw_only=True):
 
 OUTCOME_ERROR_MAX = 400
 OUTCOME_PARTS_MAX = 25
-OUTCOME_KEYS_MAX = 100
 """So many parts fit into the smallest frame."""
+OUTCOME_KEYS_MAX = 100
 
 
 class KeyOutcomes(msgspec.Struct, omit_defaults=True, frozen=True):

@@ -41,7 +41,6 @@ OFFER_S = 0.005
 
 _Pending = tuple[Delivery, bytes | None, Message | None]
 """A record's delivery, its key, and its message if `--errors-to` may need that."""
-"""A record's delivery. With `--errors-to`, also its message."""
 
 
 def open_producer(
