@@ -149,6 +149,22 @@ def test_a_key_is_named_until_its_record_is_retried_with_success():
     defaults["bar"] = 1
     retry(test)
     assert report(test).rejected_key == ""
+    test.advance("1m")
+    test.crash()
+    test.advance("1s")
+    assert report(test).rejected_key == ""
+
+
+@pytest.mark.parametrize(("later", "named"), [("1h", "p4"), ("25h", "")])
+def test_a_key_is_named_after_a_reboot_within_a_day(later, named):
+    test = running(program())
+    test.send("in", '{"ba', "p4")
+    test.advance(later)
+    test.send("in", GOOD, "p1")
+    test.advance("1m")
+    test.crash()
+    test.advance("1s")
+    assert report(test).rejected_key == named
 
 
 @pytest.mark.parametrize("steps", [minutes, by_hall])

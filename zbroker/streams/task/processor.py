@@ -40,6 +40,7 @@ from zbroker.streams.task.operator_tree import OperatorTree
 from zbroker.streams.task.outbox import Outputs
 from zbroker.streams.task.placement import Placement
 from zbroker.streams.task.progress import NO_GOAL, Outcomes, PartitionEnd, Progress, Rest, Skip, TaskSettings, failure
+from zbroker.streams.task.rejected_keys import Unretried
 from zbroker.streams.task.scheduler import Host
 from zbroker.streams.task.sink import Sink
 from zbroker.streams.task.watermarks import Marker, Watermarks, spare_backfill
@@ -147,6 +148,8 @@ class Processor:
         self._malformed: set[Origin] = set()
         """Those of `_set_aside` that could not be decoded, or that go to the app's own topic."""
         self._outcomes = outcomes
+        if progress.unretried is not None:
+            outcomes.unretried.on_set_aside(progress.unretried)
         self._from_sources = 0
         """The records that this attempt has taken from the application's topics."""
         self._decoded: list[list[Origin]] = []
@@ -296,10 +299,14 @@ class Processor:
         for origin, error in self._set_aside.items():
             has_raised = origin not in self._malformed
             if not has_raised:
-                outcomes.unretried.on_set_aside(origin)
+                self._progress.unretried = Unretried.of(origin)
+                outcomes.unretried.on_set_aside(self._progress.unretried)
             is_to_blame = not has_raised or is_malformed(origin, error)
             outcomes.tally.on_failed(origin.key if is_to_blame else None, has_raised=has_raised)
         outcomes.tally.on_processed(map(attrgetter("key"), chain.from_iterable(self._decoded)))
+        if (stored := self._progress.unretried) and self._decoded:
+            is_kept = outcomes.unretried.is_worth_storing(stored, self._decoded[-1][-1].append_time)
+            self._progress.unretried = stored if is_kept else None
         self._decoded.clear()
         outcomes.taken += self._from_sources
         outcomes.malformed += len(self._malformed)

@@ -13,7 +13,7 @@ from zbroker.client.key_tally import KeyTally
 from zbroker.errors import AppFailed
 from zbroker.streams.events import NO_TIME
 from zbroker.streams.operators.join_tally import JoinTally
-from zbroker.streams.task.rejected_keys import RejectedKeys, UnretriedKeys
+from zbroker.streams.task.rejected_keys import RejectedKeys, Unretried, UnretriedKeys
 from zbroker.version import written_by
 
 FORMAT = 4
@@ -256,6 +256,7 @@ class Progress(msgspec.Struct):
         joins: by the operator's prefix.
         capped, listened: two of the clocks of `operators.key_clocks`.
         window_clocks: each window of the stage and the clock that it follows.
+        unretried: the last malformed record, so that its finding outlasts a reboot.
     """
 
     fingerprint: str = ""
@@ -290,6 +291,7 @@ class Progress(msgspec.Struct):
     capped: int = NO_TIME
     listened: int = 0
     window_clocks: tuple[tuple[str, Clock], ...] = ()
+    unretried: Unretried | None = None
 
 
 class Place(msgspec.Struct, array_like=True, frozen=True, gc=False):

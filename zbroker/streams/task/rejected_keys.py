@@ -7,11 +7,14 @@ from itertools import count
 from typing import NamedTuple
 
 from zbroker.streams.events import Origin
+from zbroker.topics import DAY
 
 IN_A_ROW = 10
 """Fewer malformed records of one key may be a sensor that warms up."""
 KEYS_MAX = 1000
 KEY_SHOWN = 100
+REMEMBERED_MS = DAY
+"""For how long a restarted task still names a key. Nodes end the finding after the same time."""
 
 
 class _Run(NamedTuple):
@@ -54,17 +57,29 @@ class RejectedKeys:
         return shown_key(runs[max(runs)]) if runs else ""
 
 
+class Unretried(NamedTuple):
+    """A malformed record that was set aside: its key, its place in the input, and the time of its arrival."""
+
+    key: str
+    place: str
+    arrival: int
+
+    @classmethod
+    def of(cls, origin: Origin) -> Unretried:
+        """Returns what a finding needs of a record."""
+        return cls(shown_key(origin.key), str(origin), origin.append_time)
+
+
 class UnretriedKeys:
     """The keys whose last malformed record has not been retried."""
 
     def __init__(self) -> None:
         self._places: dict[str, str] = {}
 
-    def on_set_aside(self, origin: Origin) -> None:
+    def on_set_aside(self, record: Unretried) -> None:
         """Makes a record's key the latest key."""
-        key = shown_key(origin.key)
-        self._places.pop(key, None)
-        self._places[key] = str(origin)
+        self._places.pop(record.key, None)
+        self._places[record.key] = record.place
         if len(self._places) > KEYS_MAX:
             del self._places[next(iter(self._places))]
 
@@ -74,6 +89,10 @@ class UnretriedKeys:
             key = shown_key(origin.key)
             if self._places.get(key) == str(origin):
                 del self._places[key]
+
+    def is_worth_storing(self, record: Unretried, present: int) -> bool:
+        """Returns whether a restarted task would still have to name a record's key. `present` is the broker's time."""
+        return self._places.get(record.key) == record.place and present < record.arrival + REMEMBERED_MS
 
     def latest(self) -> str:
         """Returns the key of the last record that was set aside; empty if there is none. Any thread may call it."""
