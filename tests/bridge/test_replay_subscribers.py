@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import sys
 import threading
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 import zmq
@@ -51,6 +52,7 @@ def test_a_replay_reaches_all_earlier_programs_but_its_own_recorder(
     transport, servers, admin, topic, program, tmp_path, monkeypatch, start, said
 ):
     monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr("zbroker.bridge.zeromq.subscribers.NOTICE_S", 0)
     address = tcp() if transport == "tcp" else "ipc://feed"
     other = admin.create_topic(f"{topic}.other").name
     fill(servers, topic, numbers(0, 50))
@@ -65,6 +67,27 @@ def test_a_replay_reaches_all_earlier_programs_but_its_own_recorder(
         assert [reader.recv() for _ in range(50)] == numbers(0, 50)
     wait_for(lambda: values(servers, other) == numbers(0, 50), PATIENCE)
     assert values(servers, topic) == numbers(0, 50)
+
+
+def test_a_replay_can_be_stopped_before_a_recorder_gets_it(servers, admin, topic, start, said, monkeypatch):
+    monkeypatch.setattr("zbroker.bridge.zeromq.subscribers.NOTICE_S", PATIENCE)
+    monkeypatch.setattr("zbroker.bridge.zeromq.pub_sink.RECONNECTING_S", 0)
+    monkeypatch.setattr("zbroker.bridge.zeromq.pub_sink.SUBSCRIBING_S", 0)
+    fill(servers, topic, [b"1"])
+    start(f"sub:{(address := tcp())}", f"topic:{admin.create_topic(f'{topic}.other').name}")
+    settings = BridgeSettings(
+        parse_source(f"topic:{topic}"), parse_sink(f"pub:{address}"), servers, bind=True, **REPLAY
+    )
+    job = BridgeRun(settings, said.append, said.append)
+    job.pace = paces_of({"": settings})[""]
+    with ThreadPoolExecutor() as pool:
+        running = pool.submit(run_bridge, job)
+        try:
+            wait_for(lambda: any("stop this bridge within" in line for line in said), PATIENCE)
+        finally:
+            job.stop()
+        running.result(PATIENCE)
+    assert job.messages == 0
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="the claim is an abstract socket")

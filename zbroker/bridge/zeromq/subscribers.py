@@ -8,12 +8,14 @@ from time import monotonic
 import zmq
 
 from zbroker._util.zmq_calls import NOBLOCK, POLLIN, poll
-from zbroker.bridge.endpoint import BridgeRun
+from zbroker.bridge.endpoint import BridgeRun, Stopped
 from zbroker.bridge.zeromq.recorder_marks import MARK, describe_recordings, is_recorder_of
 from zbroker.bridge.zeromq.sockets import BridgeSocket
 
 SUBSCRIBE = b"\1"
 CANCEL = b"\0"
+NOTICE_S = 10.0
+"""How long a replay waits before a recorder gets it, since single records cannot be deleted."""
 
 
 @dataclass
@@ -70,20 +72,27 @@ class Subscribers:
         return [prefix for subscriber, prefix in subscribed if prefix in subscriber.granted]
 
     def _announce_recorders(self) -> None:
-        """Says in which topics the readers store the messages.
+        """Says in which topics the readers store the messages. A replay then leaves time to stop it.
 
         A recorder on a mistyped address looks the same as one that is meant to get them. So it is served, and this is
         no warning.
         """
-        settings = self._job.settings
+        job = self._job
+        settings = job.settings
+        waits = settings.is_replay and not (job.messages or job.stopping.is_set())
+        stop = f"stop this bridge within {NOTICE_S:.0f} s" if waits else "stop this bridge"
+        has_announced = False
         for reader in self.readers:
             for topic, name in describe_recordings(self._cluster_id, reader.marks).items():
                 if topic not in reader.announced:
                     reader.announced.add(topic)
-                    self._job.say(
+                    has_announced = True
+                    job.say(
                         f"a recorder subscribes to {settings.sink}, and stores the messages of {settings.source} in "
-                        f"{name} as new records; if they do not belong there, stop this bridge and check its address"
+                        f"{name} as new records; if they do not belong there, {stop}, and check its address"
                     )
+        if has_announced and waits and job.stopping.wait(NOTICE_S):
+            raise Stopped
 
     def _on_event(self, event: zmq.Frame) -> Subscriber | None:
         """Applies a subscription or its end, and returns whose it is."""
