@@ -65,6 +65,24 @@ def test_a_period_is_replayed_byte_for_byte(archive, admin, servers, name, run):
     assert "add the folder of one of its topics" in run(f"parquet:{archive.root}", f"topic:{name}.replay")[1]
 
 
+def test_a_period_that_is_replayed_again_gives_a_warning(archive, admin, servers, topic, run):
+    def warns(*period):
+        status, said = run(f"parquet:{archive.folder}", f"topic:{target}", *period)
+        assert status == 0, said
+        return "gets them a second time" in said
+
+    target = admin.create_topic(f"{topic}.replay").name
+    with Producer(servers) as producer:
+        for day in range(3):
+            producer.send(topic, b"archived", timestamp=MARCH_3 + day * DAY).result()
+        archive.catch_up()
+        assert not warns("--from", "2026-03-04T00:00Z", "--until", "2026-03-05T00:00Z")
+        producer.send(target, b"not archived", timestamp=MARCH_3 + 2 * DAY)
+    assert not warns("--from", "2026-03-05T00:00Z")
+    assert warns("--from", "2026-03-03T00:00Z", "--until", "2026-03-05T00:00Z")
+    assert warns()
+
+
 def test_without_raw_bytes_misfits_are_kept_and_a_replay_is_refused(archive, topic, run):
     archive.send({"v": 1}, {"v": 2}, {"v": "n/a"})
     assert "has the type double, and is null in place of 1 value" in archive.catch_up("--no-raw")

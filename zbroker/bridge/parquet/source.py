@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import heapq
 import os
-from collections.abc import Generator, Iterator
+from collections.abc import Generator, Iterable, Iterator
 from operator import attrgetter
 from typing import Any
 
@@ -22,10 +22,17 @@ from zbroker.archive.topic_folders import archived_folders, topic_of
 from zbroker.bridge.endpoint import BridgeError, BridgeRun
 from zbroker.bridge.inbound.source import Source
 from zbroker.bridge.inbound.topic_writer import TopicWriter
-from zbroker.bridge.parquet.replay_checks import MovedKeys, spans_a_replacement, target_warnings, unarchived_warnings
+from zbroker.bridge.parquet.replay_checks import (
+    MovedKeys,
+    first_of_period,
+    spans_a_replacement,
+    target_warnings,
+    unarchived_warnings,
+)
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.admin.partition_history import find_topic
 from zbroker.client.periods import Period
+from zbroker.client.records import Record
 from zbroker.errors import ZBrokerError
 from zbroker.formats.record_json import VALUE
 from zbroker.protocol.timestamps import LIKELY_SECONDS
@@ -51,9 +58,10 @@ class ParquetSource(Source):
         self._encodings: set[str] = set()
         self._moved_keys: MovedKeys | None = None
         # All files are checked first, so that a replay does not fail halfway.
-        plan = [(file, groups) for file in self._files() if (groups := self._row_groups(file))]
-        self._batches = self._read(plan)
-        self._spans_a_replacement = spans_a_replacement(self._folder, [file for file, _ in plan])
+        plan = self._plan(self._files(), self._period)
+        self._planned_files = [file for file, _ in plan]
+        self._batches = self._read(plan, self._period)
+        self._spans_a_replacement = spans_a_replacement(self._folder, self._planned_files)
         if plan and self._topic == settings.sink.address:
             job.warn(
                 f"if {settings.sink} is archived to this folder or queried with it, the replayed records count twice; "
@@ -72,11 +80,26 @@ class ParquetSource(Source):
                 f"{self._topic} was restored or created again within the period, so {settings.sink} also gets the "
                 "keys and values that were lost then; to leave them out, replay with a later --from"
             )
+        if not is_table and self._is_archived(first_of_period(self._job, self._period)):
+            warnings.append(
+                f"{settings.sink} has records of this period from the archive already, and gets them a second time; "
+                "for a single copy, create that topic anew, and repeat the command"
+            )
         for warning in warnings:
             self._job.warn(warning)
         merges_partitions = settings.partition is not None or max(self._partitions) >= len(target.partitions)
         if merges_partitions and is_table:
             self._moved_keys = MovedKeys()
+
+    def _is_archived(self, record: Record | None) -> bool:
+        """Returns whether the replay has a record with the same time, key and value."""
+        if record is None:
+            return False
+        moment = Period(record.timestamp, record.timestamp + 1)
+        with self._job.calling("source"):
+            batches = self._read(self._plan(self._planned_files, moment), moment)
+            rows = [(row["_raw_key"], row["_raw"]) for batch in batches for row in batch.to_pylist()]
+        return (record.key, record.value) in rows
 
     def open(self, writer: TopicWriter) -> None:
         self._writer = writer
@@ -147,14 +170,17 @@ class ParquetSource(Source):
                 return TopicArchive(store, self._topic)
         return self._folder
 
-    def _row_groups(self, file: DataFile) -> list[int]:
-        """Returns the row groups of a file that may have records of the period."""
+    def _plan(self, files: Iterable[DataFile], period: Period) -> list[tuple[DataFile, list[int]]]:
+        return [(file, groups) for file in files if (groups := self._row_groups(file, period))]
+
+    def _row_groups(self, file: DataFile, period: Period) -> list[int]:
+        """Returns the row groups of a file that may have records of a period."""
         self._job.note_call_progress()
         footer = self._folder.footer(file)  # refuses a later format
         with self._folder.reading(file.name) as source:
             column = source.schema.names.index("_timestamp")
             ranges = [source.metadata.row_group(at).column(column).statistics for at in range(source.num_row_groups)]
-            groups = [at for at, one in enumerate(ranges) if self._period.overlaps(one.min_raw, one.max_raw)]
+            groups = [at for at, one in enumerate(ranges) if period.overlaps(one.min_raw, one.max_raw)]
             if groups and footer.encoding and (footer.encoding == "protobuf" or VALUE in source.schema_arrow.names):
                 self._encodings.add(footer.encoding)
             if groups and "_raw" not in source.schema_arrow.names:
@@ -164,14 +190,14 @@ class ParquetSource(Source):
                 )
         return groups
 
-    def _read(self, plan: list[tuple[DataFile, list[int]]]) -> Generator[Any, None, None]:
+    def _read(self, plan: list[tuple[DataFile, list[int]]], period: Period) -> Generator[Any, None, None]:
         for file, groups in plan:
             with self._folder.reading(file.name) as source:
                 for group in groups:
                     table = source.read_row_group(group, _COLUMNS).select(_COLUMNS)
                     times = table["_timestamp"].cast(pa.int64())
                     table = table.set_column(_COLUMNS.index("_timestamp"), "_timestamp", times)
-                    is_wanted = pc.and_(pc.greater_equal(times, self._period.since), pc.less(times, self._period.until))
+                    is_wanted = pc.and_(pc.greater_equal(times, period.since), pc.less(times, period.until))
                     yield from table.filter(is_wanted).to_batches(BATCH_ROWS)
 
 
