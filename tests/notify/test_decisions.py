@@ -410,6 +410,23 @@ def test_one_copy_reminds_in_each_interval_also_across_restarts(site, runs):
     assert site.body(2) == site.body(0).replace("Problem", "Still a problem")
 
 
+def test_a_warning_that_turns_unhealthy_is_told_again_but_not_at_each_turn(site):
+    warning = cluster(Finding("bridge_failing", "db", "one record is set aside", "", False))
+    outage = cluster(Finding("bridge_failing", "db", "all records are set aside", "", True))
+    site.run(5 * MINUTE, warning)
+    site.run(MINUTE, outage)
+    site.run(MINUTE, warning)
+    assert len(site.inbox) == 1
+    site.run(3 * MINUTE, outage)
+    assert len(site.inbox) == 2
+    assert site.body(1).startswith("Got worse: all records are set aside")
+    site.run(3 * MINUTE, warning)
+    site.run(10 * MINUTE, outage)
+    assert len(site.inbox) == 2
+    site.run(2 * HOUR, outage)
+    assert len(site.inbox) == 3
+
+
 def failed_jobs(code, count):
     queue = QueueReport(queue_id="id", name="mail", jobs={"dead": count}, lost=count, lost_ago=0)
     checks = [check for check in NODE_CHECKS if check.code == code]

@@ -98,6 +98,8 @@ class _Episode:
         consequences: the problems that it explained when it was last present.
         is_late: whether it began long after its cause; None until it has had a cause.
         told_before_start: the Unix time of the last message, if that was before this copy's start.
+        worse_s: for how long it has been unhealthy after a warning; None if it was no warning since the last message.
+        was_told_unhealthy: whether the last message has called it unhealthy, or may have.
         told_keys: the unreadable keys that messages have named.
         told_jobs: the dead or lost jobs that the last message counted, or fewer if some have been removed since.
     """
@@ -114,6 +116,8 @@ class _Episode:
     since: str = ""
     told_at: float = 0.0
     told_before_start: int | None = None
+    worse_s: float | None = None
+    was_told_unhealthy: bool = True
     told_keys: frozenset[str] = frozenset()
     told_jobs: int = 0
     consequences: tuple[Problem, ...] = ()
@@ -122,12 +126,21 @@ class _Episode:
     def on_present(self, problem: Problem, elapsed_s: float) -> None:
         if self.is_present:
             self.present_s += elapsed_s
+        if not problem.unhealthy:
+            self.worse_s = 0.0
+        elif self.worse_s is not None and self.is_present and self.problem.unhealthy:
+            self.worse_s += elapsed_s
         self.problem = problem
         self.told_jobs = min(self.told_jobs, count_failed_jobs(problem.sentence))
         self.is_present = True
         self.absent_s = 0.0
         self.is_over = False
         self.consequences = ()
+
+    @property
+    def has_turned_unhealthy(self) -> bool:
+        """Whether a warning has become unhealthy, and has stayed so for as long as a new problem has to."""
+        return self.problem.unhealthy and self.worse_s is not None and self.worse_s >= self.wait_s
 
     def note_lasting(self, factor: int = 1) -> None:
         self.has_lasted = self.has_lasted or self.present_s >= factor * self.wait_s
@@ -259,8 +272,10 @@ class ProblemTracker:
     def _has_grown(self, episode: _Episode) -> bool:
         sentence = episode.problem.sentence
         has_more = count_failed_jobs(sentence) > episode.told_jobs or refused_keys(sentence) - episode.told_keys
-        if not (episode.is_present and has_more):
+        if not (episode.is_present and (has_more or episode.has_turned_unhealthy)):
             return False
+        if episode.has_turned_unhealthy and not episode.was_told_unhealthy:
+            return True  # one device's warning must not hide an outage
         return self._time_since_told(episode) >= GROWTH_FACTOR * self._after_s
 
     def _needs_reminder(self, episode: _Episode) -> bool:
@@ -354,6 +369,8 @@ class ProblemTracker:
             episode = self._episode(name, Problem(times[1] if times else entry.sentence))
             episode.has_lasted = True
             episode.told_at = self._now
+            episode.was_told_unhealthy = episode.problem.unhealthy
+            episode.worse_s = None if episode.problem.unhealthy else 0.0
             episode.told_jobs = count_failed_jobs(entry.sentence)
             episode.told_keys |= refused_keys(entry.sentence)
             episode.told_before_start = int(times[3]) if times and is_old else None
