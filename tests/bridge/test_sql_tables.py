@@ -11,6 +11,7 @@ import pytest
 import sqlalchemy as sa
 from support.bridges import fill, query, row_count, stored
 from support.patience import PATIENCE
+from support.protobuf import descriptor_set, encoded
 from support.sql import as_json, columns_of, connect, open_sink, rows_of, write_all
 
 from zbroker.bridge.sql import sink as sql
@@ -196,6 +197,22 @@ def test_postgresql_keeps_a_counter_of_more_than_63_bits(servers, topic, postgre
     fill(servers, topic, as_json({"octets": 2**64 - 1}))
     assert load_postgres(topic)[0] == 0
     assert query(postgres.url, f"select octets from {topic}") == [(2**64 - 1,)]
+
+
+def test_postgresql_keeps_protobufs_unsigned_numbers(servers, admin, topic, postgres, load_postgres):
+    pumps = descriptor_set("""
+        name: "pump.proto" syntax: "proto3"
+        message_type {
+            name: "Pump"
+            field { name: "eui" number: 1 type: TYPE_FIXED64 }
+            field { name: "starts" number: 2 type: TYPE_INT64 }
+        }
+    """)
+    admin.set_schema(topic, pumps, encoding="protobuf", message="Pump")
+    fill(servers, topic, [encoded(pumps, "Pump", f"eui: {eui}") for eui in (1, 2**64 - 1)])
+    assert load_postgres(topic)[0] == 0
+    rows = query(postgres.url, f"select eui, pg_typeof(starts)::text from {topic} order by eui")
+    assert rows == [(1, "bigint"), (2**64 - 1, "bigint")]
 
 
 def test_a_strict_table_takes_any_value_where_it_says_so(servers, topic, sqlite_url, run):

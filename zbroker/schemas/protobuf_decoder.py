@@ -72,6 +72,7 @@ class Decoder:
     def __init__(self, descriptors: bytes, message: str) -> None:
         files = read_set(descriptors)
         descriptor = find_message(files, message)
+        self._descriptor = descriptor
         self._name = descriptor.full_name
         self._readers: dict[str, _Convert] = {}
         self._read = self._reader_of(descriptor)
@@ -99,6 +100,17 @@ class Decoder:
         if b"null" in text:  # msgspec writes it for NaN and infinity
             return json.dumps(fields, ensure_ascii=False, separators=(",", ":")).encode()
         return text
+
+    def is_uint64(self, name: str) -> bool:
+        """Returns whether a field, such as `oven.serial`, may exceed a signed integer of 64 bits."""
+        message: Descriptor | None = self._descriptor
+        field = None
+        for part in name.split("."):
+            field = None if message is None else message.fields_by_name.get(part)
+            message = None if field is None else field.message_type
+        if message is not None and message.full_name in _WRAPPERS:
+            field = message.fields[0]
+        return field is not None and field.cpp_type == FieldDescriptor.CPPTYPE_UINT64
 
     def _reader_of(self, descriptor: Descriptor) -> _Convert:
         """Returns the function that gives all fields of a message."""
