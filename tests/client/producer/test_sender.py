@@ -12,7 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from zbroker.client.logger import log
-from zbroker.client.producer.sender import MAX_IN_FLIGHT
+from zbroker.client.producer.sender import MAX_IN_FLIGHT, SenderContext
 from zbroker.client.records import RecordMetadata
 from zbroker.errors import (
     DeliveryTimeout,
@@ -61,6 +61,21 @@ def test_sequences_continue_and_at_most_a_window_is_unacknowledged() -> None:
     assert most == MAX_IN_FLIGHT
     sequences = [read_header(body).base_sequence for _, body in world.sent]
     assert sequences == list(range(20))
+
+
+@pytest.mark.parametrize("acks", ["leader", "none"])
+def test_without_sequences_a_user_with_a_rate_has_one_batch_in_flight(acks, monkeypatch):
+    monkeypatch.setattr(SenderContext, "has_rate", True)
+    world = SenderHarness(acks=acks)
+    for n in range(20):
+        world.send(big(n))
+    most = 0
+    while world.accumulator.incomplete:
+        world.step()
+        most = max(most, *(len(stream.unacked) for stream in world.sender.queues.values()), 0)
+        world.now += 0.0005
+        world._arrivals()
+    assert most == 1
 
 
 def test_a_lost_connection_repeats_the_same_bytes() -> None:

@@ -149,10 +149,15 @@ class SenderContext:
             self._slowed_at = now
             self.accumulator.extend_deadlines(passed if passed <= SLOWED_MAX else SLOWED_MIN)
 
+    @property
+    def has_rate(self) -> bool:
+        """Whether the nodes limit the user's rate."""
+        return any(hello.rate for hello in self.network.connected.values())
+
     def acks(self) -> messages.Acks:
         """What to ask for. Only waiting for answers slows a producer to its user's rate."""
         acks = self.settings.acks
-        return "leader" if acks == "none" and any(hello.rate for hello in self.network.connected.values()) else acks
+        return "leader" if acks == "none" and self.has_rate else acks
 
     def fail(self, batch: ProducerBatch, error: ZBrokerError) -> None:
         """Ends a batch whose records are not delivered."""
@@ -330,9 +335,9 @@ class Sender:
 
     def _window(self) -> int:
         """Returns how many batches may be in flight. Without sequences, later ones would overtake a refused batch."""
-        if self._context.settings.acks == "leader":
+        if self._context.acks() == "leader":
             view = self._context.metadata.topics.get(self.tp.topic)
-            if view is not None and view.refuses_misfits:
+            if self._context.has_rate or (view is not None and view.refuses_misfits):
                 return 1
         return MAX_IN_FLIGHT
 
