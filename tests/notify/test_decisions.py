@@ -427,6 +427,20 @@ def test_a_warning_that_turns_unhealthy_is_told_again_but_not_at_each_turn(site)
     assert len(site.inbox) == 3
 
 
+def test_copies_that_see_equal_problems_begin_in_another_order_send_one_message():
+    def failing(*nodes):
+        return cluster(*(Finding("service_failing", f"printer@{node}", "it keeps ending", "", True) for node in nodes))
+
+    site = Site(copies=2)
+    for copy, node in zip(site.copies, ("node1", "node2"), strict=True):
+        copy.own_view = failing(node)
+    site.run(2 * PROBE_S, WELL)
+    for copy in site.copies:
+        copy.own_view = None
+    site.run(HOUR, failing("node1", "node2"))
+    assert len(site.inbox) == 1
+
+
 def failed_jobs(code, count):
     queue = QueueReport(queue_id="id", name="mail", jobs={"dead": count}, lost=count, lost_ago=0)
     checks = [check for check in NODE_CHECKS if check.code == code]

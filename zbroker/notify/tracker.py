@@ -17,7 +17,7 @@ A copy that has a problem of `LOCAL_CODES` renews a similar entry at each merge,
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from typing import Literal, NamedTuple
@@ -236,10 +236,8 @@ class ProblemTracker:
             if name in self._episodes:
                 groups.setdefault(problem.cause or name, []).append(name)
         for cause_name, names in groups.items():
-            # Any problem with the cause's code can stand for the cause, so one that is news already keeps doing so.
-            equals = [self._episodes[name] for name in (cause_name, *names) if name.code == cause_name.code]
-            cause = max(equals, key=lambda episode: (episode.has_lasted, episode.present_s))
-            cause.note_lasting()
+            equals = [self._episodes[name] for name in sorted({cause_name, *names}) if name.code == cause_name.code]
+            cause = _choose_cause(equals)
             for name in names:
                 if self._episodes[name] is not cause:
                     self._episodes[name].follow(cause, is_equal=name.code == cause_name.code)
@@ -396,6 +394,20 @@ class ProblemTracker:
                 hold_s = max(hold_s, LOCAL_HOLD_MIN_S)
             self._episodes[name] = _Episode(problem, wait_s, hold_s, flaps)
         return self._episodes[name]
+
+
+def _choose_cause(equals: Sequence[_Episode]) -> _Episode:
+    """Returns which of some problems with one code stands for them all, and notes if it has lasted.
+
+    A problem that is news already stays the cause. Copies see the problems begin in different orders, so of those with
+    a similar age, the first in `equals` is chosen. Otherwise each copy would tell of another problem.
+    """
+    oldest = max(equals, key=lambda episode: (episode.has_lasted, episode.present_s))
+    if oldest.has_lasted or oldest.present_s < oldest.wait_s:
+        return oldest
+    cause = next(episode for episode in equals if 2 * episode.present_s >= oldest.present_s)
+    cause.has_lasted = True
+    return cause
 
 
 def _sighting_id(name: ProblemId) -> ProblemId:
