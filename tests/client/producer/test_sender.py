@@ -48,8 +48,8 @@ def test_records_arrive_in_order_with_their_offsets() -> None:
     world.check()
 
 
-def test_sequences_continue_and_at_most_a_window_is_unacknowledged() -> None:
-    world = SenderHarness()
+def most_unacknowledged(world):
+    """Sends twenty batches, and returns the most that were unacknowledged at a time."""
     for n in range(20):
         world.send(big(n))
     most = 0
@@ -58,7 +58,12 @@ def test_sequences_continue_and_at_most_a_window_is_unacknowledged() -> None:
         most = max(most, *(len(stream.unacked) for stream in world.sender.queues.values()), 0)
         world.now += 0.0005
         world._arrivals()
-    assert most == MAX_IN_FLIGHT
+    return most
+
+
+def test_sequences_continue_and_at_most_a_window_is_unacknowledged() -> None:
+    world = SenderHarness()
+    assert most_unacknowledged(world) == MAX_IN_FLIGHT
     sequences = [read_header(body).base_sequence for _, body in world.sent]
     assert sequences == list(range(20))
 
@@ -66,16 +71,7 @@ def test_sequences_continue_and_at_most_a_window_is_unacknowledged() -> None:
 @pytest.mark.parametrize("acks", ["leader", "none"])
 def test_without_sequences_a_user_with_a_rate_has_one_batch_in_flight(acks, monkeypatch):
     monkeypatch.setattr(SenderContext, "has_rate", True)
-    world = SenderHarness(acks=acks)
-    for n in range(20):
-        world.send(big(n))
-    most = 0
-    while world.accumulator.incomplete:
-        world.step()
-        most = max(most, *(len(stream.unacked) for stream in world.sender.queues.values()), 0)
-        world.now += 0.0005
-        world._arrivals()
-    assert most == 1
+    assert most_unacknowledged(SenderHarness(acks=acks)) == 1
 
 
 def test_a_lost_connection_repeats_the_same_bytes() -> None:
