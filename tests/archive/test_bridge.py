@@ -81,6 +81,8 @@ def test_a_period_that_is_replayed_again_gives_a_warning(archive, admin, servers
     assert not warns("--from", "2026-03-05T00:00Z")
     assert warns("--from", "2026-03-03T00:00Z", "--until", "2026-03-05T00:00Z")
     assert warns()
+    said = run(f"parquet:{archive.folder}", f"topic:{topic}")[1]
+    assert ("count twice" in said, "create that topic anew" in said) == (True, False)
 
 
 def test_without_raw_bytes_misfits_are_kept_and_a_replay_is_refused(archive, topic, run):

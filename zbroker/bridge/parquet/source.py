@@ -80,7 +80,9 @@ class ParquetSource(Source):
                 f"{self._topic} was restored or created again within the period, so {settings.sink} also gets the "
                 "keys and values that were lost then; to leave them out, replay with a later --from"
             )
-        if not is_table and self._is_archived(first_of_period(self._job, self._period)):
+        # The archived topic has its own warning, and creating it anew would delete records that no file has.
+        is_copy = not is_table and self._topic != settings.sink.address
+        if is_copy and self._is_archived(first_of_period(self._job, self._period)):
             warnings.append(
                 f"{settings.sink} has records of this period from the archive already, and gets them a second time; "
                 "for a single copy, create that topic anew, and repeat the command"
