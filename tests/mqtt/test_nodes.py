@@ -5,10 +5,14 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import json
+import re
+import resource
 import socket
 import ssl
+import subprocess
 import sys
 import threading
+from functools import partial
 
 import paho.mqtt.client as paho
 import pytest
@@ -197,26 +201,34 @@ def test_removing_a_user_removes_its_sessions(tmp_path):
         wait_for(lambda: list(table.items("session/")) == [b"session/kept/lamp"], PATIENCE)
 
 
-def test_the_status_commands_name_twins_and_the_holder_of_a_filling_limit(served):
+def connect_boards(stack, node, client_ids):
+    for client_id in client_ids:
+        board = stack.enter_context(socket.create_connection(parse_address(node.mqtt), PATIENCE))
+        board.sendall(packets.connect(client_id, version=4))
+        assert board.recv(4) == b"\x20\x02\x00\x00"
+
+
+def test_mqtt_status_names_twins(served):
     node, _ = served
     with contextlib.ExitStack() as stack:
-        for _ in range(11):
-            board = stack.enter_context(socket.create_connection(parse_address(node.mqtt), PATIENCE))
-            board.sendall(packets.connect("ESP8266Client", version=4))
-            assert board.recv(4) == b"\x20\x02\x00\x00"
+        connect_boards(stack, node, ["ESP8266Client"] * 11)
         line = "ESP8266Client of user anonymous, at 127.0.0.1:"
         wait_for(lambda: line in run("mqtt", "status", "--servers", node.servers)[1], PATIENCE)
-        # Deep filters reach three quarters of a limit with the least work.
-        answers = stack.enter_context(board.makefile("rb"))
-        for packet in range(28):
-            filters = {f"{packet}-{number}{'/' * 199}": 0 for number in range(100)}
-            board.sendall(packets.subscribe(filters, version=4))
-            assert answers.read(104) == b"\x90\x66\x00\x01" + bytes(100)
-        wait_for(lambda: any(one.code == "mqtt_filling" for one in node.admin.cluster().findings), PATIENCE)
-        code, output = run("cluster", "status", "--servers", node.servers)
-    assert code == 0
-    assert "are from client 'ESP8266Client' of user anonymous at 127.0.0.1" in " ".join(output.split())
-    wait_for(lambda: all(one.code != "mqtt_filling" for one in node.admin.cluster().findings), PATIENCE)
+
+
+def test_cluster_status_names_the_holder_of_a_filling_limit(tmp_path, monkeypatch):
+    """Few file descriptors lower the limit of connections. Filling another limit would overload a slow server."""
+    few = partial(resource.setrlimit, resource.RLIMIT_NOFILE, (400, 400))
+    monkeypatch.setattr(subprocess, "Popen", partial(subprocess.Popen, preexec_fn=few))
+    with running_node(tmp_path, key="", mqtt={}) as node:
+        node.start_mqtt(PATIENCE)
+        with contextlib.ExitStack() as stack:
+            connect_boards(stack, node, [f"board-{number}" for number in range(70)])
+            wait_for(lambda: any(one.code == "mqtt_filling" for one in node.admin.cluster().findings), PATIENCE)
+            code, output = run("cluster", "status", "--servers", node.servers)
+        assert code == 0
+        assert re.search(r"of 92 connections, and \d+ are from user anonymous at 127.0.0.1", " ".join(output.split()))
+        wait_for(lambda: all(one.code != "mqtt_filling" for one in node.admin.cluster().findings), PATIENCE)
 
 
 def test_messages_are_records_and_misfits_are_set_aside(served):
