@@ -7,9 +7,7 @@ session misses what is published while it reconnects.
 from __future__ import annotations
 
 import contextlib
-import fcntl
 import json
-import subprocess
 import sys
 import threading
 from collections.abc import Callable, Iterator
@@ -18,9 +16,10 @@ from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import NamedTuple
 
-from support.tools import missing, need, need_browser
+from support.tools import need, need_browser
 
 HERE = Path(__file__).parent
+NODE_RED = HERE / "node_red"
 Commands = list[list[object]]
 """A client's processes. The first one reads the lines."""
 
@@ -50,20 +49,6 @@ def paho3(login: Login) -> Commands:
 
 def paho5(login: Login) -> Commands:
     return [[sys.executable, HERE / "paho_client.py", *login.addresses, login.name, login.password, "5"]]
-
-
-def install_javascript() -> None:
-    """Installs the packages of package-lock.json, unless they are there."""
-    stamp = HERE / "node_modules" / ".package-lock.json"
-    wanted = HERE / "package-lock.json"
-    with wanted.open() as lock:
-        fcntl.flock(lock, fcntl.LOCK_EX)  # two tests may come here at once
-        if stamp.exists() and stamp.stat().st_mtime >= wanted.stat().st_mtime:
-            return
-        done = subprocess.run([need("npm"), "ci"], cwd=HERE, capture_output=True, text=True)
-        if done.returncode:
-            missing(f"npm could not install MQTT.js and Node-RED: {done.stderr[-500:]}")
-        stamp.touch()
 
 
 def mqttjs(login: Login) -> Commands:
@@ -115,7 +100,7 @@ def node_red(login: Login) -> Commands:
     }
     for name, content in files.items():
         (login.folder / name).write_text(json.dumps(content))
-    program = HERE / "node_modules" / "node-red" / "red.js"
+    program = NODE_RED / "node_modules" / "node-red" / "red.js"
     return [[need("node"), program, "-u", login.folder, "-s", login.folder / "settings.json", "flows.json"]]
 
 

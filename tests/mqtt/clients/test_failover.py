@@ -13,6 +13,7 @@ import time
 import psutil
 import pytest
 from mqtt.clients import programs
+from support.javascript import install_packages
 from support.metrics import metrics_of
 from support.patience import PATIENCE
 
@@ -177,7 +178,7 @@ def test_mosquitto_s_clients_and_paho(tmp_path):
 
 @pytest.mark.timeout(600)  # npm may have to install MQTT.js
 def test_mqtt_js_in_chromium(tmp_path):
-    programs.install_javascript()
+    install_packages(programs.HERE)
     with programs.served_page() as (origin, page):
         go_through(kill_the_active_node, tmp_path, {page: [0, 1, 2], programs.paho5: [1]}, websocket_origins=[origin])
 
@@ -185,7 +186,8 @@ def test_mqtt_js_in_chromium(tmp_path):
 @pytest.mark.long
 @pytest.mark.timeout(600)  # npm may have to install Node-RED
 def test_mqtt_js_node_red_and_telegraf(tmp_path):
-    programs.install_javascript()
+    install_packages(programs.HERE)
+    install_packages(programs.NODE_RED)
     nodes_by_program = {programs.mqttjs: [0, 1, 2], programs.node_red: [0], programs.telegraf: [0, 1, 2]}
     go_through(kill_the_active_node, tmp_path, nodes_by_program)
 
@@ -194,5 +196,5 @@ def test_mqtt_js_node_red_and_telegraf(tmp_path):
 @pytest.mark.timeout(600)
 def test_clients_that_give_up_at_a_refusal_return_after_an_outage(tmp_path):
     """mosquitto_sub exits after one CONNACK that refuses it, and MQTT.js stops reconnecting."""
-    programs.install_javascript()
+    install_packages(programs.HERE)
     go_through(lose_the_majority, tmp_path, {programs.mosquitto: [2], programs.mqttjs: [2]})
