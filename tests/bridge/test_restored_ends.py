@@ -14,7 +14,8 @@ from support.sites import without_clock
 
 from zbroker import Admin
 from zbroker.backup import backup, restore
-from zbroker.testing.nodes import free_ports, wait_for
+from zbroker.security.keys import cluster_key
+from zbroker.testing.nodes import free_ports, running_node, wait_for
 
 NO_DISCONNECTS = """
 from zbroker.bridge.copy import sink
@@ -221,11 +222,17 @@ def test_a_sink_that_was_restored_from_a_backup_of_the_source_gets_only_the_rest
     assert values(site.servers, topic) == numbers(0, 7)
 
 
-def test_a_bridge_whose_sink_is_away_keeps_its_group_in_use_and_takes_no_partition(admin, topic, bridge):
-    nobody = f"127.0.0.1:{free_ports(1)}"
-    bridge(f"topic:{topic}", "topic:copy", "--group", topic, "--to-servers", nobody, "--timeout", "1s")
-    wait_for(lambda: any(group.name == topic and group.members for group in admin.groups()), PATIENCE)
-    assert [member.target for member in admin.describe_group(topic).members] == [()]
+def test_a_bridge_whose_sink_is_away_keeps_its_group_in_use_and_takes_no_partition(bridge, tmp_path):
+    """Its user has only the rights that the bridge needs when the sink is there."""
+    cluster_key(tmp_path / "cluster.key").write()
+    with running_node(tmp_path / "node", key=tmp_path / "cluster.key") as node:
+        node.admin.create_topic("t")
+        node.admin.add_user("copy", tmp_path / "copy.key", read="t", group="copy")
+        there = ("--servers", node.servers, "--key", tmp_path / "copy.key")
+        nobody = f"127.0.0.1:{free_ports(1)}"
+        bridge("topic:t", "topic:copy", "--group", "copy", *there, "--to-servers", nobody, "--timeout", "1s")
+        wait_for(lambda: any(group.name == "copy" and group.members for group in node.admin.groups()), PATIENCE)
+        assert [member.target for member in node.admin.describe_group("copy").members] == [()]
 
 
 def test_a_restored_topic_and_its_original_can_feed_one_sink(site, servers, topic, run, tmp_path):

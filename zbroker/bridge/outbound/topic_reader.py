@@ -36,6 +36,7 @@ from zbroker.errors import (
     TopicChanged,
     ZBrokerError,
 )
+from zbroker.protocol.messages import NO_TOPICS
 from zbroker.protocol.unreadable import LogGap, describe_unreadable, find_gap
 
 POLL_RECORDS = 5000
@@ -49,8 +50,6 @@ CHECK_AFTER_S = 1.0
 SESSION_RANGE_S = (1.0, 3600.0)
 MAX_POLL_INTERVAL_S = 86_400.0
 """The most that a group allows. A call of a database may hang, and another member would hang in it as well."""
-NO_TOPIC = "__none.*"
-"""A pattern that matches nothing."""
 
 
 def wait_for_sink(job: BridgeRun, open_sink: Callable[[], None]) -> None:
@@ -77,7 +76,7 @@ def wait_for_sink(job: BridgeRun, open_sink: Callable[[], None]) -> None:
             except (Away, ServersUnreachable, RequestTimedOut):
                 if member is None:
                     options = {"key": settings.key, "client_id": client_id_of(settings), **membership(settings)}
-                    member = Consumer(settings.servers, NO_TOPIC, **options)
+                    member = Consumer(settings.servers, NO_TOPICS, **options)
                     stack.callback(member.close, COMMIT_INTERVAL_S)
                 with contextlib.suppress(MemberFenced):
                     member.poll(0)

@@ -40,6 +40,7 @@ from zbroker.client.records import TopicPartition
 from zbroker.client.topic_patterns import is_pattern, matches
 from zbroker.errors import UnknownPartition, ZBrokerError
 from zbroker.protocol import messages
+from zbroker.protocol.messages import NO_TOPICS
 from zbroker.units import Address
 
 GONE_TOPICS_KEPT = 7 * 86_400.0
@@ -81,7 +82,7 @@ class Fetcher:
         self._metadata = metadata
         self.context = FetchContext(settings, network, metadata, self.buffer, random, self.check_ended)
         self._first_poll_ends = FirstPollEnds(network, metadata, settings.request_timeout)
-        self._topic_names = tuple(topic for topic in settings.topics if not is_pattern(topic))
+        self._topic_names = tuple(topic for topic in settings.topics if not is_pattern(topic) and topic != NO_TOPICS)
         self._patterns = tuple(topic for topic in settings.topics if is_pattern(topic))
         self._seen_updates = -1
         self._first_partition_counts: dict[str, int] = {}
