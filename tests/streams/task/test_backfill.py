@@ -250,8 +250,8 @@ def test_the_warning_names_the_worst_lateness_and_the_option():
     assert "late records: 3; the worst one is topic in, partition 0, offset 2" in warning
     assert "key 'k', whose time 2" in warning
     assert "01:00:00 UTC is 10d behind event time" in warning
-    assert "run `zbroker app reset app`, and start it with --backfill" in warning
-    assert "first replace the output topics with empty topics" in warning
+    assert "run `zbroker app reset app --pipeline out`, and start it with --backfill" in warning
+    assert "first replace its output topics with empty topics" in warning
 
 
 def results_of(monkeypatch, owner, name):

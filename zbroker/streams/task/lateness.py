@@ -17,8 +17,8 @@ from zbroker.units import format_duration
 class LateRecords:
     """The late records of one task since its last warning."""
 
-    def __init__(self, app: str) -> None:
-        self._app = app
+    def __init__(self, app: str, pipeline: str) -> None:
+        self._reset = command_line("app reset", app, pipeline=pipeline)
         self._lateness = -1
         self._worst = ""
         self._wrong_clock = ""
@@ -62,9 +62,8 @@ class LateRecords:
         if self._worst:
             sentences.append(
                 f"the worst one is {self._worst}. To process old data in any order, stop the app, run "
-                f"`{command_line('app reset', self._app)}`, and start it with --backfill. This writes all results "
-                "and alarms again, so first replace the output topics with empty topics, and read "
-                "docs/guides/backfill.md"
+                f"`{self._reset}`, and start it with --backfill. This writes all results of the pipeline again, so "
+                "first replace its output topics with empty topics, and read docs/guides/backfill.md"
             )
         if self._wrong_clock:
             sentences.append(f"one is {self._wrong_clock}; check the clock of its producer")
