@@ -138,6 +138,17 @@ def test_a_malformed_header_is_named_by_a_finding():
     assert "zbroker-delay" in site.findings()["queue_dead_jobs"].sentence
 
 
+@pytest.mark.parametrize("order", ["none", "key"])
+def test_the_finding_of_an_ordered_queue_says_that_a_redriven_job_comes_last(order):
+    site = Site()
+    site.declare("rows", order=order)
+    site.batch(1)
+    (job,) = site.take(1, "rows")
+    site.work("rows", reject=[m.Failure(receipt=job.receipt, error="no database")])
+    site.cluster.run(2)
+    assert ("after the later jobs of its key" in site.findings()["queue_dead_jobs"].sentence) == (order == "key")
+
+
 def test_a_full_queue_is_a_finding_until_there_is_room(monkeypatch):
     monkeypatch.setattr(ledger, "PAGES_BYTES_MAX", 1)
     site = Site()

@@ -201,7 +201,7 @@ class QueueShard:
                 lost=operations.count_lost(queue), lost_ago=None if ledger.lost_at is None else now - ledger.lost_at,
                 oldest_lease=max(0, ledger.moment.run_time - oldest), is_full=ledger.is_full,
                 unattended=ledger.pace.unattended(ledger.moment.run_time), longest_job=ledger.pace.longest_job,
-                dead_error=ledger.dead_error,
+                is_ordered=ledger.settings.order == "key", dead_error=ledger.dead_error,
             )  # fmt: skip
 
     # The state machine ---

@@ -287,6 +287,7 @@ def redrive(admin: Admin, name: str, places: tuple[Place, ...], every: bool) -> 
     """Requeue dead jobs, and reset their attempts.
 
     A JOB is TOPIC/PARTITION/OFFSET, as `zbroker queue jobs` shows it. The exit status is 1 if a job was not dead.
+    With order=key, the job runs after the later jobs of its key.
     """
     chosen = _choose(places, every)
     why_not = f"not dead; see `{command_line('queue jobs', name)}`"

@@ -18,6 +18,10 @@ UNATTENDED_MS = 26 * 3_600_000
 """For how long jobs may wait without a worker. A worker that a schedule starts once a day is no problem."""
 STALLED_FACTOR = 5
 """Workers seem to hang after this many times the longest recent job."""
+_OUT_OF_ORDER = (
+    ". A redriven job runs after the later jobs of its key, so discard a job that these have made obsolete. With a "
+    "higher `attempts`, the order outlasts a longer outage"
+)
 
 
 def queue_holds_retention(facts: NodeFacts) -> Iterator[Problem]:
@@ -79,13 +83,14 @@ def queue_stalled(facts: NodeFacts) -> Iterator[Problem]:
 
 
 def queue_dead_jobs(facts: NodeFacts) -> Iterator[Problem]:
-    """Queues with dead jobs."""
+    """Returns a problem for each queue that has dead jobs."""
     return _first_few(
         Problem(
             queue.name,
             f"queue {queue.name!r} has {_jobs(dead, 'dead job')}"
             + (f" (one with the error {queue.dead_error[:200]!r})" if queue.dead_error else "")
-            + ": fix the cause and redrive, or discard",
+            + ": fix the cause and redrive, or discard"
+            + (_OUT_OF_ORDER if queue.is_ordered else ""),
             command_line("queue jobs", queue.name, state="dead"),
         )
         for queue in facts.queues

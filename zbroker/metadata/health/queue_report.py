@@ -22,6 +22,7 @@ class QueueReport(msgspec.Struct, kw_only=True):
         unattended: ms of run time for which jobs have waited while no worker asked for a job or finished a job.
         longest_job: ms that the longest recent job took, but at least two minutes; 0 before the first job.
         is_full: so many jobs are set aside that the cursors have stopped.
+        is_ordered: the jobs of a key run in order.
         dead_error: why one of the dead jobs has died, the latest if that is known.
     """
 
@@ -37,6 +38,7 @@ class QueueReport(msgspec.Struct, kw_only=True):
     unattended: int = 0
     longest_job: int = 0
     is_full: bool = False
+    is_ordered: bool = False
     dead_error: str = ""
 
 
