@@ -98,6 +98,11 @@ class Step(msgspec.Struct, frozen=True, eq=False):
         return bool(self.state) and not any(isinstance(node, Source) and node.broadcast for node in self.inputs)
 
     @property
+    def is_merge(self) -> bool:
+        """Whether the step passes on the records of several streams as they come."""
+        return len(self.inputs) > 1 and not self.state
+
+    @property
     def follows_no_state(self) -> bool:
         """Whether a record has changed no state in its stage when it comes here. A lookup in a table changes none."""
         return all(

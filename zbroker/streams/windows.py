@@ -298,3 +298,9 @@ def session(gap: Duration, *, grace: Duration = GRACE) -> Windows:
     record, and ends `gap` after its last record. `grace` is the same as for `tumbling`.
     """
     return SessionWindows(milliseconds("gap", gap, least=1), milliseconds("grace", grace))
+
+
+def interval_of(windows: FixedWindows | CalendarWindows) -> int:
+    """Returns the ms between the starts of two sample windows."""
+    start = windows.pane(0).starts[-1]
+    return windows.next_start(start) - start

@@ -49,6 +49,12 @@ class KeyTiming(Protocol):
     keys_kept: int
     """The task's share of `key_clocks.KEYS_KEPT`."""
 
+    read_until: int
+    """The broker's time up to which all inputs are read."""
+
+    latest_present: int
+    """The latest time of the broker that an input knows."""
+
     @property
     def listened(self) -> int:
         """The ms for which the task has found its inputs read to their ends, since its first start."""

@@ -1,7 +1,7 @@
 """A clock for each key, so that one device's uploads and timestamps do not concern the others.
 
 A *chain* is a function with a timer, or a time window with the windows and aggregates that take its results. The
-operators of a chain share one entry for each key. They use four clocks:
+operators of a chain share one entry for each key. They use five clocks:
 
 =========== ===========================================================================================
 clock       meaning
@@ -9,14 +9,16 @@ clock       meaning
 watermark   the event time that all keys share
 capped      the watermark, but no later than the broker's time
 highest     a key's highest timestamp. In windows, a jump counts only once it is confirmed
+settled     the time up to which a key's records have come from all inputs. With one input, this is `highest`.
+            Merged inputs are in no common order, so there it follows `highest` after `merge_wait`
 listened    ms for which the task has found its inputs read to their ends. It measures a key's silence
 =========== ===========================================================================================
 
 ======================== ==============================================================================================
 key in the store         value
 ======================== ==============================================================================================
-`Ck` key                 the key's entry: `highest`; `listened` and `processed` at its last record; and a slot
-                         for each operator
+`Ck` key                 the key's entry: `highest`; `listened` and `processed` at its last record; a slot
+                         for each operator; and behind a merge, a slot with `settled`. Without it, that is `highest`
 `Cq` processed, key      True: the key's place in the queue for being forgotten. A key that was seen since is put back
 `Cp` capped, key         True: the key cannot be forgotten before this time, and does not count meanwhile
 `Cn`                     how many keys are in the queue
@@ -57,11 +59,14 @@ class KeyClocks:
         is_on: False if the program has gone back to the shared clock. The operators then follow the watermark, and
             still give the results that they have held back.
         capped: the capped clock of the task's inputs.
+        merge_wait: the ms of the broker's time by which a key's records in one input may arrive after its later
+            records in another. 0 unless the chain has windows and merged inputs.
     """
 
-    def __init__(self, context: Context, prefix: bytes, *, is_on: bool) -> None:
+    def __init__(self, context: Context, prefix: bytes, *, is_on: bool, merge_wait: int) -> None:
         self.operators: list[KeyClocked] = []
         self.is_on = is_on
+        self.merge_wait = merge_wait
         self.capped = NO_TIME
         self._context = context
         self._store = context.store
@@ -126,6 +131,19 @@ class KeyClocks:
             {key: one[HIGHEST] for key, one in entries.items() if one and one[HIGHEST] > times.get(key, NO_TIME)}
         )
         return found
+
+    def settled(self, entry: Entry) -> int:
+        """Returns a key's settled time."""
+        at = FIRST_SLOT + len(self.operators)
+        settled: int = entry[at][1] if len(entry) > at else entry[HIGHEST]
+        return settled
+
+    def settle(self, entry: Entry, time: int) -> None:
+        """Moves a key's settled time up to a time. From then on, it no longer moves with `highest`."""
+        reached = min(time, entry[HIGHEST])
+        # Workers of earlier versions take every item for a window's slot. This one asks them for no visit.
+        slot = [END_OF_TIME, max(self.settled(entry), reached)]
+        entry[FIRST_SLOT + len(self.operators) :] = [slot]
 
     def _begin(self, keys: list[bytes]) -> None:
         """Makes the entries of new keys, and puts the keys into the queue."""

@@ -6,6 +6,8 @@ The watermark closes a window, as with the shared clock. The key's clock decides
   the capped clock has passed it by `allowed_lateness`.
 - Its result is *held* until the key passes it, in two cases. If only a fast clock has closed the window, the result
   waits at most for the capped clock. If the window is being uploaded, the result waits at most for a silence of `idle`.
+- Behind a merge, another input may still have records for a window that would be gone. So the window *lingers* for
+  `merge_wait`, and its key's settled time then passes it.
 - A later step keeps a result as a member until the result's window is gone, and then adds it to its accumulators.
 - A *jump* may be a wrong timestamp. It counts in its window, but moves the key's clock only if the key goes on from it.
 
@@ -25,6 +27,7 @@ key in the store     value
 ==================== ==================================================================================================
 `Cv` capped, key     True: the key needs a visit at this time of the capped clock
 `Cw` listened, key   True: the same for `listened`. Each key with a held result has such an entry
+`Cl` time, window    True: the window (closing time, start, key) lingers until this time of the broker
 `Cf`                 `GONE` for new keys, the latest closing time that the end of the input has closed, and where the
                      search for gone windows begins
 `Co`                 `lag` in the last run. Absent before the first run with key clocks
@@ -101,6 +104,10 @@ class KeyAggregation(KeyClocked, Aggregation):
         """Returns the time that a key has passed, at this operator's input."""
         return entry[HIGHEST] - self.lag if self.clocks.is_on else END_OF_TIME
 
+    def _settled(self, entry: Entry) -> int:
+        """Returns the time that a key has passed in all merged inputs, at this operator's input."""
+        return self.clocks.settled(entry) - self.lag if self.clocks.is_on else END_OF_TIME
+
     def _split(self, events: Events) -> tuple[Events, Events]:
         """Takes a result for final if its window is gone already, unless earlier members are to be added first."""
         require_keys(events)
@@ -110,7 +117,7 @@ class KeyAggregation(KeyClocked, Aggregation):
         rows = zip(events.times, events.origins, self.clocks.load(events.keys), strict=True)
         for index, (time, origin, entry) in enumerate(rows):
             slot = entry[self.slot]
-            if origin.result and (slot[MEMBERS] or time >= gone_until or time >= self._passed(entry)):
+            if origin.result and (slot[MEMBERS] or time >= gone_until or time >= self._settled(entry)):
                 slot[MEMBERS] = True
                 self.to_visit[events.keys[index]] = None
                 named.append(index)
@@ -123,12 +130,19 @@ class KeyAggregation(KeyClocked, Aggregation):
         for key, time, origin in zip(events.keys, events.times, events.origins, strict=True):
             self._members.discard(key, time, origin.result, self._expiry_of(time))
 
+    def on_settled(self, key: bytes, entry: Entry) -> None:
+        """Plans a visit if a key has members, which its settled time may have made final."""
+        if entry[self.slot][MEMBERS]:
+            self.store.put(self._visits.key(NO_TIME, key), True)
+
     def _visit_due(self, until: int, limit: int) -> int:
         """Visits the keys of this transaction, and up to `limit` others. Returns the number of the others."""
         self._ends_input = until == FLUSH
         keys, self.to_visit = self.to_visit, {}
         if self.is_waiting or not limit:
-            self.store.values.update(dict.fromkeys([self._visits.key(NO_TIME, key) for key in keys], True))
+            visits = [self._visits.key(NO_TIME, key) for key in keys]
+            self.store.load(visits)  # a visit that is planned already must not count as new state
+            self.store.values.update(dict.fromkeys(visits, True))
             return 0
         done = 0
         for index, time in (
@@ -151,12 +165,12 @@ class KeyAggregation(KeyClocked, Aggregation):
 
     def _add_final(self, key: bytes, entry: Entry) -> None:
         """Adds the members of a key that are final to the accumulators, and plans the visit for the next member."""
-        passed = self._passed(entry)
-        following = self._add_members(key, min(passed, self.capped - self.lateness))
+        settled = self._settled(entry)
+        following = self._add_members(key, min(settled, self.capped - self.lateness))
         entry[self.slot][MEMBERS] = following < END_OF_TIME
-        if following >= passed:
+        if following >= self._passed(entry):
             entry[self.slot][NEXT] = min(END_OF_TIME, following + 1 + self.lag)
-        elif following < END_OF_TIME:
+        elif following < settled:  # else the end of a lingering window calls for the visit
             self.store.put(self._visits.key(following + 1 + self.lateness, key), True)
 
     def _add_members(self, key: bytes, end: int) -> int:
@@ -230,6 +244,7 @@ class KeyWindowAggregation(KeyAggregation, TimeWindowAggregation):
             self._fills_panes = False
             self._why_late = FORGOTTEN if self.clocks.is_on else None
         super().open(context, prefix, emit)
+        self._lingering = TimeIndex(self.store, prefix + b"Cl")
         self._newest: dict[bytes, int] = {}
         """The highest time of each key in this transaction, which its entry does not have yet."""
         self._newest_time = NO_TIME
@@ -334,7 +349,7 @@ class KeyWindowAggregation(KeyAggregation, TimeWindowAggregation):
             if is_unset(events.times[index], capped):
                 return []
             self._note(events, index + 1)
-            highest = max(entry[HIGHEST], self._newest[key])
+            highest = self.clocks.settled(entry) if self.clocks.merge_wait else max(entry[HIGHEST], self._newest[key])
             by_clocks = max(min(capped - self.lateness, highest - self.lag), min(self._gone_until, highest))
             if pane.ends[0] + self.grace <= max(gone, by_clocks):
                 self._why_late = PASSED if pane.ends[0] + self.grace <= by_clocks else FORGOTTEN
@@ -359,7 +374,8 @@ class KeyWindowAggregation(KeyAggregation, TimeWindowAggregation):
 
     def advance(self, until: int, limit: int) -> int:
         self._move_clocks()
-        done = self._visit_due(until, limit)
+        done = self._end_lingering(limit)
+        done += self._visit_due(until, limit - done)
         done += super().advance(NO_TIME if self.is_waiting else until, limit - done)
         self._save()
         return done
@@ -376,7 +392,8 @@ class KeyWindowAggregation(KeyAggregation, TimeWindowAggregation):
         newest, self._newest = self._newest, {}
         self._newest_time = NO_TIME
         bulk = self.clocks.bulk
-        if bulk.pays_for(len(newest)) and self._owns_bulk:
+        # A lingering window needs its key's entry anyway.
+        if bulk.pays_for(len(newest)) and self._owns_bulk and not self.clocks.merge_wait:
             are_plain = bulk.plain.issuperset(newest)
             if not are_plain:
                 unknown = self.clocks.peek(newest.keys() - bulk.plain)
@@ -384,6 +401,9 @@ class KeyWindowAggregation(KeyAggregation, TimeWindowAggregation):
             newest = bulk.update(newest, are_plain=are_plain)
         entries = self.clocks.load(newest)
         self.clocks.hear(entries)
+        if self.clocks.merge_wait:
+            for entry in entries:
+                self.clocks.settle(entry, NO_TIME)  # so that the settled time stays behind
         for entry, time in zip(entries, newest.values(), strict=True):
             if time > entry[HIGHEST]:
                 entry[HIGHEST] = time
@@ -408,7 +428,7 @@ class KeyWindowAggregation(KeyAggregation, TimeWindowAggregation):
                     stored = self.index.key(closes, time_bytes(start) + key)
                     self.store.put(stored, self.store.get(stored) or [])
                 elif closes <= passed:
-                    released.append((key, slot, closes, start))
+                    released.append((key, entry, closes, start))
             del slot[KEPT][: bisect_left(slot[KEPT], [passed + 1])]
             if slot[KEPT]:
                 slot[NEXT] = min(slot[NEXT], slot[KEPT][0][0] + self.lag)
@@ -416,7 +436,7 @@ class KeyWindowAggregation(KeyAggregation, TimeWindowAggregation):
         for key, _, closes, start in released:
             if closes > gone_until:
                 self._sweep_later(closes, self._closed_key(closes, time_bytes(start) + key))
-        self._delete([window for window in released if window[2] <= gone_until])
+        self._retire([window for window in released if window[2] <= gone_until])
 
     def _holds(self, key: bytes, entry: Entry, closes: int) -> bool:
         """Returns whether the result of a closed window has to wait, and if so plans the next visit."""
@@ -480,11 +500,13 @@ class KeyWindowAggregation(KeyAggregation, TimeWindowAggregation):
             self._flushed = max(self._flushed, windows[-1][2] + self.grace)
         self._delete_panes(windows)
         gone_until = self.capped - self.lateness
+        merge_wait = self.clocks.merge_wait
         changes: dict[bytes, Any] = {}
         for (key, start, end, kept), entry in self._closing:
             closes = end + self.grace
             is_passed = closes <= self._passed(entry)
-            if isinstance(kept, Exception) or (is_passed and closes <= gone_until):
+            is_over = is_passed and closes <= gone_until
+            if isinstance(kept, Exception) or (is_over and not (merge_wait and closes > self._settled(entry))):
                 entry[self.slot][GONE] = max(entry[self.slot][GONE], min(closes, gone_until))
                 if kept and self._set_slots and not isinstance(kept, Exception):
                     self._forget(kept)
@@ -494,7 +516,9 @@ class KeyWindowAggregation(KeyAggregation, TimeWindowAggregation):
                 continue
             stored = self.expiry.key(closes, time_bytes(start) + key)
             changes[stored] = kept
-            if is_passed:
+            if is_over:
+                self._linger(key, closes, start)
+            elif is_passed:
                 self._sweep_later(closes, stored)
         self.store.load(changes)
         self.store.values.update(changes)
@@ -536,9 +560,57 @@ class KeyWindowAggregation(KeyAggregation, TimeWindowAggregation):
             if closes > self._passed(entry) or is_listed:
                 self._keep(entry, closes, start)
             else:
+                gone.append((key, entry, closes, start))
+        self._retire(gone)
+        return len(due)
+
+    def _retire(self, windows: list[tuple[bytes, Entry, int, int]]) -> None:
+        """Deletes passed windows, given by key, entry, closing time and start, or lets them linger."""
+        gone = []
+        merge_wait = self.clocks.merge_wait
+        for key, entry, closes, start in windows:
+            if merge_wait and closes > self._settled(entry):
+                self._linger(key, closes, start)
+            else:
                 gone.append((key, entry[self.slot], closes, start))
         self._delete(gone)
+
+    def _linger(self, key: bytes, closes: int, start: int) -> None:
+        """Has a closed window deleted once the key's records in other inputs have had their time to arrive."""
+        until = self.context.timing.latest_present + self.clocks.merge_wait
+        self.store.put(self._lingering.key(until, time_bytes(closes) + time_bytes(start) + key), True)
+
+    @property
+    def _lingered_until(self) -> int:
+        """The time up to which windows have lingered for long enough. With the shared clock, all windows have."""
+        return min(FLUSH, self.context.timing.read_until) if self.clocks.is_on else FLUSH
+
+    def is_behind(self, until: int) -> bool:
+        return super().is_behind(until) or self._lingering.earliest <= self._lingered_until
+
+    def _end_lingering(self, limit: int) -> int:
+        """Deletes up to `limit` windows that have lingered, and moves their keys' settled times. Returns how many."""
+        if self.is_waiting or self._lingering.earliest > self._lingered_until:
+            return 0
+        due = self._lingering.take_due(self._lingered_until, limit)
+        self.store.values.update(dict.fromkeys(due))
+        windows = [(rest[16:], time_at(rest, 0), time_at(rest, 8)) for _, rest in map(self._lingering.split, due)]
+        entries = self.clocks.peek(key for key, _, _ in windows)  # a forgotten key must not get an entry again
+        gone = []
+        for key, closes, start in windows:
+            entry = entries[key]
+            if entry:
+                self._settle_key(key, entry, closes + self.lag)
+            gone.append((key, entry[self.slot] if entry else self.new_slot(), closes, start))
+        self._delete(gone)
         return len(due)
+
+    def _settle_key(self, key: bytes, entry: Entry, time: int) -> None:
+        """Moves a key's settled time up to a time, and tells the chain's operators."""
+        self.clocks.settle(entry, time)
+        for operator in self.clocks.operators:
+            assert isinstance(operator, KeyAggregation)
+            operator.on_settled(key, entry)
 
     def _delete(self, windows: Iterable[tuple[bytes, list[Any], int, int]]) -> None:
         """Deletes closed windows, given by key, slot, closing time and start. `_close` deletes those that are due."""

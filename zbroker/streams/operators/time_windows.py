@@ -31,7 +31,7 @@ from zbroker.streams.operators.columns import NUMBERS, Accumulators, Column
 from zbroker.streams.operators.corrections import append_withdrawal
 from zbroker.streams.operators.members import Members
 from zbroker.streams.state_store import LocalStore, Series, StateStore, TimeIndex, time_at, time_bytes
-from zbroker.streams.windows import CalendarWindows, FixedWindows, Pane
+from zbroker.streams.windows import CalendarWindows, FixedWindows, Pane, interval_of
 
 
 class TimeWindowAggregation(WindowAggregation):
@@ -71,6 +71,11 @@ class TimeWindowAggregation(WindowAggregation):
         if former != self.lateness:  # a window that has gone must not come back with only its late records
             self._gone_until = max(self._gone_until, self.watermark - former)
             self.store.put(prefix + b"h", [self.lateness, self._gone_until])
+
+    @property
+    def interval(self) -> int:
+        """The ms between the starts of two windows."""
+        return interval_of(self._windows)
 
     def _open_panes(self) -> None:
         self._panes = Series(self.store, self.prefix + b"p")

@@ -10,8 +10,14 @@ from zbroker.streams.operators.key_clocks import KeyClocked, KeyClocks
 from zbroker.streams.operators.key_timers import KeyTimers
 from zbroker.streams.operators.key_windows import KeyRunningAggregation, KeyWindowAggregation
 from zbroker.streams.operators.process import ProcessWithTimer
+from zbroker.streams.operators.time_windows import TimeWindowAggregation
 from zbroker.streams.task.progress import Clock
 from zbroker.streams.topology import SINK, Pipeline, Stage, Step
+from zbroker.topics import DAY
+
+MERGE_WAIT_MAX = DAY
+MERGE_WINDOWS_MAX = 100
+"""The wait for merged inputs costs a live key so many closed windows at most."""
 
 LATE_ADDED = (
     'its windows go on taking late uploads, as they did before the app had late=; write App(clock="key") to keep that '
@@ -53,10 +59,21 @@ def add_key_clocks(
         if clock == "key" and isinstance(last := operators[chain[0]], ProcessWithTimer):
             last.own_clock_only = True
         if is_on or KeyClocks.exist(context, prefix):
-            found.append(KeyClocks(context, prefix, is_on=is_on))
+            merge_wait = _merge_wait(stage, operators, chain)
+            found.append(KeyClocks(context, prefix, is_on=is_on, merge_wait=merge_wait))
             for index in reversed(chain):
                 operators[index] = _kind(stage.steps[index].step).in_place_of(operators[index], found[-1])
     return found
+
+
+def _merge_wait(stage: Stage, operators: list[Operator], chain: list[int]) -> int:
+    """Returns a chain's `KeyClocks.merge_wait`."""
+    merges = [index for index, planned in enumerate(stage.steps) if planned.step.is_merge]
+    if not any(chain[0] in _path(stage, index) for index in merges):
+        return 0
+    members = [operators[index] for index in chain]
+    intervals = [member.interval for member in members if isinstance(member, TimeWindowAggregation)]
+    return min(MERGE_WAIT_MAX, MERGE_WINDOWS_MAX * min(intervals, default=0))
 
 
 def _kind(step: Step) -> type[KeyClocked]:

@@ -16,7 +16,7 @@ from zbroker.streams.task.chains import takes_uploads
 from zbroker.streams.task.progress import Clock
 from zbroker.streams.task.row_headers import KEEP_ROWS
 from zbroker.streams.topology import Pipeline, PlannedStep, Stage
-from zbroker.streams.windows import CalendarWindows, FixedWindows
+from zbroker.streams.windows import CalendarWindows, FixedWindows, interval_of
 from zbroker.topics import DAY
 
 LATENESS_MAX = 7 * DAY
@@ -36,7 +36,7 @@ def default_lateness(pipeline: Pipeline) -> int:
     steps = list(_steps_from_windows(pipeline))
     if not steps or pipeline.is_read_by_app or not all(_replaces_results(*step) for step in steps):
         return 0
-    return min(LATENESS_MAX, WINDOWS_MAX * min(map(_interval, _windows(pipeline))))
+    return min(LATENESS_MAX, WINDOWS_MAX * min(map(interval_of, _windows(pipeline))))
 
 
 def add_default_lateness(stage: Stage, operators: list[Operator], context: Context, clock: Clock | None) -> None:
@@ -63,7 +63,7 @@ def _allowance(pipeline: Pipeline, planned: PlannedStep) -> Allowance | None:
         return None
     # A later window stores a result until that window has gone.
     stored_for = lateness + (max(map(_size, _windows(pipeline))) if planned.feeds_window else 0)
-    interval = _interval(planned.step.small_windows)
+    interval = interval_of(planned.step.small_windows)
     return Allowance(lateness, RESULTS_MAX * interval // max(interval, stored_for))
 
 
@@ -87,12 +87,6 @@ def _replaces_results(stage: Stage, planned: PlannedStep) -> bool:
 
 def _windows(pipeline: Pipeline) -> Iterator[FixedWindows | CalendarWindows]:
     return filter(None, (planned.step.small_windows for _, planned in _steps_from_windows(pipeline)))
-
-
-def _interval(windows: FixedWindows | CalendarWindows) -> int:
-    """Returns the ms between the starts of two sample windows."""
-    start = windows.pane(0).starts[-1]
-    return windows.next_start(start) - start
 
 
 def _size(windows: FixedWindows | CalendarWindows) -> int:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from zbroker.streams.events import NO_TIME
 from zbroker.streams.operators import key_clocks
 from zbroker.streams.task.input import Input
 from zbroker.streams.task.progress import Progress, TaskSettings
@@ -15,6 +16,8 @@ class TaskKeyTiming:
         self.idle = round(settings.idle * 1000)
         self.tick = round(settings.tick * 1000)
         self.keys_kept = -(-key_clocks.KEYS_KEPT // tasks)
+        self.read_until = NO_TIME
+        self.latest_present = NO_TIME
         self._progress = progress
         self._listened_to = {stream.name: progress.listened / 1000 for stream in streams}
         """For each stream, the seconds for which it was found read to its end."""
