@@ -12,6 +12,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Iterator
+from types import SimpleNamespace
 
 import click
 import pytest
@@ -33,6 +34,14 @@ from zbroker.protocol.messages import Finding
 def cluster() -> Iterator[ScriptedCluster]:
     with ScriptedCluster() as running:
         yield running
+
+
+@pytest.fixture
+def only_pauses_count(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Stops the clock of `--wait` between its pauses. On a busy machine, one request would use up a short wait."""
+    pauses: list[float] = []
+    clock = SimpleNamespace(monotonic=lambda: sum(pauses), sleep=pauses.append)
+    monkeypatch.setattr("zbroker.cli.commands.cluster.time", clock)
 
 
 def run(cluster: ScriptedCluster, *arguments: str) -> Result:
@@ -181,6 +190,7 @@ def test_the_address_of_a_busy_node_is_not_blamed(cluster: ScriptedCluster) -> N
     assert "correct its address" not in text
 
 
+@pytest.mark.usefixtures("only_pauses_count")
 def test_a_node_that_clients_do_not_reach_is_a_fault(cluster: ScriptedCluster) -> None:
     cluster.hidden = {"node2"}
     result = run(cluster, "cluster", "status")
@@ -193,6 +203,7 @@ def test_a_node_that_clients_do_not_reach_is_a_fault(cluster: ScriptedCluster) -
     assert "node2 is up" not in run(cluster, "cluster", "status").stdout, "nobody notices that it is down"
 
 
+@pytest.mark.usefixtures("only_pauses_count")
 def test_waiting_says_for_what_and_ends_when_all_is_well(cluster: ScriptedCluster) -> None:
     cluster.findings = [Finding("node_down", "node3", "node3 is down", unhealthy=True)]
     result = run(cluster, "cluster", "status", "--wait", "400ms")
