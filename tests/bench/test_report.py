@@ -120,6 +120,7 @@ def test_further_figures_are_whole_and_of_a_commit(tmp_path, spoil, reason) -> N
 
 def test_further_figures_of_another_commit_name_it(results) -> None:
     other = further.read(pages.RESULTS / "gateway.json")
+    other.head["commit"] = results.head["commit"]
     assert "on the same commit" in further.conditions(other, results)
     other.head["commit"] = "abc1234"
     assert "on commit `abc1234`" in further.conditions(other, results)
