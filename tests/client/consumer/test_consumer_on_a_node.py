@@ -11,6 +11,7 @@ from collections import defaultdict
 from collections.abc import Iterator
 
 import pytest
+from support.patience import PATIENCE
 
 from zbroker import (
     Admin,
@@ -168,11 +169,27 @@ def test_where_a_consumer_may_start(node: NodeProcess) -> None:
 def test_latest_is_fixed_when_the_first_poll_begins(node: NodeProcess) -> None:
     create(node)
     with Producer(node.servers) as producer, Consumer(node.servers, "sales") as consumer:
-        producer.send("sales", b"before", partition=0).result(10)
         assert consumer.poll(timeout=0) == []
-        wait_for(lambda: len(consumer.position()) == PARTITIONS, 10, "the start to be known")
         producer.send("sales", b"after", partition=0).result(10)
         assert [record.value for record in consumer.poll(timeout=10)] == [b"after"]
+
+
+def test_latest_skips_a_record_that_is_older_than_two_round_trips(node: NodeProcess) -> None:
+    create(node)
+    with Producer(node.servers) as producer:
+        producer.send("sales", b"before", partition=0).result(10)
+        committed_by = time.monotonic()
+
+        def start_if_old_enough() -> dict | None:
+            with Consumer(node.servers, "sales") as consumer:
+                began = time.monotonic()
+                consumer.poll(timeout=0)
+                wait_for(lambda: len(consumer.position()) == PARTITIONS, 10, "the start to be known")
+                round_trip_max = time.monotonic() - began
+                return consumer.position() if began - committed_by > 2 * round_trip_max else None
+
+        start = wait_for(start_if_old_enough, PATIENCE, "a consumer that begins long enough after the record")
+    assert start == {("sales", 0): 1, ("sales", 1): 0, ("sales", 2): 0}
 
 
 def test_an_unknown_topic_is_named(node: NodeProcess) -> None:
