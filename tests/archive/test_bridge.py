@@ -5,21 +5,29 @@ from __future__ import annotations
 import errno
 import gc
 import random
+import re
+import sys
+import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pyarrow.parquet as pq
 import pytest
 from support.archives import Archive, archived, data_files
-from support.bridges import stored, wait_for_position
+from support.bridges import fill, numbers, stored, values, wait_for_position
 from support.metrics import metrics_of
 from support.patience import PATIENCE
 
-from zbroker import Producer
+from zbroker import Forbidden, Producer
 from zbroker.archive.file_writer import Spool
 from zbroker.bridge.endpoint import BridgeRun
+from zbroker.bridge.parquet import present_records
 from zbroker.bridge.parquet import schedule as parquet_schedule
+from zbroker.bridge.parquet.source import ParquetSource
+from zbroker.bridge.run import run_bridge
 from zbroker.bridge.settings import BridgeSettings, parse_sink, parse_source
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.admin.partition_history import find_topic
@@ -65,24 +73,87 @@ def test_a_period_is_replayed_byte_for_byte(archive, admin, servers, name, run):
     assert "add the folder of one of its topics" in run(f"parquet:{archive.root}", f"topic:{name}.replay")[1]
 
 
-def test_a_period_that_is_replayed_again_gives_a_warning(archive, admin, servers, topic, run):
-    def warns(*period):
-        status, said = run(f"parquet:{archive.folder}", f"topic:{target}", *period)
-        assert status == 0, said
-        return "gets them a second time" in said
+def fetch(run, archive, target, *options):
+    """Runs a bridge from the archive. Returns how many records it has skipped, and whether it warns of their order."""
+    status, said = run(f"parquet:{archive.folder}", f"topic:{target}", *options)
+    assert status == 0, said
+    skipped = re.search(r"skipped (\d+) record", said)
+    return int(skipped[1]) if skipped else 0, "earlier records behind later records" in said
 
+
+def test_a_period_that_is_replayed_again_is_stored_once(archive, admin, servers, topic, run):
     target = admin.create_topic(f"{topic}.replay").name
-    with Producer(servers) as producer:
-        for day in range(3):
-            producer.send(topic, b"archived", timestamp=MARCH_3 + day * DAY).result()
-        archive.catch_up()
-        assert not warns("--from", "2026-03-04T00:00Z", "--until", "2026-03-05T00:00Z")
-        producer.send(target, b"not archived", timestamp=MARCH_3 + 2 * DAY)
-    assert not warns("--from", "2026-03-05T00:00Z")
-    assert warns("--from", "2026-03-03T00:00Z", "--until", "2026-03-05T00:00Z")
-    assert warns()
+    archive.send(*numbers(0, 3), timestamps=[MARCH_3 + day * DAY for day in range(3)])
+    archive.catch_up()
+    assert fetch(run, archive, target, "--from", "2026-03-04T00:00Z", "--until", "2026-03-05T00:00Z") == (0, False)
+    assert fetch(run, archive, target, "--from", "2026-03-04T00:00Z") == (1, False)
+    assert fetch(run, archive, target) == (2, True)
+    assert fetch(run, archive, target) == (3, False)
+    assert values(servers, target) == [b"1", b"2", b"0"]
+    admin.delete_records(target, 0, 1)
+    assert fetch(run, archive, target) == (2, True)
+    assert values(servers, target) == [b"2", b"0", b"1"]
+    admin.delete_topic(target)
+    admin.create_topic(target)
+    assert fetch(run, archive, target) == (0, False)
+    assert values(servers, target) == numbers(0, 3)
     said = run(f"parquet:{archive.folder}", f"topic:{topic}")[1]
     assert ("count twice" in said, "create that topic anew" in said) == (True, False)
+    assert values(servers, topic) == numbers(0, 3)
+
+
+def test_only_a_record_that_is_really_there_is_skipped(archive, admin, servers, topic, run):
+    target = admin.create_topic(f"{topic}.replay", 2).name
+    record = {"key": b"", "value": b"", "partition": 0, "timestamp": MARCH_3, "headers": [("h", b"1")]}
+    differences = [{}, {"key": None}, {"value": None}, {"partition": 1}, {"timestamp": MARCH_3 + 1}, {"headers": []}]
+    with Producer(servers) as producer:
+        for difference in differences:
+            producer.send(topic, **record)
+            producer.send(target, **record | difference)
+    archive.catch_up()
+    assert fetch(run, archive, target) == (1, False)
+    assert fetch(run, archive, target, "--partition", "key") == (6, False)
+    assert len(stored(servers, target)) == 11
+
+
+def test_a_table_gets_its_records_again_and_ends_with_the_archived_value(archive, admin, servers, topic, run):
+    target = admin.create_topic(f"{topic}.table", cleanup="compact").name
+    archive.send(b"old", b"new", keys=[b"k", b"k"], timestamp=MARCH_3)
+    archive.catch_up()
+    fill(servers, target, [b"new"], [b"k"], timestamp=MARCH_3)
+    assert fetch(run, archive, target) == (0, False)
+    assert values(servers, target)[-1] == b"new"
+
+
+def test_a_user_who_may_not_read_the_topic_is_warned(archive, admin, servers, topic, run, monkeypatch):
+    target = admin.create_topic(f"{topic}.replay").name
+    archive.send(b"1")
+    archive.catch_up()
+    monkeypatch.setattr(present_records, "poll_skipping", Mock(side_effect=Forbidden("no right")))
+    status, said = run(f"parquet:{archive.folder}", f"topic:{target}")
+    assert (status, "stored again, since it cannot be read" in said) == (0, True), said
+    assert values(servers, target) == [b"1"]
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="the claim is an abstract socket")
+def test_a_replay_waits_for_a_running_replay_into_its_topic(archive, admin, servers, topic, monkeypatch):
+    target = admin.create_topic(f"{topic}.replay").name
+    archive.send(b"1")
+    archive.catch_up()
+    settings = BridgeSettings(parse_source(f"parquet:{archive.folder}"), parse_sink(f"topic:{target}"), servers)
+    said = []
+    may_step = threading.Event()
+    step = ParquetSource.step
+    monkeypatch.setattr(ParquetSource, "step", lambda source: may_step.wait() and step(source))
+    monkeypatch.setattr("zbroker.bridge.endpoint.RETRY_S", 0.01)
+    with ThreadPoolExecutor() as pool:
+        runs = [pool.submit(run_bridge, BridgeRun(settings, said.append, said.append)) for _ in range(2)]
+        try:
+            wait_for(lambda: any("another bridge on this machine" in line for line in said), PATIENCE)
+        finally:
+            may_step.set()
+    assert [one.result() for one in runs] == [None, None]
+    assert values(servers, target) == [b"1"]
 
 
 def test_without_raw_bytes_misfits_are_kept_and_a_replay_is_refused(archive, topic, run):

@@ -176,10 +176,7 @@ class TopicWriter:
         """
         if key is None and self._needs_keys:
             return self._refuse(InvalidRecord(f"topic {self._topic!r} is compacted, and needs a frame for the key"))
-        if partition is None or self._job.settings.partition is not None:
-            partition = self._partition
-        else:
-            partition %= self._partition_count
+        partition = self.partition_for(partition)
         try:
             delivery = self._producer.send(self._topic, value, key, partition, timestamp, headers, self.on_outcome)
         except MessageTooLarge as error:
@@ -192,6 +189,12 @@ class TopicWriter:
             kept = Message(key, value, headers, int(time() * 1000) if timestamp is None else timestamp)
         self._pending.append((delivery, key, kept))
         return delivery
+
+    def partition_for(self, original: int | None) -> int | None:
+        """Returns the partition for a message that has had the partition `original`; None if its key decides."""
+        if original is None or self._job.settings.partition is not None:
+            return self._partition
+        return original % self._partition_count
 
     def send_early(self, buffer: EarlyBuffer) -> Iterator[Delivery]:
         """Moves the buffer's messages to the producer, and yields their deliveries."""

@@ -2,20 +2,16 @@
 
 from __future__ import annotations
 
-import contextlib
 from collections.abc import Collection, Iterator, Mapping, Sequence
 
-from zbroker import Consumer, Record
 from zbroker.archive.files import DataFile, encoding_of
 from zbroker.archive.folders import TopicFiles
 from zbroker.archive.gaps import describe_gaps
 from zbroker.archive.live_partition import LivePartition
-from zbroker.bridge.endpoint import BridgeRun
-from zbroker.bridge.inbound.topic_writer import sink_cluster
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.admin.log_ends import take_ends
 from zbroker.client.admin.partition_history import PartitionHistory, find_topic
-from zbroker.client.periods import LATEST, Period, stamps_records
+from zbroker.client.periods import Period, stamps_records
 from zbroker.errors import Forbidden, UnknownTopic, ZBrokerError
 from zbroker.protocol.messages import Topic
 
@@ -24,8 +20,8 @@ def target_warnings(target: Topic, encodings: Collection[str]) -> Iterator[str]:
     """Yields how a topic changes replayed records. `encodings` are those of the files in which they matter."""
     if stamps_records(target):
         yield (
-            f"topic {target.name} has timestamp=append, so the records get the time of their replay; "
-            "to keep their times, replay into a topic with timestamp=create"
+            f"topic {target.name} has timestamp=append, so the records get the time of their replay, and a repeated "
+            "command stores them again; to keep their times, replay into a topic with timestamp=create"
         )
     for encoding in sorted(set(encodings) - {encoding_of(target)}):
         effect = "gives them no fields" if encoding == "protobuf" else "changes plain numbers"
@@ -33,20 +29,6 @@ def target_warnings(target: Topic, encodings: Collection[str]) -> Iterator[str]:
             f"values were archived as {encoding}, but topic {target.name} is read as {encoding_of(target)}, which "
             f"{effect}; give that topic a schema with `zbroker schema set --encoding {encoding}`"
         )
-
-
-def first_of_period(job: BridgeRun, period: Period) -> Record | None:
-    """Returns one of the first records that the sink has of a period, or None if it has none or cannot be read."""
-    servers, key = sink_cluster(job.settings)
-    start = ("time", max(0, period.since))
-    until = None if period.until == LATEST else ("time", period.until)
-    topic = job.settings.sink.address
-    with (
-        contextlib.suppress(ZBrokerError),  # a replay needs no right to read its sink
-        Consumer(servers, topic, key=key, start=start, until=until, until_end=True) as consumer,
-    ):
-        return next(iter(consumer.poll(job.settings.timeout, 1)), None)
-    return None
 
 
 def spans_a_replacement(folder: TopicFiles, files: Sequence[DataFile]) -> bool:

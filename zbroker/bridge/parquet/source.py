@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import hashlib
 import heapq
 import os
 from collections.abc import Generator, Iterable, Iterator
@@ -12,6 +13,8 @@ from typing import Any
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from zbroker._system.claims import claiming
+from zbroker._util.text import format_count
 from zbroker.archive.continuation import generations_of
 from zbroker.archive.coverage import cover
 from zbroker.archive.files import DataFile
@@ -19,12 +22,12 @@ from zbroker.archive.folders import TopicArchive, TopicFiles, is_archive, open_s
 from zbroker.archive.gaps import FileGaps, describe_gaps
 from zbroker.archive.locations import is_s3
 from zbroker.archive.topic_folders import archived_folders, topic_of
-from zbroker.bridge.endpoint import BridgeError, BridgeRun
+from zbroker.bridge.endpoint import Away, BridgeError, BridgeRun, Stopped
 from zbroker.bridge.inbound.source import Source
 from zbroker.bridge.inbound.topic_writer import TopicWriter
+from zbroker.bridge.parquet.present_records import PresentRecords, fingerprint, read_sink
 from zbroker.bridge.parquet.replay_checks import (
     MovedKeys,
-    first_of_period,
     spans_a_replacement,
     target_warnings,
     unarchived_warnings,
@@ -32,9 +35,10 @@ from zbroker.bridge.parquet.replay_checks import (
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.admin.partition_history import find_topic
 from zbroker.client.periods import Period
-from zbroker.client.records import Record
-from zbroker.errors import ZBrokerError
+from zbroker.client.records import Headers
+from zbroker.errors import Forbidden, ZBrokerError
 from zbroker.formats.record_json import VALUE
+from zbroker.protocol.messages import Topic
 from zbroker.protocol.timestamps import LIKELY_SECONDS
 from zbroker.topics import closest_names
 
@@ -44,7 +48,9 @@ _COLUMNS = ["_raw_key", "_raw", "_headers", "_timestamp", "_partition"]
 
 
 class ParquetSource(Source):
-    """Each partition's records keep their order. The bridge ends behind the last record."""
+    """Each partition's records keep their order. The bridge skips those that the sink has, and ends behind the last."""
+
+    _target: Topic
 
     def __init__(self, job: BridgeRun) -> None:
         settings = job.settings
@@ -57,11 +63,16 @@ class ParquetSource(Source):
         self._partitions = self._folder.partitions()
         self._encodings: set[str] = set()
         self._moved_keys: MovedKeys | None = None
+        self._present: PresentRecords | None = None
+        self._resources = contextlib.ExitStack()
+        self._skipped = 0
+        self._extended: set[int] = set()
+        """The archived partitions of which this run has sent a record."""
+        self._is_out_of_order = False
         # All files are checked first, so that a replay does not fail halfway.
         plan = self._plan(self._files(), self._period)
-        self._planned_files = [file for file, _ in plan]
         self._batches = self._read(plan, self._period)
-        self._spans_a_replacement = spans_a_replacement(self._folder, self._planned_files)
+        self._spans_a_replacement = spans_a_replacement(self._folder, [file for file, _ in plan])
         if plan and self._topic == settings.sink.address:
             job.warn(
                 f"if {settings.sink} is archived to this folder or queried with it, the replayed records count twice; "
@@ -80,33 +91,45 @@ class ParquetSource(Source):
                 f"{self._topic} was restored or created again within the period, so {settings.sink} also gets the "
                 "keys and values that were lost then; to leave them out, replay with a later --from"
             )
-        # The archived topic has its own warning, and creating it anew would delete records that no file has.
-        is_copy = not is_table and self._topic != settings.sink.address
-        if is_copy and self._is_archived(first_of_period(self._job, self._period)):
-            warnings.append(
-                f"{settings.sink} has records of this period from the archive already, and gets them a second time; "
-                "for a single copy, create that topic anew, and repeat the command"
-            )
         for warning in warnings:
             self._job.warn(warning)
         merges_partitions = settings.partition is not None or max(self._partitions) >= len(target.partitions)
         if merges_partitions and is_table:
             self._moved_keys = MovedKeys()
-
-    def _is_archived(self, record: Record | None) -> bool:
-        """Returns whether the replay has a record with the same time, key and value."""
-        if record is None:
-            return False
-        moment = Period(record.timestamp, record.timestamp + 1)
-        with self._job.calling("source"):
-            batches = self._read(self._plan(self._planned_files, moment), moment)
-            rows = [(row["_raw_key"], row["_raw"]) for batch in batches for row in batch.to_pylist()]
-        return (record.key, record.value) in rows
+        self._target = target
 
     def open(self, writer: TopicWriter) -> None:
         self._writer = writer
         self._job.unfinished = "the replay was stopped before its end"
         self._job.ready()
+        # A table needs every record: a key's older value would win if only its newest were skipped.
+        if self._target.settings["cleanup"] == "delete":
+            with contextlib.suppress(Stopped):  # no step follows then
+                self._job.persist(self._claim_sink, "claim")
+                self._find_present()
+
+    def _claim_sink(self) -> None:
+        """Keeps other runs on this machine waiting, since each would miss what the other has yet to store."""
+        settings = self._job.settings
+        name = hashlib.sha256(ascii((self._topic, self._target.topic_id)).encode()).hexdigest()
+        with contextlib.ExitStack() as claim:
+            if not claim.enter_context(claiming(f"zbroker-archive-{name}")):
+                raise Away(f"another bridge on this machine copies the archive of {self._topic} to {settings.sink}")
+            self._resources.push(claim.pop_all())
+
+    def _find_present(self) -> None:
+        job = self._job
+        present = self._resources.enter_context(contextlib.closing(PresentRecords()))
+        is_by_key = job.settings.partition == "key"
+        try:
+            for records in read_sink(job, self._period):
+                present.add([
+                    fingerprint(None if is_by_key else one.partition, one.timestamp, one.key, one.value, one.headers)
+                    for one in records
+                ])  # fmt: skip
+        except Forbidden as error:  # a replay needs no right to read its sink
+            job.warn(f"records that {job.settings.sink} has already are stored again, since it cannot be read: {error}")
+        self._present = present
 
     def step(self) -> None:
         assert self._writer is not None
@@ -125,11 +148,28 @@ class ParquetSource(Source):
                     f"a key is in several archived partitions, so {self._job.settings.sink} may keep an older value; "
                     f"replay without --partition into a topic with {max(self._partitions) + 1} partitions"
                 )
-            if timestamp in LIKELY_SECONDS:
-                self._job.warn_seldom("timestamp", "records of January 1970 get the time of their replay")
-                timestamp = None
             pairs = tuple((header["name"], header["value"]) for header in headers or ())
+            if self._take_present(partition, timestamp, key, value, pairs):
+                self._skipped += 1
+                self._is_out_of_order |= partition in self._extended
+                continue
+            if timestamp in LIKELY_SECONDS:
+                self._job.warn_seldom(
+                    "timestamp",
+                    "records of January 1970 get the time of their replay, and a repeated command stores them again",
+                )
+                timestamp = None
+            self._extended.add(partition)
             self._writer.send(key, value, pairs, timestamp, partition)
+
+    def _take_present(
+        self, partition: int, timestamp: int, key: bytes | None, value: bytes | None, headers: Headers
+    ) -> bool:
+        """Returns whether the sink has a copy of an archived record that stands for no earlier record."""
+        assert self._writer is not None
+        if not self._present:
+            return False
+        return self._present.take(fingerprint(self._writer.partition_for(partition), timestamp, key, value, headers))
 
     def finish(self) -> None:
         assert self._writer is not None
@@ -137,6 +177,19 @@ class ParquetSource(Source):
 
     def close(self) -> None:
         self._batches.close()
+        self._resources.close()
+        self._tell_of_skipped()
+
+    def _tell_of_skipped(self) -> None:
+        job = self._job
+        sink = job.settings.sink
+        if self._skipped:
+            job.say(f"skipped {format_count(self._skipped, 'record')} that {sink} has already")
+        if self._is_out_of_order and job.messages:
+            job.warn(
+                f"{sink} now has earlier records behind later records, and a replay sends them in that order; "
+                "for the archive's order, repeat the command with a new topic"
+            )
 
     def _files(self) -> Iterator[DataFile]:
         store = self._folder.store
