@@ -17,8 +17,15 @@ from zbroker.bridge.endpoint import BridgeRun
 from zbroker.bridge.run import run_bridge
 from zbroker.bridge.settings import BridgeSettings, parse_sink, parse_source
 from zbroker.bridge.speed.pacing import Pace, paces_of
-from zbroker.bridge.zeromq.recorder_marks import describe_recordings, is_recorder_of, mark_of
+from zbroker.bridge.zeromq.recorder_marks import (
+    DEVICE_MARK,
+    describe_recordings,
+    is_recorder_of,
+    mark_of,
+    records_a_device,
+)
 from zbroker.bridge.zeromq.sockets import BridgeSocket
+from zbroker.bridge.zeromq.subscribers import Subscribers
 from zbroker.testing.nodes import wait_for
 
 FIRST = 1_700_000_000_000
@@ -48,13 +55,19 @@ def start(servers, said):
 
 
 @pytest.mark.parametrize("transport", ["tcp", "ipc"])
-def test_a_replay_reaches_all_earlier_programs_but_its_own_recorder(
+def test_a_replay_reaches_all_earlier_programs_but_its_own_and_a_devices_recorder(
     transport, servers, admin, topic, program, tmp_path, monkeypatch, start, said
 ):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr("zbroker.bridge.zeromq.subscribers.NOTICE_S", 0)
     address = tcp() if transport == "tcp" else "ipc://feed"
     other = admin.create_topic(f"{topic}.other").name
+    live = admin.create_topic(f"{topic}.live").name
+    start(f"sub:{address}", f"topic:{live}")
+    with zmq.Context() as context, context.socket(zmq.PUB) as device:  # only a context's end frees the address
+        device.linger = 0
+        device.bind(address)
+        wait_for(lambda: device.send(b"live") or values(servers, live), PATIENCE)
     fill(servers, topic, numbers(0, 50))
     start(f"sub:{address}", f"topic:{topic}", hwm=1)
     start(f"sub:{address}", f"topic:{other}")
@@ -67,6 +80,45 @@ def test_a_replay_reaches_all_earlier_programs_but_its_own_recorder(
         assert [reader.recv() for _ in range(50)] == numbers(0, 50)
     wait_for(lambda: values(servers, other) == numbers(0, 50), PATIENCE)
     assert values(servers, topic) == numbers(0, 50)
+    assert set(values(servers, live)) == {b"live"}
+    assert any(line.startswith(f"the recorder of topic:{live} gets nothing") for line in said)
+
+
+@contextlib.contextmanager
+def publishing(address, say, **options):
+    """Yields the socket and the subscribers of a `pub:` sink in the cluster `here`."""
+    settings = BridgeSettings(parse_source("topic:a"), parse_sink(f"pub:{address}"), bind=True, **options)
+    job = BridgeRun(settings, say, say)
+    with contextlib.closing(BridgeSocket(job, zmq.XPUB, {zmq.XPUB_MANUAL: 1})) as own:
+        yield own.socket, Subscribers(job, own, "here")
+
+
+@pytest.mark.parametrize(
+    ("options", "is_served"),
+    [({}, True), ({"start": "earliest"}, True), ({"group": "g", **REPLAY}, True), (REPLAY, False)],
+)
+def test_a_devices_recorder_gets_all_but_replays(options, is_served, program, said, monkeypatch):
+    monkeypatch.setattr("zbroker.bridge.zeromq.subscribers.NOTICE_S", 0)
+    with publishing(address := tcp(), said.append, **options) as (_, subscribers):
+        recorder = program(zmq.SUB, connect=address, subscribe=b"")
+        recorder.subscribe(DEVICE_MARK)
+        recorder.subscribe(mark_of("b", "here"))
+        wait_for(lambda: (subscribers.update(), said)[1], PATIENCE)
+        assert bool(subscribers.readers) == is_served
+
+
+def test_a_program_that_subscribes_during_the_notice_misses_nothing(program, monkeypatch):
+    def subscribe(notice):
+        program(zmq.SUB, connect=address, subscribe=b"")
+        assert socket.poll(PATIENCE * 1000)
+        notices.append(notice)
+
+    monkeypatch.setattr("zbroker.bridge.zeromq.subscribers.NOTICE_S", 0)
+    notices = []
+    with publishing(address := tcp(), subscribe, **REPLAY) as (socket, subscribers):
+        program(zmq.SUB, connect=address, subscribe=b"").subscribe(mark_of("b", "here"))
+        wait_for(lambda: (subscribers.update(), notices)[1], PATIENCE)
+        assert len(subscribers.readers) == 2
 
 
 def test_a_replay_can_be_stopped_before_a_recorder_gets_it(servers, admin, topic, start, said, monkeypatch):
@@ -105,10 +157,12 @@ def test_a_recorder_is_known_by_its_topic_and_cluster():
     assert is_recorder_of("replay.feed", "here", [mark_of("feed", "here")])
     assert not is_recorder_of("feed", "here", [mark_of("feed"), mark_of("feed", "there")])
     assert not is_recorder_of("feed", "here", [mark_of("feed2", "here")])
+    assert records_a_device("here", [DEVICE_MARK, mark_of("feed"), mark_of("feed", "here")])
+    assert not records_a_device("here", [DEVICE_MARK, mark_of("feed"), mark_of("feed", "there")])
 
 
 def test_a_recording_is_named_once_and_with_its_cluster():
-    marks = [mark_of("a"), mark_of("a", "here"), mark_of("b"), mark_of("b", "there"), mark_of("c")]
+    marks = [mark_of("a"), mark_of("a", "here"), mark_of("b"), mark_of("b", "there"), mark_of("c"), DEVICE_MARK]
     assert describe_recordings("here", marks) == {"a": "topic:a", "b": "topic:b of another cluster", "c": "topic:c"}
 
 

@@ -174,7 +174,7 @@ class PubSink(PushSink):
             self._job.warn_seldom(
                 "proxy",
                 f"the proxy at {settings.sink} gets nothing, because a recorder behind it would store the records "
-                f"in {settings.source} again; stop that recorder",
+                f"of {settings.source} again; stop that recorder",
             )
         if prefixes:
             self._send_last_values(tuple(prefixes))

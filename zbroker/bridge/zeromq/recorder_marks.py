@@ -1,4 +1,4 @@
-"""The subscriptions by which a `sub:` source tells a `pub:` sink which topic it records. Pure.
+"""The subscriptions by which a `sub:` source tells a `pub:` sink what it records. Pure.
 
 A subscription is all that a SUB can tell its peer, and proxies pass it on. An XPUB device sees these marks too. So they
 are text, sort behind the usual prefixes, and are never cancelled.
@@ -6,11 +6,13 @@ are text, sort behind the usual prefixes, and are never cancelled.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 
 from zbroker.client.topic_patterns import matches
 
 MARK = b"~zbroker-records "
+DEVICE_MARK = MARK + b"!device"
+"""The recorder has got a message from a PUB socket, which no replay uses. This mark sorts and arrives first."""
 FROM_ARCHIVE = "replay."
 """The topic `replay.imu` has old records of `imu`."""
 
@@ -29,6 +31,11 @@ def is_recorder_of(source: str, cluster_id: str, marks: Iterable[bytes]) -> bool
     )
 
 
+def records_a_device(cluster_id: str, marks: Collection[bytes]) -> bool:
+    """Returns whether a peer has stored a device's live messages in this cluster, or may have."""
+    return DEVICE_MARK in marks and any(_may_be_here(cluster_id, ids) for ids in _clusters_by_topic(marks).values())
+
+
 def describe_recordings(cluster_id: str, marks: Iterable[bytes]) -> dict[str, str]:
     """Returns the topics that a peer records, each with its name for a sentence."""
     return {
@@ -39,7 +46,7 @@ def describe_recordings(cluster_id: str, marks: Iterable[bytes]) -> dict[str, st
 
 def _clusters_by_topic(marks: Iterable[bytes]) -> dict[str, set[str]]:
     clusters: dict[str, set[str]] = {}
-    for mark in sorted(marks):
+    for mark in sorted(set(marks) - {DEVICE_MARK}):
         topic, _, cluster = mark.removeprefix(MARK).decode(errors="replace").partition(" ")
         clusters.setdefault(topic, set()).add(cluster)
     return clusters

@@ -59,6 +59,14 @@ def frames_of(record: Record) -> list[bytes]:
     return frames if record.key is not None or len(frames) > 2 else frames[1:]
 
 
+def property_of(frame: zmq.Frame, name: str) -> str:
+    """Returns a property of a frame's connection; nothing if it has none. `__fd` is what `ZMQ_SRCFD` reads."""
+    try:
+        return str(frame[name])
+    except zmq.ZMQError:
+        return ""
+
+
 class BridgeSocket:
     """A socket in a context of its own, since only the end of a context tells when its messages have left."""
 

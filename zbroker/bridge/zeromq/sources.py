@@ -22,8 +22,8 @@ from zbroker.bridge.settings import HWM
 from zbroker.bridge.waits import STALL_S
 from zbroker.bridge.zeromq.arrivals import Arrivals
 from zbroker.bridge.zeromq.recorder_claim import claiming_feed
-from zbroker.bridge.zeromq.recorder_marks import mark_of
-from zbroker.bridge.zeromq.sockets import BridgeSocket, split_frames
+from zbroker.bridge.zeromq.recorder_marks import DEVICE_MARK, mark_of
+from zbroker.bridge.zeromq.sockets import BridgeSocket, property_of, split_frames
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.errors import ZBrokerError
 
@@ -111,6 +111,8 @@ class PullSource(Source):
                 frame = recv(NOBLOCK, copy=False)
             except zmq.Again:
                 return count
+            if not count:  # once a step costs nothing
+                self._note_sender(frame)
             frames = [frame.bytes]
             while frame.more:
                 frame = recv(NOBLOCK, copy=False)
@@ -120,6 +122,9 @@ class PullSource(Source):
                 arrivals.add(frames, monotonic())
                 self._job.is_ready = True
         return STEP_MESSAGES
+
+    def _note_sender(self, frame: zmq.Frame) -> None:
+        """Is called with the first frame of each step."""
 
     def _store(self, frames: list[bytes], timestamp: int | None) -> bool:
         """Gives a message to the writer. Returns False if the writer has no room."""
@@ -165,6 +170,7 @@ class SubSource(PullSource):
     def __init__(self, job: BridgeRun) -> None:
         super().__init__(job)
         self._cluster_id = ""
+        self._has_heard_device = False
         self._claim = contextlib.ExitStack()
         prefixes = [*(job.settings.subscribe or (b"",)), mark_of(job.settings.sink.address)]
         self._open(zmq.SUB, {zmq.SNDHWM: 0}, prefixes)  # a full queue would drop subscriptions
@@ -184,6 +190,11 @@ class SubSource(PullSource):
             raise
         self._socket.subscribe(mark_of(self._job.settings.sink.address, self._cluster_id))
         self._attach(writer)
+
+    def _note_sender(self, frame: zmq.Frame) -> None:
+        if not self._has_heard_device and property_of(frame, "Socket-Type") == "PUB":
+            self._has_heard_device = True
+            self._socket.subscribe(DEVICE_MARK)
 
     def _close_socket(self) -> None:
         super()._close_socket()

@@ -1,4 +1,4 @@
-"""Who subscribes to a `pub:` sink. Grants their subscriptions, except to a recorder of the sink's own source."""
+"""Who subscribes to a `pub:` sink. Grants their subscriptions, except to recorders that must not store the messages."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ import zmq
 
 from zbroker._util.zmq_calls import NOBLOCK, POLLIN, poll
 from zbroker.bridge.endpoint import BridgeRun, Stopped
-from zbroker.bridge.zeromq.recorder_marks import MARK, describe_recordings, is_recorder_of
-from zbroker.bridge.zeromq.sockets import BridgeSocket
+from zbroker.bridge.zeromq.recorder_marks import MARK, describe_recordings, is_recorder_of, records_a_device
+from zbroker.bridge.zeromq.sockets import BridgeSocket, property_of
 
 SUBSCRIBE = b"\1"
 CANCEL = b"\0"
@@ -54,8 +54,8 @@ class Subscribers:
 
     @property
     def has_recording_proxy(self) -> bool:
-        """Whether a proxy gets nothing, because it would pass the messages on to the source's recorder."""
-        return any(one.is_proxy and self._is_recorder(one) for one in self._by_connection.values())
+        """Whether a proxy gets nothing, because it would pass the messages on to a recorder that must not get them."""
+        return any(one.is_proxy and self._is_left_out(one) for one in self._by_connection.values())
 
     def update(self) -> list[bytes]:
         """Takes note of who has come and gone. Returns the prefixes that readers have just subscribed to."""
@@ -68,42 +68,60 @@ class Subscribers:
         for gone in self._by_connection.keys() - self._own.connections().values():
             del self._by_connection[gone]
         if subscribed:
+            self._announce_left_out()
             self._announce_recorders()
         return [prefix for subscriber, prefix in subscribed if prefix in subscriber.granted]
+
+    def _announce_left_out(self) -> None:
+        """Says which other topics' recorders get nothing, since somebody may have meant them to."""
+        settings = self._job.settings
+        for subscriber in self._by_connection.values():
+            if self._is_own_recorder(subscriber) or not self._is_left_out(subscriber):
+                continue
+            for name in self._take_unannounced(subscriber):
+                self._job.say(
+                    f"the recorder of {name} gets nothing from {settings.sink}, because it has recorded a device "
+                    f"there; to store the replay of {settings.source}, use a new recorder"
+                )
+
+    def _take_unannounced(self, subscriber: Subscriber) -> list[str]:
+        """Returns the names of the topics that a subscriber records, each only once."""
+        recordings = describe_recordings(self._cluster_id, subscriber.marks)
+        names = [name for topic, name in recordings.items() if topic not in subscriber.announced]
+        subscriber.announced.update(recordings)
+        return names
 
     def _announce_recorders(self) -> None:
         """Says in which topics the readers store the messages. A replay then leaves time to stop it.
 
-        A recorder on a mistyped address looks the same as one that is meant to get them. So it is served, and this is
-        no warning.
+        A recorder that has yet to hear its device looks the same as one that is meant to get them. So it is served, and
+        this is no warning.
         """
         job = self._job
         settings = job.settings
         waits = settings.is_replay and not (job.messages or job.stopping.is_set())
         stop = f"stop this bridge within {NOTICE_S:.0f} s" if waits else "stop this bridge"
-        has_announced = False
-        for reader in self.readers:
-            for topic, name in describe_recordings(self._cluster_id, reader.marks).items():
-                if topic not in reader.announced:
-                    reader.announced.add(topic)
-                    has_announced = True
-                    job.say(
-                        f"a recorder subscribes to {settings.sink}, and stores the messages of {settings.source} in "
-                        f"{name} as new records; if they do not belong there, {stop}, and check its address"
-                    )
-        if has_announced and waits and job.stopping.wait(NOTICE_S):
-            raise Stopped
+        names = [name for reader in self.readers for name in self._take_unannounced(reader)]
+        for name in names:
+            job.say(
+                f"a recorder subscribes to {settings.sink}, and stores the messages of {settings.source} in "
+                f"{name} as new records; if they do not belong there, {stop}, and check its address"
+            )
+        if names and waits:
+            if job.stopping.wait(NOTICE_S):
+                raise Stopped
+            self.update()  # programs that have subscribed meanwhile would miss the first messages
 
     def _on_event(self, event: zmq.Frame) -> Subscriber | None:
         """Applies a subscription or its end, and returns whose it is."""
         action, prefix = event.bytes[:1], event.bytes[1:]
-        descriptor = _property(event, "__fd")
+        descriptor = property_of(event, "__fd")
         if not descriptor:  # the end of a connection, or a transport that does not name its peers
             return self._on_unnamed(prefix) if action == SUBSCRIBE else None
         connection = self._own.connections().get(int(descriptor))
         if connection is None or action not in (SUBSCRIBE, CANCEL):
             return None
-        is_proxy = _property(event, "Socket-Type") == "XSUB"
+        is_proxy = property_of(event, "Socket-Type") == "XSUB"
         subscriber = self._by_connection.setdefault(connection, Subscriber(monotonic(), is_proxy))
         subscriptions = subscriber.marks if prefix.startswith(MARK) else subscriber.prefixes
         if action == SUBSCRIBE:
@@ -123,20 +141,18 @@ class Subscribers:
         return subscriber
 
     def _grant(self, subscriber: Subscriber) -> None:
-        wanted = set() if self._is_recorder(subscriber) else subscriber.prefixes.copy()
+        wanted = set() if self._is_left_out(subscriber) else subscriber.prefixes.copy()
         for prefix in sorted(wanted - subscriber.granted):
             self._own.socket.subscribe(prefix)
         for prefix in sorted(subscriber.granted - wanted):
             self._own.socket.unsubscribe(prefix)
         subscriber.granted = wanted
 
-    def _is_recorder(self, subscriber: Subscriber) -> bool:
+    def _is_left_out(self, subscriber: Subscriber) -> bool:
+        """Returns whether a subscriber would store the messages in their own topic, or old ones among a device's."""
+        settings = self._job.settings
+        is_past = settings.is_replay and not settings.becomes_live
+        return self._is_own_recorder(subscriber) or (is_past and records_a_device(self._cluster_id, subscriber.marks))
+
+    def _is_own_recorder(self, subscriber: Subscriber) -> bool:
         return is_recorder_of(self._job.settings.source.address, self._cluster_id, subscriber.marks)
-
-
-def _property(event: zmq.Frame, name: str) -> str:
-    """Returns a property of an event's connection; nothing if it has none. `__fd` is what `ZMQ_SRCFD` reads."""
-    try:
-        return str(event[name])
-    except zmq.ZMQError:
-        return ""
