@@ -19,7 +19,7 @@ QUICK = {
     for name in ("bare-sockets", "clients", "groups", "queues", "streams", "tables", "topics", "transactions")
 }
 """The pages that plain `tox` runs. The others may need pandas or other programs."""
-FULL = {f"guides/{name}" for name in ("alarms", "choosing", "files", "outbox", "queries")}
+FULL = {f"guides/{name}" for name in ("alarms", "choosing", "files", "outbox")}
 """The pages that `tox -m full` adds. The rest waits for `tox -m long`."""
 
 pytestmark = [pytest.mark.processes, pytest.mark.keyless("a reader has no key"), pytest.mark.timeout(900)]

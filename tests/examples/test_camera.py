@@ -138,6 +138,7 @@ def test_the_guide_quotes_the_example():
 
 @with_real_nodes
 @pytest.mark.processes
+@pytest.mark.long
 def test_a_run_is_recorded_watched_measured_loaded_replayed_and_finally_deleted(lab):
     numpy = pytest.importorskip("numpy")
     pytest.importorskip("matplotlib")

@@ -41,6 +41,7 @@ def read(servers, topic):
         return [(record.key.decode(), json.loads(record.value)) for record in consumer]
 
 
+@pytest.mark.long
 def test_the_lab_runs_as_its_readme_says(tmp_path):
     pandas = pytest.importorskip("pandas")
     pytest.importorskip("matplotlib")

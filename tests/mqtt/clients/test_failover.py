@@ -176,6 +176,7 @@ def test_mosquitto_s_clients_and_paho(tmp_path):
     go_through(kill_the_active_node, tmp_path, {programs.mosquitto: [1], programs.paho3: [2], programs.paho5: [1]})
 
 
+@pytest.mark.long
 @pytest.mark.timeout(600)  # npm may have to install MQTT.js
 def test_mqtt_js_in_chromium(tmp_path):
     install_packages(programs.HERE)
