@@ -9,6 +9,8 @@ from support.patience import PATIENCE
 from support.sql import as_json
 
 from zbroker import Producer
+from zbroker.client.admin.batch_client import BatchClient
+from zbroker.protocol.messages import PartOutcomes, ReportOutcomes
 from zbroker.security.keys import cluster_key
 from zbroker.testing.nodes import running_node, wait_for
 
@@ -91,6 +93,9 @@ def test_one_devices_flood_is_a_warning(kind, servers, admin, topic, errors, sql
 
 
 def test_the_rights_that_the_errors_name_suffice_for_the_bridges_own_topic(sqlite_url, bridge, run, tmp_path):
+    def is_failing():
+        return "bridge_failing" in {one.code for one in node.admin.cluster().findings}
+
     cluster_key(tmp_path / "cluster.key").write()
     with running_node(tmp_path / "node", key=tmp_path / "cluster.key") as node:
         node.admin.create_topic("t")
@@ -103,14 +108,26 @@ def test_the_rights_that_the_errors_name_suffice_for_the_bridges_own_topic(sqlit
         assert "the rights write and manage on zbroker.refused.db" in run(*command)[1]
 
         node.admin.allow("db", write="zbroker.refused.db", manage="zbroker.refused.db")
-        bridge(*command)
-        wait_for(lambda: "bridge_failing" in {one.code for one in node.admin.cluster().findings}, PATIENCE)
+        running = bridge(*command)
+        wait_for(is_failing, PATIENCE)
+        running.stop()
+        assert node.stop(PATIENCE) == 0
+        node.start()
+        wait_for(is_failing, PATIENCE, "the finding after a reboot")
         query(sqlite_url, "alter table t rename column n to former")
         assert "user allow db --read zbroker.refused.db" in run(*command, "--retry")[1]
 
         node.admin.allow("db", read="zbroker.refused.db")
         assert run(*command, "--retry")[0] == 0
         assert len(query(sqlite_url, "select * from t")) == 3
+
+        # The node is told of the record again, and so is like one that has missed the retry.
+        part = PartOutcomes("db", taken=3, malformed=1, rejected_key="k")
+        with BatchClient(node.servers, PATIENCE, key=node.key) as client:
+            client.report_outcomes([ReportOutcomes(topic="zbroker.refused.db", parts=[part])])
+        wait_for(is_failing, PATIENCE)
+        assert run(*command, "--retry")[0] == 0
+        wait_for(lambda: not is_failing(), PATIENCE, "the end of the finding")
 
 
 def test_a_retried_record_does_not_replace_a_newer_row(servers, topic, errors, url, load):

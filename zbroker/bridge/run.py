@@ -93,7 +93,8 @@ def _report_retry(job: BridgeRun, admin: BatchClient) -> None:
     """Ends the warning about the bridge's own topic for errors, if the retry has left no record there."""
     topic = own_topic(job.settings)
     if topic and topic == job.settings.errors_to and not (job.stopping.is_set() or job.set_aside):
-        part = PartOutcomes(reported_name(job), retried=job.messages)
+        # A retry without records counts too, since a node may have missed the retry that has delivered them.
+        part = PartOutcomes(reported_name(job), retried=max(1, job.messages))
         with contextlib.suppress(ZBrokerError):  # the warning then ends after a day
             admin.report_outcomes([ReportOutcomes(topic=topic, parts=[part])])
 

@@ -28,6 +28,7 @@ from zbroker.node.disk.data_folder import DataFolder
 from zbroker.node.disk.disk_monitor import DiskMonitor
 from zbroker.node.disk.file_system_flush import FileSystemFlush
 from zbroker.node.disk.files import RealFiles
+from zbroker.node.disk.reports_file import ReportsFile
 from zbroker.node.disk.storage import ThreadedStorage
 from zbroker.node.gateways import Gateways
 from zbroker.node.limits import descriptors
@@ -138,6 +139,10 @@ def run_node(
         )
         listener.is_known = broker.knows_subject
         broker.health.facts.is_exposed = is_exposed
+        reports_file = ReportsFile(folder.path)
+        stack.callback(reports_file.close)
+        stack.callback(lambda: reports_file.save(broker.report_saver.saved))  # a stop may take less than a tick
+        broker.report_saver.saved = reports_file.reports
         disk_monitor = DiskMonitor(folder)
         stack.callback(disk_monitor.close)
         metrics_cache = _MetricsCache(broker, listener, peer_transport, disk_monitor)
@@ -167,6 +172,7 @@ def run_node(
         def on_tick() -> None:
             metrics_cache.on_tick()
             supervisor.on_tick()
+            reports_file.save(broker.report_saver.saved)
             broker.health.facts.apps_left_stopped = deployed.apps_left_stopped(supervisor.names)
             broker.health.facts.service_certificates = supervisor.certificates()
             gateways.on_tick(broker.health.facts)

@@ -5,6 +5,8 @@ A bridge repeats its totals to every node, so a node that was down, or has resta
 
 from __future__ import annotations
 
+from msgspec.structs import replace
+
 from zbroker.broker.health.failing_parts import PARTS_MAX, TOPIC_PARTS_MAX
 from zbroker.metadata.health.node_checks import DroppingBridge
 from zbroker.protocol.messages import DROPS_KEPT_MS, BridgeDrops
@@ -21,6 +23,10 @@ class DroppingBridges:
         """Takes a report."""
         if (topic, drops.name) in self._latest or self._has_room(topic):
             self._latest[topic, drops.name] = (now - drops.ago, drops)
+
+    def to_save(self, now: int) -> list[tuple[str, BridgeDrops]]:
+        """Returns each bridge's topic, and the report that the bridge would send now."""
+        return [(topic, replace(drops, ago=max(0, now - at))) for (topic, _), (at, drops) in self._latest.items()]
 
     def _has_room(self, topic: str) -> bool:
         return len(self._latest) < PARTS_MAX and sum(known == topic for known, _ in self._latest) < TOPIC_PARTS_MAX

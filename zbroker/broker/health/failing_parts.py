@@ -19,7 +19,10 @@ key outlasts its reports, until a retry: its records stay set aside, and a resta
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Iterable
 from typing import NamedTuple
+
+import msgspec
 
 from zbroker.metadata.health.node_checks import FailingPart
 from zbroker.protocol.messages import KeyOutcomes, PartOutcomes, ReportOutcomes
@@ -60,6 +63,37 @@ class _Sample(NamedTuple):
     failed: int
 
 
+class SavedFailures(msgspec.Struct, frozen=True):
+    """The verdict on a stream of counts. `taken` and `failed` are of its latest records."""
+
+    fails_mostly: bool
+    keeps_raising: bool
+    raised: int
+    taken: int
+    failed: int
+
+
+class SavedPart(msgspec.Struct, frozen=True, kw_only=True):
+    """What a restarted node needs to go on with a part's finding. Ages are ms before the save.
+
+    Attributes:
+        failures: of all records.
+        other_failures: without the failures for which a key is to blame.
+        set_aside_age: of the last record that was set aside.
+    """
+
+    topic: str
+    app: str
+    program: str
+    name: str
+    error: str
+    failures: SavedFailures
+    other_failures: SavedFailures
+    set_aside_age: int
+    rejected_key: str
+    rejected_key_age: int
+
+
 class _Failures:
     """Judges a stream of counts, whatever the records' keys."""
 
@@ -79,6 +113,16 @@ class _Failures:
         if taken or malformed or raised:
             self._add_sample(_Sample(now, taken, malformed + raised))
             self._judge_share(now)
+
+    def to_save(self, now: int) -> SavedFailures:
+        return SavedFailures(self.fails_mostly, self.keeps_raising, self.raised, *self._latest(now))
+
+    def restore(self, saved: SavedFailures, now: int) -> None:
+        self.fails_mostly = saved.fails_mostly
+        self.keeps_raising = saved.keeps_raising
+        self.raised = saved.raised
+        # The sample is so old that it counts only until there are enough new records.
+        self._samples.append(_Sample(now - END_MS, saved.taken, saved.failed))
 
     def _add_sample(self, sample: _Sample) -> None:
         samples = self._samples
@@ -172,6 +216,37 @@ class _Count:
         is_past = now >= min(self._key_at + key_ms, self._set_aside_at + QUIET_MS)
         return "" if is_past else self._key
 
+    def to_save(self, key: _Key, now: int) -> SavedPart | None:
+        """Returns what a restarted node needs of this count; None if the part does not fail."""
+        finding = self.finding(key, now)
+        if finding is None:
+            return None
+        # The recent keys are not saved, and without them a few keys' failures would seem to be those of all keys.
+        failures = self._others if finding.key else self._all
+        return SavedPart(
+            topic=key.topic,
+            app=key.app,
+            program=key.program,
+            name=key.name,
+            error=self._error,
+            failures=failures.to_save(now),
+            other_failures=self._others.to_save(now),
+            set_aside_age=now - self._set_aside_at,
+            rejected_key=self._key,
+            rejected_key_age=now - self._key_at,
+        )
+
+    def restore(self, saved: SavedPart, now: int, saved_at: int) -> None:
+        """Goes on with a count that was saved at `saved_at`."""
+        self._error = saved.error
+        self._key = saved.rejected_key
+        self._key_at = saved_at - saved.rejected_key_age
+        self._set_aside_at = saved_at - saved.set_aside_age
+        self._failed_at = self._set_aside_at
+        if now < self._failed_at + QUIET_MS:
+            self._all.restore(saved.failures, now)
+            self._others.restore(saved.other_failures, now)
+
     def forget_key(self) -> None:
         self._key = ""
 
@@ -206,6 +281,17 @@ class FailingParts:
                 self._counts[key].add(part, now)
         if report.is_first and report.app:
             self._forget_other_programs(report)
+
+    def to_save(self, now: int) -> list[SavedPart]:
+        """Returns the counts of the parts that fail."""
+        return list(filter(None, (count.to_save(key, now) for key, count in self._counts.items())))
+
+    def restore(self, parts: Iterable[SavedPart], now: int, saved_at: int) -> None:
+        """Takes over counts that were saved at `saved_at`. From now on, their parts have `UNHEARD_MS` to report."""
+        for part in parts:
+            count = _Count(now, RecentKeys(), is_bridge=not part.app)
+            count.restore(part, now, saved_at)
+            self._counts[_Key(part.topic, part.app, part.program, part.name)] = count
 
     def _known_keys(self, new: _Key) -> RecentKeys:
         """Returns the keys that an earlier program's pipeline of that name has processed."""

@@ -2,12 +2,23 @@
 
 from __future__ import annotations
 
+import msgspec
+
 from zbroker.metadata.health.node_checks import OutboxClock
 
 REMEMBERED_MS = 3_600_000
 OWNERS_MAX = 1000
 WRITERS_MAX = 20
 """The devices that are remembered for one owner, so that one user's devices displace no other user's."""
+
+
+class SavedClock(msgspec.Struct, frozen=True):
+    """A device's last report, for a restarted node."""
+
+    owner: str
+    writer: str
+    lead_ms: int
+    age_ms: int
 
 
 class OutboxClocks:
@@ -27,6 +38,14 @@ class OutboxClocks:
             writers[writer] = (now, lead)
         if len(writers) > WRITERS_MAX:
             del writers[next(iter(writers))]
+
+    def to_save(self, now: int) -> list[SavedClock]:
+        """Returns the last report of each device."""
+        return [
+            SavedClock(owner, writer, lead, now - at)
+            for owner, writers in self._owners.items()
+            for writer, (at, lead) in writers.items()
+        ]
 
     def differing(self, now: int) -> list[OutboxClock]:
         """Returns each owner's latest report, sorted, and forgets old reports. Call it regularly."""

@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
+import msgspec
+
 from zbroker.broker.partitions.partition import Partition
 from zbroker.metadata.health.node_checks import TopicViolations, WriterViolations
 from zbroker.metadata.state import ClusterState
@@ -13,6 +17,15 @@ REMEMBERED_MS = 3_600_000
 WRITERS_MAX = 100
 """The writers that are remembered for each topic."""
 KEY_BYTES_SHOWN = 80
+
+
+class SavedViolations(msgspec.Struct, frozen=True):
+    """A topic's misfits for a restarted node. Each writer has the age of its last misfit in ms."""
+
+    topic_id: str
+    schema: TopicSchema
+    count: int
+    writers: list[tuple[int, WriterViolations]]
 
 
 class _Topic:
@@ -51,6 +64,23 @@ class SchemaViolations:
         topic.writers[writer] = (partition.now, WriterViolations(writer, count, shown_key, str(violation)))
         if len(topic.writers) > WRITERS_MAX:
             del topic.writers[next(iter(topic.writers))]
+
+    def to_save(self, now: int) -> list[SavedViolations]:
+        """Returns the misfits of all topics."""
+        return [
+            SavedViolations(
+                topic_id, topic.schema, topic.count, [(now - at, one) for at, one in topic.writers.values()]
+            )
+            for topic_id, topic in self._topics.items()
+        ]
+
+    def restore(self, violations: Iterable[SavedViolations], saved_at: int) -> None:
+        """Takes over the misfits that were saved at that monotonic time."""
+        for saved in violations:
+            topic = _Topic(saved.schema)
+            topic.count = saved.count
+            topic.writers = {one.writer: (saved_at - age, one) for age, one in saved.writers}
+            self._topics[saved.topic_id] = topic
 
     def reports(self, state: ClusterState, now: int) -> list[TopicViolations]:
         """Returns the topics with recent misfits, and forgets the others."""
