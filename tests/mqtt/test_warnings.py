@@ -102,7 +102,7 @@ ORDINARY_EVENTS = {
     devices_come_before_the_cluster: "more lines of the kind refused",
     rolling_restart: "is active now; saved sessions: 1",
     slow_election: "waits for the cluster",
-    short_gap_of_a_node: "another server has been chosen",
+    short_gap_of_a_node: "its session with the cluster has ended",
     long_gap_of_a_node: "has not reached the cluster",
     gap_of_a_node_during_a_write: "has written with epoch",
     hanging_standby: "has connected again",
@@ -124,6 +124,16 @@ def test_an_ordinary_event_causes_no_warning(new_rig, event):
     assert ORDINARY_EVENTS[event] in rig.log
     (active,) = [node for node, process in rig.servers.items() if process.is_active]
     assert connect_oven(rig, active).connack.is_present
+
+
+def test_the_only_server_blames_no_other_server_after_it_was_frozen(new_rig):
+    rig = new_rig(1)
+    rig.servers["n1"].freeze()
+    rig.run(5)
+    rig.servers["n1"].thaw()
+    rig.run(4)
+    assert "starts again: its session with the cluster has ended" in rig.log
+    assert "another server" not in rig.log
 
 
 def test_writes_that_keep_failing_cause_a_warning(rig):

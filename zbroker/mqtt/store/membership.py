@@ -52,7 +52,9 @@ class Membership:
             try:
                 reply: GroupHeartbeatReply = await self._requests.ask(self._heartbeat())
             except MemberFenced:
-                self._on_assigned([])
+                # Nothing says whether another server has the partition, or whether there is another server at all.
+                if self._owned:
+                    raise FailOver("its session with the cluster has ended") from None
                 self._id = self._requests.tasks.host.new_token()
                 self._epoch = 0
                 continue
@@ -68,7 +70,7 @@ class Membership:
 
     def _on_assigned(self, assigned: list[TopicPartitions]) -> None:
         if self._owned and not assigned:
-            raise FailOver("another server has been chosen")
+            raise FailOver("it is no longer the chosen server")
         self._owned = assigned
         self._changed.notify()
 
