@@ -151,6 +151,12 @@ def app_registry(app: str) -> str:
     return f"{APP_TOPIC_PREFIX}{app}.pipelines"
 
 
+def app_of_registry(topic: str) -> str | None:
+    """Returns the stream app whose `app_registry` a topic is; None for any other topic."""
+    app = topic.removeprefix(APP_TOPIC_PREFIX).rpartition(".")[0]
+    return app if app_registry(app) == topic else None
+
+
 def app_errors(app: str) -> str:
     """Returns the name of the topic in which a running stream app without `on_error` sets malformed records aside."""
     return f"{APP_TOPIC_PREFIX}{app}.errors"

@@ -10,6 +10,7 @@ from click.testing import CliRunner
 from zbroker import InvalidRequest, Producer
 from zbroker.cli.root import cli
 from zbroker.client.records import APP_NOTE
+from zbroker.protocol.lag import BY_HAND_NOTE
 from zbroker.protocol.messages import GroupOffset
 from zbroker.streams import App, count, tumbling
 from zbroker.streams.worker import lag_reporter
@@ -39,6 +40,10 @@ def offsets(deployment):
     return {one.topic: one.offset for one in deployment.admin.describe_group("app").offsets if one.offset is not None}
 
 
+def notes(deployment):
+    return {one.note for one in deployment.admin.describe_group("app").offsets if one.offset is not None}
+
+
 def max_lag(deployment, limit):
     return CliRunner().invoke(cli, ["group", "describe", "app", "--max-lag", limit, "--servers", deployment.servers])
 
@@ -48,6 +53,7 @@ def test_an_app_that_has_ended_falls_behind_like_a_group(deployment):
     deployment.send(range(10), keys=5)
     keyed_app().run(until_end=True)
     assert max_lag(deployment, "0").exit_code == 0
+    assert notes(deployment) == {APP_NOTE}
     deployment.send(range(7), keys=5)
     assert "is 7 records behind" in max_lag(deployment, "6").stderr
     with pytest.raises(InvalidRequest, match="zbroker app reset app"):
@@ -67,6 +73,7 @@ def test_an_idle_app_commits_no_offsets(deployment, monkeypatch):
         commits.extend(changed.values())
 
     monkeypatch.setattr(lag_reporter, "REPORT_INTERVAL", 0.01)
+    monkeypatch.setattr(lag_reporter, "WRITE_INTERVAL", 0.01)
     monkeypatch.setattr(lag_reporter, "COMPARE_INTERVAL", 0.03)
     monkeypatch.setattr(lag_reporter.LagReporter, "_commit", counted)
     deployment.create("in", "out")
@@ -78,6 +85,14 @@ def test_an_idle_app_commits_no_offsets(deployment, monkeypatch):
         written, seen = deployment.size("__groups"), len(reports)
         wait_for(lambda: len(reports) > seen + 20, 60)
         assert deployment.size("__groups") == written
+        assert notes(deployment) == {BY_HAND_NOTE}
+    assert notes(deployment) == {APP_NOTE}
+
+    monkeypatch.setenv("ZBROKER_SERVICE", "app")
+    deployment.send([3])
+    with app.started():
+        wait_for(lambda: 4 in commits, 60)
+        assert notes(deployment) == {APP_NOTE}
 
 
 def test_the_slowest_reader_of_a_partition_counts_on_whichever_worker_it_runs(deployment):
@@ -95,8 +110,15 @@ def test_the_slowest_reader_of_a_partition_counts_on_whichever_worker_it_runs(de
     worker.send_signal(signal.SIGTERM)  # it reports once more before it ends
     assert worker.wait(60) == 0
     assert offsets(deployment) == {"in": 3}
+    assert notes(deployment) == {BY_HAND_NOTE}
+    with pytest.raises(InvalidRequest, match="zbroker app reset app"):
+        deployment.admin.reset_group("app", "latest")
     (deployment.folder / "go").touch()
     wait_for(lambda: offsets(deployment) == {"in": 8}, 60)
+    workers.remove(worker)
+    workers[0].send_signal(signal.SIGINT)
+    assert workers[0].wait(60) == 0
+    assert notes(deployment) == {APP_NOTE}
 
 
 def test_a_topic_that_the_program_no_longer_reads_has_no_lag(deployment):
@@ -108,10 +130,12 @@ def test_a_topic_that_the_program_no_longer_reads_has_no_lag(deployment):
         assert offsets(deployment) == {topic: 0}
 
 
-def test_an_app_starts_although_only_its_group_was_restored(deployment):
+@pytest.mark.parametrize("note", [APP_NOTE, BY_HAND_NOTE], ids=["service", "by hand"])
+@pytest.mark.long_cases("by hand")
+def test_an_app_starts_although_only_its_group_was_restored(deployment, note):
     deployment.create("in", "out")
     (topic,) = [topic for topic in deployment.admin.metadata().topics if topic.name == "in"]
-    deployment.admin.commit("app", [GroupOffset(topic_id=topic.topic_id, offset=0, metadata=APP_NOTE)])
+    deployment.admin.commit("app", [GroupOffset(topic_id=topic.topic_id, offset=0, metadata=note)])
     deployment.send(range(2))
     keyed_app().run(until_end=True)
     assert offsets(deployment)["in"] == 2

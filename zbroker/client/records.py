@@ -10,12 +10,14 @@ from typing import Any, NamedTuple
 
 import msgspec
 
+from zbroker.protocol.lag import BY_HAND_NOTE
 from zbroker.protocol.messages import ClusterEvent, TopicSchema
 
 Headers = tuple[tuple[str, bytes | None], ...]
 
 APP_NOTE = "stream app"
 """The note on the offsets that a stream app commits to its group. They show its lag, and the app never reads them."""
+APP_NOTES = (APP_NOTE, BY_HAND_NOTE)
 
 
 class TopicPartition(NamedTuple):

@@ -14,7 +14,7 @@ from functools import cached_property
 
 import msgspec
 
-from zbroker.topics import app_registry, is_internal, matches_pattern
+from zbroker.topics import app_of_registry, app_registry, is_internal, matches_pattern
 
 CACHE_MAX = 4 << 20
 """Characters of subscriptions and ids of their topics that are remembered."""
@@ -84,6 +84,11 @@ class TopicCatalog:
             self._matches[key] = found
             self._cached += sum(map(len, key)) + len(key) + len(found)
         return found
+
+    @cached_property
+    def apps(self) -> list[str]:
+        """The names of all stream apps, in order."""
+        return sorted(filter(None, map(app_of_registry, self.by_name)))
 
     def has_app(self, name: str) -> bool:
         """Returns whether there is a stream app of this name. The group of the same name belongs to the app."""

@@ -7,6 +7,8 @@ from zbroker.topics import is_repartition_topic
 WAIT_RENEWAL_MS = 300_000
 WAIT_BELIEVED_MS = 3 * WAIT_RENEWAL_MS
 """A commit's `waits_until` is repeated so often, and believed for so long. Then its reader is taken for dead."""
+BY_HAND_NOTE = "stream app, started by hand"
+"""The note on the offsets of a stream app that is to keep running, and that no node would start again."""
 
 
 def lag_and_deleted(topic: str, offset: int, log_start: int, high_watermark: int) -> tuple[int, int]:

@@ -13,7 +13,7 @@ from typing import TypeVar
 import msgspec
 
 from zbroker.client.admin.batch_client import StreamsClient
-from zbroker.client.records import APP_NOTE, GroupDescription
+from zbroker.client.records import APP_NOTES, GroupDescription
 from zbroker.errors import (
     ClientClosed,
     InvalidApp,
@@ -300,7 +300,7 @@ class AppAdmin(StreamsClient):
         # Topics on which the user has no right are not listed, and would seem to be gone.
         ClusterHost(self).call(partial(describe, names=[internal_topic(name, REGISTRY)], right="manage"))
         topics = [topic.name for topic in self.topics() if topic.name.startswith(internal_topic(name, ""))]
-        if not topics and (group is None or any(one.note != APP_NOTE for one in group.offsets)):
+        if not topics and (group is None or any(one.note not in APP_NOTES for one in group.offsets)):
             raise _unknown(name)
         if workers := _workers(group):
             raise InvalidApp(

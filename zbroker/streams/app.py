@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import signal
 import threading
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -331,7 +332,8 @@ class App:
         else:
             worker = startup.start()
         if worker is not None:
-            with stopped_by_signals(worker.stop):
+            # A shutdown of the machine sends the other signals.
+            with stopped_by_signals(lambda number: worker.stop(on_purpose=number == signal.SIGINT)):
                 worker.run()
 
     @contextlib.contextmanager
@@ -359,7 +361,7 @@ class App:
         try:
             yield self
         finally:
-            startup.stop()
+            startup.stop(on_purpose=True)
             thread.join(INTERRUPT_AFTER)
             if thread.is_alive():
                 log.warning("app %s stops as soon as the function that is running has returned", self.name)
@@ -368,8 +370,7 @@ class App:
 
     def stop(self) -> None:
         """Stops this process's workers gracefully, as Ctrl-C does. Returns immediately, and is safe in any thread."""
-        for startup in list(self._startups):
-            startup.stop()
+        self._stop(on_purpose=True)
 
     def simulate(self, *, partitions: int | Mapping[str, int] = 1) -> AppSimulation:
         """Returns an `AppSimulation`, which runs the app in a test without a node and with a simulated clock.
@@ -393,6 +394,10 @@ class App:
                 pipeline has windows, the view returns a list of each key's open windows.
         """
         return StateView(self.pipelines(), name, self._state_reader(self._last_servers, self.settings.key).open_stores)
+
+    def _stop(self, *, on_purpose: bool) -> None:
+        for startup in list(self._startups):
+            startup.stop(on_purpose=on_purpose)
 
     def _begin_backfill(self, servers: str | None, *, wait_for_cluster: bool) -> None:
         """Registers a backfill without running a worker. All workers that start afterwards take part in it."""

@@ -20,7 +20,7 @@ from zbroker.broker.partitions.partition import Partition
 from zbroker.broker.partitions.replica_manager import ReplicaManager
 from zbroker.broker.request_channel import RequestChannel
 from zbroker.errors import NotReady, UnknownPartition, UnknownTopic, ZBrokerError
-from zbroker.groups import offsets, pending_offsets
+from zbroker.groups import offsets, pending_offsets, stopped_apps
 from zbroker.groups.classic import CLASSIC
 from zbroker.groups.coordinator import GroupRequest
 from zbroker.groups.expiry import OffsetsRetention
@@ -272,6 +272,16 @@ class GroupService(CoordinatorService[GroupShard]):
                     if len(found) >= LAGS_MAX:
                         return found
         return found
+
+    def apps_without_workers(self) -> list[str]:
+        """Returns the missing stream apps that have unread records in a partition that is led here, in order."""
+        run_time = self._quorum.cluster_clock.run_time
+        states = [shard.state for shard in self.shards()]
+        groups = (state.groups[app] for app in self._catalog.apps for state in states if app in state.groups)
+        return [group.name for group in groups if stopped_apps.is_missing(group, run_time) and self._is_behind(group)]
+
+    def _is_behind(self, group: Group) -> bool:
+        return any(one.lag or one.deleted for topic_id in group.offsets for one in self._lags_in(group, topic_id))
 
     def _lags_in(self, group: Group, topic_id: str) -> Iterator[GroupLag]:
         positions = group.offsets[topic_id]

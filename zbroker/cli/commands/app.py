@@ -192,7 +192,8 @@ def _become_child(program: App, number: int) -> None:
             pass
         deadline = time.monotonic() + STOP_TIMEOUT_S
         while time.monotonic() < deadline:
-            program.stop()  # again and again, since the worker may not have started yet
+            # Again and again, since the worker may not have started yet. Ctrl-C reaches the worker by itself.
+            program._stop(on_purpose=False)
             time.sleep(POLL_S)
         os._exit(1)
 

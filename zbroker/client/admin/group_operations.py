@@ -15,7 +15,7 @@ from zbroker.client.admin.requests import AdminRequest, GroupCoordinator
 from zbroker.client.network.request_size import split_partitions
 from zbroker.client.network.routed_request import with_unknown_outcome
 from zbroker.client.records import (
-    APP_NOTE,
+    APP_NOTES,
     GroupDescription,
     GroupOffset,
     GroupSummary,
@@ -176,7 +176,7 @@ def _offsets_without_members(
         if missing_ok:
             return []
         raise
-    if refuses_apps and any(one.metadata == APP_NOTE for one in reply.offsets):
+    if refuses_apps and any(one.metadata in APP_NOTES for one in reply.offsets):
         raise InvalidRequest(
             f"group {name!r} belongs to a stream app, which keeps its positions itself and would not notice; "
             f"`{command_line('app reset', name)}` makes the app begin again"

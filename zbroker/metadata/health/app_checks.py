@@ -113,3 +113,15 @@ def app_not_running(facts: NodeFacts) -> Iterator[Problem]:
                 "app again. Deploy again, or add --rollback to return to the files from before",
                 DEPLOY,
             )
+
+
+def app_without_workers(facts: NodeFacts) -> Iterator[Problem]:
+    """Yields the apps that were started by hand and have ended, while their input waits."""
+    for app in facts.apps_without_workers[:NAMED_MAX]:
+        yield Problem(
+            app,
+            f"the app {app} has unread records, and no worker: it was started by hand, and has ended without Ctrl-C. "
+            "Start it again, or run it as a service, which starts again by itself. If it is no longer needed, use "
+            f"`{command_line('app delete', app)}`",
+            command_line("app show", app),
+        )

@@ -14,7 +14,13 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from zbroker.metadata.health.app_checks import app_failing, app_not_running, bridge_dropping, bridge_failing
+from zbroker.metadata.health.app_checks import (
+    app_failing,
+    app_not_running,
+    app_without_workers,
+    bridge_dropping,
+    bridge_failing,
+)
 from zbroker.metadata.health.cluster_checks import (
     ClusterFacts,
     files_differ,
@@ -170,6 +176,7 @@ NODE_CHECKS = (
         quotes_data=True,
     ),
     Check("app_not_running", True, "an interrupted deployment has left a stream app stopped", app_not_running),
+    Check("app_without_workers", False, "input waits for a hand-started app that has died", app_without_workers),
     Check("bridge_failing", True, "a bridge fails, or sets most records aside", bridge_failing, quotes_data=True),
     Check(
         "bridge_dropping",

@@ -161,6 +161,7 @@ class NodeFacts(msgspec.Struct, kw_only=True):
         outbox_clocks: the devices that have found in the last hour that their clocks differ from this node's clock.
         dropping_apps: the apps that have lately reported to any node that they drop late records.
         late_causes: for such apps, a dropped record and why it was late.
+        apps_without_workers: the apps that were started by hand and have ended, while their input waits.
         failing_parts: the pipelines and bridges that do not do their job, sorted.
         failed_bridges: why bridges have failed while others of their files go on, by name.
         dropping_bridges: the bridges that have dropped messages in the last hour, the most recent drop first.
@@ -204,6 +205,7 @@ class NodeFacts(msgspec.Struct, kw_only=True):
     outbox_clocks: list[OutboxClock] = []
     dropping_apps: list[str] = []
     late_causes: dict[str, str] = {}
+    apps_without_workers: list[str] = []
     failing_parts: list[FailingPart] = []
     dropping_bridges: list[DroppingBridge] = []
     failed_bridges: dict[str, str] = {}

@@ -4,7 +4,8 @@ The commit logs remain the truth: no task reads these offsets. They are committe
 idle app writes nothing. A group has one offset for a partition. Where several tasks read a partition, the slowest task
 counts, and the positions of other workers' tasks are read from their commit logs.
 
-A commit also says whether late records were dropped, and why, for the finding `app_drops_late`.
+A commit also says whether late records were dropped, and why, for the finding `app_drops_late`. Its note says
+whether somebody would miss the app, for `app_without_workers`.
 """
 
 from __future__ import annotations
@@ -54,10 +55,12 @@ class LagReporter:
 
     Attributes:
         is_done: whether the last report, after the last task has ended, is made or given up.
+        note: for the offsets. Any thread may change it.
     """
 
     def __init__(self, pipelines: list[Pipeline], host: Host, manager: TaskManager) -> None:
         self.is_done = False
+        self.note = APP_NOTE
         self._app = pipelines[0].app
         self._stages = [stage for pipeline in pipelines for stage in pipeline.stages]
         self._host = host
@@ -67,7 +70,8 @@ class LagReporter:
         self._logs: dict[str, messages.Topic] = {}
         self._others: dict[TaskId, tuple[float, Offsets]] = {}
         """The positions of tasks that run elsewhere, and when they were read."""
-        self._reported: Offsets = {}
+        self._reported: dict[InputPartition, tuple[int, str]] = {}
+        """The group's offsets, and their notes."""
         self._compared_at = -inf
         self._has_warned = False
         self._has_dropped_late = False
@@ -136,7 +140,9 @@ class LagReporter:
             for task_id in self._readers(place):
                 if task_id not in own:
                     slowest[place] = await self._lower_to_task(task_id, place, slowest[place], fresh_from)
-        changed = {place: offset for place, offset in slowest.items() if self._reported.get(place) != offset}
+        changed = {
+            place: offset for place, offset in slowest.items() if self._reported.get(place) != (offset, self.note)
+        }
         has_news = bool(changed) or self._has_dropped_late
         await self._commit(changed)
         return has_news
@@ -152,7 +158,9 @@ class LagReporter:
     async def _compare(self) -> None:
         """Reads the group's offsets. The first time, deletes those in topics that the program no longer reads."""
         reply = await self._scheduler.request(messages.FetchOffsets(group=self._app))
-        self._reported = {InputPartition(one.topic, one.topic_id, one.partition): one.offset for one in reply.offsets}
+        self._reported = {
+            InputPartition(one.topic, one.topic_id, one.partition): (one.offset, one.metadata) for one in reply.offsets
+        }
         if not self._logs:
             inputs = {planned.topic for stage in self._stages for planned in stage.inputs}
             await self._commit({place: -1 for place in self._reported if place.topic not in inputs})
@@ -179,8 +187,9 @@ class LagReporter:
         return min(offset, known.get(place, offset))
 
     async def _commit(self, offsets: Offsets) -> None:
+        note = self.note
         named = [
-            messages.GroupOffset(topic_id=place.topic_id, partition=place.partition, offset=offset, metadata=APP_NOTE)
+            messages.GroupOffset(topic_id=place.topic_id, partition=place.partition, offset=offset, metadata=note)
             for place, offset in offsets.items()
         ]
         parts = list(split_list(named))
@@ -193,7 +202,7 @@ class LagReporter:
             )
             await self._scheduler.request(request)
             self._has_dropped_late = False
-        self._reported |= offsets
+        self._reported |= {place: (offset, note) for place, offset in offsets.items()}
 
 
 def _lowest(positions: Iterable[Position | Place]) -> Offsets:

@@ -23,7 +23,7 @@ import msgspec
 
 from zbroker._util.text import command_line
 from zbroker.client.cluster_wait import is_cluster_away
-from zbroker.client.records import APP_NOTE, GroupDescription
+from zbroker.client.records import APP_NOTES, GroupDescription
 from zbroker.errors import Forbidden, InvalidApp, InvalidRecord, TopicExists, UnknownGroup, UnknownTopic, ZBrokerError
 from zbroker.protocol import messages
 from zbroker.protocol.batch import DECODE_ERRORS, NO_PRODUCER, PayloadRecord, set_producer
@@ -329,7 +329,7 @@ def _is_first_start(host: ClusterHost, app: str) -> bool:
 
 def _is_only_restored(group: GroupDescription) -> bool:
     """Whether an app's group came out of a backup without the app: it has the app's offsets, and never had members."""
-    return group.epoch == 0 and bool(group.offsets) and all(one.note == APP_NOTE for one in group.offsets)
+    return group.epoch == 0 and bool(group.offsets) and all(one.note in APP_NOTES for one in group.offsets)
 
 
 def _workers(host: ClusterHost, app: str) -> list[str]:

@@ -30,8 +30,8 @@ def ended_by_signals() -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def stopped_by_signals(stop: Callable[[], None]) -> Iterator[None]:
-    """Makes a signal stop a worker in order. A second signal ends the block at once."""
+def stopped_by_signals(stop: Callable[[int], None]) -> Iterator[None]:
+    """Makes a signal stop a worker in order: `stop` gets its number. A second signal ends the block at once."""
     timers: list[threading.Timer] = []
 
     def on_signal(number: int) -> None:
@@ -39,7 +39,7 @@ def stopped_by_signals(stop: Callable[[], None]) -> Iterator[None]:
             raise _Abandoned
         timers.append(threading.Timer(INTERRUPT_AFTER, signal_main_thread, (number,)))
         timers[0].start()
-        stop()
+        stop(number)
 
     with handling_signals(not_ignored(STOP_SIGNALS), on_signal):
         try:

@@ -46,18 +46,20 @@ class Startup:
         self._wait = ClusterWait(f"app {app}")
         self._worker: Worker | None = None
         self._is_stopped = False
+        self._is_on_purpose = False
 
-    def stop(self) -> None:
-        """Stops the wait or the worker. For any thread."""
+    def stop(self, *, on_purpose: bool) -> None:
+        """Stops the wait or the worker, as `Worker.stop` does. For any thread."""
+        self._is_on_purpose |= on_purpose
         self._is_stopped = True
         if self._worker is not None:
-            self._worker.stop()
+            self._worker.stop(on_purpose=on_purpose)
 
     def start(self) -> Worker:
         """Returns the worker, or raises why it cannot be made now."""
         self._worker = self._make_worker()
         if self._is_stopped:
-            self._worker.stop()
+            self._worker.stop(on_purpose=self._is_on_purpose)
         return self._worker
 
     def when_cluster_answers(self, action: Callable[[], T]) -> T | None:

@@ -15,9 +15,12 @@ import msgspec
 from zbroker._system.file_names import local_name
 from zbroker._util.forks import exit_if_forked
 from zbroker._util.local_state import local_state_folder
+from zbroker._util.service_reports import NAME_VARIABLE
 from zbroker.client.admin.batch_client import StreamsClient
 from zbroker.client.consumer.consumer import Consumer
 from zbroker.client.outcomes import OutcomeReports, Totals, reporting_outcomes
+from zbroker.client.records import APP_NOTE
+from zbroker.protocol.lag import BY_HAND_NOTE
 from zbroker.protocol.messages import PartOutcomes
 from zbroker.streams.task.progress import Outcomes, TaskSettings
 from zbroker.streams.task.task_manager import TaskManager
@@ -124,6 +127,9 @@ class Worker:
             resources.callback(self._manager.close)
             self._lag_reporter = LagReporter(pipelines, host, self._manager)
             resources.callback(self._lag_reporter.close)
+            is_service = bool(os.environ.get(NAME_VARIABLE))  # a service has findings of its own
+            if not (is_service or task_settings.until_end):
+                self._lag_reporter.note = BY_HAND_NOTE
             count = partial(totals, pipelines, self._manager, task_settings.malformed_to)
             if count():
                 reports = OutcomeReports(self._app, program_digest(pipelines))
@@ -134,8 +140,14 @@ class Worker:
                 resources.enter_context(serve_metrics(settings.http, self._app, self._manager))
             self._resources = resources.pop_all()
 
-    def stop(self) -> None:
-        """Has `run` commit, deliver, leave the group and return. For any thread, and for signal handlers."""
+    def stop(self, *, on_purpose: bool) -> None:
+        """Has `run` commit, deliver, leave the group and return. For any thread, and for signal handlers.
+
+        Args:
+            on_purpose: somebody wants the app stopped, so its absence is no finding.
+        """
+        if on_purpose:
+            self._lag_reporter.note = APP_NOTE
         self._manager.halt.is_set = True
         self._host.post(self._manager.stop)
 
