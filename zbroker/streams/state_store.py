@@ -240,3 +240,15 @@ class TimeIndex:
         following = due[limit:] or self._store.scan(border, self._prefix + b"\xff", 1)
         self.earliest = self.split(following[0])[0] if following else END_OF_TIME
         return due[:limit]
+
+    def heads_after(self, time: int, length: int) -> list[bytes]:
+        """Returns in order how the keys after a time begin, up to `length` bytes of the rest. Some may be deleted."""
+        store = self._store
+        low, high = self._prefix + time_bytes(time + 1), self._prefix + b"\xff"
+        size = len(low) + length
+        heads = {key[:size] for key in store.values if low <= key < high}
+        while first := store.committed_keys(low, high, 1):  # one look for each head, whatever the number of its keys
+            head = first[0][:size]
+            heads.add(head)
+            low = (int.from_bytes(head) + 1).to_bytes(size)
+        return sorted(heads)

@@ -255,7 +255,7 @@ class WindowAggregation(Aggregation):
     def advance(self, until: int, limit: int) -> int:
         self._settle()
         reported = self._report_former(limit)
-        due = self.index.take_due(until, limit - reported)
+        due = self._take_due(until, limit - reported)
         closing = self._windows_at(due)
         ready = self._to_emit(closing)
         results = self._results_of(self._windows_at(list(self._changed)) if self._changes else ready)
@@ -267,6 +267,10 @@ class WindowAggregation(Aggregation):
         done = reported + len(due)
         done += self._clean_up(limit - done)
         return done + self._sets.clean_up(limit - done)
+
+    def _take_due(self, until: int, limit: int) -> list[bytes]:
+        """Returns the keys in the index of up to `limit` windows that close now, in order."""
+        return self.index.take_due(until, limit)
 
     def _to_emit(self, windows: list[Window]) -> list[Window]:
         """Returns those of the closing windows that give their results now."""

@@ -40,6 +40,9 @@ class KeyTiming(Protocol):
     reads_sources: bool
     """Whether all streams come straight from the application's topics. Only then does `listened` move."""
 
+    listens: bool
+    """Whether `listened` moves in this run. It does not with `until_end`."""
+
     idle: int
     """The app's `idle`, in ms."""
 

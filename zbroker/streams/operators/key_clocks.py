@@ -23,6 +23,7 @@ key in the store         value
 `Cp` capped, key         True: the key cannot be forgotten before this time, and does not count meanwhile
 `Cn`                     how many keys are in the queue
 `Cb`                     `bulk_times`
+`Cu`                     `uploads`
 ======================== ==============================================================================================
 """
 
@@ -34,6 +35,7 @@ from typing import Any, Self
 from zbroker.streams.events import END_OF_TIME, NO_TIME
 from zbroker.streams.operators.base import Context, KeyedOperator, Operator
 from zbroker.streams.operators.bulk_times import BulkTimes
+from zbroker.streams.operators.uploads import Uploads
 from zbroker.streams.state_store import TimeIndex
 from zbroker.topics import DAY
 
@@ -75,6 +77,7 @@ class KeyClocks:
         self._queue = TimeIndex(self._store, prefix + b"Cq")
         self._parked = TimeIndex(self._store, prefix + b"Cp")
         self.bulk = BulkTimes(self._store, prefix + b"Cb")
+        self.uploads = Uploads(context, prefix)
         self._store.put(self._count, self._queued)  # for `exist`
 
     @staticmethod

@@ -9,6 +9,8 @@ The watermark closes a window, as with the shared clock. The key's clock decides
 - Behind a merge, another input may still have records for a window that would be gone. So the window *lingers* for
   `merge_wait`, and its key's settled time then passes it.
 - A later step keeps a result as a member until the result's window is gone, and then adds it to its accumulators.
+- When a key's upload has ended (`uploads`), its windows that are over by the broker's time close *early*, before the
+  watermark. They take further records, as after the end of the input.
 - A *jump* may be a wrong timestamp. It counts in its window, but moves the key's clock only if the key goes on from it.
 
 A *visit* does what is due for one key. A slot has these items:
@@ -28,8 +30,8 @@ key in the store     value
 `Cv` capped, key     True: the key needs a visit at this time of the capped clock
 `Cw` listened, key   True: the same for `listened`. Each key with a held result has such an entry
 `Cl` time, window    True: the window (closing time, start, key) lingers until this time of the broker
-`Cf`                 `GONE` for new keys, the latest closing time that the end of the input has closed, and where the
-                     search for gone windows begins
+`Cf`                 `GONE` for new keys, the latest closing time of a window that has closed before the watermark, and
+                     where the search for gone windows begins
 `Co`                 `lag` in the last run. Absent before the first run with key clocks
 ==================== ==================================================================================================
 """
@@ -287,6 +289,8 @@ class KeyWindowAggregation(KeyAggregation, TimeWindowAggregation):
         if self.follows_window:
             return super()._route(events)
         times = sorted(events.times)
+        if self.clocks.is_on and not is_unset(times[-1], events.origins[-1].append_time):
+            self.clocks.uploads.watch(events, times[0], times[-1], self.clocks.capped)
         self._noted = 0
         self._far_behind = self._clocks_before(events.keys, times[-1] - STEP_MAX)
         routed = super()._route(events)
@@ -380,6 +384,30 @@ class KeyWindowAggregation(KeyAggregation, TimeWindowAggregation):
         self._save()
         return done
 
+    def _take_due(self, until: int, limit: int) -> list[bytes]:
+        due = super()._take_due(until, limit)
+        if self.clocks.uploads.ended and self.clocks.is_on and not (self._changes or self._ends_input):
+            due += self._closing_early(0 if self.is_waiting else limit - len(due))
+        return due
+
+    def _closing_early(self, limit: int) -> list[bytes]:
+        """Returns up to `limit` open windows of ended uploads that are over, and plans a wake for those that remain."""
+        uploads = self.clocks.uploads
+        present = self.context.timing.read_until - self.lag
+        keys = uploads.ended
+        found: list[bytes] = []
+        for window in self.index.heads_after(self.watermark, len(time_bytes(0))):
+            self.store.load(window + key for key in keys)
+            owners = [key for key in keys if self.store.values[window + key] is not None]
+            wait = max(0, self.index.split(window)[0] - present)
+            room = 0 if wait else limit - len(found)
+            found += [window + key for key in owners[:room]]
+            left = set(owners[room:])
+            for key in owners[room:]:
+                uploads.wake_after(key, wait)
+            keys = [key for key in keys if key not in left]
+        return found
+
     def _save(self) -> None:
         self.store.put(self.prefix + b"Cf", [self._forgotten, self._flushed, self._sweep_from])
 
@@ -438,9 +466,13 @@ class KeyWindowAggregation(KeyAggregation, TimeWindowAggregation):
                 self._sweep_later(closes, self._closed_key(closes, time_bytes(start) + key))
         self._retire([window for window in released if window[2] <= gone_until])
 
+    def _is_early(self, closes: int) -> bool:
+        """Returns whether the end of the input or of an upload has closed a window, instead of the watermark."""
+        return self._ends_input or closes > self.watermark
+
     def _holds(self, key: bytes, entry: Entry, closes: int) -> bool:
         """Returns whether the result of a closed window has to wait, and if so plans the next visit."""
-        if closes <= self._passed(entry) or self._ends_input:
+        if closes <= self._passed(entry) or self._is_early(closes):
             return False
         if closes > self.capped:
             self.store.put(self._visits.key(closes, key), True)
@@ -496,8 +528,8 @@ class KeyWindowAggregation(KeyAggregation, TimeWindowAggregation):
     def _close(self, windows: list[Window]) -> None:
         if not windows:
             return
-        if self._ends_input:
-            self._flushed = max(self._flushed, windows[-1][2] + self.grace)
+        if self._is_early(latest := windows[-1][2] + self.grace):
+            self._flushed = max(self._flushed, latest)
         self._delete_panes(windows)
         gone_until = self.capped - self.lateness
         merge_wait = self.clocks.merge_wait

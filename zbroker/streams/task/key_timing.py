@@ -13,6 +13,7 @@ class TaskKeyTiming:
 
     def __init__(self, progress: Progress, streams: list[Input], settings: TaskSettings, tasks: int) -> None:
         self.reads_sources = all(stream.planned.sender is None for stream in streams)
+        self.listens = self.reads_sources and not settings.until_end
         self.idle = round(settings.idle * 1000)
         self.tick = round(settings.tick * 1000)
         self.keys_kept = -(-key_clocks.KEYS_KEPT // tasks)

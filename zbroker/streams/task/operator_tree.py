@@ -158,8 +158,10 @@ class OperatorTree:
         """
         reached = {planned.target: watermark for planned in self._stage.inputs if not planned.is_table}
         done, self.is_behind = 0, False
+        woken = 0
         for chain in self._chains:
             chain.capped = capped
+            woken += chain.uploads.find_ended(capped, limit)
         for index, operator in reversed(list(enumerate(self._operators))):
             operator.watermark = max(operator.watermark, reached[index] - self._held_back[index])
             until = FLUSH if flush and not self.is_behind else operator.watermark
@@ -176,13 +178,13 @@ class OperatorTree:
         for chain in self._chains:
             if not self.is_behind:
                 done += chain.forget(max(0, limit - done))
-                self.is_behind = chain.is_behind
+                self.is_behind = chain.is_behind or chain.uploads.is_behind
         self.output_watermark = reached[SINK]
         if self._routes is not None:
             self._routes.watermark = self.output_watermark
             done += self._routes.advance(self.output_watermark, limit - done)
             self.is_behind |= self._routes.is_behind(self.output_watermark)
-        return done
+        return max(done, woken)  # wakes use up none of the limit, so that their windows fit in
 
     @property
     def due(self) -> int:
@@ -193,7 +195,8 @@ class OperatorTree:
     @property
     def next_wake(self) -> int:
         """The earliest time of `listened` at which the silence of a key may give a result."""
-        times = (operator.wakes.earliest for chain in self._chains for operator in chain.operators)
+        times = [operator.wakes.earliest for chain in self._chains for operator in chain.operators]
+        times += [chain.uploads.wakes.earliest for chain in self._chains]
         return min(times, default=END_OF_TIME)
 
     @property
