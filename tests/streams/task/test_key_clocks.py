@@ -220,6 +220,34 @@ def test_a_key_that_goes_on_from_a_jump_has_passed_the_windows_before_it(followi
     assert (newest(test, "k")[0], committed(test).counts.late) == (1, 1)
 
 
+@pytest.mark.parametrize("windows", [MINUTES, tumbling("1h")], ids=["minutes", "hours"])
+@pytest.mark.parametrize("keys_min", [1, 1000], ids=["backlog", "entries"])
+@pytest.mark.parametrize("run", [False, True])
+def test_a_timestamp_minutes_ahead_in_an_upload_makes_no_other_record_late(windows, keys_min, run, monkeypatch):
+    monkeypatch.setattr("zbroker.streams.operators.bulk_times.KEYS_MIN", keys_min)
+    test = counting(windows).simulate()
+    test.advance("10h")
+    send_at(test, *[minute * MINUTE for minute in (29, 30, 70, 30, 31, 32, 72, 33)], key="van", run=run)
+    test.finish()
+    assert (sum(newest(test, "van").values()), committed(test).counts.late) == (8, 0)
+
+
+def test_a_timestamp_minutes_ahead_makes_no_delayed_record_of_a_live_device_late():
+    test = counting().simulate()
+    test.send("in", "van", "van")
+    send_fast(test, 40 * MINUTE, key="van")
+    test.advance("70s")
+    test.send("in", "van", "van", timestamp=START + 50 * SECOND, arrival=test.now)
+    test.advance("10s")
+    assert (newest(test, "van"), committed(test).counts.late) == ({0: 2}, 0)
+
+
+def test_a_step_of_minutes_to_the_brokers_time_is_no_jump():
+    test = counting().simulate()
+    send_at(test, 0, 40 * MINUTE, 1)
+    assert (newest(test, "k"), committed(test).counts.late) == ({0: 1}, 1)
+
+
 # Chains ---
 
 

@@ -52,11 +52,15 @@ from zbroker.streams.operators.key_clocks import FIRST_SLOT, HEARD, HIGHEST, Ent
 from zbroker.streams.operators.time_windows import TimeWindowAggregation
 from zbroker.streams.state_store import TimeIndex, time_at, time_bytes
 from zbroker.streams.windows import Pane
-from zbroker.topics import HOUR
+from zbroker.topics import HOUR, SECOND
 
 NEXT, MEMBERS, GONE, REOPENED, KEPT, JUMP = range(6)
 STEP_MAX = HOUR
 """A record that is further ahead of its key's clock is a jump."""
+STEP_MIN = 5 * 60 * SECOND
+"""Between the two, a step of over half a window is a jump too. Few keys take such steps, so few pay for jumps."""
+ON_TIME = 10 * SECOND
+"""A timestamp so close to its record's arrival is right, and makes a jump only beyond `STEP_MAX`."""
 _is_held = itemgetter(2)
 
 PASSED = (
@@ -247,6 +251,8 @@ class KeyWindowAggregation(KeyAggregation, TimeWindowAggregation):
             self._why_late = FORGOTTEN if self.clocks.is_on else None
         super().open(context, prefix, emit)
         self._lingering = TimeIndex(self.store, prefix + b"Cl")
+        self._plain_step = min(STEP_MAX, max(STEP_MIN, self.interval // 2))
+        """A record that is at most so far ahead of its key's clock is never a jump."""
         self._newest: dict[bytes, int] = {}
         """The highest time of each key in this transaction, which its entry does not have yet."""
         self._newest_time = NO_TIME
@@ -292,9 +298,9 @@ class KeyWindowAggregation(KeyAggregation, TimeWindowAggregation):
         if self.clocks.is_on and not is_unset(times[-1], events.origins[-1].append_time):
             self.clocks.uploads.watch(events, times[0], times[-1], self.clocks.capped)
         self._noted = 0
-        self._far_behind = self._clocks_before(events.keys, times[-1] - STEP_MAX)
+        self._far_behind = self._clocks_before(events.keys, times[-1] - self._plain_step)
         routed = super()._route(events)
-        may_jump = bool(self._far_behind) or times[-1] - times[0] > STEP_MAX
+        may_jump = bool(self._far_behind) or times[-1] - times[0] > self._plain_step
         if events.watermarks is None and self._newest_time <= times[0] and times == events.times and not may_jump:
             self._newest.update(zip(events.keys, times, strict=True))
             self._newest_time = times[-1]
@@ -312,7 +318,12 @@ class KeyWindowAggregation(KeyAggregation, TimeWindowAggregation):
         clocks.update({key: max(newest[key], clocks.get(key, NO_TIME)) for key in newest.keys() & doubtful})
         return {key: clock for key, clock in clocks.items() if clock < time}
 
-    def _clock_after_jump(self, key: bytes, time: int) -> int:
+    def _is_jump(self, clock: int, time: int, arrival: int) -> bool:
+        """Returns whether a record is so far ahead of its key's clock that its timestamp may be wrong."""
+        is_on_time = abs(time - arrival) <= ON_TIME
+        return time - clock > (STEP_MAX if is_on_time else self._plain_step)
+
+    def _clock_after_jump(self, key: bytes, time: int, arrival: int) -> int:
         """Returns a key's clock after a record that may be a jump, and remembers a jump."""
         entry = self.clocks.entry(key)
         slot = entry[self.slot]
@@ -320,7 +331,7 @@ class KeyWindowAggregation(KeyAggregation, TimeWindowAggregation):
         for origin, target in slot[JUMP:]:
             if origin == clock and target < time:
                 clock = target
-        is_jump = time - clock > STEP_MAX
+        is_jump = self._is_jump(clock, time, arrival)
         slot[JUMP:] = [[clock, time]] if is_jump else []
         return clock if is_jump else time
 
@@ -330,12 +341,15 @@ class KeyWindowAggregation(KeyAggregation, TimeWindowAggregation):
         first, self._noted = self._noted, end
         times = events.times[first:end]
         marks = events.watermarks[first:end] if events.watermarks else repeat(NO_TIME)
-        for key, time, mark in zip(events.keys[first:end], times, marks, strict=False):
+        plain_step = self._plain_step
+        rows = zip(events.keys[first:end], times, marks, events.origins[first:end], strict=False)
+        for key, time, mark, origin in rows:
             clock = newest.get(key, NO_TIME)
             if time > clock and mark != END_OF_TIME:
                 if clock == NO_TIME:
                     clock = self._far_behind.get(key, time)
-                newest[key] = time if time - clock <= STEP_MAX else self._clock_after_jump(key, time)
+                may_jump = time - clock > plain_step and self._is_jump(clock, time, origin.append_time)
+                newest[key] = self._clock_after_jump(key, time, origin.append_time) if may_jump else time
         self._newest_time = max([self._newest_time, *times])
 
     def _remaining(self, events: Events, index: int, pane: Pane, watermark: int) -> list[tuple[int, bytes]]:
