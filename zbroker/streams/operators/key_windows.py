@@ -87,6 +87,12 @@ def _latest_time(entry: Entry) -> int:
     return latest
 
 
+def _is_jump(clock: int, time: int, arrival: int, plain_step: int) -> bool:
+    """Returns whether a record is so far ahead of its key's clock that its timestamp may be wrong."""
+    is_on_time = abs(time - arrival) <= ON_TIME
+    return time - clock > (STEP_MAX if is_on_time else plain_step)
+
+
 class KeyAggregation(KeyClocked, Aggregation):
     """What windows and the aggregates behind them share: visits, and members that become final."""
 
@@ -113,6 +119,15 @@ class KeyAggregation(KeyClocked, Aggregation):
     def _settled(self, entry: Entry) -> int:
         """Returns the time that a key has passed in all merged inputs, at this operator's input."""
         return self.clocks.settled(entry) - self.lag if self.clocks.is_on else END_OF_TIME
+
+    def _capped_at(self, events: Events, index: int) -> int:
+        """Returns the capped clock at the arrival of an event."""
+        shared = max(self.watermark, events.watermarks[index]) if events.watermarks else self.watermark
+        return max(self.capped, min(shared, events.origins[index].append_time)) if self.clocks.is_on else shared
+
+    def _is_early(self, closes: int) -> bool:
+        """Returns whether the end of the input or of an upload has closed a window, instead of the watermark."""
+        return self._ends_input or closes > self.watermark
 
     def _split(self, events: Events) -> tuple[Events, Events]:
         """Takes a result for final if its window is gone already, unless earlier members are to be added first."""
@@ -318,11 +333,6 @@ class KeyWindowAggregation(KeyAggregation, TimeWindowAggregation):
         clocks.update({key: max(newest[key], clocks.get(key, NO_TIME)) for key in newest.keys() & doubtful})
         return {key: clock for key, clock in clocks.items() if clock < time}
 
-    def _is_jump(self, clock: int, time: int, arrival: int) -> bool:
-        """Returns whether a record is so far ahead of its key's clock that its timestamp may be wrong."""
-        is_on_time = abs(time - arrival) <= ON_TIME
-        return time - clock > (STEP_MAX if is_on_time else self._plain_step)
-
     def _clock_after_jump(self, key: bytes, time: int, arrival: int) -> int:
         """Returns a key's clock after a record that may be a jump, and remembers a jump."""
         entry = self.clocks.entry(key)
@@ -331,7 +341,7 @@ class KeyWindowAggregation(KeyAggregation, TimeWindowAggregation):
         for origin, target in slot[JUMP:]:
             if origin == clock and target < time:
                 clock = target
-        is_jump = self._is_jump(clock, time, arrival)
+        is_jump = _is_jump(clock, time, arrival, self._plain_step)
         slot[JUMP:] = [[clock, time]] if is_jump else []
         return clock if is_jump else time
 
@@ -348,7 +358,7 @@ class KeyWindowAggregation(KeyAggregation, TimeWindowAggregation):
             if time > clock and mark != END_OF_TIME:
                 if clock == NO_TIME:
                     clock = self._far_behind.get(key, time)
-                may_jump = time - clock > plain_step and self._is_jump(clock, time, origin.append_time)
+                may_jump = time - clock > plain_step and _is_jump(clock, time, origin.append_time, plain_step)
                 newest[key] = self._clock_after_jump(key, time, origin.append_time) if may_jump else time
         self._newest_time = max([self._newest_time, *times])
 
@@ -378,11 +388,6 @@ class KeyWindowAggregation(KeyAggregation, TimeWindowAggregation):
                 slot[REOPENED] = closes
         return windows
 
-    def _capped_at(self, events: Events, index: int) -> int:
-        """Returns the capped clock at the arrival of an event."""
-        shared = max(self.watermark, events.watermarks[index]) if events.watermarks else self.watermark
-        return max(self.capped, min(shared, events.origins[index].append_time)) if self.clocks.is_on else shared
-
     # Time ---
 
     @property
@@ -400,27 +405,11 @@ class KeyWindowAggregation(KeyAggregation, TimeWindowAggregation):
 
     def _take_due(self, until: int, limit: int) -> list[bytes]:
         due = super()._take_due(until, limit)
-        if self.clocks.uploads.ended and self.clocks.is_on and not (self._changes or self._ends_input):
-            due += self._closing_early(0 if self.is_waiting else limit - len(due))
-        return due
-
-    def _closing_early(self, limit: int) -> list[bytes]:
-        """Returns up to `limit` open windows of ended uploads that are over, and plans a wake for those that remain."""
         uploads = self.clocks.uploads
-        present = self.context.timing.read_until - self.lag
-        keys = uploads.ended
-        found: list[bytes] = []
-        for window in self.index.heads_after(self.watermark, len(time_bytes(0))):
-            self.store.load(window + key for key in keys)
-            owners = [key for key in keys if self.store.values[window + key] is not None]
-            wait = max(0, self.index.split(window)[0] - present)
-            room = 0 if wait else limit - len(found)
-            found += [window + key for key in owners[:room]]
-            left = set(owners[room:])
-            for key in owners[room:]:
-                uploads.wake_after(key, wait)
-            keys = [key for key in keys if key not in left]
-        return found
+        if uploads.ended and self.clocks.is_on and not (self._changes or self._ends_input):
+            room = 0 if self.is_waiting else limit - len(due)
+            due += uploads.closing_early(self.index, self.watermark, self.lag, room)
+        return due
 
     def _save(self) -> None:
         self.store.put(self.prefix + b"Cf", [self._forgotten, self._flushed, self._sweep_from])
@@ -479,10 +468,6 @@ class KeyWindowAggregation(KeyAggregation, TimeWindowAggregation):
             if closes > gone_until:
                 self._sweep_later(closes, self._closed_key(closes, time_bytes(start) + key))
         self._retire([window for window in released if window[2] <= gone_until])
-
-    def _is_early(self, closes: int) -> bool:
-        """Returns whether the end of the input or of an upload has closed a window, instead of the watermark."""
-        return self._ends_input or closes > self.watermark
 
     def _holds(self, key: bytes, entry: Entry, closes: int) -> bool:
         """Returns whether the result of a closed window has to wait, and if so plans the next visit."""

@@ -22,7 +22,7 @@ import msgspec
 
 from zbroker.streams.events import END_OF_TIME, NO_TIME, Events, Origin
 from zbroker.streams.operators.base import Context
-from zbroker.streams.state_store import TimeIndex
+from zbroker.streams.state_store import TimeIndex, time_bytes
 
 MINUTE = 60_000
 GAIN_MIN = 10 * MINUTE
@@ -111,7 +111,7 @@ class Uploads:
             elif time - arrival >= burst.goal:
                 burst.goal = END_OF_TIME
                 burst.patience = idle
-                self.wake_after(key, idle)
+                self._wake_after(key, idle)
             burst.arrival = arrival
 
     def _is_current(self, capped: int, present: int) -> bool:
@@ -128,9 +128,9 @@ class Uploads:
             return
         # The rest of a stalled upload falls silent for good. A device that goes on live seldom pauses twice as long.
         burst.patience = max(burst.patience, 2 * (arrival - burst.arrival))
-        self.wake_after(key, burst.patience)
+        self._wake_after(key, burst.patience)
 
-    def wake_after(self, key: bytes, wait: int) -> None:
+    def _wake_after(self, key: bytes, wait: int) -> None:
         """Plans to look at a key when `listened` has moved on by so many ms."""
         self._store.put(self.wakes.key(self._timing.listened + wait, key), True)
 
@@ -153,7 +153,7 @@ class Uploads:
             if wait == 0:
                 self.ended.append(key)
             elif wait is not None:
-                self.wake_after(key, wait)
+                self._wake_after(key, wait)
         return len(due)
 
     def _silence_left(self, key: bytes) -> int | None:
@@ -163,3 +163,26 @@ class Uploads:
         if bursts and not ends:
             return None
         return max(0, max(ends, default=0) - self._timing.listened)
+
+    def closing_early(self, index: TimeIndex, watermark: int, lag: int, limit: int) -> list[bytes]:
+        """Returns up to `limit` open windows of `ended` that are over, and plans a wake for those that remain.
+
+        Args:
+            index: an operator's windows, by closing time, start and key.
+            watermark: the operator's watermark, which closes the windows up to that time.
+            lag: the operator's `lag`.
+        """
+        present = self._timing.read_until - lag
+        keys = self.ended
+        found: list[bytes] = []
+        for window in index.heads_after(watermark, len(time_bytes(0))):
+            self._store.load(window + key for key in keys)
+            owners = [key for key in keys if self._store.values[window + key] is not None]
+            wait = max(0, index.split(window)[0] - present)
+            room = 0 if wait else limit - len(found)
+            found += [window + key for key in owners[:room]]
+            for key in owners[room:]:
+                self._wake_after(key, wait)
+            waiting = set(owners[room:])
+            keys = [key for key in keys if key not in waiting]
+        return found
