@@ -9,6 +9,8 @@ The watermark closes a window, as with the shared clock. The key's clock decides
 - Behind a merge, another input may still have records for a window that would be gone. So the window *lingers* for
   `merge_wait`, and its key's settled time then passes it.
 - A later step keeps a result as a member until the result's window is gone, and then adds it to its accumulators.
+- When a key's upload has ended (`uploads`), its windows that are over by the broker's time close *early*, before the
+  watermark. They take further records, as after the end of the input.
 - A *jump* may be a wrong timestamp. It counts in its window, but moves the key's clock only if the key goes on from it.
 
 A *visit* does what is due for one key. A slot has these items:
@@ -28,8 +30,8 @@ key in the store     value
 `Cv` capped, key     True: the key needs a visit at this time of the capped clock
 `Cw` listened, key   True: the same for `listened`. Each key with a held result has such an entry
 `Cl` time, window    True: the window (closing time, start, key) lingers until this time of the broker
-`Cf`                 `GONE` for new keys, the latest closing time that the end of the input has closed, and where the
-                     search for gone windows begins
+`Cf`                 `GONE` for new keys, the latest closing time of a window that has closed before the watermark, and
+                     where the search for gone windows begins
 `Co`                 `lag` in the last run. Absent before the first run with key clocks
 ==================== ==================================================================================================
 """
@@ -50,11 +52,15 @@ from zbroker.streams.operators.key_clocks import FIRST_SLOT, HEARD, HIGHEST, Ent
 from zbroker.streams.operators.time_windows import TimeWindowAggregation
 from zbroker.streams.state_store import TimeIndex, time_at, time_bytes
 from zbroker.streams.windows import Pane
-from zbroker.topics import HOUR
+from zbroker.topics import HOUR, SECOND
 
 NEXT, MEMBERS, GONE, REOPENED, KEPT, JUMP = range(6)
 STEP_MAX = HOUR
 """A record that is further ahead of its key's clock is a jump."""
+STEP_MIN = 5 * 60 * SECOND
+"""Between the two, a step of over half a window is a jump too. Few keys take such steps, so few pay for jumps."""
+ON_TIME = 10 * SECOND
+"""A timestamp so close to its record's arrival is right, and makes a jump only beyond `STEP_MAX`."""
 _is_held = itemgetter(2)
 
 PASSED = (
@@ -79,6 +85,12 @@ def _latest_time(entry: Entry) -> int:
         if len(slot) > JUMP:
             latest = max(latest, slot[JUMP][1])
     return latest
+
+
+def _is_jump(clock: int, time: int, arrival: int, plain_step: int) -> bool:
+    """Returns whether a record is so far ahead of its key's clock that its timestamp may be wrong."""
+    is_on_time = abs(time - arrival) <= ON_TIME
+    return time - clock > (STEP_MAX if is_on_time else plain_step)
 
 
 class KeyAggregation(KeyClocked, Aggregation):
@@ -107,6 +119,15 @@ class KeyAggregation(KeyClocked, Aggregation):
     def _settled(self, entry: Entry) -> int:
         """Returns the time that a key has passed in all merged inputs, at this operator's input."""
         return self.clocks.settled(entry) - self.lag if self.clocks.is_on else END_OF_TIME
+
+    def _capped_at(self, events: Events, index: int) -> int:
+        """Returns the capped clock at the arrival of an event."""
+        shared = max(self.watermark, events.watermarks[index]) if events.watermarks else self.watermark
+        return max(self.capped, min(shared, events.origins[index].append_time)) if self.clocks.is_on else shared
+
+    def _is_early(self, closes: int) -> bool:
+        """Returns whether the end of the input or of an upload has closed a window, instead of the watermark."""
+        return self._ends_input or closes > self.watermark
 
     def _split(self, events: Events) -> tuple[Events, Events]:
         """Takes a result for final if its window is gone already, unless earlier members are to be added first."""
@@ -245,6 +266,8 @@ class KeyWindowAggregation(KeyAggregation, TimeWindowAggregation):
             self._why_late = FORGOTTEN if self.clocks.is_on else None
         super().open(context, prefix, emit)
         self._lingering = TimeIndex(self.store, prefix + b"Cl")
+        self._plain_step = min(STEP_MAX, max(STEP_MIN, self.interval // 2))
+        """A record that is at most so far ahead of its key's clock is never a jump."""
         self._newest: dict[bytes, int] = {}
         """The highest time of each key in this transaction, which its entry does not have yet."""
         self._newest_time = NO_TIME
@@ -287,10 +310,12 @@ class KeyWindowAggregation(KeyAggregation, TimeWindowAggregation):
         if self.follows_window:
             return super()._route(events)
         times = sorted(events.times)
+        if self.clocks.is_on and not is_unset(times[-1], events.origins[-1].append_time):
+            self.clocks.uploads.watch(events, times[0], times[-1], self.clocks.capped)
         self._noted = 0
-        self._far_behind = self._clocks_before(events.keys, times[-1] - STEP_MAX)
+        self._far_behind = self._clocks_before(events.keys, times[-1] - self._plain_step)
         routed = super()._route(events)
-        may_jump = bool(self._far_behind) or times[-1] - times[0] > STEP_MAX
+        may_jump = bool(self._far_behind) or times[-1] - times[0] > self._plain_step
         if events.watermarks is None and self._newest_time <= times[0] and times == events.times and not may_jump:
             self._newest.update(zip(events.keys, times, strict=True))
             self._newest_time = times[-1]
@@ -308,7 +333,7 @@ class KeyWindowAggregation(KeyAggregation, TimeWindowAggregation):
         clocks.update({key: max(newest[key], clocks.get(key, NO_TIME)) for key in newest.keys() & doubtful})
         return {key: clock for key, clock in clocks.items() if clock < time}
 
-    def _clock_after_jump(self, key: bytes, time: int) -> int:
+    def _clock_after_jump(self, key: bytes, time: int, arrival: int) -> int:
         """Returns a key's clock after a record that may be a jump, and remembers a jump."""
         entry = self.clocks.entry(key)
         slot = entry[self.slot]
@@ -316,7 +341,7 @@ class KeyWindowAggregation(KeyAggregation, TimeWindowAggregation):
         for origin, target in slot[JUMP:]:
             if origin == clock and target < time:
                 clock = target
-        is_jump = time - clock > STEP_MAX
+        is_jump = _is_jump(clock, time, arrival, self._plain_step)
         slot[JUMP:] = [[clock, time]] if is_jump else []
         return clock if is_jump else time
 
@@ -326,12 +351,15 @@ class KeyWindowAggregation(KeyAggregation, TimeWindowAggregation):
         first, self._noted = self._noted, end
         times = events.times[first:end]
         marks = events.watermarks[first:end] if events.watermarks else repeat(NO_TIME)
-        for key, time, mark in zip(events.keys[first:end], times, marks, strict=False):
+        plain_step = self._plain_step
+        rows = zip(events.keys[first:end], times, marks, events.origins[first:end], strict=False)
+        for key, time, mark, origin in rows:
             clock = newest.get(key, NO_TIME)
             if time > clock and mark != END_OF_TIME:
                 if clock == NO_TIME:
                     clock = self._far_behind.get(key, time)
-                newest[key] = time if time - clock <= STEP_MAX else self._clock_after_jump(key, time)
+                may_jump = time - clock > plain_step and _is_jump(clock, time, origin.append_time, plain_step)
+                newest[key] = self._clock_after_jump(key, time, origin.append_time) if may_jump else time
         self._newest_time = max([self._newest_time, *times])
 
     def _remaining(self, events: Events, index: int, pane: Pane, watermark: int) -> list[tuple[int, bytes]]:
@@ -360,11 +388,6 @@ class KeyWindowAggregation(KeyAggregation, TimeWindowAggregation):
                 slot[REOPENED] = closes
         return windows
 
-    def _capped_at(self, events: Events, index: int) -> int:
-        """Returns the capped clock at the arrival of an event."""
-        shared = max(self.watermark, events.watermarks[index]) if events.watermarks else self.watermark
-        return max(self.capped, min(shared, events.origins[index].append_time)) if self.clocks.is_on else shared
-
     # Time ---
 
     @property
@@ -379,6 +402,14 @@ class KeyWindowAggregation(KeyAggregation, TimeWindowAggregation):
         done += super().advance(NO_TIME if self.is_waiting else until, limit - done)
         self._save()
         return done
+
+    def _take_due(self, until: int, limit: int) -> list[bytes]:
+        due = super()._take_due(until, limit)
+        uploads = self.clocks.uploads
+        if uploads.ended and self.clocks.is_on and not (self._changes or self._ends_input):
+            room = 0 if self.is_waiting else limit - len(due)
+            due += uploads.closing_early(self.index, self.watermark, self.lag, room)
+        return due
 
     def _save(self) -> None:
         self.store.put(self.prefix + b"Cf", [self._forgotten, self._flushed, self._sweep_from])
@@ -440,7 +471,7 @@ class KeyWindowAggregation(KeyAggregation, TimeWindowAggregation):
 
     def _holds(self, key: bytes, entry: Entry, closes: int) -> bool:
         """Returns whether the result of a closed window has to wait, and if so plans the next visit."""
-        if closes <= self._passed(entry) or self._ends_input:
+        if closes <= self._passed(entry) or self._is_early(closes):
             return False
         if closes > self.capped:
             self.store.put(self._visits.key(closes, key), True)
@@ -496,8 +527,8 @@ class KeyWindowAggregation(KeyAggregation, TimeWindowAggregation):
     def _close(self, windows: list[Window]) -> None:
         if not windows:
             return
-        if self._ends_input:
-            self._flushed = max(self._flushed, windows[-1][2] + self.grace)
+        if self._is_early(latest := windows[-1][2] + self.grace):
+            self._flushed = max(self._flushed, latest)
         self._delete_panes(windows)
         gone_until = self.capped - self.lateness
         merge_wait = self.clocks.merge_wait
