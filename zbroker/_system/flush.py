@@ -6,6 +6,7 @@ import errno
 import os
 import sys
 from pathlib import Path
+from typing import BinaryIO
 
 _NOT_SUPPORTED = (errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOTTY, errno.EINVAL)
 """What a file system without F_FULLFSYNC answers, such as a network share."""
@@ -26,6 +27,13 @@ def flush(fd: int, *, data_only: bool = False) -> None:
         os.fdatasync(fd)
     else:
         os.fsync(fd)
+
+
+def write_durably(file: BinaryIO, content: bytes) -> None:
+    """Writes to an open file, and flushes it."""
+    file.write(content)
+    file.flush()
+    flush(file.fileno())
 
 
 def flush_folder(folder: str | Path) -> None:

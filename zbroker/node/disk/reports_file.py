@@ -11,7 +11,7 @@ from pathlib import Path
 
 import msgspec
 
-from zbroker._system.flush import flush, flush_folder
+from zbroker._system.flush import flush_folder, write_durably
 from zbroker.broker.health.report_saver import SavedReports
 
 FILE = "reports.json"
@@ -75,9 +75,7 @@ class ReportsFile:
         partial = self._file.with_suffix(".partial")
         try:
             with partial.open("wb") as file:
-                file.write(content)
-                file.flush()
-                flush(file.fileno())
+                write_durably(file, content)
             partial.replace(self._file)
         finally:
             partial.unlink(missing_ok=True)

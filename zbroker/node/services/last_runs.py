@@ -10,12 +10,11 @@ import os
 import threading
 from collections.abc import Collection, Mapping
 from pathlib import Path
-from typing import BinaryIO
 
 import msgspec
 from msgspec.structs import replace
 
-from zbroker._system.flush import flush, flush_folder
+from zbroker._system.flush import flush_folder, write_durably
 from zbroker.broker.interfaces import ReportEvent
 from zbroker.config.schedule import check_schedule
 from zbroker.node.services.schedule import LastRun
@@ -84,7 +83,7 @@ class LastRuns:
         partial = self._file.with_suffix(".partial")
         try:
             with partial.open("wb") as file:
-                _write_durably(file, content)
+                write_durably(file, content)
         except OSError as error:
             partial.unlink(missing_ok=True)
             if error.errno in (errno.ENOSPC, errno.EDQUOT) and self._file.exists():
@@ -98,9 +97,9 @@ class LastRuns:
         """Writes into the file's own blocks. Without a record, each restart would repeat the last run."""
         with self._file.open("r+b") as file:
             size = file.seek(0, os.SEEK_END)
-            _write_durably(file, b" " * (len(content) - size))  # if the file cannot grow, it stays valid
+            write_durably(file, b" " * (len(content) - size))  # if the file cannot grow, it stays valid
             file.seek(0)
-            _write_durably(file, content.ljust(size))
+            write_durably(file, content.ljust(size))
 
     def _load(self) -> dict[str, LastRun]:
         try:
@@ -112,9 +111,3 @@ class LastRuns:
             self._report("service_runs_unknown", file=str(self._file), error=str(error))
             self._was_unreadable = True
             return {}
-
-
-def _write_durably(file: BinaryIO, content: bytes) -> None:
-    file.write(content)
-    file.flush()
-    flush(file.fileno())
