@@ -73,11 +73,13 @@ class App:
         guarantee: `"at_least_once"` is faster than the default, but results may be written twice. A pipeline's last
             stage then writes its results before it commits. The setting has no effect if that stage has state.
 
-        clock: with `"key"`, each key has its own clock for windows and timers, so a device may upload late or have a
-            wrong clock. With `"shared"`, any record moves the time of all keys. The default is like `"key"`, with two
-            exceptions: windows with a `late` topic share the clock, and in old data, other keys' records fire timers.
-        late: a topic for late records. Late records are counted and logged even without this topic. If devices upload
-            late, also set `clock="key"`, or their uploads go to this topic.
+        history: how many bytes each window or join keeps in each task, so that records count in any order of arrival.
+            Defaults to `"32MiB"`, which holds the minutes of 200 keys for about a week.
+        clock: with `"shared"`, any record moves the time of all keys, and a record is late once that time has passed
+            its window. With `"key"`, only a key's own records and its silence fire its timers. By default, other keys'
+            records also fire timers in old data.
+        late: a topic for late records. Late records are counted and logged even without this topic. Set `history` too,
+            or the topic also gets the records that arrive out of order: `docs/reference/windows.md` has the rules.
         idle: if a partition has no new record for this long, event time advances without waiting for the partition.
         future: a record is treated as late if its time is ahead of the broker's clock by more than this duration.
 
@@ -110,6 +112,7 @@ class App:
         on_error: str | None = None,
         on_malformed: OnMalformed = "set_aside",
         guarantee: Guarantee = "exactly_once",
+        history: str | int | None = None,
         clock: Clock | None = None,
         late: str | None = None,
         idle: Duration = "5s",
@@ -144,6 +147,7 @@ class App:
             idle=_seconds("idle", idle), future=_seconds("future", future), exactly_once=guarantee == "exactly_once",
             skips_deleted=on_out_of_range == "earliest", concurrency=concurrency, memory=memory_bytes,
             commit_interval=_seconds("commit_interval", commit_interval), clock=clock,
+            history=None if history is None else _parse("history", parse_size, history),
         )  # fmt: skip
         self.settings = WorkerSettings(
             servers=_servers(servers), key=None if key is None else os.fspath(key),

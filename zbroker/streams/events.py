@@ -32,6 +32,7 @@ class Origin(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, g
         result: the name of the result that the event was made of, if that may be corrected (`operators.corrections`).
         withdraws: whether the event has no value, and takes back all earlier events with that name.
         stamp: the timestamp that topics and functions see, if that is not the event's time: the start of its window.
+        corrects: whether the result follows a withdrawal. A step that can no longer withdraw must refuse it too.
     """
 
     topic: str
@@ -49,6 +50,7 @@ class Origin(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, g
     result: bytes = b""
     withdraws: bool = False
     stamp: int | None = None
+    corrects: bool = False
 
     def __str__(self) -> str:
         if self.offset < 0:

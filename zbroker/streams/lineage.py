@@ -6,7 +6,7 @@ from collections.abc import Collection, Iterator
 
 from zbroker.errors import InvalidApp
 from zbroker.streams.aggregates import Aggregate
-from zbroker.streams.topology import SINK, Node, Repartition, Source, Stage, Step, has_updates
+from zbroker.streams.topology import SINK, Node, PlannedStep, Repartition, Source, Stage, Step, has_updates
 from zbroker.streams.windows import Windows, describe_windows, splits
 
 _WAIT = "have the first window wait for late records with grace= in place of allowed_lateness="
@@ -39,6 +39,17 @@ def last_steps(stage: Stage) -> list[Step]:
     if stage.steps:
         return [stage.steps[0].step]
     return [step for planned in stage.inputs if planned.sender for step in last_steps(planned.sender)]
+
+
+def later_steps(stage: Stage, target: int) -> Iterator[tuple[Stage, PlannedStep]]:
+    """Yields the step with an index, and all steps between it and the pipeline's output, each with its stage."""
+    while target != SINK:
+        yield stage, stage.steps[target]
+        target = stage.steps[target].target
+    for receiver in stage.pipeline.stages:
+        for planned in receiver.inputs:
+            if planned.sender is stage:
+                yield from later_steps(receiver, planned.target)
 
 
 def shows_results(stage: Stage, target: int, side: int) -> bool:

@@ -77,6 +77,9 @@ class Context(Protocol):
     mixes_partitions: bool
     """Whether the records of one key may come from several partitions, in an order that is a matter of chance."""
 
+    history: int
+    """The bytes that each step may keep for records that arrive out of order."""
+
     halt: Halt
 
     @property
@@ -141,6 +144,11 @@ class Operator:
     def delay(self) -> int:
         """The ms by which the times of future results may be behind `watermark`."""
         return self.grace
+
+    @property
+    def takes_any_since(self) -> int | None:
+        """The time from which the operator takes records in any order. None if a clock decides what is late."""
+        return None
 
     def open(self, context: Context, prefix: bytes, emit: Callable[[Events], None]) -> None:
         """Connects the operator to its task."""

@@ -39,7 +39,17 @@ from zbroker.streams.task.lateness import LateRecords
 from zbroker.streams.task.operator_tree import OperatorTree
 from zbroker.streams.task.outbox import Outputs
 from zbroker.streams.task.placement import Placement
-from zbroker.streams.task.progress import NO_GOAL, Outcomes, PartitionEnd, Progress, Rest, Skip, TaskSettings, failure
+from zbroker.streams.task.progress import (
+    HISTORY,
+    NO_GOAL,
+    Outcomes,
+    PartitionEnd,
+    Progress,
+    Rest,
+    Skip,
+    TaskSettings,
+    failure,
+)
 from zbroker.streams.task.rejected_keys import Unretried
 from zbroker.streams.task.scheduler import Host
 from zbroker.streams.task.sink import Sink
@@ -104,6 +114,7 @@ class Processor:
         senders_mix: bool, tasks: int,
     ) -> None:  # fmt: skip
         self.store, self.first_format = store, progress.first_format
+        self.history = HISTORY if settings.history is None else settings.history
         self._warnings = LogLimiter()
         self.watermarks = Watermarks(progress.clocks, settings)
         self.error: AppFailed | None = None

@@ -16,8 +16,11 @@ from zbroker.streams.operators.join_tally import JoinTally
 from zbroker.streams.task.rejected_keys import RejectedKeys, Unretried, UnretriedKeys
 from zbroker.version import written_by
 
-FORMAT = 4
+FORMAT = 5
 """The format of all that an app stores. A later one names the `software` that it needs, too."""
+
+HISTORY = 32 << 20
+"""The default of `App(history=)`."""
 
 Clock = Literal["key", "shared"]
 
@@ -35,6 +38,7 @@ class TaskSettings(msgspec.Struct, frozen=True):
         cluster_id: the cluster in which the worker has started.
         clock: None stands for `"key"`, except in windows with a topic for late records.
         malformed_to: the topic for the malformed records of pipelines without `on_error`. None: they stop the task.
+        history: None stands for `HISTORY`, and lets a topic for late records choose the rule (`window_rules`).
     """
 
     idle: float = 5.0
@@ -49,6 +53,7 @@ class TaskSettings(msgspec.Struct, frozen=True):
     commit_interval: float = 5.0
     clock: Clock | None = None
     malformed_to: str | None = None
+    history: int | None = None
 
     @property
     def tick(self) -> float:

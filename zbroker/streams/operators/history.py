@@ -1,0 +1,235 @@
+"""What a step keeps for records that arrive out of order, within a budget of bytes.
+
+An entry has a time, a key, and a value that only the step understands. When the budget is full, the earliest entries
+leave it. The newest of each key's entries that have left are its *edge*, and stay. So a key whose records are in order
+finds all that it needs, however long it was silent. With too many keys, the earliest edges are dropped too.
+
+An absent entry has never existed, unless its time is at or before its key's *limit*.
+
+================== ===========================================================================================
+key in the store   value
+================== ===========================================================================================
+`r`                the `Blocks` with the entries within the budget
+`e`                the `Blocks` with the edges
+`k` key            the key's limit, and the times of its edge
+`n`                the limit of all other keys, the highest limit, and the number of keys that have an edge
+================== ===========================================================================================
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Container
+from itertools import islice
+from typing import NamedTuple
+
+from zbroker.streams.events import END_OF_TIME, NO_TIME
+from zbroker.streams.operators.blocks import Blocks
+from zbroker.streams.state_store import StateStore, time_at, time_bytes
+
+BEYOND_HISTORY = (
+    "the app no longer has its key's results of that time; to keep results for longer, raise App(history=…)"
+)
+SPARE_SHARE = 64
+"""Discarding frees this part of the budget more than it has to, so that it seldom writes the keys' edges."""
+
+Entry = tuple[bytes, bytes]
+"""A name and its value."""
+
+
+def entry_name(time: bytes, key: bytes, rest: bytes = b"") -> bytes:
+    """Returns the name of an entry. `time` is from `time_bytes`, and `rest` tells a key's entries of one time apart."""
+    return b"%b%b\0%b%b" % (time, key, rest, len(key).to_bytes(4))
+
+
+def key_of(name: bytes) -> bytes:
+    """Returns the key in an entry's name."""
+    return name[8 : 8 + int.from_bytes(name[-4:])]
+
+
+class Budget(NamedTuple):
+    """How much a history keeps.
+
+    Attributes:
+        size: the bytes of its entries, without the edges.
+        keys: how many keys may have an edge.
+        reach: an edge has the entries of so many ms up to its newest entry.
+        entries: so many entries stay, whatever their size is.
+    """
+
+    size: int
+    keys: int
+    reach: int
+    entries: int = 0
+
+
+class History:
+    """The history of one step in one task. A transaction may call `discard` once, and has to end with `save`.
+
+    An entry is never deleted by its step, which can only give it an empty value.
+
+    Attributes:
+        horizon: the highest limit of any key. No later entry has been dropped.
+    """
+
+    def __init__(
+        self, store: StateStore, prefix: bytes, budget: Budget, weigh: Callable[[bytes], int] | None = None
+    ) -> None:
+        self._store = store
+        self._prefix = prefix
+        self._budget = budget
+        self._recent = Blocks(store, prefix + b"r", weigh)
+        self._edges = Blocks(store, prefix + b"e")
+        self.horizon: int
+        self._floor: int
+        self._keys: int
+        self._saved = store.get(prefix + b"n") or [NO_TIME, NO_TIME, 0]
+        self._floor, self.horizon, self._keys = self._saved
+        self._earliest = NO_TIME
+        """No entry within the budget has an earlier time."""
+
+    @property
+    def latest(self) -> int:
+        """No committed or dropped entry has a later time."""
+        return max(self.horizon, time_at(self._recent.last, 0))
+
+    def get(self, name: bytes) -> bytes | None:
+        """Returns an entry's value, or None. Names are found fastest in their order."""
+        value = self._recent.get(name)
+        return self._edges.get(name) if value is None else value
+
+    def update(self, entries: dict[bytes, bytes]) -> None:
+        """Adds entries, or replaces their values."""
+        if not entries:
+            return
+        first = min(entries)
+        self._earliest = min(self._earliest, time_at(first, 0))
+        self._recent.changes.update(entries)
+        if first <= self._edges.last:
+            for name in sorted(entries):
+                if self._edges.get(name) is not None:
+                    self._edges.changes[name] = self._recent.changes.pop(name)
+
+    def between(self, earliest: int, end: int, keys: Container[bytes]) -> list[Entry]:
+        """Returns some keys' entries from one time to before another, in order. It reads those of all keys."""
+        low, high = time_bytes(earliest), time_bytes(end)
+        found: dict[bytes, bytes] = {}
+        for blocks in self._edges, self._recent:
+            found.update(entry for entry in blocks.committed(low, high) if key_of(entry[0]) in keys)
+            for name, value in blocks.changes.items():
+                if low <= name < high and value is not None and key_of(name) in keys:
+                    found[name] = value
+        return sorted(found.items())
+
+    # Limits ---
+
+    def may_have_dropped(self, time: int, key: bytes) -> bool:
+        """Returns whether a time is at or before a key's limit."""
+        return time <= self.horizon and time <= self._edge_of(key)[0]
+
+    def _edge_of(self, key: bytes) -> tuple[int, list[int]]:
+        limit, times = self._store.get(self._prefix + b"k" + key) or (self._floor, [])
+        return limit, times
+
+    def begin_after(self, limit: int, key: bytes | None = None) -> None:
+        """Sets the limit of one key, or of all other keys, for a step that has run without a history."""
+        self.horizon = max(self.horizon, limit)
+        if key is None:
+            self._floor = limit
+        elif limit != self._floor:
+            self._store.put(self._prefix + b"k" + key, [limit, []])
+
+    # Discarding ---
+
+    def is_full(self, until: int) -> bool:
+        """Returns whether `discard` has work."""
+        is_too_large = self._recent.size > self._budget.size and self._recent.count > self._budget.entries
+        return (is_too_large and self._earliest <= until) or self._keys > self._budget.keys
+
+    def discard(self, until: int, most: int) -> tuple[int, list[Entry]]:
+        """Makes room by looking at up to `most` entries, whose times are at most `until`.
+
+        Returns:
+            At how many entries it has looked, and the entries that it has dropped, in order.
+        """
+        if most <= 0 or not self.is_full(until):
+            return 0, []
+        if self._keys > self._budget.keys:
+            dropped = self._drop_earliest_edges(most)
+            return len(dropped), dropped
+        leaving = self._take_earliest(until, min(most, self._recent.count - self._budget.entries))
+        return len(leaving), self._move_edges(leaving)
+
+    def _take_earliest(self, until: int, most: int) -> list[Entry]:
+        """Removes the earliest entries from the budget, and returns them."""
+        recent = self._recent
+        surplus = recent.size - self._budget.size + self._budget.size // SPARE_SHARE
+        border = time_bytes(until + 1)
+        taken: list[Entry] = []
+        for block in recent.blocks_from(b""):
+            share = -(-surplus * len(block.entries) // block.size)
+            entries = recent.committed(block.low, min(border, block.last + b"\0"))
+            taken += islice(entries, min(share, len(block.entries), most - len(taken)))
+            surplus -= block.size
+            if not taken:
+                self._earliest = time_at(min([*block.entries, *recent.changes]), 0)
+            if surplus <= 0 or len(taken) == most or block.last >= border:
+                break
+        recent.changes.update((name, None) for name, _ in taken)
+        return taken
+
+    def _move_edges(self, leaving: list[Entry]) -> list[Entry]:
+        """Adds entries to the edges of their keys. Drops and returns the entries that are then out of reach."""
+        by_key: dict[bytes, list[Entry]] = defaultdict(list)
+        for entry in leaving:
+            by_key[key_of(entry[0])].append(entry)
+        self._store.load(self._prefix + b"k" + key for key in by_key)
+        dropped: list[Entry] = []
+        passed: list[tuple[int, bytes]] = []
+        for key, entries in by_key.items():
+            limit, former = self._edge_of(key)
+            times = {time_at(name, 0) for name, _ in entries}.union(former)
+            border = max(times) - self._budget.reach
+            first_kept = time_bytes(border + 1)
+            dropped += [entry for entry in entries if entry[0] < first_kept]
+            self._edges.changes.update(entry for entry in entries if entry[0] >= first_kept)
+            passed += [(time, key) for time in former if time <= border]
+            limit = max([limit, *(time for time in times if time <= border)])
+            self._store.put(self._prefix + b"k" + key, [limit, sorted(time for time in times if time > border)])
+            self.horizon = max(self.horizon, limit)
+            self._keys += not former
+        for time, key in sorted(passed):
+            dropped += self._drop_from_edge(time, key)
+        return sorted(dropped)
+
+    def _drop_from_edge(self, time: int, key: bytes) -> list[Entry]:
+        start = time_bytes(time) + key
+        found = [entry for entry in self._edges.committed(start + b"\0", start + b"\1") if key_of(entry[0]) == key]
+        self._edges.changes.update((name, None) for name, _ in found)
+        return found
+
+    def _drop_earliest_edges(self, most: int) -> list[Entry]:
+        """Drops and returns the earliest entries of all edges. A key whose edge has gone gets the common limit."""
+        surplus = self._keys - self._budget.keys + self._budget.keys // SPARE_SHARE
+        dropped = list(islice(self._edges.committed(b"", time_bytes(END_OF_TIME)), min(most, surplus)))
+        self._edges.changes.update((name, None) for name, _ in dropped)
+        newest = {key_of(name): time_at(name, 0) for name, _ in dropped}
+        self._store.load(self._prefix + b"k" + key for key in newest)
+        for key, time in newest.items():
+            limit, former = self._edge_of(key)
+            limit = max(limit, time)
+            times = [later for later in former if later > time]
+            self._store.put(self._prefix + b"k" + key, [limit, times] if times else None)
+            self.horizon = max(self.horizon, limit)
+            if not times:
+                self._floor = max(self._floor, limit)
+                self._keys -= bool(former)
+        return dropped
+
+    def save(self) -> None:
+        """Writes this transaction's changes into the store."""
+        self._recent.save()
+        self._edges.save()
+        if (totals := [self._floor, self.horizon, self._keys]) != self._saved:
+            self._store.put(self._prefix + b"n", totals)
+            self._saved = totals
