@@ -1,7 +1,10 @@
 """A window's result is a row, and a later result for the same window is a new version of that row.
 
-This module owns the header that identifies a row, and chooses the newest version among records. Within a partition,
-the newest version is the last. Between partitions, as after partitions were added, it is the version that arrived last.
+This module owns the headers of rows, and chooses the newest version among records. Within a partition, the newest
+version is the last. Between partitions, as after partitions were added, it is the version that arrived last.
+
+A record can also remove rows, as a session does that has grown. It then counts as a version of each of those rows, in
+which the row is absent. So a later version brings the row back, and a record that names its own row only withdraws it.
 """
 
 from __future__ import annotations
@@ -13,6 +16,12 @@ from collections.abc import Iterable, Iterator, Sequence
 from zbroker.client.records import Headers, Record
 
 ROW_HEADER = "zbroker.row"
+REPLACES_HEADER = "zbroker.replaces"
+"""The ids of the rows that a record removes, separated by spaces. It has no effect without `ROW_HEADER`.
+
+Every version of a row that may be removed later has this header, if only with an empty value. Readers need more work
+to follow such rows, and spare it for all other rows.
+"""
 FAILED_HEADER = "zbroker.error"
 """A record that was set aside keeps its headers, and is no row: a later failure must not hide it."""
 HELD_MEMORY_BYTES = 4 << 20
@@ -30,9 +39,36 @@ def row_in(headers: Headers) -> bytes | None:
     return None if FAILED_HEADER in named else named.get(ROW_HEADER) or None
 
 
+def replaces_header(rows: Iterable[bytes]) -> tuple[str, bytes]:
+    """Returns the header of a record that removes the rows with these ids, and whose own row may be removed."""
+    return REPLACES_HEADER, b" ".join(rows)
+
+
+def replaced_in(headers: Headers) -> list[bytes]:
+    """Returns the ids of the rows that a record with these headers removes.
+
+    >>> replaced_in((("zbroker.row", b"7"), replaces_header([b"5", b"6"]))), replaced_in((replaces_header([b"5"]),))
+    ([b'5', b'6'], [])
+    """
+    if not is_removable(headers):
+        return []
+    named = dict(headers)[REPLACES_HEADER] or b""
+    return [row for row in named.split(b" ") if row]
+
+
+def is_removable(headers: Headers) -> bool:
+    """Returns whether a record with these headers is a row that a later record may remove."""
+    return len(headers) > 1 and REPLACES_HEADER in dict(headers) and row_in(headers) is not None
+
+
+def is_withdrawal(headers: Headers) -> bool:
+    """Returns whether a record with these headers removes its own row, and so shows in no table."""
+    return is_removable(headers) and row_in(headers) in replaced_in(headers)
+
+
 def without_row(headers: Headers) -> Headers:
-    """Returns headers without the id of a row."""
-    return tuple(header for header in headers if header[0] != ROW_HEADER)
+    """Returns headers without those that identify rows."""
+    return tuple(header for header in headers if header[0] not in (ROW_HEADER, REPLACES_HEADER))
 
 
 def has_rows(records: Iterable[Record]) -> bool:
@@ -57,9 +93,10 @@ class NewestVersions:
         """Takes note of records, in any order."""
         for record in records:
             if record.headers and (row := row_in(record.headers)):
-                known = self._newest.get((record.topic, row))
-                if known is None or is_newer(record, *known):
-                    self._newest[record.topic, row] = (record.partition, record.offset, record.arrival)
+                for changed in (row, *replaced_in(record.headers)):
+                    known = self._newest.get((record.topic, changed))
+                    if known is None or is_newer(record, *known):
+                        self._newest[record.topic, changed] = (record.partition, record.offset, record.arrival)
 
     def select(self, records: Iterable[Record]) -> list[Record]:
         """Returns those of the added records that no added record replaces, in their order."""
@@ -67,11 +104,14 @@ class NewestVersions:
 
     def _is_replaced(self, record: Record) -> bool:
         row = row_in(record.headers)
-        return row is not None and self._newest[record.topic, row][:2] != (record.partition, record.offset)
+        if row is None:
+            return False
+        is_newest = self._newest[record.topic, row][:2] == (record.partition, record.offset)
+        return not is_newest or is_withdrawal(record.headers)
 
 
 def newest_versions(records: Sequence[Record]) -> list[Record]:
-    """Returns records without the replaced versions of rows."""
+    """Returns records without the replaced versions of rows, and without the rows that were removed."""
     versions = NewestVersions()
     versions.add(records)
     return versions.select(records)

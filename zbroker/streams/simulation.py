@@ -17,7 +17,7 @@ from zbroker.client.producer.partitioner import partition_of
 from zbroker.client.records import Record
 from zbroker.client.serializers import checked_headers
 from zbroker.errors import InvalidApp, UnknownPartition, UnknownTopic
-from zbroker.formats.row_versions import without_row
+from zbroker.formats.row_versions import newest_versions, without_row
 from zbroker.protocol import messages
 from zbroker.protocol.batch import Buffer, encode_batch
 from zbroker.streams.arrivals import Arrivals
@@ -178,18 +178,29 @@ class AppSimulation:
         """Returns a topic's new records since the previous `read` of the topic, ordered by partition.
 
         Keys are text, and values are decoded from JSON. A key or value that cannot be decoded is returned as bytes.
+        A window's result occurs again for each correction; `rows` returns only the newest version.
         """
+        return list(map(_decoded, self._records(topic, self._read_to)))
+
+    def rows(self, topic: str) -> list[Record]:
+        """Returns each present row of a topic once: the topic's records without the results that were replaced.
+
+        It covers the whole topic at every call, and does not affect `read`. Records are ordered and decoded as there.
+        """
+        return list(map(_decoded, newest_versions(self._records(topic, Counter()))))
+
+    def _records(self, topic: str, positions: Counter[tuple[str, int]]) -> list[Record]:
+        """Returns a topic's records from `positions` on, and moves those positions to the end."""
         if self.manager.error is None:
             self.run()
         found = []
         for number, partition in enumerate(self._logs(topic)):
             place = self.broker.topics[topic].topic_id, number
-            for batch in partition.batches[partition.index_of(self._read_to[place]) :]:
+            for batch in partition.batches[partition.index_of(positions[place]) :]:
                 for offset, record in zip(*batch.records(0), strict=True):
                     at = batch.header.base_timestamp + record.timestamp_delta
-                    value, headers = _from_json(record.value), without_row(record.headers)
-                    found.append(Record(topic, number, offset, at, key_text(record.key), value, headers))
-            self._read_to[place] = partition.end
+                    found.append(Record(topic, number, offset, at, record.key, record.value, record.headers))
+            positions[place] = partition.end
         return found
 
     def state(self, name: str) -> StateView:
@@ -321,6 +332,12 @@ class AppSimulation:
             known = ", ".join(name for name in self.broker.logs if not is_app_topic(name))
             raise UnknownTopic(f"the app does not use a topic {topic!r}; it uses: {known}", topic=topic)
         return self.broker.logs[topic]
+
+
+def _decoded(record: Record) -> Record:
+    return msgspec.structs.replace(
+        record, key=key_text(record.key), value=_from_json(record.value), headers=without_row(record.headers)
+    )
 
 
 def _from_json(value: bytes | None) -> Any:
