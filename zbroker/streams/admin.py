@@ -62,6 +62,8 @@ class TaskDescription(msgspec.Struct, frozen=True):
         late_topics, error_topics: those to which it writes late and failed records.
         rate: records a second, up to the last commit; 0 without a worker, and None if that is older than 0.5.0.
         window_clocks: each window of the stage, with the clock that it follows: `"key"` or `"shared"`.
+        histories: each step that takes records in any order, with the time from which it still takes any record. The
+            time is None until the step has used up the app's `history`.
     """
 
     stage: str
@@ -83,6 +85,7 @@ class TaskDescription(msgspec.Struct, frozen=True):
     error_topics: tuple[str, ...] = ()
     rate: int | None = None
     window_clocks: tuple[tuple[str, str], ...] = ()
+    histories: tuple[tuple[str, int | None], ...] = ()
 
 
 class _MayBeUnreadable(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -160,12 +163,14 @@ class AppAdmin(StreamsClient):
             places: list[Place] = []
             late = failed = tuple[str, ...]()
             clocks: tuple[tuple[str, str], ...] = ()
+            histories: tuple[tuple[str, int], ...] = ()
             try:
                 progress = await read_progress_as(log, ProgressSummary)
                 places = [*_decode(log, progress.positions, dict[str, Place], POSITIONS_BYTES_MAX).values()]
                 late = _decode(log, progress.late_topics, tuple[str, ...], TEXT_MAX)
                 failed = _decode(log, progress.error_topics, tuple[str, ...], TEXT_MAX)
                 clocks = _decode(log, progress.window_clocks, tuple[tuple[str, str], ...], TEXT_MAX)
+                histories = _decode(log, progress.histories, tuple[tuple[str, int], ...], TEXT_MAX)
                 lag = await _total_lag(scheduler, log, places, inputs) if places else None
             except ZBrokerError as error:
                 progress.waiting = str(error)
@@ -176,6 +181,7 @@ class AppAdmin(StreamsClient):
                 waiting=progress.waiting[:TEXT_MAX], error=progress.error[:TEXT_MAX], stopped=progress.stopped,
                 inputs=tuple(sorted({place.topic for place in places})[:INPUTS_MAX]),
                 late_topics=late, error_topics=failed, rate=progress.rate if worker else 0, window_clocks=clocks,
+                histories=tuple((step, since if since > 0 else None) for step, since in histories),
             )  # fmt: skip
 
         async def describe_tasks(scheduler: Scheduler) -> list[TaskDescription]:

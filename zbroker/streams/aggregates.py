@@ -16,7 +16,7 @@ from typing import Any, Literal
 import msgspec
 
 from zbroker.errors import InvalidApp
-from zbroker.streams import accumulators
+from zbroker.streams import accumulators, replacements
 from zbroker.streams.codec import IMMUTABLE, identity, pack, snapshot, unpack
 from zbroker.streams.functions import FIELD
 from zbroker.streams.malformed import blame_record
@@ -46,6 +46,7 @@ class Aggregate(msgspec.Struct, frozen=True):
         of_all: the accumulator of a list of finite numbers, if that is quicker than to add each.
         is_sum, is_set, is_fold: whether this is `total` or `count`, `distinct`, and `fold`.
         of_updates: what the result is if later records replace earlier ones.
+        replace: puts a correction in the place of an item (`replacements`).
     """
 
     description: str
@@ -62,6 +63,7 @@ class Aggregate(msgspec.Struct, frozen=True):
     is_set: bool = False
     is_fold: bool = False
     of_updates: Literal["wrong", "a matter of chance", "right"] = "wrong"
+    replace: Callable[[Any, Any, Any], Any] = replacements.never
 
     def explain(self, item: Any, error: Exception) -> Exception:
         """The error for an item that could not be added."""
@@ -128,7 +130,7 @@ def _describe(kind: str, field: Field) -> str:
 
 def count() -> Aggregate:
     """Counts the records."""
-    return Aggregate("count()", None, int, operator.add, operator.add, is_sum=True)
+    return Aggregate("count()", None, int, operator.add, operator.add, is_sum=True, replace=replacements.in_sum)
 
 
 def total(field: Field = None) -> Aggregate:
@@ -142,6 +144,7 @@ def total(field: Field = None) -> Aggregate:
         accumulators.sum_of,
         of_all=accumulators.sum_all,
         is_sum=True,
+        replace=replacements.in_sum,
     )
 
 
@@ -155,6 +158,7 @@ def mean(field: Field = None) -> Aggregate:
         merge=accumulators.merge_means,
         result=lambda kept: accumulators.sum_of(kept[0]) / kept[1] if kept[1] else None,
         of_all=lambda items: [accumulators.sum_all(items), len(items)],
+        replace=replacements.in_mean,
     )
 
 
@@ -167,6 +171,7 @@ def stddev(field: Field = None) -> Aggregate:
         accumulators.add_to_moments,
         accumulators.merge_moments,
         accumulators.deviation_of,
+        replace=replacements.in_moments,
     )
 
 
@@ -217,6 +222,7 @@ def _extreme(kind: str, field: Field, replaces: Callable[[Any, Any], bool], choo
         add,
         snapshot,
         of_all=partial(choose, default=None),
+        replace=partial(replacements.in_extreme, add),
         of_updates="a matter of chance",
     )
 
@@ -233,6 +239,7 @@ def _by_time(kind: str, field: Field, replaces: Callable[[int, int], bool]) -> A
         add,
         lambda kept: kept and snapshot(kept[1]),
         timed=True,
+        replace=partial(replacements.in_timed, add),
         of_updates="right" if kind == "last" else "a matter of chance",
     )
 
@@ -291,12 +298,13 @@ def top(n: int, by: Field = None, *, ties: bool = False) -> Aggregate:
         merge=merge,
         result=lambda kept: [snapshot(value) for _, value in kept],
         ranks=True,
+        replace=partial(replacements.in_ranking, add),
         of_updates="a matter of chance",
     )
 
 
 def distinct(field: Field = None) -> Aggregate:
-    """Counts the distinct values of a field exactly. All distinct values are stored until the window closes."""
+    """Counts the distinct values of a field exactly. All distinct values are stored."""
 
     def add(kept: Any, item: Any) -> Any:
         if type(kept) is list:  # see `DistinctSets`

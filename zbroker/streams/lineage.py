@@ -7,7 +7,7 @@ from collections.abc import Collection, Iterator
 from zbroker.errors import InvalidApp
 from zbroker.streams.aggregates import Aggregate
 from zbroker.streams.topology import SINK, Node, PlannedStep, Repartition, Source, Stage, Step, has_updates
-from zbroker.streams.windows import Windows, describe_windows, splits
+from zbroker.streams.windows import Windows, describe_windows, reach_of, splits
 
 _WAIT = "have the first window wait for late records with grace= in place of allowed_lateness="
 
@@ -16,6 +16,19 @@ def _inputs(node: Node) -> tuple[Node, ...]:
     if isinstance(node, Source):
         return ()
     return (node.input,) if isinstance(node, Repartition) else node.inputs
+
+
+def nodes_of(node: Node) -> Iterator[Node]:
+    """Yields a node, and all nodes that lead to it."""
+    yield node
+    for earlier in _inputs(node):
+        yield from nodes_of(earlier)
+
+
+def reach_before(*nodes: Node) -> int:
+    """Returns the most ms from a record's time to the closing of the last window that it reaches in some streams."""
+    own = [reach_of(node.windows) if isinstance(node, Step) and node.windows else 0 for node in nodes]
+    return max((reach + reach_before(*_inputs(node)) for node, reach in zip(nodes, own, strict=True)), default=0)
 
 
 def has_windows(*nodes: Node) -> bool:

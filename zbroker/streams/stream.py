@@ -241,11 +241,10 @@ class Stream:
         Args:
             timestamp: which bound of its window a result has as its timestamp. With `"start"`, a query by time finds a
                 day's result under that day. Later windows, joins and timers get the result at the window's end.
-            late: the topic for records whose window has closed. Defaults to the app's `late`. If devices upload late,
-                the app also needs `clock="key"`.
+            late: the topic for late records, as in `App`. Defaults to the app's `late`.
             allowed_lateness: how long a closed window still accepts records, in event time. For these records, the
                 window emits a corrected result. Windows and joins later in the chain accept the corrected results for
-                the same duration. The default is 0, but up to 7 days for windows with few keys around `.key()`.
+                the same duration. By default, a window accepts records for as long as the app's `history` lasts.
         """
         if not isinstance(windows, Windows):
             raise InvalidApp(
@@ -288,6 +287,7 @@ class Stream:
             state_name="",
             timed=timed,
             is_running=True,
+            takes_withdrawals=ttl is None,
             updates=True,
             functions=_functions_of(named),
         )
@@ -528,24 +528,14 @@ class WindowedStream:
         windows = msgspec.structs.replace(self._windows, grace=grace)
         make: Callable[..., Operator]
         combine = None
-        small_windows = None
         lateness = 0
         if isinstance(windows, SessionWindows):
             make = partial(SessionAggregation, aggregates, windows, self._late, changes, self._stamps_start)
         else:
             inherited = lineage.lateness_of(self._node)
             lateness = max(self._lateness or 0, inherited)
-            if not any(aggregate.is_set or aggregate.is_fold for aggregate in aggregates.values()):
-                small_windows = windows
             make = partial(
-                TimeWindowAggregation,
-                aggregates,
-                windows,
-                lateness,
-                self._late,
-                inherited > 0,
-                changes,
-                self._stamps_start,
+                TimeWindowAggregation, aggregates, windows, lateness, self._late, changes, self._stamps_start
             )
             splits = all(aggregate.splits and not aggregate.ranks for aggregate in aggregates.values())
             if splits and not lineage.has_windows(self._node):  # a partial aggregate could not be corrected
@@ -558,7 +548,9 @@ class WindowedStream:
             timed=True,
             is_window=True,
             final_windows=None if changes else windows,
-            small_windows=small_windows,
+            windows=windows,
+            is_bounded=all(aggregate.splits for aggregate in aggregates.values()),
+            takes_withdrawals=not isinstance(windows, SessionWindows),
             sets_lateness=self._lateness is not None,
             late=self._late,
             combine=combine,

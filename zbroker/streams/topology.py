@@ -19,7 +19,7 @@ from zbroker.client.serializers import ToBytes
 from zbroker.errors import InvalidApp
 from zbroker.streams.functions import Function
 from zbroker.streams.operators.base import Operator
-from zbroker.streams.windows import CalendarWindows, FixedWindows, Windows
+from zbroker.streams.windows import Windows
 
 PREFIX = "_streams"
 """The beginning of the names of all internal topics."""
@@ -67,12 +67,14 @@ class Step(msgspec.Struct, frozen=True, eq=False):
         drops: whether it may give no result for a record, as a filter does.
         call: the method and the name of the function of a step without state, to tell that the program has changed.
         functions: the functions of the program that the step calls, for the same purpose.
-        small_windows: the step's windows, if they are no sessions and their accumulators have a bounded size.
+        windows: the step's windows.
+        is_bounded: whether its accumulators have a bounded size.
+        takes_withdrawals: whether it is an aggregate in which a corrected result replaces the earlier result.
         sets_lateness: whether the program has given the window an `allowed_lateness`, even one of 0.
     """
 
     inputs: tuple[Node, ...]
-    make: Callable[[], Operator]
+    make: Callable[..., Operator]
     state: str = ""
     state_name: str | None = None
     timed: bool = False
@@ -89,7 +91,9 @@ class Step(msgspec.Struct, frozen=True, eq=False):
     call: str = ""
     functions: tuple[Callable[..., Any] | None, ...] = ()
     final_windows: Windows | None = None
-    small_windows: FixedWindows | CalendarWindows | None = None
+    windows: Windows | None = None
+    is_bounded: bool = False
+    takes_withdrawals: bool = False
     sets_lateness: bool = False
 
     @property

@@ -27,6 +27,7 @@ OVERLAP_MAX = 10_000
 """The most hopping windows that may contain one record."""
 DURATION_MAX = 365_000 * DAY
 _FIRST_MONDAY = 4 * DAY
+_CLOCK_CHANGE_MAX = 2 * HOUR
 _MEAN_MONTH = round(30.436875 * DAY)
 _SAMPLE_TIMES = range(56 * 365 * DAY, 57 * 365 * DAY, 61 * DAY)
 """Times in all seasons of 2026."""
@@ -298,6 +299,15 @@ def session(gap: Duration, *, grace: Duration = GRACE) -> Windows:
     record, and ends `gap` after its last record. `grace` is the same as for `tumbling`.
     """
     return SessionWindows(milliseconds("gap", gap, least=1), milliseconds("grace", grace))
+
+
+def reach_of(windows: Windows) -> int:
+    """Returns the most ms from a record's time to the closing of a window that it opens."""
+    if isinstance(windows, SessionWindows):
+        return windows.gap + windows.grace
+    if isinstance(windows, FixedWindows):
+        return windows.size + windows.grace
+    return windows.size + windows.months * 31 * DAY + _CLOCK_CHANGE_MAX + windows.grace
 
 
 def interval_of(windows: FixedWindows | CalendarWindows) -> int:

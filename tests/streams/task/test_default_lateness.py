@@ -5,10 +5,10 @@ from collections import Counter
 
 import pytest
 from streams.apps import send_at
+from zbroker.streams.task.default_lateness import default_lateness
 
 from zbroker.streams import App, count, distinct, hopping, session, total, tumbling
 from zbroker.streams.simulation import START
-from zbroker.streams.task.default_lateness import default_lateness
 
 HOUR, DAY = 3_600_000, 86_400_000
 HOURS = tumbling("1h")

@@ -10,6 +10,8 @@ import sys
 import threading
 import time
 import traceback
+from collections.abc import Iterator, Sequence
+from itertools import chain
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -55,7 +57,7 @@ from zbroker.errors import AppFailed, InvalidApp, ZBrokerError
 
 if TYPE_CHECKING:
     from zbroker.streams import App, AppAdmin
-    from zbroker.streams.admin import AppDescription, RetryResult
+    from zbroker.streams.admin import AppDescription, RetryResult, TaskDescription
 
 STOP_TIMEOUT_S = 9.0
 POLL_S = 0.1
@@ -310,10 +312,8 @@ def _print_app(found: AppDescription) -> None:
     ]  # fmt: skip
     click.echo()
     print_table(_COLUMNS, rows, numbers=_NUMBERS)
-    for stage, clocks in {task.stage: task.window_clocks for task in found.tasks if task.window_clocks}.items():
-        for window, clock in clocks:
-            rule = "has a clock for each key" if clock == "key" else "has one clock for all keys"
-            click.echo(escape_text(f"{stage}: {window} {rule}"))
+    for line in _rules_of_steps(found.tasks):
+        click.echo(escape_text(line))
     for task in found.tasks:
         if task.error:
             verb = "has stopped" if task.stopped else "had this error last"
@@ -428,3 +428,17 @@ def delete(servers: str, timeout: float, name: str, yes: bool) -> None:
         confirm(lambda: f"delete app {name} with its state for good?", yes=yes)
         admin.delete_app(name)
     print_info(f"deleted app {name}")
+
+
+def _rules_of_steps(tasks: Sequence[TaskDescription]) -> Iterator[str]:
+    """Yields for each window and join which records it takes."""
+    for stage in dict.fromkeys(task.stage for task in tasks):
+        own = [task for task in tasks if task.stage == stage]
+        horizons: dict[str, int] = {}
+        for step, since in chain.from_iterable(task.histories for task in own):
+            horizons[step] = max(horizons.get(step, 0), since or 0)
+        for window, clock in max(task.window_clocks for task in own):
+            if window not in horizons:
+                yield f"{stage}: {window} has {'a clock for each key' if clock == 'key' else 'one clock for all keys'}"
+        for step, since in horizons.items():
+            yield f"{stage}: {step} takes any record" + (f" since {format_timestamp(since)}" if since else "")

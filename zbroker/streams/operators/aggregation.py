@@ -7,12 +7,17 @@ from itertools import pairwise, repeat
 from typing import Any
 
 from zbroker.streams.aggregates import Aggregate
+from zbroker.streams.codec import unpack
 from zbroker.streams.events import END_OF_TIME, NO_TIME, Events, EventsFailed, Origin
-from zbroker.streams.operators.base import Context, KeyedOperator
+from zbroker.streams.operators.base import Context, KeyedOperator, require_keys
+from zbroker.streams.operators.blocks import ROW_BYTES
 from zbroker.streams.operators.columns import Accumulators, Aggregates, Column
 from zbroker.streams.operators.distinct_sets import DistinctSets
+from zbroker.streams.operators.former_members import FormerMembers
+from zbroker.streams.operators.history import NO_BUDGET, Budget, Entry, key_of
 from zbroker.streams.operators.lifetimes import Lifetimes
-from zbroker.streams.operators.members import Members, split_by_names
+from zbroker.streams.operators.members import BASE, Members, split_by_names
+from zbroker.streams.operators.result_log import ResultLog, log_names
 from zbroker.streams.operators.waiting_room import WaitingRoom
 from zbroker.streams.state_store import LocalStore, StateStore, time_bytes
 
@@ -30,29 +35,25 @@ class Aggregation(KeyedOperator):
     def open(self, context: Context, prefix: bytes, emit: Callable[[Events], None]) -> None:
         super().open(context, prefix, emit)
         self._sets = DistinctSets(self.store, prefix)
-        self._members = Members(self.store, prefix, self._aggregates)
+
+    def _open_members(self, budget: Budget, late: str | None = None) -> Members:
+        log = ResultLog(self.context, self.prefix + b"M", budget, late)
+        return Members(self.context, log, self._aggregates, self._sets, self._touch)
 
     def is_behind(self, until: int) -> bool:
         return super().is_behind(until) or self._sets.has_garbage
 
-    @property
-    def _has_expired_state(self) -> bool:
-        return super()._has_expired_state or self._members.expiry.earliest + self.lateness <= self.watermark
-
-    def _add(self, keys: list[bytes], columns: list[Column], origins: list[Origin]) -> None:
-        """Adds each event to the accumulators under its key of the store, which is loaded."""
+    def _add(self, keys: list[bytes], columns: list[Column], origins: list[Origin]) -> list[Accumulators]:
+        """Adds each event to the accumulators under its key of the store, which is loaded. Returns these."""
         values = self.store.values
         targets = [values[key] or self._begin(key) for key in keys]
         self._aggregates.add(targets, columns, origins)
         self._touch(targets)
+        return targets
 
     def _begin(self, key: bytes) -> Accumulators:
         kept = self.store.values[key] = self._aggregates.initial()
         return kept
-
-    def _split(self, events: Events) -> tuple[Events, Events]:
-        """Returns the events that are final, and the events that are to be members."""
-        return split_by_names(events)
 
     def _touch(self, targets: list[Accumulators]) -> None:
         if self._set_slots:
@@ -70,6 +71,13 @@ class Aggregation(KeyedOperator):
         self._unsettled.pop(id(kept), None)
         for slot in self._set_slots:
             self._sets.drop(kept[slot])
+        if len(kept) > len(self._aggregates.all) and kept[-1][BASE]:
+            self._forget(kept[-1][BASE])
+
+    def _weigh_sets(self, packed: bytes) -> int:
+        """Returns the bytes of the rows that the large sets of packed accumulators have."""
+        kept = unpack(packed) if packed else []
+        return sum(ROW_BYTES * kept[slot][1] for slot in self._set_slots if kept and type(kept[slot]) is list)
 
     def _append_result(
         self, results: Events, origin: Origin, kept: Accumulators | Exception, window: dict[str, int]
@@ -86,13 +94,15 @@ class Aggregation(KeyedOperator):
 class RunningAggregation(Aggregation):
     """Aggregates all records of a key, and emits the result once for each commit that changes it.
 
-    A result that may be corrected for `lateness` is a member for so long, and is then added to the accumulators.
+    Without a `ttl`, a window's corrected result takes the place of the earlier result (`members`).
     """
 
-    def __init__(self, aggregates: dict[str, Aggregate], ttl: int | None, lateness: int) -> None:
+    def __init__(
+        self, aggregates: dict[str, Aggregate], ttl: int | None, lateness: int, budget: Budget = NO_BUDGET
+    ) -> None:
         super().__init__(aggregates)
         self._ttl = ttl
-        self.can_follow_keys = ttl is None
+        self._budget = budget
         self.lateness = lateness
         self._changed: dict[bytes, int] = {}
         """The time of each key's last record in this transaction."""
@@ -104,34 +114,44 @@ class RunningAggregation(Aggregation):
         super().open(context, prefix, emit)
         self._lifetimes = Lifetimes(self.store, prefix, self._ttl)
         self._waiting = WaitingRoom(self, self._lifetimes)
+        self.members = self._open_members(self._budget)
 
     def is_behind(self, until: int) -> bool:
-        return super().is_behind(until) or self._lifetimes.is_behind(self.watermark) or self._waiting.is_behind(until)
+        return (
+            super().is_behind(until)
+            or self._lifetimes.is_behind(self.watermark)
+            or self._waiting.is_behind(until)
+            or self.members.log.history.is_full(self.final_until)
+        )
 
     @property
-    def _takes_corrections(self) -> bool:
-        return self.lateness > 0
+    def takes_any_since(self) -> int | None:
+        horizon = self.members.log.history.horizon
+        return horizon if horizon > NO_TIME else None
 
     def process(self, events: Events, _side: int) -> None:
-        if self._takes_corrections:
-            events, named = self._split(events)
+        if self.follows_window and self._ttl is None:
+            events, named = split_by_names(events)
             self._take_members(named)
         self._take(*self._waiting.enter(events))
 
     def _take_members(self, events: Events) -> None:
         if not events.values:
             return
-        for stored in self._load(events):
-            self.store.values[stored] = self.store.values[stored] or self._aggregates.initial()
-        self._members.add(events, [time + 1 for time in events.times])
-        self._note_changes(events)
+        require_keys(events)
+        events, names = self.members.log.admit(events, log_names(events, events.keys))
+        if names:
+            self.members.add(events, names, self._load(events), range(len(names)))
+            self._note_changes(events)
 
     def withdraw(self, events: Events, _side: int) -> None:
-        names = [origin.result for origin in events.origins]
-        removed = map(self._members.remove, events.keys, events.times, names)
-        events = events.take([index for index, was_member in enumerate(removed) if was_member])
-        self._load(events)
-        self._note_changes(events)
+        names = log_names(events, events.keys)
+        keys = self._load(events)
+        changed = []
+        for index, members in self.members.log.withdraw(events, names).items():
+            if self._ttl is None and self.members.withdraw(keys[index], names[index], members):
+                changed.append(index)
+        self._note_changes(events.take(changed))
 
     def _note_changes(self, events: Events) -> None:
         self._changed.update(zip(events.keys, events.times, strict=True))
@@ -147,7 +167,10 @@ class RunningAggregation(Aggregation):
             if number:
                 self._start_anew(events.keys[first], keys[first])
             part = events.slice(first, end)
-            self._add(keys[first:end], self._aggregates.columns(part), part.origins)
+            columns = self._aggregates.columns(part)
+            targets = self._add(keys[first:end], columns, part.origins)
+            if self.follows_window:
+                self.members.add_to_bases(targets, columns, part.origins)
             self._note_changes(part)
 
     def _start_anew(self, key: bytes, stored: bytes) -> None:
@@ -165,31 +188,26 @@ class RunningAggregation(Aggregation):
             return Origin("aggregate", -1, -1, time, key, ends_window=last.ends_window, stamp=last.stamp)
         return Origin("aggregate", -1, -1, time, key)
 
-    def _add_final_members(self, limit: int) -> int:
-        """Moves up to so many members that can no longer be corrected into the accumulators. Returns how many."""
-        expired = self._members.expire(self.watermark - self.lateness, limit)
-        for key, time, members in expired:
-            origin = Origin("aggregate", -1, -1, time, key, number=-1)
-            kept = self.store.get(self.prefix + b"k" + key)
-            if kept is not None and self.context.admit(origin, None):
-                try:
-                    self._members.add_to(kept, members)
-                except Exception as error:
-                    raise EventsFailed({origin: error}) from error
-                self._touch([kept])
-        return len(expired)
+    def edit_groups(self, entries: list[Entry], edit: Callable[[Accumulators, list[Entry]], None]) -> None:
+        """Calls a function with each key's accumulators and its entries of the members' log. No result gets due."""
+        groups: dict[bytes, list[Entry]] = {}
+        for entry in entries:
+            groups.setdefault(self.prefix + b"k" + key_of(entry[0]), []).append(entry)
+        self.store.load(groups)
+        for stored, own in groups.items():
+            if (kept := self.store.values[stored]) is not None:
+                edit(kept, own)
+        self._settle()
 
     def advance(self, until: int, limit: int) -> int:
         events, moments, done = self._waiting.release(until, limit)
         self._take(events, moments)
-        done += self._add_final_members(limit - done)
+        self.members.settle(lambda stored: (stored[len(self.prefix) + 1 :], NO_TIME, END_OF_TIME))
+        done += self.members.discard(self.final_until, limit - done, self.edit_groups)
         self._settle()
         results, self._results = self._results, Events(isolated=True)
-        has_members = self._members.exist
         for key, time in self._changed.items():
             kept = self.store.values[self.prefix + b"k" + key]
-            if has_members:
-                kept = self._members.on_top_of(kept, key, NO_TIME, END_OF_TIME)
             self._append_result(results, self._origin(key, time), kept, {})
         self._changed.clear()
         self._origins.clear()
@@ -199,12 +217,9 @@ class RunningAggregation(Aggregation):
         return done + self._sets.clean_up(limit - done)
 
     def entries(self, local: LocalStore, prefix: bytes, key: bytes | None) -> Iterator[tuple[bytes, Any]]:
-        members = Members(StateStore(local, 0), prefix, self._aggregates)
+        former = FormerMembers(StateStore(local, 0), prefix, self._aggregates)
         for owner, kept in super().entries(local, prefix, key):
-            whole = members.on_top_of(kept, owner, NO_TIME, END_OF_TIME) if members.exist else kept
-            if isinstance(whole, Exception):
-                raise whole
-            yield owner, self._aggregates.result(whole)
+            yield owner, self._aggregates.result(former.on_top_of(kept, owner, NO_TIME, END_OF_TIME))
 
 
 Window = tuple[bytes, int, int, Accumulators | Exception]
@@ -228,6 +243,8 @@ class WindowAggregation(Aggregation):
         self._changes = changes
         self._changed: dict[bytes, None] = {}
         """The windows that this transaction has changed, by their keys in the index."""
+        self._withdrawn: set[bytes] = set()
+        """The names of the results that this transaction has withdrawn."""
 
     def open(self, context: Context, prefix: bytes, emit: Callable[[Events], None]) -> None:
         super().open(context, prefix, emit)
@@ -257,9 +274,9 @@ class WindowAggregation(Aggregation):
         reported = self._report_former(limit)
         due = self._take_due(until, limit - reported)
         closing = self._windows_at(due)
-        ready = self._to_emit(closing)
-        results = self._results_of(self._windows_at(list(self._changed)) if self._changes else ready)
+        results = self._results_of(self._windows_at(list(self._changed)) if self._changes else closing)
         self._changed.clear()
+        self._withdrawn.clear()
         self.store.values.update(dict.fromkeys(due))
         self._close(closing)
         self.store.put(self.prefix + b"r", self._unreported if self._reports_open_windows else None)
@@ -272,18 +289,25 @@ class WindowAggregation(Aggregation):
         """Returns the keys in the index of up to `limit` windows that close now, in order."""
         return self.index.take_due(until, limit)
 
-    def _to_emit(self, windows: list[Window]) -> list[Window]:
-        """Returns those of the closing windows that give their results now."""
-        return windows
-
     def _results_of(self, windows: list[Window]) -> Events:
         results = Events(isolated=True)
         lead = self._lead
         ends_window = not lead
         names = self._names(windows)
+        corrected = self._withdrawn
         for (key, start, end, kept), name in zip(windows, names, strict=False):
             stamp = max(0, start) if self._stamps_start else None  # no record can be from before 1970
-            origin = Origin("aggregate", -1, -1, end - lead, key, ends_window=ends_window, result=name, stamp=stamp)
+            origin = Origin(
+                "aggregate",
+                -1,
+                -1,
+                end - lead,
+                key,
+                ends_window=ends_window,
+                result=name,
+                stamp=stamp,
+                corrects=name in corrected,
+            )
             self._append_result(results, origin, kept, {"start": start, "end": end})
         return results
 

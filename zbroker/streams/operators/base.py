@@ -55,9 +55,6 @@ class KeyTiming(Protocol):
     read_until: int
     """The broker's time up to which all inputs are read."""
 
-    latest_present: int
-    """The latest time of the broker that an input knows."""
-
     @property
     def listened(self) -> int:
         """The ms for which the task has found its inputs read to their ends, since its first start."""
@@ -127,15 +124,17 @@ class Operator:
         index: the operator's work that waits for the watermark, if it has such work.
         is_input_idle: whether no event comes here until the task gets further input, which is idle.
         may_cut: whether the records that come here have changed no state yet, so that they can be put back.
-        can_follow_keys: whether the operator can be in a chain of windows that have a clock for each key.
+        lag: the ms by which the times of the operator's input may be behind those of the task's input.
+        is_waiting: whether an earlier operator has left work that is due.
     """
 
     context: Context
     prefix: bytes
     emit: Callable[[Events], None]
-    feeds_window = follows_window = is_shown = is_input_idle = may_cut = can_follow_keys = False
+    feeds_window = follows_window = is_shown = is_input_idle = may_cut = is_waiting = False
     place = b""
     lateness = 0
+    lag = 0
     watermark = NO_TIME
     grace = 0
     index: TimeIndex | None = None
@@ -144,6 +143,16 @@ class Operator:
     def delay(self) -> int:
         """The ms by which the times of future results may be behind `watermark`."""
         return self.grace
+
+    @property
+    def final_until(self) -> int:
+        """The time up to which earlier steps' results may leave a full history. `lateness` goes before the budget."""
+        return self.watermark - self.lateness - 1 if self.lateness else FLUSH
+
+    @property
+    def next_wake(self) -> int:
+        """The earliest time of `KeyTiming.listened` at which the silence of a key may give a result."""
+        return END_OF_TIME
 
     @property
     def takes_any_since(self) -> int | None:

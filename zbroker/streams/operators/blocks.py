@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import sys
 from bisect import bisect_left, bisect_right
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from itertools import accumulate
 from operator import add
 from typing import NamedTuple
@@ -77,6 +77,11 @@ class Blocks:
             return self.changes[name]
         block = self._block_for(name)
         return None if block is None else block.entries.get(name)
+
+    def get_many(self, names: Collection[bytes]) -> dict[bytes, bytes]:
+        """Returns the values of those names that exist."""
+        possible = sorted([name for name in names if name <= self.last or name in self.changes])
+        return {name: value for name in possible if (value := self.get(name)) is not None}
 
     def _block_for(self, name: bytes) -> Block | None:
         """Returns the first committed block that does not end before a name."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from decimal import Decimal
 from operator import itemgetter
 from typing import Any, NamedTuple
@@ -15,7 +15,7 @@ from zbroker.streams.events import Events, EventsFailed, Origin, apply
 from zbroker.streams.functions import Function
 
 Accumulators = list[Any]
-"""One accumulator for each aggregate."""
+"""One accumulator for each aggregate, and then the tally if there are `members`."""
 NUMBERS = frozenset((type(None), bool, int, float))
 
 
@@ -82,6 +82,17 @@ class Aggregates:
                     except Exception as error:
                         raise EventsFailed({origin: aggregate.explain(item, error)}) from error
 
+    def add_rows(self, kept: Accumulators, rows: list[list[Any]], slots: Iterable[int] | None = None) -> None:
+        """Adds rows, which have an item for each aggregate, to some accumulators or to all."""
+        for slot in range(len(self.all)) if slots is None else slots:
+            aggregate = self.all[slot]
+            for row in rows:
+                if row[slot] is not None:
+                    try:
+                        kept[slot] = aggregate.add(kept[slot], row[slot])
+                    except Exception as error:
+                        raise aggregate.explain(row[slot], error)  # noqa: B904 - it has the error as its cause
+
     def merge(self, one: Accumulators, other: Accumulators) -> Accumulators:
         """New accumulators with the records of both. Only for aggregates that split."""
         return [
@@ -90,8 +101,8 @@ class Aggregates:
         ]
 
     def result(self, kept: Accumulators) -> dict[str, Any]:
-        """The results by name."""
-        return {name: result(item) for (name, result), item in zip(self._results, kept, strict=True)}
+        """Returns the results by name."""
+        return {name: result(item) for (name, result), item in zip(self._results, kept, strict=False)}
 
 
 def _cannot_fail(targets: list[Accumulators], slot: int, items: Sequence[int]) -> bool:

@@ -18,10 +18,9 @@ any other          drops it. The app has warned of such a chain (`lineage`)
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Callable
 from typing import Any
 
-from zbroker.streams.events import END_OF_TIME, NO_TIME, Events, Origin
+from zbroker.streams.events import END_OF_TIME, Events, Origin
 from zbroker.streams.state_store import StateStore, TimeIndex, time_at, time_bytes
 
 TOO_LATE = (
@@ -93,28 +92,6 @@ class Rows:
             for stored in sorted(found)
             if values[stored] is not None
         ]
-
-    def take_before(
-        self, key: bytes, end: int, expiry_of: Callable[[int], int]
-    ) -> tuple[list[tuple[int, list[Any]]], int]:
-        """Deletes a key's rows before a time. Returns their times and items, and the time of the key's next row.
-
-        Args:
-            expiry_of: returns the time at which a row expires, from the row's own time.
-        """
-        taken: list[tuple[int, list[Any]]] = []
-        for time, name, items in self.between(key, NO_TIME, END_OF_TIME):
-            if time >= end:
-                return taken, time
-            taken.append((time, items))
-            self.discard(key, time, name, expiry_of(time))
-        return taken, END_OF_TIME
-
-    def discard(self, key: bytes, time: int, name: bytes, expires: int) -> None:
-        """Deletes a row with its entry of `expiry`, for an operator that never calls `expire`."""
-        stored = self._group(key) + time_bytes(time) + name
-        self._store.put(stored, None)
-        self._store.put(self.expiry.key(expires, stored), None)
 
     def expire(self, until: int, limit: int) -> list[tuple[bytes, int, list[Any]]]:
         """Deletes up to so many expired rows. Returns their keys, times and items; a removed row has no items."""

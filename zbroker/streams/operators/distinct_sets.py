@@ -62,6 +62,16 @@ class DistinctSets:
             self._store.load(start + member for member in kept[2])
             kept[2] = {member for member in kept[2] if self._store.values[start + member] is None}
 
+    def copy(self, kept: Any) -> Any:
+        """Returns a new set with the same members. This transaction must not have settled the set."""
+        if type(kept) is set:
+            return set(kept)
+        members = set(kept[2])
+        if kept[1]:
+            start, end = self._range(kept[0])
+            members.update(stored[len(start) :] for stored in self._store.local.scan(start, end))
+        return [None, 0, members]
+
     def merge(self, one: Any, other: Any) -> Any:
         """The union of two sets, which takes their place."""
         if type(one) is set is type(other):

@@ -19,7 +19,7 @@ key in the store   value
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Container
+from collections.abc import Callable, Collection, Container
 from itertools import islice
 from typing import NamedTuple
 
@@ -63,8 +63,12 @@ class Budget(NamedTuple):
     entries: int = 0
 
 
+NO_BUDGET = Budget(0, 0, 1)
+"""For an operator that only shows its state."""
+
+
 class History:
-    """The history of one step in one task. A transaction may call `discard` once, and has to end with `save`.
+    """The history of one step in one task. A transaction has to end with `save`, and may `discard` just before.
 
     An entry is never deleted by its step, which can only give it an empty value.
 
@@ -98,6 +102,11 @@ class History:
         value = self._recent.get(name)
         return self._edges.get(name) if value is None else value
 
+    def get_many(self, names: Collection[bytes]) -> dict[bytes, bytes]:
+        """Returns the values of those entries that exist."""
+        found = self._recent.get_many(names)
+        return self._edges.get_many(names) | found if self._edges.count or self._edges.changes else found
+
     def update(self, entries: dict[bytes, bytes]) -> None:
         """Adds entries, or replaces their values."""
         if not entries:
@@ -106,9 +115,8 @@ class History:
         self._earliest = min(self._earliest, time_at(first, 0))
         self._recent.changes.update(entries)
         if first <= self._edges.last:
-            for name in sorted(entries):
-                if self._edges.get(name) is not None:
-                    self._edges.changes[name] = self._recent.changes.pop(name)
+            for name in self._edges.get_many(entries):
+                self._edges.changes[name] = self._recent.changes.pop(name)
 
     def between(self, earliest: int, end: int, keys: Container[bytes]) -> list[Entry]:
         """Returns some keys' entries from one time to before another, in order. It reads those of all keys."""

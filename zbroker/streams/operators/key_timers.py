@@ -28,35 +28,52 @@ from collections.abc import Callable
 from typing import Any
 
 from zbroker.streams.events import END_OF_TIME, NO_TIME, Events
-from zbroker.streams.functions import Timer
+from zbroker.streams.functions import Function, Timer
 from zbroker.streams.operators.base import FLUSH, Context
-from zbroker.streams.operators.key_clocks import HEARD, HIGHEST, Entry, KeyClocked, is_unset
+from zbroker.streams.operators.key_clocks import HEARD, HIGHEST, SLOT, Entry, KeyClocks, is_unset
 from zbroker.streams.operators.process import Calls, ProcessWithTimer
-from zbroker.streams.state_store import time_bytes
+from zbroker.streams.state_store import TimeIndex, time_bytes
 
 QUEUED, BEHIND, INDEXED, WAKE = range(4)
 ASIDE = END_OF_TIME // 2
 """Added to the time of a timer that does not follow the capped clock. Only the end of the input reaches it then."""
 
 
-class KeyTimers(KeyClocked, ProcessWithTimer):
-    """A function with a timer, and a clock for each key."""
+class KeyTimers(ProcessWithTimer):
+    """A function with a timer, and a clock for each key.
+
+    Attributes:
+        wakes: the keys to look at when `listened` reaches a time.
+    """
+
+    def __init__(
+        self, function: Function, on_timer: Function, ttl: int | None, *, own_clock_only: bool, is_on: bool
+    ) -> None:
+        super().__init__(function, on_timer, ttl, own_clock_only=own_clock_only)
+        self._is_on = is_on
 
     def open(self, context: Context, prefix: bytes, emit: Callable[[Events], None]) -> None:
         super().open(context, prefix, emit)
-        self._open_wakes()
+        self.clocks = KeyClocks(context, prefix, lambda: [NO_TIME, 0, None, None], is_on=self._is_on)
+        self.wakes = TimeIndex(self.store, prefix + b"Cw")
         self._has_work_left = False
         self._knows_arrivals = self.clocks.is_on and context.timing.reads_sources
 
-    def new_slot(self) -> Any:
-        return [NO_TIME, 0, None, None]
+    @property
+    def capped(self) -> int:
+        """The capped clock of the operator's input."""
+        return min(self.watermark, self.clocks.capped - self.lag) if self.clocks.is_on else self.watermark
 
-    def busy_until(self, keys: list[tuple[bytes, Entry]]) -> list[int]:
+    @property
+    def next_wake(self) -> int:
+        return self.wakes.earliest
+
+    def _busy_times(self, keys: list[tuple[bytes, Entry]]) -> list[int]:
         self.store.load([self.prefix + b"d" + key for key, _ in keys])
         return [self._busy_until(key, entry) for key, entry in keys]
 
     def _busy_until(self, key: bytes, entry: Entry) -> int:
-        waits_until: int = entry[self.slot][QUEUED] + self.lag
+        waits_until: int = entry[SLOT][QUEUED] + self.lag
         due: int | None = self.store.get(self.prefix + b"d" + key)
         if due is None:
             return waits_until
@@ -80,7 +97,7 @@ class KeyTimers(KeyClocked, ProcessWithTimer):
             if mark == END_OF_TIME:
                 places.append(mark)
                 continue
-            slot = entry[self.slot]
+            slot = entry[SLOT]
             place = max(time, mark)
             if self._knows_arrivals and 0 < (arrival := origin.append_time) < place:
                 # Up to `idle`, a key's own lead counts. So the usual differences between clocks do not change the order
@@ -134,12 +151,12 @@ class KeyTimers(KeyClocked, ProcessWithTimer):
         now = place if follows_shared else max(time, entry[HIGHEST])
         due = self.store.get(self.prefix + b"d" + key)
         if due is not None and due <= now:
-            self._fire(calls, key, min(place, due + entry[self.slot][BEHIND]), next_record=now)
+            self._fire(calls, key, min(place, due + entry[SLOT][BEHIND]), next_record=now)
             return False
         self.store.values[stored] = None
         if not follows_shared:
             entry[HIGHEST] = now
-        entry[self.slot][BEHIND] = max(0, place - now)
+        entry[SLOT][BEHIND] = max(0, place - now)
         timer = self._call_for_record(calls, waiting, now, place)
         self._plan(calls, entry, timer or Timer(key, now, due), due)
         return True
@@ -164,14 +181,14 @@ class KeyTimers(KeyClocked, ProcessWithTimer):
         self._plan(calls, entry, timer, None)
 
     def _unindex(self, key: bytes, entry: Entry, due: int) -> None:
-        slot = entry[self.slot]
+        slot = entry[SLOT]
         indexed = due if slot[INDEXED] is None else slot[INDEXED]
         self.store.put(self.prefix + b"t" + time_bytes(indexed) + b"a" + key, None)
         slot[INDEXED] = None
 
     def _plan(self, calls: Calls, entry: Entry, timer: Timer, former: int | None) -> None:
         """Stores a timer, in place of the timer that was due at the time `former`."""
-        slot = entry[self.slot]
+        slot = entry[SLOT]
         if former is not None:
             self._unindex(timer.key, entry, former)
         self.store.put(self.prefix + b"d" + timer.key, timer.due)
@@ -195,7 +212,7 @@ class KeyTimers(KeyClocked, ProcessWithTimer):
 
     def _plan_wake(self, key: bytes, entry: Entry, due: int) -> None:
         """Has the key looked at when its clock reaches a time, or before. Most timers are put off before that."""
-        slot = entry[self.slot]
+        slot = entry[SLOT]
         wake = self._runs_out_at(entry, due)
         if slot[WAKE] is None or wake < slot[WAKE]:
             self._cancel_wake(key, entry)
@@ -203,7 +220,7 @@ class KeyTimers(KeyClocked, ProcessWithTimer):
             self.store.insert(self.wakes.key(wake, key), True)
 
     def _cancel_wake(self, key: bytes, entry: Entry) -> None:
-        slot = entry[self.slot]
+        slot = entry[SLOT]
         if slot[WAKE] is not None:
             self.store.put(self.wakes.key(slot[WAKE], key), None)
             slot[WAKE] = None
@@ -215,7 +232,7 @@ class KeyTimers(KeyClocked, ProcessWithTimer):
         keys = [self.wakes.split(stored)[1] for stored in woken]
         self.store.load(self.prefix + b"d" + key for key in keys)
         for key, entry in zip(keys, self.clocks.load(keys), strict=True):
-            slot = entry[self.slot]
+            slot = entry[SLOT]
             slot[WAKE] = None
             count = calls.count
             if slot[QUEUED] <= released:  # else a record waits, and plans the timer again
@@ -229,8 +246,11 @@ class KeyTimers(KeyClocked, ProcessWithTimer):
             if self._runs_out_at(entry, due) > self.context.timing.listened or calls.count >= limit or is_halted:
                 self._plan_wake(key, entry, due)
                 return
-            self._fire(calls, key, min(due + entry[self.slot][BEHIND], released))
+            self._fire(calls, key, min(due + entry[SLOT][BEHIND], released))
 
-    def forget(self, keys: list[tuple[bytes, Entry]]) -> None:
-        for key, entry in keys:
+    def forget_keys(self, limit: int) -> int:
+        """Forgets the clocks of keys that are too many. Returns at how many keys it has looked."""
+        done, forgotten = self.clocks.forget(limit, self._busy_times)
+        for key, entry in forgotten:
             self._cancel_wake(key, entry)
+        return done

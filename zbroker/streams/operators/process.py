@@ -155,6 +155,7 @@ class ProcessWithTimer(ProcessFunction):
 
     Attributes:
         own_clock_only: whether, with key clocks, the times of other keys never fire a timer.
+        arguments: the constructor's other arguments, for `KeyTimers`.
     """
 
     def __init__(
@@ -162,6 +163,7 @@ class ProcessWithTimer(ProcessFunction):
     ) -> None:
         super().__init__(function, ttl)
         self.own_clock_only = own_clock_only
+        self.arguments = function, on_timer, ttl
         self._on_timer = on_timer
         self._record_times: list[int] = []
         """During `advance`, once they are needed: the times of the next waiting records, in order."""

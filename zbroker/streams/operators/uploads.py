@@ -50,7 +50,7 @@ class Burst(msgspec.Struct, gc=False):
 
 
 class Uploads:
-    """The uploads of one chain.
+    """The uploads of one stage.
 
     Attributes:
         ended: the keys whose windows emit in this transaction, if those are over by the broker's time.

@@ -18,7 +18,6 @@ class TaskKeyTiming:
         self.tick = round(settings.tick * 1000)
         self.keys_kept = -(-key_clocks.KEYS_KEPT // tasks)
         self.read_until = NO_TIME
-        self.latest_present = NO_TIME
         self._progress = progress
         self._listened_to = {stream.name: progress.listened / 1000 for stream in streams}
         """For each stream, the seconds for which it was found read to its end."""

@@ -13,16 +13,17 @@ from zbroker.streams.events import END_OF_TIME, NO_TIME, Events
 from zbroker.streams.lineage import has_windows, last_steps, lateness_of, shows_results
 from zbroker.streams.operators.base import FLUSH, Context, Operator
 from zbroker.streams.operators.corrections import TOO_LATE
-from zbroker.streams.operators.key_clocks import KeyClocked
-from zbroker.streams.operators.key_windows import KeyWindowAggregation
-from zbroker.streams.task import routes
-from zbroker.streams.task.chains import add_key_clocks
-from zbroker.streams.task.default_lateness import add_default_lateness, default_lateness
+from zbroker.streams.operators.key_clocks import KeyClocks
+from zbroker.streams.operators.key_timers import KeyTimers
+from zbroker.streams.operators.pace import Pace
+from zbroker.streams.operators.process import ProcessWithTimer
+from zbroker.streams.task import routes, window_rules
+from zbroker.streams.task.former_windows import FormerWindows, former_rules
 from zbroker.streams.task.grace import added_grace
 from zbroker.streams.task.placement import Placement
-from zbroker.streams.task.progress import Clock, Progress
+from zbroker.streams.task.progress import Clock, Progress, TaskSettings
 from zbroker.streams.task.row_headers import RowHeaders
-from zbroker.streams.topology import SINK, Stage
+from zbroker.streams.topology import SINK, Stage, Step
 
 
 class OperatorTree:
@@ -31,6 +32,7 @@ class OperatorTree:
     Attributes:
         output_watermark: no future result has an earlier time, unless it is out of order in its input.
         is_behind: whether work is due that did not fit into the last `advance`.
+        rules: the rule of each time window, by its prefix.
     """
 
     def __init__(
@@ -41,16 +43,21 @@ class OperatorTree:
         sink: Callable[[Events], None],
         progress: Progress,
         placement: Placement,
-        clock: Clock | None,
+        settings: TaskSettings,
     ) -> None:
         self.output_watermark = NO_TIME
         self.is_behind = False
         self._stage = stage
         self._context = context
         self._placement = placement
-        self._operators = [planned.step.make() for planned in stage.steps]
-        self._chains = add_key_clocks(stage, self._operators, context, clock, progress.window_clocks)
-        add_default_lateness(stage, self._operators, context, clock)
+        self.rules = window_rules.choose(stage, settings, former_rules(stage, progress, context.store), context.warn)
+        self._is_capped = window_rules.closes_by_capped_clock(stage, settings, self.rules)
+        has_pace = context.timing.reads_sources and any(rule != "shared" for rule in self.rules.values())
+        self._pace = Pace(context, progress.capped) if has_pace else None
+        self._operators = [self._make(index, settings.clock) for index in range(len(stage.steps))]
+        self._timers = [operator for operator in self._operators if isinstance(operator, KeyTimers)]
+        self._awaited = 0
+        """How many more withdrawals than corrections this transaction has read."""
         rows = RowHeaders(stage, self._operators, sink)
         self._sink = rows.write
         watermarks, added = progress.operator_watermarks, added_grace(stage, progress.fingerprint) or {}
@@ -66,40 +73,67 @@ class OperatorTree:
             operator.place = _place(stage, task, planned.prefix)
             emit = rows.emitter(planned, partial(self.process, planned.target, planned.side))
             operator.open(context, planned.prefix, emit)
-        for chain in self._chains:
-            chain.capped = progress.capped
+        for timers in self._timers:
+            timers.clocks.capped = progress.capped
         self._gets_results = any(
             planned.sender and has_windows(*last_steps(planned.sender)) for planned in stage.inputs
         )
-        self._routes: Operator | None = None
-        if stage.repartitions and stage.sends_watermarks and has_windows(*last_steps(stage)):
-            self._routes = routes.Routes(lateness_of(*last_steps(stage)) or default_lateness(stage.pipeline))
+        self._routes: routes.Routes | None = None
+        if stage.repartitions and has_windows(*last_steps(stage)):
+            budget = window_rules.budget_for(context, *last_steps(stage))
+            self._routes = routes.Routes(lateness_of(*last_steps(stage)), budget)
             self._routes.place = _place(stage, task, routes.PREFIX)
             self._routes.open(context, routes.PREFIX, self._write)
+        self._former = FormerWindows(stage, self._operators, self._routes, context.store, progress)
+        self.is_behind = self._former.exist
+
+    def _make(self, index: int, clock: Clock | None) -> Operator:
+        """Returns the operator of a step, with the clock and the budget that the step has in this task."""
+        stage, context = self._stage, self._context
+        planned = stage.steps[index]
+        if planned.prefix in self.rules:
+            return planned.step.make(window_rules.plan(stage, index, self.rules[planned.prefix], context, self._pace))
+        if planned.step.is_running:
+            return planned.step.make(window_rules.budget_for(context, planned.step))
+        operator = planned.step.make()
+        # A later stage would find a timer's results late if they had the time of their key.
+        if type(operator) is not ProcessWithTimer or stage.sends_watermarks or has_windows(planned.step):
+            return operator
+        if clock == "shared" and not KeyClocks.exist(context, planned.prefix):
+            return operator
+        own_clock_only = operator.own_clock_only or clock == "key"
+        return KeyTimers(*operator.arguments, own_clock_only=own_clock_only, is_on=clock != "shared")
 
     def _set_lags(self) -> None:
         lags = dict.fromkeys([SINK, *range(len(self._operators))], 0)
         for index, operator in reversed(list(enumerate(self._operators))):
             lag = lags[index] + self._held_back[index]
-            if isinstance(operator, KeyClocked):
-                operator.lag = lag
+            operator.lag = lag
             target = self._stage.steps[index].target
             lags[target] = max(lags[target], lag + operator.delay)
-
-    @property
-    def passed_by_all(self) -> int:
-        """The time that all keys of this transaction have reached, in windows with key clocks."""
-        windows = (one for one in self._operators if isinstance(one, KeyWindowAggregation) and one.clocks.is_on)
-        return min((one.passed_by_all for one in windows), default=END_OF_TIME)
 
     def window_clocks(self) -> tuple[tuple[str, Clock], ...]:
         """Returns each window, from the first to the last, with the clock that it follows."""
         found: list[tuple[str, Clock]] = []
-        for planned, operator in zip(self._stage.steps, self._operators, strict=True):
+        for index, planned in enumerate(self._stage.steps):
             if planned.step.is_window:
-                follows_keys = isinstance(operator, KeyClocked) and operator.clocks.is_on
-                found.append((planned.step.state.partition(")")[0] + ")", "key" if follows_keys else "shared"))
+                is_shared = self.rules.get(planned.prefix, "shared") == "shared"
+                follows_keys = not is_shared and window_rules.can_follow_keys(self._stage, index)
+                found.append((_name(planned.step), "key" if follows_keys else "shared"))
         return tuple(reversed(found))
+
+    def histories(self) -> tuple[tuple[str, int], ...]:
+        """Returns each step that takes records in any order, with the time from which it still takes any record."""
+        steps = zip(self._stage.steps, self._operators, strict=True)
+        found = [(_name(planned.step), operator.takes_any_since) for planned, operator in steps][::-1]
+        if self._routes is not None:
+            found.append((".key()", self._routes.takes_any_since))
+        return tuple((name, since) for name, since in found if since is not None)
+
+    @property
+    def awaits_corrections(self) -> bool:
+        """Whether this transaction has read withdrawals whose corrections may be next in their input."""
+        return self._awaited > 0
 
     def count_alike(self, events: Events) -> int:
         """Returns how many of an input's first events `process` can take at once: withdrawals, or other events."""
@@ -107,6 +141,14 @@ class OperatorTree:
             return len(events)
         first = events.origins[0].withdraws
         return next((index for index, origin in enumerate(events.origins) if origin.withdraws != first), len(events))
+
+    def take_input(self, target: int, side: int, events: Events) -> None:
+        """Gives an input's events to their first step."""
+        if events.origins[0].withdraws:
+            self._awaited += len(events)
+        elif self._awaited:
+            self._awaited = max(0, self._awaited - sum(origin.corrects for origin in events.origins))
+        self.process(target, side, events)
 
     def process(self, target: int, side: int, events: Events) -> None:
         """Gives events to a step."""
@@ -133,10 +175,10 @@ class OperatorTree:
         operator = self._routes if target == SINK else self._operators[target]
         if operator is None:
             return
-        if target != SINK and planned.step.is_window:  # it reports a late correction, and keeps its members longer
+        if target != SINK and planned.step.is_window:
             operator.withdraw(_inside_windows(events), side)
             return
-        is_bounded = operator.lateness and not isinstance(operator, KeyClocked)
+        is_bounded = target != SINK and planned.step.is_join and operator.lateness
         if is_bounded and min(events.times) + operator.lateness < operator.watermark:
             self._context.warn(TOO_LATE)
         operator.withdraw(events, side)
@@ -156,18 +198,20 @@ class OperatorTree:
             capped: the watermark, or the broker's time if that is earlier.
             is_idle: whether all inputs have been idle since the task's last record.
         """
-        reached = {planned.target: watermark for planned in self._stage.inputs if not planned.is_table}
+        if self._former.exist:
+            return self._former.convert(limit)
+        time = capped if self._is_capped else watermark
+        reached = {planned.target: time for planned in self._stage.inputs if not planned.is_table}
         done, self.is_behind = 0, False
-        woken = 0
-        for chain in self._chains:
-            chain.capped = capped
-            woken += chain.uploads.find_ended(capped, limit)
+        self._awaited = 0
+        woken = 0 if self._pace is None else self._pace.advance(watermark, capped, limit)
+        for timers in self._timers:
+            timers.clocks.capped = capped
         for index, operator in reversed(list(enumerate(self._operators))):
             operator.watermark = max(operator.watermark, reached[index] - self._held_back[index])
             until = FLUSH if flush and not self.is_behind else operator.watermark
             operator.is_input_idle = is_idle
-            if isinstance(operator, KeyClocked):
-                operator.is_waiting = self.is_behind
+            operator.is_waiting = self.is_behind
             done += operator.advance(until, limit - done)
             is_idle &= operator.index is None or operator.index.earliest >= END_OF_TIME  # else it has results to come
             passed_on = max(NO_TIME, operator.watermark - operator.delay)
@@ -175,10 +219,13 @@ class OperatorTree:
                 self.is_behind, passed_on = True, NO_TIME
             target = self._stage.steps[index].target
             reached[target] = min(passed_on, reached.get(target, END_OF_TIME))
-        for chain in self._chains:
+        for timers in self._timers:
             if not self.is_behind:
-                done += chain.forget(max(0, limit - done))
-                self.is_behind = chain.is_behind or chain.uploads.is_behind
+                done += timers.forget_keys(max(0, limit - done))
+                self.is_behind = timers.clocks.is_behind
+        if self._pace is not None:
+            self._pace.end_transaction()
+            self.is_behind |= self._pace.uploads.is_behind
         self.output_watermark = reached[SINK]
         if self._routes is not None:
             self._routes.watermark = self.output_watermark
@@ -195,8 +242,9 @@ class OperatorTree:
     @property
     def next_wake(self) -> int:
         """The earliest time of `listened` at which the silence of a key may give a result."""
-        times = [operator.wakes.earliest for chain in self._chains for operator in chain.operators]
-        times += [chain.uploads.wakes.earliest for chain in self._chains]
+        times = [operator.next_wake for operator in self._operators]
+        if self._pace is not None:
+            times.append(self._pace.uploads.wakes.earliest)
         return min(times, default=END_OF_TIME)
 
     @property
@@ -213,6 +261,11 @@ class OperatorTree:
         """The watermarks to store."""
         steps = zip(self._stage.steps, self._operators, strict=True)
         return {planned.prefix: operator.watermark for planned, operator in steps if planned.step.timed}
+
+
+def _name(step: Step) -> str:
+    """Returns a step's name for people."""
+    return "aggregate" if step.is_running else step.state.partition(")")[0] + ")"
 
 
 def _place(stage: Stage, task: int, prefix: bytes) -> bytes:

@@ -58,6 +58,8 @@ from zbroker.streams.topology import SINK, Stage, StageInput
 
 TRANSACTION_SECONDS = 0.2
 """After so long a transaction takes no more input, so that other tasks get their turn."""
+CORRECTIONS_SECONDS = 2.0
+"""The same between withdrawals and their corrections. A result of that moment would lack both versions."""
 RECORDS_MAX = 100_000
 MEMORY_PER_RECORD = 2048
 """Bytes of `memory` for each record or window of a transaction. Time alone would let a fast machine take too many."""
@@ -145,8 +147,6 @@ class Processor:
         self.mixes_partitions |= bool(self.watermarks.backfilling)  # files in any order are like partitions
         self.timing = TaskKeyTiming(progress, self._streams, settings, tasks)
         self.tree = self._new_tree()
-        self._applied = progress.watermark, progress.capped
-        """The clocks that the operators have got."""
         self._is_async = any(planned.step.is_async for planned in stage.steps)
         least = settings.concurrency if self._is_async else 1
         most = min(SLICE_MAX, max(256, least * ASYNC_ROUNDS)) if self._is_async else SLICE_MAX
@@ -178,15 +178,14 @@ class Processor:
         self.sent_watermark, self._sent_at = NO_TIME, -inf
 
     def _new_tree(self) -> OperatorTree:
-        clock = self._settings.clock
-        return OperatorTree(self._stage, self._task, self, self._sink.write, self._progress, self._placement, clock)
+        sink, settings = self._sink.write, self._settings
+        return OperatorTree(self._stage, self._task, self, sink, self._progress, self._placement, settings)
 
     def has_work(self) -> bool:
         """Whether `compute` would do something now."""
         return (
             self.clock_moved
             or self.tree.is_behind
-            or self._applied != (self._progress.watermark, self._progress.capped)
             or bool(self._readable())
             or any(source.has_moved for source in self._inputs)
         )
@@ -281,6 +280,7 @@ class Processor:
         progress.from_tables += self._from_tables
         progress.is_behind = self.tree.is_behind
         progress.operator_watermarks, progress.finished = self.tree.watermarks(), finished
+        progress.histories = self.tree.histories()
         self._count_outcomes()
         for note in self._late_notes:
             note()
@@ -355,7 +355,8 @@ class Processor:
             if count and not source.planned.is_table:
                 self._taken_at = now
             is_full = taken >= self._limit or self._sink.size > self._commit_bytes // 2
-            if is_full or self._ends_here or self.halt.is_set or now - began > TRANSACTION_SECONDS:
+            seconds = CORRECTIONS_SECONDS if self.tree.awaits_corrections else TRANSACTION_SECONDS
+            if is_full or self._ends_here or self.halt.is_set or now - began > seconds:
                 break
         return taken
 
@@ -396,7 +397,7 @@ class Processor:
                     self._decoded.append(present.origins)
             if source is self.retry:
                 self._outcomes.unretried.on_retried(present.origins)
-            self.tree.process(target, source.planned.side, present)
+            self.tree.take_input(target, source.planned.side, present)
         kept, self._in_slice = self._in_slice, Events()
         source.take(len(kept))
         if len(kept) == count:
@@ -455,33 +456,16 @@ class Processor:
         self._note_backfill()
         ended = self._ended()
         flush = self._settings.until_end and len(ended) == len(progress.clocks)
-        before = self._applied if self.tree.is_behind else (progress.watermark, progress.capped)
         progress.watermark = max(progress.watermark, self.watermarks.least(ended))
         is_idle = self._has_been_idle(nextafter(self._taken_at, inf))
         self.timing.read_until = self.watermarks.present(ended)
-        self.timing.latest_present = self.watermarks.latest_present()
         progress.capped = max(progress.capped, min(progress.watermark, self.timing.read_until))
-        self._applied = self._clocks_to_apply(before)
-        closed = self.tree.advance(*self._applied, limit, flush=flush, is_idle=is_idle)
+        closed = self.tree.advance(progress.watermark, progress.capped, limit, flush=flush, is_idle=is_idle)
         self._due.measured(closed, self._host.clock() - now)
         finished = flush and not self.tree.is_behind
         if self._stage.repartitions:
             self._write_marker(finished, now)
         return closed, finished
-
-    def _clocks_to_apply(self, before: tuple[int, int]) -> tuple[int, int]:
-        """Returns the watermark and the capped clock for the operators, given those before this transaction.
-
-        A window that closes before its key has passed it is stored for corrections. In a backlog, the key's next record
-        is near, so a window may wait for one transaction.
-        """
-        watermark, capped = self._progress.watermark, self._progress.capped
-        if self.error is not None or not any(stream.has_backlog for stream in self._streams):
-            return watermark, capped
-        if self.tree.is_behind and before != (watermark, capped):
-            return before
-        passed = self.tree.passed_by_all
-        return max(before[0], min(watermark, passed)), max(before[1], min(capped, passed))
 
     def _note_backfill(self) -> None:
         """Finds the partitions with records left for a backfill. One that has lost its end falls idle before that."""
@@ -566,7 +550,8 @@ class Processor:
             return
         self._progress.counts.late += len(events)
         self._late_notes.append(partial(self.late.add, events, self._progress.watermark, why))
-        if topic := topic or self._stage.pipeline.late:
+        topic = topic or self._stage.pipeline.late
+        if topic and topic in self._stage.outputs and not events.origins[0].withdraws:
             # Partial aggregates are from a program without such a topic. They no longer have their records.
             records = [index for index, value in enumerate(events.values) if type(value) is not Partial]
             self._sink.write_late(topic, events.take(records))

@@ -23,6 +23,8 @@ HISTORY = 32 << 20
 """The default of `App(history=)`."""
 
 Clock = Literal["key", "shared"]
+Rule = Literal["history", "key", "shared"]
+"""What makes a record late for a window (`window_rules`)."""
 
 Offsets = Mapping[str, Mapping[int, int]]
 """Offsets by topic id and partition."""
@@ -262,6 +264,8 @@ class Progress(msgspec.Struct):
         capped, listened: two of the clocks of `operators.key_clocks`.
         window_clocks: each window of the stage and the clock that it follows.
         unretried: the last malformed record, so that its finding outlasts a reboot.
+        window_rules: by the operator's prefix.
+        histories: the steps that take records in any order, each with `Operator.takes_any_since`.
     """
 
     fingerprint: str = ""
@@ -297,6 +301,8 @@ class Progress(msgspec.Struct):
     listened: int = 0
     window_clocks: tuple[tuple[str, Clock], ...] = ()
     unretried: Unretried | None = None
+    window_rules: dict[bytes, Rule] = {}
+    histories: tuple[tuple[str, int], ...] = ()
 
 
 class Place(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -326,6 +332,7 @@ class ProgressSummary(msgspec.Struct):
     late_topics: msgspec.Raw = msgspec.Raw(b"\x90")
     error_topics: msgspec.Raw = msgspec.Raw(b"\x90")
     window_clocks: msgspec.Raw = msgspec.Raw(b"\x90")
+    histories: msgspec.Raw = msgspec.Raw(b"\x90")
     outputs: msgspec.Raw = msgspec.Raw(b"\x80")
     rate: int | None = None
 

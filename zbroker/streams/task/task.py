@@ -328,6 +328,7 @@ class Task:
             tasks=len(self._log.partition.topic.partitions),
         )  # fmt: skip
         progress.window_clocks = self.processor.tree.window_clocks()
+        progress.window_rules = self.processor.tree.rules
         if progress.stopped or not progress.counts.failed:
             progress.error = ""  # it comes again unless it is corrected
         progress.stopped, progress.skip, progress.waiting = False, None, ""

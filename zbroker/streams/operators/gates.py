@@ -1,0 +1,155 @@
+"""The rules by which a window refuses a record that it could count. `task.window_rules` chooses among them."""
+
+from __future__ import annotations
+
+from itertools import repeat
+
+from zbroker.streams.events import END_OF_TIME, NO_TIME, Events
+from zbroker.streams.operators.base import Context
+from zbroker.streams.operators.key_clocks import UNSET_CLOCK_MAX, is_unset
+from zbroker.topics import DAY, HOUR, SECOND
+
+
+class Gate:
+    """Refuses only impossible times: those beyond `future`, and those of a clock that was never set.
+
+    Attributes:
+        why: the cause for which the gate refuses other records, if that is not the watermark.
+    """
+
+    why: str | None = None
+
+    def limits(self, events: Events, earliest: int, watermark: int, _lag: int, /) -> list[int] | None:
+        """Returns for each event the closing time up to which windows refuse it; None if no window does.
+
+        Args:
+            earliest: the earliest time of the events.
+        """
+        if earliest >= UNSET_CLOCK_MAX and END_OF_TIME not in (events.watermarks or ()):
+            return None
+        rows = zip(events.times, events.watermarks or repeat(NO_TIME), strict=False)
+        return [
+            END_OF_TIME if mark == END_OF_TIME or is_unset(time, max(mark, watermark)) else NO_TIME
+            for time, mark in rows
+        ]
+
+    def clean_up(self, _limit: int, /) -> int:
+        """Deletes up to so many rows that are not needed. Returns their number."""
+        return 0
+
+
+class SharedGate(Gate):
+    """Refuses a record once the watermark has passed its window by `lateness`."""
+
+    def __init__(self, lateness: int) -> None:
+        self._lateness = lateness
+
+    def limits(self, events: Events, earliest: int, watermark: int, _lag: int) -> list[int] | None:
+        lateness = self._lateness
+        if events.watermarks is None:
+            return None if watermark - lateness <= earliest else [watermark - lateness] * len(events)
+        return [(mark if mark > watermark else watermark) - lateness for mark in events.watermarks]
+
+
+STEP_MAX = HOUR
+"""A record that is further ahead of its key's clock is a jump."""
+STEP_MIN = 5 * 60 * SECOND
+"""Between the two, a step of over half a window is a jump too."""
+ON_TIME = 10 * SECOND
+"""A timestamp so close to its record's arrival is right, and makes a jump only beyond `STEP_MAX`."""
+MERGE_WAIT_MAX = DAY
+MERGE_WINDOWS_MAX = 100
+
+CLOCK, JUMP, SETTLED, NEXT_SETTLED, NEXT_ARRIVAL, LAST_ARRIVAL = range(6)
+
+
+class KeyGate(Gate):
+    """Refuses a record once its key's clock has passed its window, and the watermark has passed it by `lateness`.
+
+    A key's clock is its highest time. A *jump* may be a wrong timestamp, and moves the clock only if the key goes on
+    from it. Merged inputs are in no common order, so behind a merge, a clock counts only once it has *settled*.
+
+    The store has `[CLOCK, JUMP]` under `k` and the key, and behind a merge the other four items too. `n` counts these
+    rows. Forgetting a row only lets more records in.
+    """
+
+    why = (
+        "a later record of the same key came before it; check its producer's clock, raise grace=, or have windows "
+        "corrected with allowed_lateness="
+    )
+
+    def __init__(self, context: Context, prefix: bytes, lateness: int, interval: int, *, is_merged: bool) -> None:
+        self._store = context.store
+        self._keys_kept = context.timing.keys_kept
+        self._prefix = prefix
+        self._next_to_forget = prefix + b"k"
+        self._lateness = lateness
+        self._plain_step = min(STEP_MAX, max(STEP_MIN, interval // 2))
+        self._merge_wait = min(MERGE_WAIT_MAX, MERGE_WINDOWS_MAX * interval) if is_merged else 0
+
+    def rows(self, keys: list[bytes]) -> dict[bytes, list[int]]:
+        """Returns the rows of keys, and makes those that are missing."""
+        store = self._store
+        start = self._prefix + b"k"
+        names = {key: start + key for key in dict.fromkeys(keys)}
+        store.load(names.values())
+        if new := [name for name in names.values() if store.values[name] is None]:
+            store.values.update({name: [NO_TIME] * (6 if self._merge_wait else 2) for name in new})
+            self._count(len(new))
+        return {key: store.values[name] for key, name in names.items()}
+
+    def _count(self, change: int) -> int:
+        count: int = (self._store.get(self._prefix + b"n") or 0) + change
+        self._store.put(self._prefix + b"n", count or None)
+        return count
+
+    def limits(self, events: Events, earliest: int, watermark: int, lag: int) -> list[int] | None:
+        limits = super().limits(events, earliest, watermark, lag) or [NO_TIME] * len(events)
+        rows = self.rows(events.keys)
+        plain_step, merge_wait = self._plain_step, self._merge_wait
+        for index, (row, time) in enumerate(zip(map(rows.__getitem__, events.keys), events.times, strict=True)):
+            if limits[index] == END_OF_TIME:
+                continue
+            passed = self._settled(row, events.origins[index].append_time) if merge_wait else row[CLOCK]
+            step = time - row[CLOCK]
+            if step > plain_step and row[CLOCK] != NO_TIME:
+                self._take_long_step(row, time, events.origins[index].append_time)
+            elif step > 0:
+                row[CLOCK] = time
+                row[JUMP] = NO_TIME
+            elif time < passed:
+                shared = events.watermarks[index] if events.watermarks else NO_TIME
+                capped = max(watermark, min(shared, events.origins[index].append_time))
+                limits[index] = min(capped - self._lateness - merge_wait, passed - lag)
+        return limits
+
+    def _take_long_step(self, row: list[int], time: int, arrival: int) -> None:
+        """Moves a key's clock for a record that may be a jump."""
+        if row[CLOCK] < row[JUMP] < time:
+            row[CLOCK] = row[JUMP]
+        step_max = STEP_MAX if abs(time - arrival) <= ON_TIME else self._plain_step
+        if time - row[CLOCK] > step_max:
+            row[JUMP] = time
+        else:
+            row[CLOCK] = time
+            row[JUMP] = NO_TIME
+
+    def _settled(self, row: list[int], arrival: int) -> int:
+        """Returns a time that a key's clock had reached at least `_merge_wait` before a record's arrival."""
+        if arrival - row[NEXT_ARRIVAL] >= self._merge_wait:
+            was_silent = arrival - row[LAST_ARRIVAL] >= self._merge_wait
+            row[SETTLED] = row[CLOCK] if was_silent else row[NEXT_SETTLED]
+            row[NEXT_SETTLED] = row[CLOCK]
+            row[NEXT_ARRIVAL] = arrival
+        row[LAST_ARRIVAL] = arrival
+        return row[SETTLED]
+
+    def clean_up(self, limit: int) -> int:
+        surplus = min(limit, self._count(0) - self._keys_kept)
+        if surplus <= 0:
+            return 0
+        names = self._store.committed_keys(self._next_to_forget, self._prefix + b"l", surplus)
+        self._next_to_forget = names[-1] if len(names) == surplus else self._prefix + b"k"
+        self._store.values.update(dict.fromkeys(names))
+        self._count(-len(names))
+        return len(names)
