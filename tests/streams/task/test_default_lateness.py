@@ -5,7 +5,6 @@ from collections import Counter
 
 import pytest
 from streams.apps import send_at
-from zbroker.streams.task.default_lateness import default_lateness
 
 from zbroker.streams import App, count, distinct, hopping, session, total, tumbling
 from zbroker.streams.simulation import START

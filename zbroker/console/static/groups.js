@@ -113,7 +113,7 @@ export function SetAside({ app: { name, tasks = [] }, named }) {
     return own.length > 0 && html`
       <span><b>${count(sum(own, (one) => one[kind]), `${kind} record`)}</b>${topics.length ? links : html`; <code>${option}</code> names a topic for them`}</span>`;
   };
-  const parts = [part("late", "late_topics", 'App(late=…, clock="key")'), part("failed", "error_topics", "on_error=")].filter(Boolean);
+  const parts = [part("late", "late_topics", "App(history=…, late=…)"), part("failed", "error_topics", "on_error=")].filter(Boolean);
   const stopped = named && tasks.some((one) => one.stopped);
   return (parts.length > 0 || stopped) && html`
     <p class="notice set-aside ${stopped ? "bad" : "warn"}">

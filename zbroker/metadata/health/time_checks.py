@@ -47,13 +47,13 @@ def outbox_clock_differs(facts: NodeFacts) -> Iterator[Problem]:
 def app_drops_late(facts: NodeFacts) -> Iterator[Problem]:
     """Yields the apps that have lately dropped late records."""
     for app in facts.dropping_apps[:NAMED_MAX]:
-        advice = "Its log names them. Check the senders' clocks, or wait longer with grace= or allowed_lateness="
+        advice = "Its log names them. Check the senders' clocks, or raise history=, grace= or allowed_lateness="
         if cause := facts.late_causes.get(app):
             advice = f"One is {cause}"
         yield Problem(
             app,
             f"the app {app} has dropped records as late, so its results lack them. {advice}. To keep such records in a "
-            'topic, write App(late="TOPIC", clock="key"). Only `zbroker app reset` reopens windows',
+            'topic, write App(history="32MiB", late="TOPIC"). Only `zbroker app reset` has them counted',
             command_line("app show", app),
         )
     if unnamed := facts.dropping_apps[NAMED_MAX:]:

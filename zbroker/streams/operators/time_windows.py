@@ -16,7 +16,20 @@ key in the store               value
 `G` …                          the clocks of a `KeyGate`
 ============================== ==================================================================================
 
-`docs/internals/streams.md` has the table of a window's states.
+A transaction may take several of these steps. Only the shared clock without a lateness keeps no closed windows.
+
+======== ============================================ ======== =====================================
+state    on                                           next     effect
+======== ============================================ ======== =====================================
+absent   a record                                     open
+open     being due, while its key is filling it       waiting
+open     being due                                    closed   its result replaces an earlier result
+open     being due, if closed windows are not kept    gone     it gives its result
+waiting  a record of its key, or a silence of `idle`  open
+closed   a record, or a withdrawal                    open
+closed   leaving the history                          gone
+gone     a record                                     same     the record is late
+======== ============================================ ======== =====================================
 """
 
 from __future__ import annotations

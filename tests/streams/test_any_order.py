@@ -1,0 +1,70 @@
+"""A window's final row equals SQL's GROUP BY over its input, in any order of arrival."""
+
+import random
+
+import pytest
+from streams.sql_programs import Program, late_count, play, random_records
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture(autouse=True)
+def small_parts(monkeypatch):
+    """Lets a few records fill several blocks, and make sets large."""
+    monkeypatch.setattr("zbroker.streams.operators.blocks.BLOCK_BYTES", 600)
+    monkeypatch.setattr("zbroker.streams.aggregates.SMALL_SET_MAX", 2)
+
+
+def run(program, records, rng):
+    test = program.app.simulate(partitions=rng.choice([1, 2]))
+    play(test, program, records, rng)
+    if rng.random() < 0.5:
+        test.finish()
+    else:
+        test.advance("1d")
+        test.advance("1d")
+    return test
+
+
+@pytest.mark.parametrize("seed", range(120))
+def test_rows_equal_sql_in_any_order(seed):
+    rng = random.Random(seed)
+    program, records = Program(rng), random_records(rng)
+    with run(program, records, rng) as test:
+        assert program.found(test) == program.expected(records), program.steps
+        assert test.warnings == []
+
+
+@pytest.mark.parametrize("seed", range(80))
+def test_with_a_tiny_history_ordered_devices_lose_nothing(seed):
+    rng = random.Random(seed)
+    program, records = Program(rng, keys=["own"], history=rng.choice([0, 1000])), random_records(rng, ordered=True)
+    with run(program, records, rng) as test:
+        assert program.found(test) == program.expected(records), program.steps
+        assert late_count(test) == 0
+
+
+@pytest.mark.parametrize("seed", range(40))
+def test_with_a_tiny_history_each_record_is_counted_or_late(seed, monkeypatch):
+    rng = random.Random(seed)
+    monkeypatch.setattr("zbroker.streams.operators.key_clocks.KEYS_KEPT", rng.choice([2, 100]))
+    program = Program(rng, depth=1, overlaps=False, history=rng.choice([0, 500]), late="late")
+    records = random_records(rng)
+    rng.shuffle(records)
+    with run(program, records, rng) as test:
+        late = {record.timestamp for record in test.read("late")}
+        assert program.found(test) == program.expected([one for one in records if one[1] not in late]), program.steps
+        assert late_count(test) == len(late) > 0
+
+
+@pytest.mark.parametrize("seed", range(60))
+def test_with_a_small_history_a_chain_counts_nothing_twice_and_reports_what_it_lacks(seed, monkeypatch):
+    rng = random.Random(seed)
+    monkeypatch.setattr("zbroker.streams.operators.key_clocks.KEYS_KEPT", rng.choice([2, 100]))
+    program = Program(rng, keys=["own", "site", "all"], depth=2, history=rng.choice([1000, 4000]))
+    records = random_records(rng)
+    with run(program, records, rng) as test:
+        found, expected = program.found(test), program.expected(records)
+        assert found == expected or late_count(test), program.steps
+        if "filter" not in program.steps[1:]:  # a filter may pass a result only while it lacks a record
+            assert all(row["n"] <= expected[place]["n"] for place, row in found.items()), program.steps
