@@ -17,6 +17,9 @@ NO_TIME = -(1 << 62)
 """The watermark before the first record."""
 END_OF_TIME = 1 << 62
 
+Bounds = list[int]
+"""The start and the end of a window."""
+
 
 class Origin(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, gc=False, tag=0):
     """The input record that an event comes from. Errors name it, and repartition topics carry it.
@@ -69,6 +72,8 @@ class Events(msgspec.Struct):
         unchanged: whether the values are still those of `Origin.value`, so that these bytes can be sent on.
         isolated: whether each event is all that its origin has caused so far. If it fails, nothing has to be undone.
         headers: only for the sink, if they differ from those of the origins (`task.row_headers`).
+        replaces: only from a session window: for each result, the rows of its predecessors in the topic. If the result
+            reaches the topic, `task.row_headers` changes that list to the result's own row.
     """
 
     keys: list[Any] = []
@@ -79,6 +84,7 @@ class Events(msgspec.Struct):
     unchanged: bool = False
     isolated: bool = False
     headers: list[Headers] | None = None
+    replaces: list[list[Bounds]] | None = None
 
     def __len__(self) -> int:
         return len(self.values)

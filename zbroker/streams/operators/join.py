@@ -1,16 +1,18 @@
 """Joins by key: of two streams within a time, and of a stream with a table.
 
-A join of streams stores every record until no record that is on time can match it any more:
+A join of streams stores every record until no record that is on time can match it any more. An inner join then keeps
+the record in its history (`row_history`).
 
 ============================================= ================================================================
 key in the store                              value
 ============================================= ================================================================
 `r` side, length of key, key, time, serial    the record's packed value
-`x` time, the record's key                    True: the record expires at this time
+`x` time, the record's key                    the record expires at this time (`row_history`)
 `t` time, the record's key                    the origin of a left record without a match, to be emitted then
 `m` the record's key                          True: this left record was emitted without a match
 `c` the record's key                          `Origin.result` of a record that may be corrected
 `b` the record's key                          `Origin.stamp` of a record that has one
+`e` key                                       for each side, the time of the last record that left the budget
 ============================================= ================================================================
 
 The first byte of a serial number is 1 if the record's time is the end of a window.
@@ -25,9 +27,10 @@ from typing import Any, NamedTuple
 import msgspec
 
 from zbroker.streams.codec import new_packer, unpack
-from zbroker.streams.events import Events, Origin, apply
+from zbroker.streams.events import NO_TIME, Events, Origin, apply
 from zbroker.streams.operators.base import Context, KeyedOperator, require_keys
 from zbroker.streams.operators.corrections import append_withdrawal
+from zbroker.streams.operators.row_history import Entry, RowHistoryOperator, is_impossible
 from zbroker.streams.state_store import time_at, time_bytes
 
 LEFT, RIGHT = 0, 1
@@ -53,8 +56,12 @@ class JoinWindow(NamedTuple):
     after: int
     grace: int
 
+    def reach(self, side: int) -> tuple[int, int]:
+        """Returns how many ms before and after a record of a side its matches may be."""
+        return (self.before, self.after) if side == LEFT else (self.after, self.before)
 
-class StreamJoin(KeyedOperator):
+
+class StreamJoin(RowHistoryOperator):
     """Emits a `Pair` as soon as both of its records have arrived.
 
     With `lateness`, the records of an input may be corrected for so long, and so may the pairs.
@@ -63,7 +70,7 @@ class StreamJoin(KeyedOperator):
     def __init__(self, window: JoinWindow, keeps_left: bool, late: str | None, lateness: int) -> None:
         self.lateness = lateness
         self._window = window
-        self._keeps_left = keeps_left
+        self.keeps_left = keeps_left
         self._late = late
         self.grace = window.grace
         self._uncommitted: dict[bytes, list[bytes]] = {}
@@ -74,6 +81,15 @@ class StreamJoin(KeyedOperator):
     def open(self, context: Context, prefix: bytes, emit: Callable[[Events], None]) -> None:
         super().open(context, prefix, emit)
         self._tally = context.join_tally(prefix)
+        self._lifetime = self._window.before + self._window.after + self.grace + 1
+        """The ms from a record's time until no record that is on time can match it."""
+
+    @property
+    def takes_any_since(self) -> int | None:
+        if not self.has_history:
+            return None
+        reach = max(self._window.before, self._window.after)
+        return max(NO_TIME, self._totals.horizon - self._lifetime + reach + 1)
 
     @property
     def delay(self) -> int:
@@ -82,8 +98,8 @@ class StreamJoin(KeyedOperator):
 
     def process(self, events: Events, side: int) -> None:
         require_keys(events)
-        before, after, grace = self._window.before, self._window.after, self.grace
-        back, ahead = (before, after) if side == LEFT else (after, before)
+        after, grace = self._window.after, self.grace
+        back, ahead = self._window.reach(side)
         packed = apply(new_packer(), events.values, events.origins)
         serials, watermarks = self._serial_numbers(len(events)), self._watermarks(events)
         if self.follows_window:
@@ -91,7 +107,8 @@ class StreamJoin(KeyedOperator):
         results = Events()
         late: dict[int, None] = {}
         for index, (key, time, origin) in enumerate(zip(events.keys, events.times, events.origins, strict=True)):
-            if time + ahead + grace + self.lateness < watermarks[index]:
+            is_behind = time + ahead + grace + self.lateness < watermarks[index]
+            if is_behind and not self._history_takes(key, side, time, watermarks[index]):
                 late[index] = None
                 continue
             matches = self._find(self._group(1 - side, key), time - back, time + ahead)
@@ -107,7 +124,7 @@ class StreamJoin(KeyedOperator):
             if origin.stamp is not None:
                 self.store.insert(self.prefix + b"b" + own, origin.stamp)
             for stored, other in matches.items():
-                if side == RIGHT and self._keeps_left and not self._mark_matched(key, stored):
+                if side == RIGHT and self.keeps_left and not self._mark_matched(key, stored):
                     late[index] = None
                     continue
                 left, right = (packed[index], other) if side == LEFT else (other, packed[index])
@@ -116,11 +133,21 @@ class StreamJoin(KeyedOperator):
                     self._append_pair(results, key, pair, origin, (own, stored))
                 else:
                     results.append(key, pair, max(time, _time_of(stored)), origin)
-            if side == LEFT and self._keeps_left and not matches:
+            if side == LEFT and self.keeps_left and not matches:
                 place = [origin.topic, origin.partition, origin.offset, [list(header) for header in origin.headers]]
                 self.store.insert(self._unmatched_key(own), place)
-        self.context.report_late(events.take(list(late)), self._late)
+        self.context.report_late(events.take(list(late)), self._late, self._why_late)
         self.emit(results)
+
+    def _history_takes(self, key: bytes, side: int, time: int, watermark: int) -> bool:
+        """Returns whether the join still has all matches of a record that the watermark has passed."""
+        if not self.has_history or is_impossible(time, watermark):
+            return False
+        first_expiry = time - self._window.reach(side)[0] + self._lifetime
+        if first_expiry > self._totals.horizon:
+            return True
+        edge = self.store.get(self.prefix + b"e" + key)
+        return first_expiry > self._floor and (edge is None or time >= edge[side])
 
     def _append_pair(self, results: Events, key: bytes, pair: Pair, origin: Origin, records: tuple[bytes, ...]) -> None:
         """Adds a pair that has results of windows among its `records`."""
@@ -154,16 +181,15 @@ class StreamJoin(KeyedOperator):
         self.store.put(stored, None)
         self.store.put(self.prefix + b"c" + stored, None)
         self._removed.add(stored)
-        if side == LEFT and self._keeps_left:
+        if side == LEFT and self.keeps_left:
             self._mark_matched(key, stored)  # it gets no pair without a match
         for other in self._matches(key, side, stored):
             self._withdraw_pair(key, (stored, other))
-            if side == RIGHT and self._keeps_left and not self._matches(key, LEFT, other):
+            if side == RIGHT and self.keeps_left and not self._matches(key, LEFT, other):
                 self.store.put(self._unmatched_key(other), ["join", -1, -1, []])
 
     def _matches(self, key: bytes, side: int, stored: bytes) -> list[bytes]:
-        before, after, _ = self._window
-        back, ahead = (before, after) if side == LEFT else (after, before)
+        back, ahead = self._window.reach(side)
         return list(self._find(self._group(1 - side, key), _time_of(stored) - back, _time_of(stored) + ahead))
 
     def _withdraw_pair(self, key: bytes, records: tuple[bytes, ...]) -> None:
@@ -188,9 +214,7 @@ class StreamJoin(KeyedOperator):
     def _keep(self, group: bytes, time: int, serial: bytes, packed: bytes) -> bytes:
         stored = group + time_bytes(time) + serial
         self.store.insert(stored, packed)
-        self.store.insert(
-            self.expiry.key(time + self._window.before + self._window.after + self.grace + 1, stored), True
-        )
+        self._add_entry(time + self._lifetime, stored, len(packed))
         insort(self._uncommitted.setdefault(group, []), stored)
         return stored
 
@@ -211,27 +235,66 @@ class StreamJoin(KeyedOperator):
         return True
 
     def advance(self, until: int, limit: int) -> int:
-        self._uncommitted.clear()
-        self._removed.clear()
         due = self.index.take_due(until, limit)
         results = Events(isolated=True)
         for scheduled in due:
             self._append_unmatched(results, self.index.split(scheduled)[1], self.store.values[scheduled])
         self.store.values.update(dict.fromkeys(due))
         self.emit(results)
-        return len(due) + self._clean_up(limit - len(due))
+        done = len(due) + self._clean_up(limit - len(due))
+        self._uncommitted.clear()
+        self._removed.clear()
+        return done
 
-    def _expire(self, entries: list[tuple[int, bytes]]) -> None:
+    def _key_of(self, stored: bytes) -> bytes:
+        return stored[len(self.prefix) + 6 : -16]
+
+    def _move_edges(self, leaving: list[Entry], limit: int) -> list[Entry]:
+        """Moves the edges. A record stays until the other side of its key has passed it, since that side may upload."""
+        keys = [self._key_of(stored) for _, stored in leaving]
+        start, left = self.prefix + b"e", b"%br%d" % (self.prefix, LEFT)
+        self.store.load(start + key for key in keys)
+        edges = {key: self.store.values[start + key] or [NO_TIME, NO_TIME] for key in keys}
+        for key, (expires, stored) in zip(keys, leaving, strict=True):
+            side = LEFT if stored.startswith(left) else RIGHT
+            edges[key][side] = max(edges[key][side], expires - self._lifetime)
+        passed: list[bytes] = []
+        for key, edge in edges.items():
+            self.store.values[start + key] = edge
+            for side in LEFT, RIGHT:
+                end = min(edge[side] + 1, edge[1 - side] - self._window.reach(side)[1])
+                if NO_TIME not in edge and len(passed) < limit:
+                    passed += self._records_before(self._group(side, key), end, limit - len(passed))
+        return [(_time_of(stored) + self._lifetime, stored) for stored in passed]
+
+    def _records_before(self, group: bytes, end: int, limit: int) -> list[bytes]:
+        """Returns the store's keys of up to `limit` records of one side and key before a time."""
+        high = group + time_bytes(end)
+        new = self._uncommitted.get(group, [])
+        return (self.store.committed_keys(group, high, limit) + new[: bisect_left(new, high)])[:limit]
+
+    def _expire(self, entries: list[Entry]) -> None:
+        if self._totals.edges_size:
+            self._forget_edges(entries)
         expired = [stored for _, stored in entries]
-        if self._keeps_left:
+        if self.keeps_left:
             expired += [self.prefix + b"m" + stored for _, stored in entries]
         if self.follows_window:
             expired += [self.prefix + kind + stored for _, stored in entries for kind in (b"b", b"c")]
         self.store.load(expired)
         self.store.values.update(dict.fromkeys(expired))
 
+    def _forget_edges(self, entries: list[Entry]) -> None:
+        """Deletes the edges of the entries' keys, where the limit of all keys has reached them."""
+        edges = {self.prefix + b"e" + self._key_of(stored): None for _, stored in entries}
+        self.store.load(edges)
+        reached = self._floor - self._lifetime
+        for stored in edges:
+            if (edge := self.store.values[stored]) and max(edge) <= reached:
+                self.store.values[stored] = None
+
     def _append_unmatched(self, results: Events, stored: bytes, place: list[Any]) -> None:
-        key, time, packed = stored[len(self._group(LEFT, b"")) : -16], _time_of(stored), self.store.get(stored)
+        key, time, packed = self._key_of(stored), _time_of(stored), self.store.get(stored)
         topic, partition, offset, headers = place
         origin = Origin(topic, partition, offset, time, key, packed, tuple(map(tuple, headers)), packed=True)
         if self.follows_window:

@@ -1,40 +1,52 @@
-"""Aggregation in sessions. Each record opens a session, which absorbs the open sessions that it overlaps.
+"""Aggregation in sessions. Each record opens a session, which absorbs the sessions that it overlaps.
 
-A key's newest sessions are one value, since nearly every record belongs to one of them. Older ones that are still
-open have a value each, so that a record costs the same however many there are.
+A key's newest open sessions are one value, since nearly every record belongs to one of them. Older sessions that are
+still open have a value each, so that a record costs the same however many there are.
 
-============================ ================================================
+With a history (`row_history`), a closed session stays, and can be absorbed too. Such a session has a fourth item: the
+bounds of the results that stand for its records in later steps or in the topic. Its next result replaces them.
+
+============================ ==========================================================================
 key in the store             value
-============================ ================================================
-`k` key                      [start, end, accumulators] of the newest sessions
-`s` length of key, key, end  the same of a session before all of those
+============================ ==========================================================================
+`k` key                      [start, end, accumulators] of the newest open sessions
+`s` length of key, key, end  the same of an open session before all of those
+`d` length of key, key, end  the same of a closed session
 `t` closing time, key        True
-`e` key                      the end of the last closed session
-`x` time, key                True: that end is not needed any more
-============================ ================================================
+`e` key                      a record before this time may belong to a session that has gone
+`x` time, key                no record that is on time can reach a closed session now (`row_history`)
+============================ ==========================================================================
 """
 
 from __future__ import annotations
 
+import contextlib
 from bisect import insort
 from collections.abc import Callable, Iterator
 from operator import itemgetter
 from typing import Any
 
+from zbroker.errors import SerializationError
 from zbroker.streams.aggregates import Aggregate
-from zbroker.streams.events import END_OF_TIME, NO_TIME, Events, EventsFailed, Origin
+from zbroker.streams.codec import new_packer
+from zbroker.streams.events import END_OF_TIME, NO_TIME, Bounds, Events, EventsFailed, Origin
 from zbroker.streams.operators.aggregation import Window, WindowAggregation
 from zbroker.streams.operators.base import Context, KeyedOperator
+from zbroker.streams.operators.blocks import ROW_BYTES
 from zbroker.streams.operators.columns import Accumulators
-from zbroker.streams.state_store import LocalStore, Series, StateStore
+from zbroker.streams.operators.corrections import append_withdrawal
+from zbroker.streams.operators.row_history import Entry, RowHistoryOperator, is_impossible
+from zbroker.streams.state_store import LocalStore, Series, StateStore, time_bytes
 from zbroker.streams.windows import SessionWindows
 
 NEWEST_MAX = 4
 Session = list[Any]
+GIVEN = 3
+"""The index of a session's fourth item."""
 _end = itemgetter(1)
 
 
-class SessionAggregation(WindowAggregation):
+class SessionAggregation(RowHistoryOperator, WindowAggregation):
     """The sessions of a key never overlap, and each is at least as long as the gap."""
 
     def __init__(
@@ -51,30 +63,69 @@ class SessionAggregation(WindowAggregation):
     def open(self, context: Context, prefix: bytes, emit: Callable[[Events], None]) -> None:
         super().open(context, prefix, emit)
         self._older = Series(self.store, prefix + b"s")
+        self._closed = Series(self.store, prefix + b"d")
+        self._pack = new_packer()
+        self._lifetime = self.grace + self._gap
+        """The ms from a session's end until no record that is on time can overlap it."""
+        self._given: dict[tuple[bytes, int], list[Bounds]] = {}
+        """The fourth items of the sessions that give results in this transaction, by key and end."""
+
+    @property
+    def takes_any_since(self) -> int | None:
+        return max(NO_TIME, self._totals.horizon - self._lifetime) if self.has_history else None
 
     def process(self, events: Events, _side: int) -> None:
         self._load(events)
         late = []
         columns = [column.items for column in self._aggregates.columns(events)]
         rows = zip(events.keys, events.times, self._watermarks(events), *columns, strict=True)
+        last_closed = self._totals.latest - self._lifetime if self.has_history else NO_TIME
         for index, (key, time, watermark, *items) in enumerate(rows):
             newest = near = self._newest(key)
             if newest and time < newest[0][0]:  # a record overlaps at most two sessions
                 near = [session for _, session in self._older.between(key, time + 1, END_OF_TIME, 2)] + newest
-            open_after, end = max(time, watermark - self.grace), time + self._gap
-            absorbed = [session for session in near if session[1] > open_after and session[0] < end]
-            is_inside = bool(absorbed) and absorbed[0][0] <= time
-            if (
-                time < open_after
-                and not is_inside
-                and (end <= open_after or time < self._closed_until(key, near, open_after))
-            ):
+            passed, end = watermark - self.grace, time + self._gap
+            open_after = time if self.has_history or time > passed else passed
+            absorbed = still_open = [session for session in near if session[1] > open_after and session[0] < end]
+            closed = self._closed_between(key, time, end) if time < last_closed else None
+            if closed:
+                absorbed = sorted(still_open + closed, key=_end)
+            if time < passed and self._is_late(key, time, watermark, absorbed, near):
                 late.append(index)
                 continue
             kept = self._combine([session[2] for session in absorbed], items, events.origins[index])
             session = [min(time, absorbed[0][0]), max(end, absorbed[-1][1]), kept] if absorbed else [time, end, kept]
-            self._replace(key, newest, absorbed, session)
-        self.context.report_late(events.take(late), self._late)
+            for former in absorbed:
+                if len(former) > GIVEN:
+                    _inherit(session, former[GIVEN])
+            if closed:
+                self._reopen(key, closed)
+            self._replace(key, newest, still_open, session)
+        self.context.report_late(events.take(late), self._late, self._why_late)
+
+    def _closed_between(self, key: bytes, start: int, end: int) -> list[Session]:
+        """Returns a key's closed sessions that overlap the time of one gap."""
+        return [session for _, session in self._closed.between(key, start + 1, END_OF_TIME, 2) if session[0] < end]
+
+    def _reopen(self, key: bytes, closed: list[Session]) -> None:
+        for session in closed:
+            self._closed.put(key, session[1], None)
+        self._remove_entries([(session[1] + self._lifetime, key) for session in closed])
+
+    def _is_late(self, key: bytes, time: int, watermark: int, absorbed: list[Session], near: list[Session]) -> bool:
+        """Returns whether to refuse a record that the watermark has passed. `near` has the open sessions around it."""
+        if is_impossible(time, watermark):
+            return True
+        if absorbed and absorbed[0][0] <= time:
+            return False
+        if time < (self.store.get(self.prefix + b"e" + key) or 0):
+            return True
+        if self.has_history:
+            return time + self._lifetime < self._floor
+        passed, end = watermark - self.grace, time + self._gap
+        if end <= passed or any(time < session[1] <= passed for session in near):
+            return True
+        return bool(self._totals.size and self._closed_between(key, time, end))  # from an earlier program's history
 
     def _newest(self, key: bytes) -> list[Session]:
         """A key's newest sessions, in order. Earlier versions kept all of them in this list, in any order."""
@@ -85,11 +136,6 @@ class SessionAggregation(WindowAggregation):
                 self._older.put(key, session[1], session)
             del sessions[:-NEWEST_MAX]
         return sessions
-
-    def _closed_until(self, key: bytes, sessions: list[Session], open_after: int) -> int:
-        """The end of a key's last closed session. An earlier record would make a session that overlaps it."""
-        ends = [session[1] for session in sessions if session[1] <= open_after]
-        return max([self.store.get(self.prefix + b"e" + key) or 0, *ends])
 
     def _combine(self, sessions: list[Accumulators], items: list[Any], origin: Origin) -> Accumulators:
         kept, *others = sessions or [self._aggregates.initial()]
@@ -110,7 +156,7 @@ class SessionAggregation(WindowAggregation):
 
     def _replace(self, key: bytes, newest: list[Session], absorbed: list[Session], session: Session) -> None:
         is_older = bool(newest) and session[1] <= newest[0][0]
-        for _, end, _ in absorbed:
+        for end in map(_end, absorbed):
             self._remove(key, newest, end)
             scheduled = self.index.key(end + self.grace, key)
             self.store.put(scheduled, None)
@@ -137,28 +183,108 @@ class SessionAggregation(WindowAggregation):
         for closes, key in entries:
             end = closes - self.grace
             found = [session for session in self._newest(key) if session[1] == end]
-            start, _, kept = found[0] if found else self.store.get(self._older.key(key, end))
+            start, _, kept, *given = found[0] if found else self.store.get(self._older.key(key, end))
+            self._given[key, end] = given[0] if given else []
             windows.append((key, start, end, kept))
         return windows
 
+    def _results_of(self, windows: list[Window]) -> Events:
+        """Returns the results of sessions. A later aggregate first gets the withdrawals of their predecessors."""
+        if self._changes:
+            return super()._results_of(windows)
+        if self.is_shown:
+            results = super()._results_of(windows)
+            rows = zip(results.keys, results.values, strict=True)
+            results.replaces = [self._given[key, value["end"]] for key, value in rows]
+            return results
+        withdrawals, results = Events(), Events(isolated=True)
+        lead = self._lead
+        for key, start, end, kept in windows:
+            given = self._given[key, end]
+            for former_start, former_end in given:
+                append_withdrawal(withdrawals, key, former_end - lead, self._name(key, former_start), not lead)
+            origin = Origin(
+                "aggregate", -1, -1, end - lead, key, ends_window=not lead, corrects=bool(given),
+                result=self._name(key, start) if self.has_history else b"",
+                stamp=max(0, start) if self._stamps_start else None,
+            )  # fmt: skip
+            self._append_result(results, origin, kept, {"start": start, "end": end})
+            given[:] = [[start, end]]
+        self.emit(withdrawals)
+        return results
+
+    def _name(self, key: bytes, start: int) -> bytes:
+        return key + time_bytes(start) + self.place
+
     def _close(self, windows: list[Window]) -> None:
-        for key, _, end, kept in windows:
+        if self.has_history:
+            self.store.load(self._closed.key(key, end) for key, _, end, _ in windows)
+            # The end of the input may have closed a session with the same end, before the step had a history.
+            self._remove_entries([(end + self._lifetime, key) for key, _, end, _ in windows])
+        for key, start, end, kept in windows:
             newest = self._newest(key)
             self._remove(key, newest, end)
             self.store.values[self.prefix + b"k" + key] = newest or None
             assert not isinstance(kept, Exception)
+            if self.has_history:
+                session = [start, end, kept, self._given[key, end]]
+                self._closed.put(key, end, session)
+                self._add_entry(end + self._lifetime, key, self._size_of(session))
+                continue
             self._forget(kept)
-            if end + self.grace + self._gap > self.watermark:
+            if end + self._lifetime > self.watermark:
                 self.store.put(self.prefix + b"e" + key, end)
-                self.store.put(self.expiry.key(end + self.grace + self._gap, key), True)
+                if not self.store.get(self.expiry.key(end + self._lifetime, key)):
+                    self._add_entry(end + self._lifetime, key, 0)
+        self._given.clear()
 
-    def _expire(self, entries: list[tuple[int, bytes]]) -> None:
-        for time, key in entries:
-            if self.store.get(self.prefix + b"e" + key) == time - self._gap - self.grace:
-                self.store.put(self.prefix + b"e" + key, None)
+    def _size_of(self, session: Session) -> int:
+        """Returns the bytes of a session, with the rows of its large sets."""
+        kept = session[2]
+        size = sum(ROW_BYTES * kept[slot][1] for slot in self._set_slots if type(kept[slot]) is list)
+        with contextlib.suppress(SerializationError, ValueError):  # the commit fails too, and finds the record to blame
+            size += len(self._pack(session))
+        return size
+
+    def _move_edges(self, leaving: list[Entry], limit: int) -> list[Entry]:
+        """Moves the edges. A key's edge is the newest of its sessions that have left the budget."""
+        ends = {key: time - self._lifetime for time, key in leaving}
+        passed: list[Entry] = []
+        for key, end in ends.items():
+            if len(passed) < limit and (earlier := self._closed.between(key, NO_TIME, end, limit - len(passed))):
+                passed += [(earlier_end + self._lifetime, key) for earlier_end, _ in earlier]
+                edge = self.prefix + b"e" + key
+                self.store.put(edge, max(self.store.get(edge) or 0, earlier[-1][0]))
+        return passed
+
+    def _expire(self, entries: list[Entry]) -> None:
+        self.store.load(self.prefix + b"e" + key for _, key in entries)
+        reached = self._floor - self._lifetime
+        for _, key in entries:
+            if (self.store.values[self.prefix + b"e" + key] or 0) <= reached:
+                self.store.values[self.prefix + b"e" + key] = None
+        if self._totals.size or self._totals.edges_size:
+            self._delete_closed([(key, time - self._lifetime) for time, key in entries])
+
+    def _delete_closed(self, ends: list[tuple[bytes, int]]) -> None:
+        self.store.load(self._closed.key(key, end) for key, end in ends)
+        for key, end in ends:
+            if session := self.store.values[self._closed.key(key, end)]:
+                self._forget(session[2])
+                self._closed.put(key, end, None)
 
     def entries(self, local: LocalStore, prefix: bytes, key: bytes | None) -> Iterator[tuple[bytes, Any]]:
         older = Series(StateStore(local, 0), prefix + b"s")
         for owner, newest in KeyedOperator.entries(self, local, prefix, key):
             sessions = [session for _, session in older.between(owner, NO_TIME, END_OF_TIME)] + sorted(newest, key=_end)
-            yield owner, [self._aggregates.result(kept) | {"start": start, "end": end} for start, end, kept in sessions]
+            yield owner, [self._aggregates.result(one[2]) | {"start": one[0], "end": one[1]} for one in sessions]
+
+
+def _inherit(session: Session, given: list[Bounds]) -> None:
+    """Adds the results of an absorbed session to those that a session has to replace."""
+    if len(session) == GIVEN:
+        session.append(given)
+        return
+    shorter, longer = sorted((session[GIVEN], given), key=len)  # a backlog may merge thousands of sessions
+    longer.extend(shorter)
+    session[GIVEN] = longer

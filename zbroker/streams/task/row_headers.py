@@ -4,6 +4,9 @@ A result is a row only if nothing but `map`, `filter` and `merge` lies between i
 can make several records of one, or change the key, and a reader would then hide all but one of those records. The same
 holds for rows that an app reads from a topic.
 
+A session that has grown is another row, and names the rows that it replaces. A filter may have dropped some of its
+predecessors, so the session learns here which of its results are in the topic.
+
 The header is added at the sink. An event's `Origin` has to stay as it is, because a failed event is known by it.
 """
 
@@ -15,12 +18,13 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from hashlib import blake2b
 from operator import attrgetter, itemgetter
+from typing import NamedTuple
 
 import msgspec
 
 from zbroker.client.records import Headers
-from zbroker.formats.row_versions import ROW_HEADER, row_in, without_row
-from zbroker.streams.events import Events, Origin
+from zbroker.formats.row_versions import ROW_HEADER, is_removable, replaced_in, replaces_header, row_in, without_row
+from zbroker.streams.events import Bounds, Events, Origin
 from zbroker.streams.operators.base import Operator
 from zbroker.streams.operators.stateless import Filter, Map
 from zbroker.streams.topology import SINK, PlannedStep, Stage
@@ -31,6 +35,20 @@ DIGEST_BYTES = 12
 KEY_BYTES_MAX = 32
 KEEP_ROWS = (Map, Filter, Operator)
 """A plain `Operator` is a merge."""
+REPLACED_MAX = 100
+"""The most rows that one record names, so that it fits into a batch. A session with more is written repeatedly."""
+STALE_ROW = (
+    "a session has grown, and its new result was filtered out or has failed, so topic {topic} keeps the earlier "
+    "result; write all sessions, with the filter's condition as a field"
+)
+
+
+class _Session(NamedTuple):
+    """A session's result. `replaces` is from `Events.replaces`, and `others` has the ids of the other rows."""
+
+    bounds: Bounds
+    replaces: list[Bounds]
+    others: list[bytes]
 
 
 class RowHeaders:
@@ -47,6 +65,8 @@ class RowHeaders:
         self._origins: list[Origin] = []
         self._headers: list[Headers] = []
         """The origins and the headers of the results that a window is emitting."""
+        self._unwritten: dict[int, _Session] = {}
+        """The results of a session window that have not come to the sink yet, by the ids of their origins."""
         reads = Counter(source.topic for source in stage.pipeline.sources)
         self._passed_topics = {one.topic for one in stage.inputs if reads[one.topic] == 1 and self._keeps(one.target)}
         """The inputs whose rows stay rows. A topic that is read twice can give two records for one."""
@@ -69,18 +89,35 @@ class RowHeaders:
     def _emit_results(self, step: bytes, emit: Emit, events: Events) -> None:
         if events.values and not events.origins[0].withdraws:
             self._origins, self._headers = events.origins, _result_headers(step, events)
+            self._unwritten = _sessions(step, events)
         try:
             emit(events)
+            if any(session.replaces for session in self._unwritten.values()):
+                self._operators[0].context.warn(STALE_ROW.format(topic=self._stage.output))
         finally:
-            self._origins, self._headers = [], []
+            self._origins, self._headers, self._unwritten = [], [], {}
 
     def write(self, events: Events) -> None:
         """Passes a stage's output to the sink."""
-        if self._origins:
+        if self._unwritten:
+            events = self._replace_predecessors(events)
+        elif self._origins:
             events = msgspec.structs.replace(events, headers=self._headers_of(events.origins))
         elif not self._stage.repartitions and any(map(attrgetter("headers"), events.origins)):
             events = msgspec.structs.replace(events, headers=list(map(self._passed_on, events.origins)))
         self._sink(events)
+
+    def _replace_predecessors(self, events: Events) -> Events:
+        """Returns the records for sessions' results, and notes that these now stand for their sessions."""
+        indexes: list[int] = []
+        headers: list[Headers] = []
+        for index, own in enumerate(self._headers_of(events.origins)):
+            bounds, replaces, others = self._unwritten.pop(id(events.origins[index]))
+            replaces[:] = [bounds]
+            for first in range(0, len(others) or 1, REPLACED_MAX):
+                indexes.append(index)
+                headers.append((*own, replaces_header(others[first : first + REPLACED_MAX])))
+        return msgspec.structs.replace(events.take(indexes), headers=headers)
 
     def _headers_of(self, origins: list[Origin]) -> list[Headers]:
         """Returns the headers of those of a window's results that the later steps have kept."""
@@ -97,17 +134,40 @@ class RowHeaders:
         others = without_row(origin.headers)
         if origin.topic not in self._passed_topics:
             return others
-        return (*others, (ROW_HEADER, _digest(self._name_of(origin.topic.encode()) + row)))
+        name = self._name_of(origin.topic.encode())
+        headers = (*others, (ROW_HEADER, _digest(name + row)))
+        if not is_removable(origin.headers):
+            return headers
+        return (*headers, replaces_header(_digest(name + replaced) for replaced in replaced_in(origin.headers)))
+
+
+def _sessions(step: bytes, results: Events) -> dict[int, _Session]:
+    """Returns results by the ids of their origins, if they are a session window's."""
+    if results.replaces is None:
+        return {}
+    sessions = {}
+    for key, value, origin, replaces in zip(
+        results.keys, results.values, results.origins, results.replaces, strict=True
+    ):
+        bounds = [value["start"], value["end"]]
+        others = [_window_name(step, *other) + _key_name(key) for other in replaces if other != bounds]
+        sessions[id(origin)] = _Session(bounds, replaces, others)
+    return sessions
 
 
 def _result_headers(step: bytes, results: Events) -> list[Headers]:
     """Returns each result's header. Hashing is slow, so it is done once for a window, and only for long keys."""
     windows = list(map(itemgetter("start", "end"), results.values))
-    names = {(start, end): _digest(b"%b%d %d" % (step, start, end)) + b"-" for start, end in set(windows)}
-    return [
-        ((ROW_HEADER, names[window] + (hexlify(key) if len(key) <= KEY_BYTES_MAX else b"-" + _digest(key))),)
-        for window, key in zip(windows, results.keys, strict=True)
-    ]
+    names = {window: _window_name(step, *window) for window in set(windows)}
+    return [((ROW_HEADER, names[window] + _key_name(key)),) for window, key in zip(windows, results.keys, strict=True)]
+
+
+def _window_name(step: bytes, start: int, end: int) -> bytes:
+    return _digest(b"%b%d %d" % (step, start, end)) + b"-"
+
+
+def _key_name(key: bytes) -> bytes:
+    return hexlify(key) if len(key) <= KEY_BYTES_MAX else b"-" + _digest(key)
 
 
 def _digest(name: bytes) -> bytes:
