@@ -20,8 +20,9 @@ from zbroker.streams.task.chains import add_key_clocks
 from zbroker.streams.task.default_lateness import add_default_lateness, default_lateness
 from zbroker.streams.task.grace import added_grace
 from zbroker.streams.task.placement import Placement
-from zbroker.streams.task.progress import Clock, Progress
+from zbroker.streams.task.progress import Clock, Progress, TaskSettings
 from zbroker.streams.task.row_headers import RowHeaders
+from zbroker.streams.task.row_history_rules import add_row_histories
 from zbroker.streams.topology import SINK, Stage
 
 
@@ -41,7 +42,7 @@ class OperatorTree:
         sink: Callable[[Events], None],
         progress: Progress,
         placement: Placement,
-        clock: Clock | None,
+        settings: TaskSettings,
     ) -> None:
         self.output_watermark = NO_TIME
         self.is_behind = False
@@ -49,8 +50,9 @@ class OperatorTree:
         self._context = context
         self._placement = placement
         self._operators = [planned.step.make() for planned in stage.steps]
-        self._chains = add_key_clocks(stage, self._operators, context, clock, progress.window_clocks)
-        add_default_lateness(stage, self._operators, context, clock)
+        self._chains = add_key_clocks(stage, self._operators, context, settings.clock, progress.window_clocks)
+        add_default_lateness(stage, self._operators, context, settings.clock)
+        add_row_histories(stage, self._operators, settings)
         rows = RowHeaders(stage, self._operators, sink)
         self._sink = rows.write
         watermarks, added = progress.operator_watermarks, added_grace(stage, progress.fingerprint) or {}

@@ -178,8 +178,8 @@ class Processor:
         self.sent_watermark, self._sent_at = NO_TIME, -inf
 
     def _new_tree(self) -> OperatorTree:
-        clock = self._settings.clock
-        return OperatorTree(self._stage, self._task, self, self._sink.write, self._progress, self._placement, clock)
+        settings = self._settings
+        return OperatorTree(self._stage, self._task, self, self._sink.write, self._progress, self._placement, settings)
 
     def has_work(self) -> bool:
         """Whether `compute` would do something now."""
