@@ -17,12 +17,14 @@ from zbroker.streams.operators.key_clocks import KeyClocks
 from zbroker.streams.operators.key_timers import KeyTimers
 from zbroker.streams.operators.pace import Pace
 from zbroker.streams.operators.process import ProcessWithTimer
+from zbroker.streams.operators.row_history import RowHistoryOperator
 from zbroker.streams.task import routes, window_rules
 from zbroker.streams.task.former_windows import FormerWindows, former_rules
 from zbroker.streams.task.grace import added_grace
 from zbroker.streams.task.placement import Placement
 from zbroker.streams.task.progress import Clock, Progress, TaskSettings
 from zbroker.streams.task.row_headers import RowHeaders
+from zbroker.streams.task.row_history_rules import has_row_history
 from zbroker.streams.topology import SINK, Stage, Step
 
 
@@ -54,7 +56,7 @@ class OperatorTree:
         self._is_capped = window_rules.closes_by_capped_clock(stage, settings, self.rules)
         has_pace = context.timing.reads_sources and any(rule != "shared" for rule in self.rules.values())
         self._pace = Pace(context, progress.capped) if has_pace else None
-        self._operators = [self._make(index, settings.clock) for index in range(len(stage.steps))]
+        self._operators = [self._make(index, settings) for index in range(len(stage.steps))]
         self._timers = [operator for operator in self._operators if isinstance(operator, KeyTimers)]
         self._awaited = 0
         """How many more withdrawals than corrections this transaction has read."""
@@ -87,15 +89,17 @@ class OperatorTree:
         self._former = FormerWindows(stage, self._operators, self._routes, context.store, progress)
         self.is_behind = self._former.exist
 
-    def _make(self, index: int, clock: Clock | None) -> Operator:
+    def _make(self, index: int, settings: TaskSettings) -> Operator:
         """Returns the operator of a step, with the clock and the budget that the step has in this task."""
-        stage, context = self._stage, self._context
+        stage, context, clock = self._stage, self._context, settings.clock
         planned = stage.steps[index]
         if planned.prefix in self.rules:
             return planned.step.make(window_rules.plan(stage, index, self.rules[planned.prefix], context, self._pace))
         if planned.step.is_running:
             return planned.step.make(window_rules.budget_for(context, planned.step))
         operator = planned.step.make()
+        if isinstance(operator, RowHistoryOperator):
+            operator.has_history = has_row_history(stage, index, settings, context)
         # A later stage would find a timer's results late if they had the time of their key.
         if type(operator) is not ProcessWithTimer or stage.sends_watermarks or has_windows(planned.step):
             return operator
