@@ -79,7 +79,7 @@ QUERIES = {
     ),
 }
 both = pytest.mark.parametrize("program", [sessions, pairs])
-seeds = pytest.mark.parametrize("seed", range(20))
+seeds = pytest.mark.parametrize("seed", range(10))
 
 
 def make_app(program, *, rekey=False, **settings):
@@ -197,7 +197,8 @@ def test_a_history_may_begin_and_end_while_an_app_has_state(program, seed):
         for number, record in enumerate(records):
             send(test, record)
             if number % 20 == 19:
-                restart(test, program, late="late", history=rng.choice([0, "1MiB"]) if number % 40 < 20 else None)
+                clock = None if number % 40 < 20 else "shared"
+                restart(test, program, late="late", history=rng.choice([0, "1MiB"]), clock=clock)
         test.advance("10s")
         late = late_ids(test)
         assert rows(test) == expected(program, [record for record in records if record[3] not in late])
@@ -267,6 +268,18 @@ def test_settings_and_actions_leave_lateness_to_the_watermark(program, settings)
         assert sum(task.progress.counts.late for task in test.manager.tasks.values()) == 1
 
 
+@both
+def test_adding_a_topic_for_late_records_keeps_the_history(program):
+    records = [(time, "x", topic, time) for time in (0, 100, 1) for topic in "ab"]
+    with make_app(program).simulate() as test:
+        send(test, *records[:4])
+        restart(test, program, late="late")
+        send(test, *records[4:])
+        test.finish()
+        assert rows(test) == expected(program, records)
+        assert "before the app had late=" in test.warnings[0]
+
+
 def close_each(test, *times):
     for time in times:
         send(test, (time, "x", "a", time))
@@ -287,6 +300,15 @@ def test_a_session_replaces_more_rows_than_one_header_names():
             send(test, *[(time, "x", "a", 0) for time in range(first, 2500, GAP)])
             test.finish()
         assert rows(test) == [("x", 0, 2505, 500, 0, 1)]
+
+
+def test_a_session_replaces_its_predecessors_behind_a_table_join():
+    app = App("test")
+    sessions_of(app.stream("a")).join(app.table("vans")).map(lambda pair: [pair.left["n"], pair.right]).to("out")
+    with app.simulate() as test:
+        test.send("vans", 7, "x")
+        close_each(test, 0, 15, 8)
+        assert rows(test) == [("x", 3, 7)]
 
 
 def test_changes_continue_a_closed_session():

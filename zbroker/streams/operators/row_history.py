@@ -25,7 +25,7 @@ from zbroker.streams.operators.base import Context, KeyedOperator
 from zbroker.streams.operators.blocks import ROW_BYTES
 from zbroker.streams.operators.history import BEYOND_HISTORY, SPARE_SHARE
 from zbroker.streams.operators.key_clocks import is_unset
-from zbroker.streams.state_store import TimeIndex, time_bytes
+from zbroker.streams.state_store import StateStore, TimeIndex, time_bytes
 
 EDGES_BYTES = 32 << 20
 """Room for about 100,000 small rows. It counts bytes, since one key of a join can have any number of rows waiting."""
@@ -54,6 +54,15 @@ class _Totals(msgspec.Struct):
     floor: int | None = None
 
 
+def _stored_totals(store: StateStore, prefix: bytes) -> _Totals:
+    return _Totals(*store.get(prefix + b"h") or ())
+
+
+def had_history(store: StateStore, prefix: bytes) -> bool:
+    """Returns whether the step with a prefix had a history at its last commit."""
+    return _stored_totals(store, prefix).floor is not None
+
+
 def is_impossible(time: int, watermark: int) -> bool:
     """Returns whether an event is from the future or from an unset clock, given its entry of `Events.watermarks`."""
     return watermark == END_OF_TIME or is_unset(time, watermark)
@@ -71,7 +80,7 @@ class RowHistoryOperator(KeyedOperator):
     def open(self, context: Context, prefix: bytes, emit: Callable[[Events], None]) -> None:
         super().open(context, prefix, emit)
         self._edges = TimeIndex(self.store, prefix + b"w")
-        self._totals = _Totals(*self.store.get(prefix + b"h") or ())
+        self._totals = _stored_totals(self.store, prefix)
         if not self.has_history:
             self._totals.floor = None
         elif self._totals.floor is None:  # up to now, the watermark has deleted rows

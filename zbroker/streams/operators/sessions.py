@@ -192,26 +192,28 @@ class SessionAggregation(RowHistoryOperator, WindowAggregation):
         """Returns the results of sessions. A later aggregate first gets the withdrawals of their predecessors."""
         if self._changes:
             return super()._results_of(windows)
-        if self.is_shown:
-            results = super()._results_of(windows)
-            rows = zip(results.keys, results.values, strict=True)
-            results.replaces = [self._given[key, value["end"]] for key, value in rows]
-            return results
-        withdrawals, results = Events(), Events(isolated=True)
+        if not self.is_shown:
+            self._withdraw_predecessors(windows)
+            return super()._results_of(windows)
+        results = super()._results_of(windows)
+        rows = zip(results.keys, results.values, strict=True)
+        results.replaces = [self._given[key, value["end"]] for key, value in rows]
+        return results
+
+    @property
+    def _may_correct(self) -> bool:
+        return self.has_history and not self.is_shown
+
+    def _withdraw_predecessors(self, windows: list[Window]) -> None:
+        withdrawals = Events()
         lead = self._lead
-        for key, start, end, kept in windows:
+        for key, start, end, _ in windows:
             given = self._given[key, end]
             for former_start, former_end in given:
                 append_withdrawal(withdrawals, key, former_end - lead, self._name(key, former_start), not lead)
-            origin = Origin(
-                "aggregate", -1, -1, end - lead, key, ends_window=not lead, corrects=bool(given),
-                result=self._name(key, start) if self.has_history else b"",
-                stamp=max(0, start) if self._stamps_start else None,
-            )  # fmt: skip
-            self._append_result(results, origin, kept, {"start": start, "end": end})
+                self._withdrawn.add(self._name(key, start))
             given[:] = [[start, end]]
         self.emit(withdrawals)
-        return results
 
     def _name(self, key: bytes, start: int) -> bytes:
         return key + time_bytes(start) + self.place

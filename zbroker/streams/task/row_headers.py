@@ -1,8 +1,8 @@
 """Gives a window's results the header by which readers know that a correction replaces a result.
 
-A result is a row only if nothing but `map`, `filter` and `merge` lies between its window and the topic. Any other step
-can make several records of one, or change the key, and a reader would then hide all but one of those records. The same
-holds for rows that an app reads from a topic.
+A result is a row only if nothing but `map`, `filter`, `merge` and joins with tables lies between its window and the
+topic. Any other step can make several records of one, or change the key, and a reader would then hide all but one of
+those records. The same holds for rows that an app reads from a topic.
 
 A session that has grown is another row, and names the rows that it replaces. A filter may have dropped some of its
 predecessors, so the session learns here which of its results are in the topic.
@@ -26,6 +26,7 @@ from zbroker.client.records import Headers
 from zbroker.formats.row_versions import ROW_HEADER, is_removable, replaced_in, replaces_header, row_in, without_row
 from zbroker.streams.events import Bounds, Events, Origin
 from zbroker.streams.operators.base import Operator
+from zbroker.streams.operators.join import TableJoin
 from zbroker.streams.operators.stateless import Filter, Map
 from zbroker.streams.topology import SINK, PlannedStep, Stage
 
@@ -33,7 +34,7 @@ Emit = Callable[[Events], None]
 
 DIGEST_BYTES = 12
 KEY_BYTES_MAX = 32
-KEEP_ROWS = (Map, Filter, Operator)
+KEEP_ROWS = (Map, Filter, TableJoin, Operator)
 """A plain `Operator` is a merge."""
 REPLACED_MAX = 100
 """The most rows that one record names, so that it fits into a batch. A session with more is written repeatedly."""

@@ -1,63 +1,41 @@
-"""Decides which inner joins and session windows take records in any order (`operators.row_history`)."""
+"""Decides which inner joins and session windows take records in any order (`operators.row_history`).
+
+The limits are those of time windows (`window_rules`). With a limit, the watermark decides what is late.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-
 from zbroker.streams.lineage import lateness_of, later_steps
-from zbroker.streams.operators.base import Operator
+from zbroker.streams.operators.base import Context
 from zbroker.streams.operators.join import StreamJoin
-from zbroker.streams.operators.row_history import RowHistoryOperator
-from zbroker.streams.operators.sessions import SessionAggregation
+from zbroker.streams.operators.row_history import had_history
 from zbroker.streams.task.progress import TaskSettings
-from zbroker.streams.task.row_headers import KEEP_ROWS
-from zbroker.streams.topology import PlannedStep, Stage, Step
+from zbroker.streams.task.window_rules import LATE_ADDED, can_take_back
+from zbroker.streams.topology import Stage, Step
 
 
-def add_row_histories(stage: Stage, operators: Sequence[Operator], settings: TaskSettings) -> None:
-    """Tells the joins and session windows of a stage whether they have a history."""
-    for planned, operator in zip(stage.steps, operators, strict=True):
-        if isinstance(operator, RowHistoryOperator):
-            operator.has_history = has_row_history(stage, planned, settings)
-
-
-def has_row_history(stage: Stage, planned: PlannedStep, settings: TaskSettings) -> bool:
+def has_row_history(stage: Stage, index: int, settings: TaskSettings, context: Context) -> bool:
     """Returns whether a join of streams or a session window keeps rows that the watermark has passed."""
-    path = [(stage, planned), *later_steps(stage, planned.target)]
-    steps = [one.step for _, one in path]
-    has_late_topic = bool(stage.pipeline.late) or any(step.late for step in steps)
-    if settings.clock == "shared" or (has_late_topic and settings.history is None):
-        return False
-    if lateness_of(*planned.step.inputs):
+    planned = stage.steps[index]
+    steps = [one.step for _, one in later_steps(stage, index)]
+    if settings.clock == "shared" or lateness_of(*planned.step.inputs):
         return False
     if planned.step.is_join:
-        return all(map(_takes_old_records, steps))
-    return not stage.pipeline.is_read_by_app and _replaces_results(path)
+        is_safe = all(map(_takes_old_records, steps))
+    else:
+        is_safe = can_take_back(stage, index) and not any(step.sets_lateness for step in steps)
+    diverts = settings.history is None and any(step.late or stage.pipeline.late for step in steps)
+    if not is_safe or not diverts:
+        return is_safe
+    goes_on = had_history(context.store, planned.prefix)
+    if goes_on:
+        context.warn(LATE_ADDED)
+    return goes_on
 
 
 def _takes_old_records(step: Step) -> bool:
-    """Returns whether a step's results do not depend on the order of its records."""
+    """Returns whether a step does nothing that an older record would have to undo, or can undo it."""
+    if step.is_window or step.takes_withdrawals or step.state in ("", "table join"):
+        return True
     operator = step.make()
-    if isinstance(operator, StreamJoin):
-        return not operator.keeps_left
-    return step.is_window or _takes_withdrawals(step)
-
-
-def _takes_withdrawals(step: Step) -> bool:
-    if step.is_window:
-        return not step.sets_lateness and not isinstance(step.make(), SessionAggregation)
-    if step.is_running:
-        return step.make().can_follow_keys
-    return step.state in ("", "table join")
-
-
-def _replaces_results(path: list[tuple[Stage, PlannedStep]]) -> bool:
-    """Returns whether a corrected result of the first step replaces the earlier result, up to the topic."""
-    steps = [planned.step for _, planned in path]
-    last = max(index for index, step in enumerate(steps) if step.is_window or step.is_running)
-    return (
-        all(map(_takes_withdrawals, steps[1:]))
-        and not any(step.updates for step in steps[:last])
-        and not path[last][0].repartitions
-        and all(type(step.make()) in KEEP_ROWS for step in steps[last + 1 :])
-    )
+    return isinstance(operator, StreamJoin) and not operator.keeps_left
