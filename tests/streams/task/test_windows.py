@@ -172,7 +172,8 @@ def test_many_open_sessions_are_those_of_the_sorted_records(seed):
     assert [one["n"] for one in test.state("out")["k"]] == list(map(len, model))
     test.advance("1m")
     assert counts(test) == [("k", one[0], one[-1] + 10, len(one)) for one in model]
-    assert committed(test).counts.state_keys == 0
+    assert "k" not in test.state("out")
+    assert committed(test).counts.state_keys == 2 * len(model) + 1, "two rows for each closed session, and their size"
 
 
 @pytest.mark.parametrize("windows", [tumbling("1m"), hopping("2m", "1m"), session("1m")])
