@@ -121,6 +121,12 @@ def committed(test: AppSimulation, task: int = 0) -> Progress:
     return msgspec.msgpack.decode(commit_log(test, task).batches[-1].records(0)[1][-1].value, type=Progress)
 
 
+def late_count(test: AppSimulation) -> int:
+    """Returns the late records of all tasks. A late record alone causes no commit."""
+    test.run()
+    return sum(task.progress.counts.late for task in test.manager.tasks.values())
+
+
 def skip(test: AppSimulation) -> list[str]:
     """Does what `zbroker app skip` does, and starts the app again. Returns what is given up."""
     skips = []

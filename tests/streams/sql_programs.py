@@ -167,8 +167,3 @@ def play(test, program, records, rng):
             test.advance("6s")
         elif chance < 0.06:
             test.finish()
-
-
-def late_count(test):
-    test.run()
-    return sum(task.progress.counts.late for task in test.manager.tasks.values())

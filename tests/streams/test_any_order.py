@@ -3,7 +3,8 @@
 import random
 
 import pytest
-from streams.sql_programs import Program, late_count, play, random_records
+from streams.apps import late_count
+from streams.sql_programs import Program, play, random_records
 
 pytestmark = pytest.mark.slow
 

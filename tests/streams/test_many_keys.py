@@ -48,7 +48,7 @@ def drop_batches(test):
 @pytest.mark.timeout(7200)
 @pytest.mark.parametrize("build", [windowed, timed])
 def test_memory_and_state_level_off_while_each_record_brings_a_new_key(build):
-    app = App("app")
+    app = App("app", history="8MiB")
     build(app.stream("in")).to("out")
     peaks = []
     with app.simulate() as test:

@@ -227,15 +227,22 @@ def test_an_app_that_does_not_fit_the_cluster_does_not_start(
     assert deployment.values() == numbered(1)
 
 
-def test_show_says_which_clock_each_window_has(deployment: Deployment) -> None:
-    deployment.create("in", "own", "moved")
-    app = App("app")
-    app.stream("in").window(tumbling("1m")).aggregate(n=total()).to("own")
-    app.stream("in").key(str).window(tumbling("1h")).aggregate(n=total()).to("moved")
+def test_show_says_which_records_each_window_takes(deployment: Deployment) -> None:
+    deployment.create("in", "own", "moved", "whole", "full")
+    with Producer(deployment.servers) as producer:
+        for minute in range(10):
+            producer.send("in", b"1", key=b"k", timestamp=1_750_000_000_000 + minute * 60_000)
+    app = App("app", history=0)
+    app.stream("in").window(tumbling("1m"), allowed_lateness="1m").aggregate(n=total()).to("own")
+    app.stream("in").key(str).window(tumbling("1h"), allowed_lateness="0").aggregate(n=total()).to("moved")
+    app.stream("in").window(tumbling("1h")).aggregate(n=total()).to("whole")
+    app.stream("in").window(tumbling("1m")).aggregate(n=total()).to("full")
     app.run(until_end=True)
     said = deployment.command("show", "app")
     assert "own: window(size=1m, every=1m, grace=1s) has a clock for each key" in said
     assert "moved: window(size=1h, every=1h, grace=1s) has one clock for all keys" in said
+    assert "whole: window(size=1h, every=1h, grace=1s) takes any record" in said.splitlines()
+    assert "full: window(size=1m, every=1m, grace=1s) takes any record since 2025-06-1" in said
 
 
 def test_the_commands_show_an_error_and_the_ways_past_it(deployment: Deployment) -> None:

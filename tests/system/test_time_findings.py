@@ -70,7 +70,7 @@ def test_each_node_names_the_dropped_record_and_no_http_port_can_show_it():
     for machine in site.cluster.machines.values():
         (finding,) = [one for one in machine.broker.health.findings() if one.code == "app_drops_late"]
         assert r"One is key 'secret'\n." in finding.sentence
-        assert 'App(late="TOPIC", clock="key")' in finding.sentence
+        assert 'App(history="32MiB", late="TOPIC")' in finding.sentence
         assert "secret" not in without_data(finding).sentence
         # An older node would show the findings of a handshake as they are.
         assert "secret" not in str([peer.handshake.findings for peer in machine.broker.peers.by_name.values()])

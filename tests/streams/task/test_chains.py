@@ -157,8 +157,9 @@ def test_a_record_is_paired_again_when_the_other_side_is_corrected(how, options)
 
 @pytest.mark.slow
 @pytest.mark.parametrize("joined", [{"how": "asof", "ttl": "1m"}, {"how": "left", "within": "0"}])
-def test_what_corrections_need_is_forgotten_after_the_lateness(joined):
-    app = App("app")
+def test_without_a_history_what_corrections_need_lasts_for_the_lateness(joined, monkeypatch):
+    monkeypatch.setattr("zbroker.streams.operators.key_clocks.KEYS_KEPT", 0)
+    app = App("app", history=0)
     pairs = minutes_of(app).key(lambda _: "all").join(minutes_of(app).key(lambda _: "all"), **joined)
     hourly(pairs.map(lambda pair: pair.left)).aggregate(n=total("n"), kinds=distinct("n")).to("out")
     test = simulate(app)

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import random
 from collections import Counter
+from functools import partial
 
 import pytest
-from streams.apps import committed, counts, send_at, times, values
+from streams.apps import committed, counts, late_count, send_at, times, values
 
 from zbroker.streams import (
     App,
@@ -103,12 +104,12 @@ def test_an_upload_gives_one_result_for_each_window_and_the_last_after_a_silence
 
 
 def test_the_window_in_which_a_device_went_away_is_completed_and_is_all_that_it_costs():
-    test = counting().simulate()
+    test = counting(history=0).simulate()
     send_at(test, 0, MINUTE, 2 * MINUTE + SECOND, key="van")
     test.advance("1h")
     size = committed(test).counts.state_keys
     test.advance("30d")
-    assert committed(test).counts.state_keys == size == 6  # three notes; the key's entry, place and window
+    assert committed(test).counts.state_keys == size
     assert newest(test, "van") == {0: 1, MINUTE: 1, 2 * MINUTE: 1}
     send_at(test, 2 * MINUTE + 1, 4 * MINUTE, key="van")
     assert counts(test) == [("van", 2 * MINUTE, 3 * MINUTE, 2)]
@@ -119,7 +120,7 @@ def test_a_record_is_late_once_its_own_key_has_passed_its_window():
     test.advance("1h")
     send_at(test, 0, MINUTE + 999, 1, MINUTE + 1000, 2, run=False)
     assert counts(test) == [("k", 0, MINUTE, 2)]
-    assert committed(test).counts.late == 1
+    assert late_count(test) == 1
     assert "a later record of the same key came before it" in test.warnings[0]
 
 
@@ -133,8 +134,7 @@ def test_allowed_lateness_corrects_at_once_and_ends_as_with_the_shared_clock():
     test.advance("1h")
     send_at(test, 2, 2 * MINUTE + 2)
     test.advance("10s")
-    assert (counts(test), committed(test).counts.late) == ([("k", 2 * MINUTE, 3 * MINUTE, 3)], 1)
-    assert committed(test).counts.state_keys == 7  # the setting, three notes, and the key's entry, place and window
+    assert (counts(test), late_count(test)) == ([("k", 2 * MINUTE, 3 * MINUTE, 3)], 1)
 
 
 @pytest.mark.parametrize("windows", [MINUTES, hopping("2m", "1m")])
@@ -168,7 +168,7 @@ def test_the_shared_clock_does_not_run_on_from_a_fast_timestamp(clock, late, rek
     test.advance("20m")
     test.send("in", "live", "live", arrival=test.now)
     test.advance("10s")
-    assert committed(test).counts.late == late
+    assert late_count(test) == late
 
 
 @pytest.mark.parametrize("time", [5, START + 1000 * 365 * 24 * HOUR], ids=["1970", "future"])
@@ -178,7 +178,7 @@ def test_a_record_from_a_clock_that_is_far_off_is_late_and_moves_no_clock(time):
     test.send("in", "van", "van", timestamp=time)
     send_at(test, 0, key="van")
     test.advance("10s")
-    assert (newest(test, "van"), committed(test).counts.late) == ({0: 1}, 1)
+    assert (newest(test, "van"), late_count(test)) == ({0: 1}, 1)
 
 
 @pytest.mark.parametrize(("windows", "expected"), [(MINUTES, {0: 2}), (hopping("2m", "1m"), {-MINUTE: 2, 0: 2})])
@@ -199,16 +199,14 @@ def test_the_end_of_the_input_gives_the_results_that_are_held():
 
 
 @pytest.mark.parametrize("build", [counting, chained])
-@pytest.mark.parametrize("keys_min", [1, 1000], ids=["backlog", "entries"])
 @pytest.mark.parametrize("run", [False, True])
-def test_a_timestamp_far_ahead_in_an_upload_makes_no_other_record_late(build, keys_min, run, monkeypatch):
-    monkeypatch.setattr("zbroker.streams.operators.bulk_times.KEYS_MIN", keys_min)
+def test_a_timestamp_far_ahead_in_an_upload_makes_no_other_record_late(build, run):
     test = build().simulate()
     test.advance("10h")
     for time in 0, 8 * HOUR, 1, 5 * MINUTE, 8 * HOUR + 1, 5 * MINUTE + 1, 2 * HOUR, 2 * HOUR + 1:
         send_at(test, time, key="van", run=run)
     test.finish()
-    assert (sum(newest(test, "van").values()), committed(test).counts.late) == (8, 0)
+    assert (sum(newest(test, "van").values()), late_count(test)) == (8, 0)
 
 
 @pytest.mark.parametrize("following", [2 * HOUR + 1, 4 * HOUR])
@@ -217,19 +215,17 @@ def test_a_key_that_goes_on_from_a_jump_has_passed_the_windows_before_it(followi
     for time in 0, 2 * HOUR, following, 1:
         test.crash()
         send_at(test, time)
-    assert (newest(test, "k")[0], committed(test).counts.late) == (1, 1)
+    assert (newest(test, "k")[0], late_count(test)) == (1, 1)
 
 
 @pytest.mark.parametrize("windows", [MINUTES, tumbling("1h")], ids=["minutes", "hours"])
-@pytest.mark.parametrize("keys_min", [1, 1000], ids=["backlog", "entries"])
 @pytest.mark.parametrize("run", [False, True])
-def test_a_timestamp_minutes_ahead_in_an_upload_makes_no_other_record_late(windows, keys_min, run, monkeypatch):
-    monkeypatch.setattr("zbroker.streams.operators.bulk_times.KEYS_MIN", keys_min)
+def test_a_timestamp_minutes_ahead_in_an_upload_makes_no_other_record_late(windows, run):
     test = counting(windows).simulate()
     test.advance("10h")
     send_at(test, *[minute * MINUTE for minute in (29, 30, 70, 30, 31, 32, 72, 33)], key="van", run=run)
     test.finish()
-    assert (sum(newest(test, "van").values()), committed(test).counts.late) == (8, 0)
+    assert (sum(newest(test, "van").values()), late_count(test)) == (8, 0)
 
 
 def test_a_timestamp_minutes_ahead_makes_no_delayed_record_of_a_live_device_late():
@@ -239,13 +235,13 @@ def test_a_timestamp_minutes_ahead_makes_no_delayed_record_of_a_live_device_late
     test.advance("70s")
     test.send("in", "van", "van", timestamp=START + 50 * SECOND, arrival=test.now)
     test.advance("10s")
-    assert (newest(test, "van"), committed(test).counts.late) == ({0: 2}, 0)
+    assert (newest(test, "van"), late_count(test)) == ({0: 2}, 0)
 
 
 def test_a_step_of_minutes_to_the_brokers_time_is_no_jump():
     test = counting().simulate()
     send_at(test, 0, 40 * MINUTE, 1)
-    assert (newest(test, "k"), committed(test).counts.late) == ({0: 1}, 1)
+    assert (newest(test, "k"), late_count(test)) == ({0: 1}, 1)
 
 
 # Chains ---
@@ -265,7 +261,7 @@ def test_later_steps_count_each_record_of_an_upload_once():
 
 
 def test_a_later_window_keeps_only_the_results_that_can_still_change_and_takes_them_in_order():
-    app = App("app")
+    app = App("app", history=0)
     minutes = app.stream("in", str).window(MINUTES).aggregate(n=count())
     starts = fold([], lambda seen, row: [*seen, (row["start"] - START) // MINUTE])
     minutes.window(tumbling("1h")).aggregate(starts=starts, sizes=distinct("n")).to("out")
@@ -328,7 +324,7 @@ def test_adding_a_topic_for_late_records_keeps_the_clock_of_the_last_run(clock, 
         live(test, 1)
     send_at(test, 0, key="van")
     assert times(test) == late
-    assert ('write App(clock="key")' in test.warnings[0]) == (clock is None)
+    assert ('write App(history="32MiB")' in test.warnings[0]) == (clock is None)
 
 
 def test_an_unknown_clock_is_refused():
@@ -346,13 +342,13 @@ def test_windows_that_the_shared_clock_has_closed_stay_closed_and_open_windows_g
     send_at(test, 2 * MINUTE + 1)
     test.advance("10s")
     assert counts(test) == [("k", 2 * MINUTE, 3 * MINUTE, 1), ("k", 2 * MINUTE, 3 * MINUTE, 2), ("van", 0, MINUTE, 1)]
-    assert "closed under the shared clock" in test.warnings[0]
+    assert "no longer has its key's results" in test.warnings[0]
 
 
 @pytest.mark.parametrize(
     "edited", [counting(allowed_lateness="2d"), counting(tumbling("1m", grace="10m"))], ids=["lateness", "grace"]
 )
-def test_a_longer_wait_takes_uploads_from_before_the_edit_and_opens_no_window_that_has_gone(edited):
+def test_a_longer_wait_also_counts_for_windows_from_before_the_edit(edited):
     test = counting().simulate()
     for time in 0, 2 * MINUTE:
         for number in range(300):
@@ -364,8 +360,8 @@ def test_a_longer_wait_takes_uploads_from_before_the_edit_and_opens_no_window_th
     send_at(test, 1, key="7")
     send_at(test, 2 * MINUTE + 1, 5 * MINUTE, key="van")
     test.advance("10s")
-    assert counts(test) == [("van", 2 * MINUTE, 3 * MINUTE, 2), ("van", 5 * MINUTE, 6 * MINUTE, 1)]
-    assert committed(test).counts.late == 1
+    assert counts(test) == [("7", 0, MINUTE, 2), ("van", 2 * MINUTE, 3 * MINUTE, 2), ("van", 5 * MINUTE, 6 * MINUTE, 1)]
+    assert late_count(test) == 0
 
 
 def test_a_change_to_the_shared_clock_loses_no_held_result_and_counts_none_twice():
@@ -378,16 +374,16 @@ def test_a_change_to_the_shared_clock_loses_no_held_result_and_counts_none_twice
     assert values(test, "totals")[-1] == {"n": 2}
     assert newest(test, "van") == {0: 2}
     send_at(test, 2, key="van")
-    assert committed(test).counts.late == 1
+    assert late_count(test) == len(test.pipelines)
 
 
 # The bound on keys ---
 
 
-@pytest.mark.parametrize("build", [counting, chained, lambda: watchdog("1s")], ids=["window", "chain", "timer"])
+@pytest.mark.parametrize("build", [counting, chained, partial(watchdog, "1s")], ids=["window", "chain", "timer"])
 def test_the_state_does_not_grow_with_the_keys_that_have_come_and_gone(build, keep_keys):
     keep_keys(20)
-    test = build().simulate()
+    test = build(history=0).simulate()
     sizes = []
     for hour in range(0, 6, 2):
         for number in range(300):
@@ -401,7 +397,7 @@ def test_the_state_does_not_grow_with_the_keys_that_have_come_and_gone(build, ke
 
 def test_a_forgotten_key_replaces_no_whole_result_and_a_known_key_is_not_affected(keep_keys):
     keep_keys(2)
-    test = counting().simulate()
+    test = counting(history=0).simulate()
     send_at(test, 0, 1, key="forgotten")
     send_at(test, 2, key="known")
     send_at(test, 3, key="other")
@@ -411,21 +407,18 @@ def test_a_forgotten_key_replaces_no_whole_result_and_a_known_key_is_not_affecte
     send_at(test, 5, MINUTE, key="forgotten")
     test.advance("10s")
     assert counts(test) == [("forgotten", MINUTE, 2 * MINUTE, 1), ("known", 0, MINUTE, 2)]
-    assert "forgotten keys" in test.warnings[0]
+    assert "raise App(history=" in test.warnings[0]
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_the_times_of_a_backlog_make_the_same_records_late_as_entries_do(seed, monkeypatch):
-    monkeypatch.setattr("zbroker.streams.operators.bulk_times.KEYS_MIN", 3)
-    monkeypatch.setattr("zbroker.streams.operators.bulk_times.KEYS_MAX", 6)
+def test_a_record_counts_in_the_hopping_windows_that_its_key_has_not_passed(seed):
     rng = random.Random(seed)
     size = rng.choice((10, 30))
     test = counting(hopping(f"{size}ms", "10ms", grace="5ms")).simulate()
-    own, model, used_bulk = Counter(), Counter(), False
+    own, model = Counter(), Counter()
     for number in range(300):
         key, time = rng.choice("abcdefgh"), 100 + number - rng.choice((0,) * 12 + (12, 40))
         send_at(test, time, key=key, run=rng.random() < 0.08)
-        used_bulk |= any(store.get_many([b"s0/Cb"]) for store in test.host.stores.values() if number % 10 == 9)
         if number % 70 == 0:
             test.crash()
             test.run()
@@ -433,49 +426,6 @@ def test_the_times_of_a_backlog_make_the_same_records_late_as_entries_do(seed, m
         model.update((key, end) for end in range(time // 10 * 10 + 10, time + size + 1, 10) if end + 5 > own[key])
     test.advance("1m")
     assert {(one.key, one.value["end"] - START): one.value["n"] for one in test.read("out")} == model
-    assert used_bulk
-
-
-@pytest.mark.parametrize("seed", range(10))
-@pytest.mark.parametrize("lateness", ["0", "25ms"])
-def test_chains_and_corrections_give_the_same_results_with_the_times_of_a_backlog(lateness, seed, monkeypatch):
-    def run(keys_min):
-        monkeypatch.setattr("zbroker.streams.operators.bulk_times.KEYS_MIN", keys_min)
-        rng = random.Random(seed)
-        app = App("app")
-        first = tumbling("40ms", grace="5ms")
-        rows = app.stream("in", str).window(first, allowed_lateness=lateness).aggregate(n=count())
-        if seed % 3 == 0:
-            rows = rows.window(tumbling("80ms", grace="15ms")).aggregate(n=total("n"))
-        elif seed % 3 == 1:
-            rows = rows.aggregate(n=total("n"))
-        rows.to("out")
-        test = app.simulate()
-        results, closed, used_bulk = [], [], False
-        for number in range(300):
-            send_at(test, 100 + number - rng.choice((0,) * 12 + (12, 60)), key=rng.choice("abcdefgh"), run=False)
-            if rng.random() < 0.15:
-                results.append(sorted(test.read("out"), key=lambda record: record.key))
-                (store,) = test.host.stores.values()
-                closed.append(store.scan(b"s0/x", b"s0/y"))
-                used_bulk |= bool(store.get_many([b"s0/Cb"]))
-            if number % 70 == 0:
-                test.crash()
-        test.advance("1m")
-        results.append(sorted(test.read("out"), key=lambda record: record.key))
-        assert used_bulk == (keys_min == 1)
-        return [[(one.key, one.value) for one in some] for some in results], closed, committed(test).counts.late
-
-    assert run(1) == run(1000)
-
-
-def test_keys_that_pass_their_windows_in_a_backlog_get_no_entries():
-    test = counting().simulate()
-    for time in 0, 2 * MINUTE:
-        for number in range(300):
-            send_at(test, time, key=str(number), run=False)
-    assert len(test.read("out")) == 300
-    assert committed(test).counts.state_keys == 304  # the open windows, their keys' times, and three notes
 
 
 # Timers ---

@@ -48,10 +48,10 @@ def app_of(shape, **options):
     return app
 
 
-def simulation(shape):
+def simulation(shape, **options):
     """Returns a simulation in which a live key has closed the windows of the first ten days."""
-    test = app_of(shape).simulate()
-    test.advance("3d" if "key" in shape else "10d")  # the default lateness around `.key()` is a week
+    test = app_of(shape, **options).simulate()
+    test.advance("10d")
     for topic in TOPICS:
         test.send(topic, "live", "live")
     test.advance("10s")
@@ -98,7 +98,7 @@ def test_a_live_topic_does_not_make_the_upload_of_another_late():
 
 
 def test_the_time_without_a_worker_does_not_count_as_waiting():
-    test = simulation("tumbling")
+    test = simulation("lateness")
     test.crash()
     test.host.seconds += 3 * DAY / 1000
     upload(test, "trips", SHIFT)
@@ -107,60 +107,19 @@ def test_the_time_without_a_worker_does_not_count_as_waiting():
 
 
 @pytest.mark.parametrize("shape", ["tumbling", "hopping", "distinct", "chain", "running total"])
-def test_after_a_day_an_absent_key_costs_only_its_last_windows_and_older_records_are_late(shape):
-    sizes = []
-    for times in SHIFT, range(-DAY, SHIFT.stop, SHIFT.step):
-        test = simulation(shape)
-        upload(test, "trips", times)
-        test.advance("25h")
-        upload(test, "charges", [1])
-        assert (newest(test), committed(test).counts.late) == (plain_python(shape, times), 1)
-        sizes.append(committed(test).counts.state_keys)
-    assert sizes[0] == sizes[1]
-
-
-def test_the_state_of_a_live_key_that_writes_one_topic_stops_growing(monkeypatch):
-    monkeypatch.setattr("zbroker.streams.task.chains.MERGE_WINDOWS_MAX", 3)
-    test = app_of("running total").simulate()
-    sizes = []
-    for _ in range(12):
-        test.send("trips", "van", "van")
-        test.advance("1h")
-        sizes.append(committed(test).counts.state_keys)
-    assert sizes[6] == sizes[-1]
-
-
-def test_a_key_that_is_forgotten_while_its_windows_linger_leaves_no_state(monkeypatch):
-    monkeypatch.setattr("zbroker.streams.operators.key_clocks.KEYS_KEPT", 1)
-    sizes = []
-    for times in [], SHIFT:
-        test = simulation("chain")
-        upload(test, "trips", times)
-        test.send("trips", "live", "live")
-        test.advance("25h")
-        sizes.append(committed(test).counts.state_keys)
-    assert sizes[0] == sizes[1]
-
-
-@pytest.mark.parametrize("shape", ["tumbling", "running total"])
-@pytest.mark.parametrize("keys_min", [1, 1000], ids=["backlog", "entries"])
-def test_windows_that_went_without_a_wait_in_an_earlier_version_stay_gone(shape, keys_min, monkeypatch):
-    monkeypatch.setattr("zbroker.streams.operators.bulk_times.KEYS_MIN", keys_min)
-    with monkeypatch.context() as earlier:
-        earlier.setattr("zbroker.streams.task.chains.MERGE_WAIT_MAX", 0)
-        test = simulation(shape)
-        upload(test, "trips", SHIFT)
-    test.crash()
-    following = [time + SHIFT.stop for time in SHIFT]
-    upload(test, "trips", following)
-    upload(test, "charges", [1, *following])
-    assert (newest(test), committed(test).counts.late) == (plain_python(shape, [*SHIFT, *following, *following]), 1)
+@pytest.mark.parametrize(("options", "late"), [({}, 0), ({"late": "late", "clock": "key"}, 1)], ids=["default", "key"])
+def test_only_with_a_limit_are_records_late_that_arrive_over_a_day_apart(shape, options, late):
+    test = simulation(shape, **options)
+    upload(test, "trips", SHIFT)
+    test.advance("25h")
+    upload(test, "charges", [1])
+    assert (newest(test), committed(test).counts.late) == (plain_python(shape, SHIFT if late else [*SHIFT, 1]), late)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("shape", [shape for shape in SHAPES if "key" not in shape])
 @pytest.mark.parametrize("seed", range(3))
-def test_uploads_with_topics_in_any_order_equal_plain_python_while_earlier_windows_go(shape, seed):
+def test_uploads_with_topics_in_any_order_equal_plain_python(shape, seed):
     chance = random.Random(seed)
     test = simulation(shape)
     times = sorted(chance.sample(range(0, 40 * HOUR, 5 * MINUTE), 60))

@@ -227,14 +227,14 @@ def test_lateness_is_exact_to_the_millisecond(live: bool) -> None:
 @pytest.mark.parametrize("clock", [None, "shared"])
 def test_the_defaults_show_a_result_in_seconds_and_say_what_is_late(clock) -> None:
     """KAFKA-8504"""
-    app = App("app", clock=clock)
+    app = App("app", clock=clock, history=0)
     app.stream("in", str).window(tumbling("1s")).aggregate(n=count()).to("out")
     test = app.simulate()
     send_at(test, 0)
     test.advance("6s")
     assert counts(test) == [("k", 0, 1000, 1)]
     if clock is None:
-        send_at(test, 6000)  # only now has the key left the window
+        send_at(test, 3000, 6000)  # only now has the window left the history
     send_at(test, 1, 2, 3)
     test.advance("61s")
     assert [line.split(";")[0] for line in test.warnings] == [f"task out/0: late records: {n}" for n in (1, 2)]

@@ -132,9 +132,7 @@ def test_an_upload_that_goes_on_after_a_restart_gives_one_result():
 
 
 @pytest.mark.parametrize("memory", ["256MiB", "1MiB"])
-@pytest.mark.parametrize("keys_min", [1, 1000], ids=["backlog", "entries"])
-def test_later_windows_come_too_and_count_each_record_once(keys_min, memory, monkeypatch):
-    monkeypatch.setattr("zbroker.streams.operators.bulk_times.KEYS_MIN", keys_min)
+def test_later_windows_come_too_and_count_each_record_once(memory, monkeypatch):
     if memory == "1MiB":  # two records or windows in each transaction
         monkeypatch.setattr("zbroker.streams.task.processor.MEMORY_PER_RECORD", 1 << 19)
     app = App("app", memory=memory)
