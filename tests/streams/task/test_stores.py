@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import contextlib
 import random
+import re
 
 import pytest
 
 from zbroker.streams.task.pending_store import PendingStore
+from zbroker.streams.worker import sqlite_store
 from zbroker.streams.worker.sqlite_store import SqliteStore
 
 KEYS = [b"%d%b" % (number, end) for number in range(200) for end in (b"", b"\0")]
@@ -30,3 +32,8 @@ def test_the_stores_have_what_a_dict_has_after_writes_of_any_size(seed):
             assert store.get_many(KEYS) == model
             local.write(changes)
             assert local.scan(b"", b"\xff") == model
+
+
+def test_no_statement_has_numbered_placeholders_of_which_python_3_12_3_warns():
+    for rows in sqlite_store.ROWS_A_STATEMENT:
+        assert not re.search(r"\?[0-9]", sqlite_store._upsert(rows) + sqlite_store._delete(rows))

@@ -47,11 +47,22 @@ _SYSTEM_ERRORS = ("SQLITE_FULL", "SQLITE_IOERR", "SQLITE_CANTOPEN", "SQLITE_PERM
 
 @cache
 def _upsert(rows: int) -> str:
-    """Returns the statement that sets so many rows. It takes all keys, then all CRCs, then all values."""
-    values = ",".join(f"(?{key}, ?{key}, ?{key + rows}, ?{key + 2 * rows})" for key in range(1, rows + 1))
+    """Returns the statement that sets so many rows. It takes `_upsert_arguments`."""
+    # Python 3.12.0 to 3.12.3 warn of each numbered placeholder, so a key is bound twice.
+    values = ",".join(["(?, ?, ?, ?)"] * rows)
     return (
         f"INSERT INTO state VALUES {values} ON CONFLICT (key) DO UPDATE SET crc = excluded.crc, value = excluded.value"
     )
+
+
+def _upsert_arguments(keys: list[bytes], values: list[bytes]) -> list[object]:
+    """Returns each row's key, key, CRC and value. Slices are faster than a loop."""
+    arguments: list[object] = [None] * (4 * len(keys))
+    arguments[0::4] = map(bytearray, keys)
+    arguments[1::4] = arguments[0::4]
+    arguments[2::4] = map(crc32, values)
+    arguments[3::4] = map(bytearray, values)
+    return arguments
 
 
 @cache
@@ -137,8 +148,7 @@ class SqliteStore:
                     self._db.execute(_delete(len(keys)), list(map(bytearray, keys)))
                 for keys in _in_parts(sorted(kept)):
                     values = list(map(kept.__getitem__, keys))
-                    arguments = [*map(bytearray, keys), *map(crc32, values), *map(bytearray, values)]
-                    self._db.execute(_upsert(len(keys)), arguments)
+                    self._db.execute(_upsert(len(keys)), _upsert_arguments(keys, values))
                 self._save_if_due(len(changes))
             except BaseException:
                 self._db.close()  # drops the transaction, of which nothing may be read or saved any more
