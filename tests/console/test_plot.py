@@ -108,8 +108,21 @@ def test_a_malformed_period_is_refused(period):
         Plot(PlotQuery("c", period=period), NOW)
 
 
-def result(offset, row, time, value):
-    return Record("t", 0, offset, time, b"ab"[row % 2 :], b'{"c": %r}' % value, (("zbroker.row", b"%d" % row),))
+def result(offset, row, time, value, *headers):
+    headers = (("zbroker.row", b"%d" % row), *headers)
+    return Record("t", 0, offset, time, b"ab"[row % 2 :], b'{"c": %r}' % value, headers)
+
+
+@pytest.mark.parametrize("pieces", [[[0, 1, 2, 3, 4, 5]], [[0, 1, 2], [3, 4, 5]], [[5], [4], [3], [0, 1, 2]]])
+def test_removed_rows_leave_the_plot_in_any_order_of_reading(pieces):
+    rows = [(0, b""), (2, b""), (4, b""), (6, b"0"), (8, b"6"), (2, b"2")]
+    records = [result(at, row, NOW - 9000 * row, row, ("zbroker.replaces", ids)) for at, (row, ids) in enumerate(rows)]
+    page, plain = (Page(Plot(PlotQuery("c", period="1h"), NOW)) for _ in range(2))
+    for piece in pieces:
+        page.plot.add([records[at] for at in piece])
+        shown = page.look()
+    plain.plot.add([record(one.timestamp, one.value, one.key) for one in (records[2], records[4])])
+    assert shown == plain.look()
 
 
 @pytest.mark.parametrize("period", ["all", "1h"])

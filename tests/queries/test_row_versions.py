@@ -11,7 +11,7 @@ import pyarrow.parquet as pq
 import pytest
 from support.bridges import stored
 from support.patience import PATIENCE
-from support.rows import START, send_result
+from support.rows import START, replacing, send_result
 
 import zbroker
 from zbroker.archive import conversion
@@ -101,3 +101,46 @@ def test_exports_with_an_end_have_the_newest_versions(servers, archive, topic, s
     assert in_csv("--until-end", "--group", topic) == [100, 1, 2, 3, 100]
     consume(servers, topic, "--until-end", "--parquet", tmp_path / "hours.parquet")
     assert pq.read_table(tmp_path / "hours.parquet")["n"].to_pylist() == [100, 2, 3, 100]
+
+
+def test_queries_and_exports_leave_out_removed_rows(servers, archive, topic, send):
+    for hour in range(4):
+        send(hour, hour, headers=replacing())
+    archive.catch_up()
+    send(4, 4, headers=replacing(0, 1, 77))
+    send(5, 5, headers=replacing(4))
+    send(2, -1, headers=replacing(2))
+    send(8, -1, headers=replacing(8))
+    send(1, 6, headers=replacing())
+    send(9, 7, headers=[*replacing(3), ("zbroker.error", "no")])
+    assert numbers(archive) == [3, 5, 6, 7]
+    archive.catch_up()
+    assert numbers(archive) == [3, 5, 6, 7]
+    assert len(numbers(archive, all_versions=True)) == 10
+    exported = csv.DictReader(io.StringIO(consume(servers, topic, "--csv", "--until-end")))
+    assert [int(row["n"]) for row in exported] == [3, 5, 6, 7]
+
+
+@pytest.mark.parametrize("archived", range(3))
+def test_a_record_from_outside_a_querys_period_removes_a_row_of_the_period(archived, archive, topic, send):
+    archive.send({"n": 100})
+    archive.catch_up()
+    for hour in (1, 2, 3):
+        send(hour, hour, headers=replacing())
+    if archived > 0:
+        archive.catch_up()
+    send(-50, 4, headers=replacing(1))
+    send(50, 5, headers=replacing(3))
+    if archived > 1:
+        archive.catch_up()
+    assert numbers(archive, start="2026-03-03T00:00Z", until="2026-03-03T09:00Z") == [2]
+    assert archive.query("select n from T where _timestamp between '2026-03-03 00:00Z' and '2026-03-03 09:00Z'") == [
+        (2,)
+    ]
+
+
+def test_the_names_of_fields_do_not_matter(servers, archive, topic):
+    fields = dict.fromkeys(("id", "place", "arrival", "removed", "is_present", "header"), 1)
+    for hour, n in ((0, 1), (1, 2), (0, 3)):
+        send_result(servers, topic, hour, fields | {"n": n, "id": n})
+    assert numbers(archive, archive="") == [2, 3]

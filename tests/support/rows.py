@@ -6,9 +6,15 @@ import json
 
 from support.patience import PATIENCE
 from zbroker import Producer
+from zbroker.formats.row_versions import replaces_header
 
 HOUR = 3_600_000
 START = 1_772_496_000_000
+
+
+def replacing(*hours, key="van"):
+    """Returns the headers of a result that can be removed, and that removes the results of some hours."""
+    return [replaces_header(f"{key}-{hour}".encode() for hour in hours)]
 
 
 def send_result(servers, topic, hour, value, *, key="van", partition=0, headers=()):

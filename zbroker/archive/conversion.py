@@ -32,7 +32,7 @@ from zbroker.client.records import Record
 from zbroker.formats.message_parts import further_parts
 from zbroker.formats.record_json import VALUE
 from zbroker.formats.record_table import EXACT_IN_FLOAT, OWN_COLUMNS, as_text, fields_of
-from zbroker.formats.row_versions import has_rows
+from zbroker.formats.row_versions import has_removable_rows, has_rows
 from zbroker.formats.values import UNREADABLE, as_json, is_protobuf, plain_text
 from zbroker.protocol.messages import TopicSchema
 from zbroker.schemas.foreign_values import ForeignFormat, format_of
@@ -74,6 +74,7 @@ class Converter:
         has_ambiguous_keys: whether a table has `_raw_key` without `raw`, since `_key` does not identify a key.
         part_bytes: the largest size of a record's further parts. None if no record has had such parts.
         has_rows: whether a record was a window's result.
+        has_removable_rows: whether a record was a row that a later record may remove.
         foreign_format: the format that the first values seem to have, if readers do not take it apart.
     """
 
@@ -91,6 +92,7 @@ class Converter:
         self.has_ambiguous_keys = False
         self.part_bytes: int | None = None
         self.has_rows = False
+        self.has_removable_rows = False
         self.foreign_format: ForeignFormat | None = None
         self._has_sample = False
         self._add_columns = add_columns
@@ -242,6 +244,7 @@ class Converter:
             columns[self.layout.arrival] = arrivals.cast(FIRST_COLUMNS["_timestamp"])
         if any(map(attrgetter("headers"), records)):
             self.has_rows = self.has_rows or has_rows(records)
+            self.has_removable_rows = self.has_removable_rows or (self.has_rows and has_removable_rows(records))
             headers = [list(record.headers) or None for record in records]
             columns["_headers"] = pa.array(headers, LAST_COLUMNS["_headers"])
             for record in records:

@@ -22,7 +22,7 @@ from zbroker.console.plot_fields import offered, read_line
 from zbroker.console.plot_line import Line
 from zbroker.errors import InvalidRequest
 from zbroker.formats import fields
-from zbroker.formats.row_versions import has_rows, is_newer, newest_versions, row_in
+from zbroker.formats.row_versions import has_rows, is_newer, newest_versions, replaced_in, row_in
 from zbroker.protocol.messages import TopicSchema
 from zbroker.serving.parameters import parse_number
 
@@ -173,7 +173,10 @@ class Plot:
     ) -> None:
         """Takes records, in any order. A correction replaces its earlier version even if `matching` leaves it out."""
         if has_rows(records):
-            records = [record for record in newest_versions(records) if self._take_version(record)]
+            for record in records:  # a record that is itself replaced still removes rows
+                for removed in replaced_in(record.headers):
+                    self._take_version(record, removed)
+            records = [one for one in newest_versions(records) if self._take_version(one, row_in(one.headers))]
         self._add_points(matching(records), schema)
         while len(self._versions) > ROWS_MAX:
             row, version = self._versions.popitem(last=False)
@@ -182,9 +185,8 @@ class Plot:
                 if (index := int(time // self._width)) in version.line.buckets:
                     version.line.add_final(index, time, value)
 
-    def _take_version(self, record: Record) -> bool:
-        """Removes the result that a record replaces. Returns False if the record is itself replaced."""
-        row = row_in(record.headers)
+    def _take_version(self, record: Record, row: bytes | None) -> bool:
+        """Removes the version of a row that a record replaces. Returns False if the row has a newer version."""
         if row is None:
             return True
         known = self._versions.get(row)

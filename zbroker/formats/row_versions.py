@@ -76,6 +76,11 @@ def has_rows(records: Iterable[Record]) -> bool:
     return any(record.headers and row_in(record.headers) for record in records)
 
 
+def has_removable_rows(records: Iterable[Record]) -> bool:
+    """Returns whether any record is a row that a later record may remove."""
+    return any(record.headers and is_removable(record.headers) for record in records)
+
+
 def is_newer(record: Record, partition: int, offset: int, arrival: int | None) -> bool:
     """Returns whether a record replaces the version of its row that has this partition, offset and arrival."""
     if record.partition == partition:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 
 import duckdb
 
@@ -11,27 +11,39 @@ from zbroker.archive.columns import Layout
 from zbroker.archive.files import DataFile
 from zbroker.archive.folders import TopicFiles
 from zbroker.archive.store import ArchiveError
-from zbroker.formats.row_versions import FAILED_HEADER, ROW_HEADER
+from zbroker.formats.row_versions import FAILED_HEADER, REPLACES_HEADER, ROW_HEADER
 from zbroker.queries.parts_column import has_header
 from zbroker.queries.statement import identifier, literal
 
 _PLACE = "concat_ws(' ', _partition, _generation, _offset)"
-_ROW = f"nullif(list_filter(_headers, lambda header: header.name = {literal(ROW_HEADER)})[-1].value, ''::blob)"
+_VALUE = "list_filter(_headers, lambda header: header.name = {})[-1].value::varchar"
+"""A header's value. The cast keeps spaces, and escapes the bytes that are no text."""
+_ROW = _VALUE.format(literal(ROW_HEADER))
+_REMOVED = f"string_split({_VALUE.format(literal(REPLACES_HEADER))}, ' ')"
 _HAS_FAILED = f"list_contains(list_transform(_headers, lambda header: header.name), {literal(FAILED_HEADER)})"
 
 
 def newest_files_have_rows(archive: TopicFiles, files: Sequence[DataFile]) -> bool:
     """Returns whether the last of some files of any partition has rows. Older bridges do not set `Layout.has_rows`."""
-    for file in {file.partition: file for file in files}.values():
+    return _have_header(archive, {file.partition: file for file in files}.values(), ROW_HEADER)
+
+
+def have_removable_rows(archive: TopicFiles, files: Sequence[DataFile]) -> bool:
+    """Returns whether some files have a row that a record with any other timestamp may remove."""
+    return _have_header(archive, reversed(files), REPLACES_HEADER)
+
+
+def _have_header(archive: TopicFiles, files: Iterable[DataFile], name: str) -> bool:
+    for file in files:
         # Damage is an error only for a query that needs the damaged rows, and that query reports it.
         with contextlib.suppress(ArchiveError), archive.reading(file.name) as opened:
-            if has_header(opened, ROW_HEADER):
+            if has_header(opened, name):
                 return True
     return False
 
 
 def without_replaced(connection: duckdb.DuckDBPyConnection, records: str, candidates: str, layout: Layout) -> str:
-    """Returns the query for records without those `candidates` that another candidate replaces.
+    """Returns the query for records without those `candidates` that another candidate replaces or removes.
 
     The replaced records are looked up once, so that the query's own conditions still skip row groups.
     """
@@ -39,18 +51,26 @@ def without_replaced(connection: duckdb.DuckDBPyConnection, records: str, candid
     arrival = identifier(layout.arrival)
     connection.execute(f"""
         create or replace temp table {replaced} as
-        with versions as (
-            select {_ROW} as id, {_PLACE} as place, _partition, _generation, _offset, {arrival} as arrival
-            from ({candidates}) where id is not null and not {_HAS_FAILED}
-            qualify count(*) over (partition by id) > 1
+        with own_columns as (  -- without the fields, whose names could hide the names below
+            select _headers, _partition, _generation, _offset, {arrival} as arrival from ({candidates})
+        ), results as (
+            select {_ROW} as id, {_REMOVED} as removed, * exclude (_headers)
+            from own_columns where id != '' and not {_HAS_FAILED}
+        ), versions as (
+            from (
+                select id, true as is_present, * exclude (id, removed) from results
+                union all select unnest(removed), false, * exclude (id, removed) from results
+            )
+            where id != '' qualify count(*) over (partition by id) > 1
         ), last_in_partition as (
-            from versions
-            qualify row_number() over (partition by id, _partition order by _generation desc, _offset desc) = 1
+            from versions qualify row_number() over (
+                partition by id, _partition order by _generation desc, _offset desc, is_present
+            ) = 1
         ), newest as (
             from last_in_partition
             qualify row_number() over (partition by id order by arrival desc nulls last, _partition desc) = 1
         )
-        select place from versions except select place from newest
+        select {_PLACE} as place from versions where is_present except select {_PLACE} from newest where is_present
     """)
     if not connection.execute(f"select 1 from {replaced} limit 1").fetchall():
         return records

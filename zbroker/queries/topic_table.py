@@ -28,12 +28,13 @@ from zbroker.archive.store import ArchiveError
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.admin.log_ends import Ends, take_ends
 from zbroker.client.admin.partition_history import PartitionHistory, find_topic
-from zbroker.client.periods import Period
+from zbroker.client.periods import ALWAYS, Period
 from zbroker.client.records import Record, TopicPartition
 from zbroker.errors import Diverged, OffsetOutOfRange, TopicChanged, ZBrokerError
 from zbroker.protocol import messages
 from zbroker.queries.corrections import corrected_layout
 from zbroker.queries.live_files import LiveFiles
+from zbroker.queries.replaced_rows import have_removable_rows
 from zbroker.queries.scope import Scope
 from zbroker.schemas.foreign_values import ForeignFormat
 
@@ -81,6 +82,7 @@ class TopicTable:
         misfits: by column, those in the temporary files.
         part_bytes: the largest size of a record's further parts in the temporary files. None without such parts.
         has_rows: whether the temporary files have a window's result.
+        has_removable_rows: whether the query sees rows that a record from outside its period may remove.
         foreign_format: the format that their values seem to have, if readers do not take it apart.
         declared: the types in the topic's present schema.
         retyped: those of the declared types that differ from their columns' types.
@@ -103,6 +105,7 @@ class TopicTable:
     misfits: Counter[str] = field(default_factory=Counter)
     part_bytes: int | None = None
     has_rows: bool = False
+    has_removable_rows: bool = False
     foreign_format: ForeignFormat | None = None
     declared: dict[str, ColumnType] = field(default_factory=dict)
     retyped: dict[str, ColumnType] = field(default_factory=dict)
@@ -164,6 +167,8 @@ class TableLoader:
         self._client = client
         self._archive = archive
         self._selection = selection
+        self._read_selection = selection
+        """What is read from the log."""
         self._scope = scope
         self._folder = folder
         self._on_progress = on_progress
@@ -187,10 +192,14 @@ class TableLoader:
     def load(self, ends: Ends, *, is_last_attempt: bool) -> TopicTable:
         """Returns the topic's table, with the files that `prepare` has listed."""
         try:
-            return self._load(self._topic, ends, is_last_attempt=is_last_attempt)
+            table = self._load(self._topic, ends, is_last_attempt=is_last_attempt)
+            if table.has_removable_rows and self._read_selection.period != ALWAYS:
+                self._read_selection = Selection()
+                table = self._load(self._topic, ends, is_last_attempt=is_last_attempt)
         except ZBrokerError as error:
             self._fall_back(error)
-            return self._load(None, ends, is_last_attempt=is_last_attempt)
+            table = self._load(None, ends, is_last_attempt=is_last_attempt)
+        return table
 
     def _fall_back(self, error: ZBrokerError) -> None:
         """Notes that only the files answer."""
@@ -242,7 +251,17 @@ class TableLoader:
                 self._on_progress(f"verifying {self._name}", done, len(stored))
                 self._archive.verify(file.name)
         self._convert_archived_misfits(table)
+        table.has_removable_rows = self._sees_removable_rows(table)
         return table
+
+    def _sees_removable_rows(self, table: TopicTable) -> bool:
+        period = self._selection.period & self._scope.file_period
+        if self._selection.all_versions or table.is_newest_only or period == ALWAYS:
+            return False
+        if table.has_removable_rows or self._archive is None or not table.layout.has_rows:
+            return table.has_removable_rows
+        files = [file for file in table.archived if self._archive.may_have(file, range(period.since, period.until))]
+        return have_removable_rows(self._archive, files)
 
     def _archived_layout(self, *, has_files: bool) -> Layout:
         layout = None if self._archive is None else self._archive.newest_layout()
@@ -270,7 +289,7 @@ class TableLoader:
     def _open_log(self, topic: messages.Topic, partition: int, held: range, files: list[DataFile]) -> LivePartition:
         assert self._client is not None
         history = PartitionHistory(self._client, topic, partition)
-        period = self._selection.period
+        period = self._read_selection.period
         all_versions = self._selection.all_versions
         return LivePartition(
             self._client, history, held, self._archive, files, period=period, all_versions=all_versions
@@ -360,6 +379,7 @@ class TableLoader:
         table.misfits = converter.misfits
         table.part_bytes = converter.part_bytes
         table.has_rows = converter.has_rows
+        table.has_removable_rows = converter.has_removable_rows
         table.foreign_format = converter.foreign_format
         with_misfits = set(converter.misfits)
         if self._selection.since is not None or self._selection.until is not None:
@@ -401,4 +421,4 @@ class TableLoader:
 
     def _before_until(self, records: list[Record]) -> list[Record]:
         """Leaves out later records. An earlier record stays, because it can replace its key's record of the period."""
-        return Period.between(None, ("time", self._selection.until)).select(records)
+        return Period.between(None, ("time", self._read_selection.until)).select(records)

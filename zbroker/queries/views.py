@@ -51,6 +51,7 @@ def select_records(
     """Returns the query that gives a topic's rows. Rows whose timestamps are not in `period` may be left out."""
     schema = table.layout.schema(raw=True)
     parts = []
+    searched = ALWAYS if table.has_removable_rows else period & selection.period
     paths = [glob.escape(path) for path in table.live]
     if archive is not None and table.archived:
         if is_s3(archive.store.location):
@@ -62,7 +63,7 @@ def select_records(
         parts.append(_select_from_files(paths, schema))
     rows = " union all ".join(parts) or _select_nothing(schema)
     if _hides_versions(table, archive, selection, period):
-        rows = without_replaced(connection, rows, _of_period(rows, period & selection.period), table.layout)
+        rows = without_replaced(connection, rows, _of_period(rows, searched), table.layout)
     if selection.until is not None:
         rows = f"select * from ({rows}) where _timestamp < {_time(selection.until)}"
     if table.is_newest_only:
@@ -107,7 +108,7 @@ def create_view(connection: duckdb.DuckDBPyConnection, path: TablePath, rows: st
 
 def needed_files(table: TopicTable, archive: TopicFiles, selection: Selection, period: Period) -> list[DataFile]:
     """Returns the archived files that can matter for a period."""
-    if table.is_newest_only:  # a record of any time may replace a record of the period
+    if table.is_newest_only or table.has_removable_rows:  # a record of any time may replace a record of the period
         return table.archived
     period &= selection.period
     if period == ALWAYS:

@@ -16,10 +16,12 @@ from datetime import UTC, datetime, timedelta
 from decimal import Decimal
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
+import msgspec
+
 from zbroker.formats.datetimes import parse_datetime
 from zbroker.formats.record_json import NAME_MAX, VALUE, fields_of, flatten, rename_reserved
 from zbroker.formats.record_table import SchemaOf, no_schema
-from zbroker.formats.row_versions import row_in
+from zbroker.formats.row_versions import is_withdrawal, row_in
 from zbroker.formats.values import why_no_message
 
 if TYPE_CHECKING:
@@ -179,12 +181,30 @@ class Columns:
         names = [name for name in self._own_names if fold(name) in _ORIGIN_KINDS]
         return names if all(self._columns[name].kind in _ORIGIN_KINDS[fold(name)] for name in names) else []
 
-    def row(self, record: Record) -> Row:
-        """Converts a record. Raises `Misfit`."""
+    def place(self, record: Record) -> Row:
+        """Returns the values by which the row of a record is found. Its key and time let the database use an index."""
+        row = self._own_values(record)
+        key_name, time_name = self._own_names[:2]
+        time = self._columns[time_name]
+        if time.kind != "time" or time.decimals in range(3):  # the stored time may be rounded
+            del row.values[time_name]
+        if record.key is None:
+            del row.values[key_name]
+        for name in self._own_names[2:]:
+            row.values[name] = self._cell(record, name, row.values[name], self._columns[name])
+        return row
+
+    def _own_values(self, record: Record) -> Row:
         time_name = self._own_names[1]
         time = self._cell(record, TIMESTAMP, record.timestamp, self._columns[time_name])
         own_values = (key_text(record.key), time, record.partition, record.offset, record.topic)
-        row = Row(record, dict(zip(self._own_names, own_values, strict=False)), {})
+        return Row(record, dict(zip(self._own_names, own_values, strict=False)), {})
+
+    def row(self, record: Record) -> Row:
+        """Converts a record. Raises `Misfit`."""
+        if record.headers and (self._key or self._with_row) and is_withdrawal(record.headers):
+            record = msgspec.structs.replace(record, value=None)  # its value is never written, so it need not fit
+        row = self._own_values(record)
         row_id = row_in(record.headers) if self._with_row else None
         if row_id is not None:
             row.values[self.name_of(ROW)] = key_text(row_id)

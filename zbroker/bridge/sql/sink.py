@@ -32,6 +32,7 @@ from zbroker.bridge.sql.errors import Place, SqlMisfits, describe, place_of
 from zbroker.bridge.sql.filled import FilledColumns
 from zbroker.bridge.sql.layout import rules_of
 from zbroker.bridge.sql.positions import POSITIONS, Positions
+from zbroker.bridge.sql.removals import Removals
 from zbroker.bridge.sql.row_versions import RowVersions
 from zbroker.bridge.sql.rows import (
     KEY,
@@ -54,7 +55,7 @@ from zbroker.client.admin.partition_history import find_topic
 from zbroker.client.topic_patterns import is_pattern
 from zbroker.errors import UnknownTopic
 from zbroker.formats.message_parts import USE_ARCHIVE, OmittedParts
-from zbroker.formats.row_versions import has_rows, row_in
+from zbroker.formats.row_versions import has_removable_rows, has_rows, row_in
 from zbroker.formats.values import are_json, escaped_text
 from zbroker.protocol.messages import ProtobufSchema, TopicSchema
 from zbroker.schemas.fields import ColumnType, column_types, schema_fields
@@ -114,6 +115,7 @@ class SqlSink(Sink):
         self._shares: Shares | None = None
         """None until a record needs a column, and again whenever the columns are read."""
         self._versions = RowVersions(job, self._table)
+        self._removals = Removals(job, self._table, is_retry=self._is_retry)
         self._can_update = False
         self._errors: SqlMisfits | None = None
         self._columns: Columns | None = None
@@ -147,6 +149,7 @@ class SqlSink(Sink):
 
     def starts(self, partitions: Sequence[TopicPartition]) -> dict[TopicPartition, int | Literal["earliest"]]:
         self._refused.clear()
+        self._removals.is_stored = None
         self._can_update = False
         if self._errors is not None:
             self._errors.forget_all()
@@ -193,6 +196,7 @@ class SqlSink(Sink):
             misfit = f"{describe(place_of(record))} does not fit table {self._table.name!r}: {reason}"
             use_own_topic(self._job, self._admin, misfit)
             self._open_error_topic()
+        self._prepare_removals(records)
         done = records[: len(batch.rows) + len(batch.misfits)]
         if not self._try_to_commit(batch, done, columns):
             return 0
@@ -242,6 +246,14 @@ class SqlSink(Sink):
             self._can_update = True
         with self._database.transaction() as connection:
             self._table.read(connection, for_updates=True)
+
+    def _prepare_removals(self, records: Sequence[Record]) -> None:
+        """Creates the list of removable rows at the first such row, unless the table keeps all versions."""
+        replaces_rows = bool(self._key) or self._versions.keeps_newest
+        if replaces_rows and self._removals.is_stored is None and has_removable_rows(records):
+            with self._database.transaction(changes_table=True) as connection:
+                is_stored = self._removals.prepare(connection)
+            self._removals.is_stored = is_stored
 
     def _schema_types(self, topic: str) -> dict[str, ColumnType]:
         schema = self._schema_of(topic)
@@ -295,7 +307,7 @@ class SqlSink(Sink):
                 if self._limit is not None and len(batch.misfits) == REFUSED_AT_ONCE:
                     break
                 continue
-            if row.new_columns or (columns.missing and not self._deletes_nothing(record)):
+            if row.new_columns or (columns.missing and not self._deletes_nothing(row.record)):
                 if batch.rows or batch.misfits:
                     break
                 return Batch([row], added=columns.missing | row.new_columns)
@@ -408,10 +420,16 @@ class SqlSink(Sink):
         if self._key:
             # A tombstone has no fields, so it deletes all rows of its key.
             tombstone_key = [KEY, *(name for name in self._key if name in (TOPIC, PARTITION))]
-            self._upsert(connection, rows, columns, self._key, tombstone_key)
+            plan = self._removals.note(connection, rows)
+            self._upsert(connection, plan.rows, columns, self._key, tombstone_key)
+            # This comes last, so that a successor with the same key updates its row, and keeps the owner's columns.
+            if self._table.exists:
+                self._table.delete_matching(connection, plan.removed_by_place(columns))
         elif self._versions.keeps_newest:
             key = [ROW, TOPIC] if is_pattern(self._job.settings.source.address) else [ROW]
-            for are_results, run in groupby(rows, lambda row: row_in(row.record.headers) is not None):
+            plan = self._removals.note(connection, rows)
+            self._table.delete_matching(connection, plan.removed_by_id(columns.names_of(key)))
+            for are_results, run in groupby(plan.rows, lambda row: row_in(row.record.headers) is not None):
                 if are_results:
                     self._upsert(connection, list(run), columns, key, key)
                 else:

@@ -37,6 +37,7 @@ TYPES: dict[Kind, sa.types.TypeEngine[Any]] = {
 }
 FILLED_NAME = "zbroker_columns"
 ADDED_NAME = "zbroker_added_columns"
+VERSIONS_NAME = "zbroker_row_versions"
 TIME_INDEX = "zbroker_times"
 """Begins the name of a new table's index, and so marks a table that may get `ROW`. Up to 0.9.5, it lacked the `s`."""
 KEYS_AT_ONCE = 100
@@ -215,6 +216,14 @@ class Table:
                 self.insert(connection, [row for row, age in zip(latest, ages, strict=True) if age is None])
         return conflicts
 
+    def delete_matching(self, connection: sa.Connection, rows: Sequence[Row]) -> None:
+        """Deletes the stored rows that have all values of one of some rows."""
+        for names, alike in self._by_columns(rows):
+            matching = f"FROM {self._sql_name} WHERE {self._match(names, self._placeholders())}"
+            connection.exec_driver_sql(f"DELETE {matching}", self._parameters(alike, names))
+            if self._layout.has_policies and set(self._stored_ages(connection, alike, names, ())) - {None}:
+                raise Refused("a row-level security policy keeps the bridge from deleting its row")
+
     def has_later(self, connection: sa.Connection, row: Row, key: Sequence[str], offset: str) -> bool:
         """Returns whether a stored row with a row's `key` has a higher value in the column `offset`."""
         marks = self._placeholders()
@@ -382,7 +391,7 @@ def _check_name(written: str, dialect: sa.Dialect) -> None:
     longest = dialect.max_identifier_length
     if not 0 < len(name.encode()) <= longest:
         raise BridgeError(f"a table's name has 1 to {longest} bytes in this database; choose another --table")
-    if name.lower() in (POSITIONS.name, FILLED_NAME, ADDED_NAME):
+    if name.lower() in (POSITIONS.name, FILLED_NAME, ADDED_NAME, VERSIONS_NAME):
         raise BridgeError(f"{name.lower()} is the bridge's own table; choose another --table")
 
 

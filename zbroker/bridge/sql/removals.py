@@ -1,0 +1,176 @@
+"""Deletes the rows that later records remove, by the rule of `formats.row_versions`.
+
+A table with `--upsert` has no column for a row's id. So a list next to it has the last record of each id that can be
+removed, and is written in the same transaction as the rows. An id stays there after its removal, since a retry or
+another partition may yet bring an older version.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import NamedTuple
+
+import sqlalchemy as sa
+from sqlalchemy import exc
+
+from zbroker import Record
+from zbroker.bridge.endpoint import BridgeRun
+from zbroker.bridge.sql.database import lacks_right
+from zbroker.bridge.sql.rows import Columns, Row, key_text
+from zbroker.bridge.sql.table import KEYS_AT_ONCE, VERSIONS_NAME, Table
+from zbroker.formats.row_versions import is_newer, is_removable, replaced_in, row_in
+
+VERSIONS = sa.Table(
+    VERSIONS_NAME,
+    sa.MetaData(),
+    *(sa.Column(name, sa.Text, primary_key=True) for name in ("table_name", "topic", "row_id")),
+    *(sa.Column(name, sa.BigInteger) for name in ("_partition", "_offset", "_arrival", "_timestamp")),
+    sa.Column("_key", sa.Text),
+    sa.Column("is_present", sa.Boolean),
+)
+
+RowId = tuple[str, str]
+"""A topic, and the id of a row."""
+
+
+class Version(NamedTuple):
+    """The last record that has written or removed a row."""
+
+    partition: int
+    offset: int
+    arrival: int | None
+    timestamp: int
+    key: str | None
+    is_present: bool
+
+    def record(self, topic: str) -> Record:
+        """Returns the record, as far as a table's own columns show it."""
+        key = None if self.key is None else self.key.encode()
+        return Record(topic, self.partition, self.offset, self.timestamp, key, None, ())
+
+
+class Plan(NamedTuple):
+    """What a transaction does.
+
+    Attributes:
+        rows: the rows to write.
+        removed: the rows to delete, each with its version in the list.
+        versions: the list's new entries.
+    """
+
+    rows: list[Row]
+    removed: dict[RowId, Version | None]
+    versions: dict[RowId, Version]
+
+    def removed_by_id(self, names: Sequence[str]) -> list[Row]:
+        """Returns the values that find the removed rows, given the columns for the id and for any topic."""
+        return [
+            Row(self.versions[topic, row].record(topic), dict(zip(names, (row, topic), strict=False)), {})
+            for topic, row in self.removed
+        ]
+
+    def removed_by_place(self, columns: Columns) -> list[Row]:
+        """Returns the values that find the removed rows, unless other records have updated those rows."""
+        return [
+            columns.place(stored.record(topic))
+            for (topic, row), stored in self.removed.items()
+            if stored and stored.is_present and stored != self.versions[topic, row]  # equal if the table is refilled
+        ]
+
+
+def plan(rows: Sequence[Row], stored: Mapping[RowId, Version], *, is_retry: bool) -> Plan:
+    """Returns what some rows change."""
+    found = Plan([], {}, {})
+    writers: dict[RowId, int | None] = {}
+    for index, row in enumerate(rows):
+        record = row.record
+        for row_id, is_present in _changes(record).items():
+            known = found.versions.get(row_id) or stored.get(row_id)
+            if known is not None and _is_older(record, known, is_retry=is_retry):
+                continue
+            place = record.partition, record.offset, record.arrival
+            found.versions[row_id] = Version(*place, record.timestamp, key_text(record.key), is_present)
+            writers[row_id] = index if is_present else None
+            if not is_present:
+                found.removed[row_id] = stored.get(row_id)
+    written = set(writers.values())
+    found.rows.extend(row for index, row in enumerate(rows) if index in written or not is_removable(row.record.headers))
+    return found
+
+
+def _is_older(record: Record, known: Version, *, is_retry: bool) -> bool:
+    if known.partition == record.partition and not is_retry:
+        return False  # offsets begin again when a table is refilled, or a topic is recreated
+    return not is_newer(record, known.partition, known.offset, known.arrival)
+
+
+def _changes(record: Record) -> dict[RowId, bool]:
+    """Returns the removable rows that a record changes, and whether each is present afterwards."""
+    if not is_removable(record.headers):
+        return {}
+    changes = {row_in(record.headers): True}
+    changes.update(dict.fromkeys(replaced_in(record.headers), False))
+    return {(record.topic, str(key_text(row))): is_present for row, is_present in changes.items()}
+
+
+class Removals:
+    """The list of one table. The caller owns the transactions.
+
+    Attributes:
+        is_stored: whether the bridge may use the list. None before `prepare`.
+    """
+
+    def __init__(self, job: BridgeRun, table: Table, *, is_retry: bool) -> None:
+        self.is_stored: bool | None = None
+        self._job = job
+        self._table = table
+        self._is_retry = is_retry
+
+    def prepare(self, connection: sa.Connection) -> bool:
+        """Creates the list, and returns whether the bridge may use it."""
+        try:
+            with connection.begin_nested():
+                VERSIONS.create(connection, checkfirst=True)
+                nothing = VERSIONS.select().where(sa.false())
+                connection.execute(VERSIONS.insert().from_select(VERSIONS.c.keys(), nothing))
+                connection.execute(VERSIONS.delete().where(sa.false()))
+        except exc.DBAPIError as error:
+            if not lacks_right(error):
+                raise
+            create = sa.schema.CreateTable(VERSIONS, if_not_exists=True).compile(connection)
+            self._job.warn_seldom(
+                VERSIONS.name,
+                f"table {self._table.name!r} may keep the rows of sessions that a longer session has replaced; run "
+                f"`{' '.join(str(create).split())}`, grant the bridge's user SELECT, INSERT and DELETE on it, and "
+                "restart the bridge",
+            )
+            return False
+        return True
+
+    def note(self, connection: sa.Connection, rows: list[Row]) -> Plan:
+        """Enters some rows into the list, and returns what they change in the table."""
+        if self.is_stored is None:
+            return Plan(rows, {}, {})
+        if not self.is_stored:
+            return plan(rows, {}, is_retry=self._is_retry)
+        stored = self._take(connection, sorted({row_id for row in rows for row_id in _changes(row.record)}))
+        found = plan(rows, stored, is_retry=self._is_retry)
+        entries = [(self._table.full_name, *row_id, *one) for row_id, one in (stored | found.versions).items()]
+        if entries:
+            names = VERSIONS.c.keys()
+            connection.execute(VERSIONS.insert(), [dict(zip(names, entry, strict=True)) for entry in entries])
+        return found
+
+    def _take(self, connection: sa.Connection, row_ids: Sequence[RowId]) -> dict[RowId, Version]:
+        """Deletes the entries of some rows from the list, and returns them."""
+        found = {}
+        for topic in sorted({topic for topic, _ in row_ids}):
+            names = [name for of_topic, name in row_ids if of_topic == topic]
+            of_source = sa.and_(VERSIONS.c.table_name == self._table.full_name, VERSIONS.c.topic == topic)
+            for at in range(0, len(names), KEYS_AT_ONCE):
+                condition = sa.and_(of_source, VERSIONS.c.row_id.in_(names[at : at + KEYS_AT_ONCE]))
+                entries = connection.execute(VERSIONS.select().where(condition)).all()
+                found.update({(topic, name): Version(*version) for _, _, name, *version in entries})
+                if entries:
+                    connection.execute(VERSIONS.delete().where(condition))
+        return found
