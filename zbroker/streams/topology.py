@@ -56,6 +56,7 @@ class Step(msgspec.Struct, frozen=True, eq=False):
         state: what the operator's state means, for the fingerprint; empty if it has none.
         state_name: the name for `App.state`. None: the state is not shown; empty: the pipeline's name.
         timed: whether the operator needs a watermark.
+        listens: whether it needs `KeyTiming.listened`, also without a watermark or behind `.key()`.
         is_running: whether it is an aggregate without a window.
         late: the topic for late records.
         combine: makes an operator that does part of the work in front of a repartition topic.
@@ -76,6 +77,7 @@ class Step(msgspec.Struct, frozen=True, eq=False):
     state: str = ""
     state_name: str | None = None
     timed: bool = False
+    listens: bool = False
     is_window: bool = False
     is_join: bool = False
     is_running: bool = False
@@ -256,6 +258,11 @@ class Stage(msgspec.Struct, eq=False):
     def timed(self) -> bool:
         """Whether the stage keeps a watermark."""
         return self.sends_watermarks or any(planned.step.timed for planned in self.steps)
+
+    @property
+    def listens(self) -> bool:
+        """Whether a step has `Step.listens`."""
+        return any(planned.step.listens for planned in self.steps)
 
     @property
     def fingerprint(self) -> str:

@@ -38,13 +38,16 @@ class KeyTiming(Protocol):
     """What a task offers the clocks of its keys."""
 
     reads_sources: bool
-    """Whether all streams come straight from the application's topics. Only then does `listened` move."""
+    """Whether all streams come straight from the application's topics. Else `listened` may stand still."""
 
     listens: bool
     """Whether `listened` moves in this run. It does not with `until_end`."""
 
     idle: int
     """The app's `idle`, in ms."""
+
+    future: int
+    """The app's `future`, in ms."""
 
     tick: int
     """The ms between two moves of `listened`."""
@@ -163,6 +166,11 @@ class Operator:
     def is_behind(self, until: int) -> bool:
         """Whether `advance` has left work that is due by a time."""
         return self.index is not None and self.index.earliest <= until
+
+    @property
+    def next_wake(self) -> int:
+        """The earliest time of `KeyTiming.listened` at which `advance` has work, apart from that of key clocks."""
+        return END_OF_TIME
 
     @property
     def _began_before_corrections(self) -> bool:

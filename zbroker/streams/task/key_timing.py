@@ -15,6 +15,7 @@ class TaskKeyTiming:
         self.reads_sources = all(stream.planned.sender is None for stream in streams)
         self.listens = self.reads_sources and not settings.until_end
         self.idle = round(settings.idle * 1000)
+        self.future = round(settings.future * 1000)
         self.tick = round(settings.tick * 1000)
         self.keys_kept = -(-key_clocks.KEYS_KEPT // tasks)
         self.read_until = NO_TIME
@@ -33,6 +34,6 @@ class TaskKeyTiming:
 
     def on_read_to_end(self, name: str, seconds: float) -> None:
         """Notes that a stream has had no backlog for so much longer. The silence of keys counts while none has."""
-        if self.reads_sources and name in self._listened_to:
+        if name in self._listened_to:
             self._listened_to[name] += seconds
             self._progress.listened = round(min(self._listened_to.values()) * 1000)

@@ -196,6 +196,7 @@ class OperatorTree:
     def next_wake(self) -> int:
         """The earliest time of `listened` at which the silence of a key may give a result."""
         times = [operator.wakes.earliest for chain in self._chains for operator in chain.operators]
+        times += [operator.next_wake for operator in self._operators]
         times += [chain.uploads.wakes.earliest for chain in self._chains]
         return min(times, default=END_OF_TIME)
 

@@ -31,6 +31,7 @@ from zbroker.streams.task.deferred import Deferred
 from zbroker.streams.task.edits import describe_change
 from zbroker.streams.task.grace import added_grace
 from zbroker.streams.task.input import Input
+from zbroker.streams.task.listening import listen
 from zbroker.streams.task.outbox import Outbox, Outputs
 from zbroker.streams.task.partition import RemotePartition, describe, max_batch
 from zbroker.streams.task.pending_store import PendingStore
@@ -480,6 +481,8 @@ class Task:
             needs_end = source.name in progress.clocks or (source.planned.sender is not None and len(self.inputs) > 1)
             if self.stage.timed and needs_end and not self._settings.until_end:
                 scheduler.spawn(self._confirm_end(source))
+            elif self.stage.listens and not (source.planned.is_table or self._settings.until_end):
+                scheduler.spawn(listen(scheduler, self._host.clock, self.processor, source, self._settings))
             if self.stage.timed and source.planned.sender is not None and not self._settings.until_end:
                 senders = RestingSenders(scheduler, self.processor, source, topics[source.planned.sender.commit_log])
                 scheduler.spawn(senders.run(self._settings))
