@@ -29,7 +29,7 @@ class Arrivals:
 
     def expect(self, pipelines: list[Pipeline], future: float) -> None:
         """Takes the program that reads the topics, and its `future` in seconds."""
-        timed = [pipeline for pipeline in pipelines if any(stage.timed for stage in pipeline.stages)]
+        timed = [pipeline for pipeline in pipelines if any(one.timed or one.listens for one in pipeline.stages)]
         self._sources = [source for pipeline in timed for source in pipeline.sources if not source.is_table]
         self._future = int(future * 1000)
 

@@ -19,7 +19,8 @@ from zbroker.streams.codec import forget_classes
 from zbroker.streams.functions import Function
 from zbroker.streams.notebook import CellRun, current_run
 from zbroker.streams.operators.aggregation import RunningAggregation
-from zbroker.streams.operators.alarm import AlarmRule, StampHeldAlarms
+from zbroker.streams.operators.alarm import AlarmRule
+from zbroker.streams.operators.alarm_operators import Alarm, HeldAlarm, StampHeldAlarms
 from zbroker.streams.operators.asof_join import AsOfJoin
 from zbroker.streams.operators.base import Operator
 from zbroker.streams.operators.combine import Combine
@@ -453,6 +454,7 @@ class Stream:
 
         The records are `{"alarm": text, "since": ms, "worst": value}` and `{"cleared": text, "since": ms, "until": ms,
         "worst": value}`. Only the timestamps of the key's own readings count, so a device may upload them at any time.
+        A reading that is older than its key's newest reading never clears an alarm.
 
         Args:
             field: a field's name, or a function of the value. None and NaN are ignored.
@@ -466,13 +468,15 @@ class Stream:
         """
         wait = milliseconds("after", after)
         gap = milliseconds("max_gap", max_gap, least=1)
-        rule = AlarmRule(field, above, below, clear, after=wait, max_gap=gap, hold=hold)
+        sorts = not has_running_totals(self._node)
+        rule = AlarmRule(field, above, below, clear, after=wait, max_gap=gap, hold=hold, sorts=sorts)
         node = self._builder.use(self, by_key=True)
         self._builder.caution(lineage.correction_cautions, node, "an alarm", "raise the alarm on the readings")
         functions = (field,) if callable(field) else ()
         numbers = Step((node,), partial(Map, Function(rule.read)), functions=functions)
         state = f"{'held alarm' if hold else 'alarm'}({field_name(field)})"
-        step = Step((numbers,), rule.operator, state=state, timed=hold, updates=False, call=f"alarm({rule})")
+        make = partial(HeldAlarm if hold else Alarm, rule)
+        step = Step((numbers,), make, state=state, timed=hold, listens=True, updates=False, call=f"alarm({rule})")
         return Stream(self._builder, Step((step,), partial(StampHeldAlarms, wait)) if hold else step)
 
     def to(

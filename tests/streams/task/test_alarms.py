@@ -25,7 +25,7 @@ def upload(test, readings, key="van"):
     test.advance("1d")
     test.send("readings", {"celsius": -17}, key="freezer")
     for minute, celsius in readings:
-        test.send("readings", {"celsius": celsius}, key=key, timestamp=start + minute * MINUTE)
+        test.send("readings", {"celsius": celsius}, key=key, timestamp=start + minute * MINUTE, arrival=test.now)
     return start
 
 
@@ -38,9 +38,10 @@ def in_minutes(records, start):
     ]  # fmt: skip
 
 
-def results(readings, **arguments):
+def results(readings, wait="0s", **arguments):
     with alarm_app(**{"above": -15, "after": "3m", **arguments}).simulate() as test:
         start = upload(test, readings)
+        test.advance(wait)
         return in_minutes(test.read("alarms"), start)
 
 
@@ -61,14 +62,10 @@ CASES = {
     "null bridges no gap": ([(0, -5), (40, None), (80, -5)], {}, []),
     "a gap of max_gap counts": ([(0, -5), (60, -6)], {}, [("alarm", 60, 0, -5)]),
     "a longer gap starts again": ([(0, -1), (61, -5), (64, -6)], {}, [("alarm", 64, 61, -5)]),
-    "a step back starts again": ([(10, -1), (12, -1), (11, -5), (13, -5), (14, -5)], {}, [("alarm", 14, 11, -5)]),
-    "one time far ahead": ([(0, -5), (1, -5), (480, -4), (3, -5)], {}, [("alarm", 3, 0, -4)]),
-    "a reboot without a clock": ([(0, -5), (-900, -5), (-899, -4), (3, -5)], {}, [("alarm", 3, 0, -4)]),
+    "a step back leaves the count": ([(10, -1), (12, -1), (11, -5), (13, -5)], {}, [("alarm", 13, 10, -1)]),
+    "a reboot without a clock": ([(0, -5), (-900, -5), (-899, -4), (3, -5)], {}, [("alarm", 3, 0, -5)]),
     "one time far back": ([(0, -4), (1, -5), (-480, -5), (3, -5)], {}, [("alarm", 3, 0, -4)]),
-    "a repeated time that lasts longer is news": (
-        [(0, -5), (3, -5), (4, -20), (0, -5), (3, -5), (5, -5)], {},
-        [("alarm", 3, 0, -5), ("cleared", 4, 0, -5), ("alarm", 5, 0, -5)],
-    ),
+    "one time in the future": ([(0, -5), (1, -5), (4800, -4), (3, -5)], {}, [("alarm", 3, 0, -4)]),
     "twice in a millisecond": (
         [(0, -5), (0, -20)] * 2, {"after": "0s"}, [("alarm", 0, 0, -5), ("cleared", 0, 0, -5)] * 2,
     ),
@@ -95,7 +92,32 @@ CASES = {
 @pytest.mark.parametrize("case", CASES)
 def test_the_rule(case):
     readings, arguments, expected = CASES[case]
-    assert results(readings, **arguments) == expected
+    is_ordered = readings == sorted(readings, key=lambda reading: reading[0])
+    assert results(readings, "0s" if is_ordered else "6s", **arguments) == expected
+
+
+STEPS = {
+    "a step back starts again": ([(10, -1), (12, -1), (11, -5), (13, -5), (14, -5)], {}, [("alarm", 14, 11, -5)]),
+    "one time far ahead": ([(0, -5), (1, -5), (480, -4), (3, -5)], {}, [("alarm", 3, 0, -4)]),
+    "a reboot without a clock": ([(0, -5), (-900, -5), (-899, -4), (3, -5)], {}, [("alarm", 3, 0, -4)]),
+    "one time far back": ([(0, -4), (1, -5), (-480, -5), (3, -5)], {}, [("alarm", 3, 0, -4)]),
+    "a repeated time that lasts longer is news": (
+        [(0, -5), (3, -5), (4, -20), (0, -5), (3, -5), (5, -5)], {},
+        [("alarm", 3, 0, -5), ("cleared", 4, 0, -5), ("alarm", 5, 0, -5)],
+    ),
+}  # fmt: skip
+
+
+@pytest.mark.parametrize("case", STEPS)
+def test_impossible_timestamps_count_in_their_order_of_arrival(case):
+    readings, arguments, expected = STEPS[case]
+    ahead = 10_000
+    found = results([(minute + ahead, celsius) for minute, celsius in readings], **arguments)
+    assert [(kind, time - ahead, since - ahead, worst) for kind, time, since, worst in found] == expected
+
+
+def test_one_time_far_ahead_in_an_upload_hides_no_alarm():
+    assert results([(0, -5), (1, -5), (480, -4), (3, -5)], "2h") == [("alarm", 3, 0, -5)]
 
 
 @pytest.mark.parametrize("arguments", [{}, {"hold": True}, {"clear": -18}, {"after": "0s"}])
@@ -103,7 +125,7 @@ def test_a_log_that_is_sent_twice_raises_each_alarm_once(arguments):
     log = list(enumerate([-20, -5, -5, -5, -5, -16, -5, -5, -5, -5, -20, -5, -5, -5, -5, -20]))
     once = results(log, **arguments)
     assert len(once) >= 4
-    assert results(log * 2, **arguments) == once
+    assert results(log * 2, "2h", **arguments) == once
 
 
 @pytest.mark.parametrize("hold", [False, True])
@@ -277,10 +299,11 @@ def test_each_device_gets_the_alarms_of_its_own_readings_through_crashes(seed):
         start = test.now
         for _ in range(300):
             key = rng.choice(sorted(clocks))
-            clocks[key] += rng.choice([0, 1, 1, 1, 2, 4, 5, -3])
+            clocks[key] += rng.choice([0, 1, 1, 1, 2, 4, 5, -3 if key == "far ahead" else 3])
             celsius = rng.choice([None, -20, -15, *range(-14, -7)])
             sent[key].append((clocks[key], celsius))
-            test.send("readings", {"celsius": celsius}, key=key, timestamp=start + clocks[key] * MINUTE, run=False)
+            time = start + clocks[key] * MINUTE
+            test.send("readings", {"celsius": celsius}, key=key, timestamp=time, arrival=test.now, run=False)
             for _ in range(rng.choice([0, 0, 3])):
                 test.step()
             if rng.random() < 0.02:

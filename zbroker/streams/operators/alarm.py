@@ -1,8 +1,8 @@
 """`Stream.alarm`: one record when a key's value has been beyond a limit for a while, and one when it is back.
 
-The rule is a function with `State`, which `operators.process` runs. It compares the timestamps of one key, so neither
-the time of an upload nor the clock of another device matters. Only a value that holds needs a `Timer`. A key has state
-only during an excursion, and once it has had an alarm.
+This module has the rule for one key's readings in order. Pure. It compares only the timestamps of that key, so neither
+the time of an upload nor the clock of another device matters. `alarm_backlogs` sees to the order, and `alarm_operators`
+runs both in a task.
 """
 
 from __future__ import annotations
@@ -11,23 +11,22 @@ import math
 from collections.abc import Iterator
 from decimal import Decimal
 from numbers import Real
-from typing import Any, Literal, NotRequired, TypedDict
+from typing import Any, Literal, NotRequired, TypedDict, TypeGuard
 
-import msgspec
-
-from zbroker.client.records import Record
 from zbroker.errors import InvalidApp
 from zbroker.streams.aggregates import Field, getter
-from zbroker.streams.events import Events
-from zbroker.streams.functions import Function, State, Timer
 from zbroker.streams.malformed import blame_record
-from zbroker.streams.operators.base import Operator
 from zbroker.streams.operators.key_clocks import UNSET_CLOCK_MAX, is_unset
-from zbroker.streams.operators.process import ProcessFunction, ProcessWithTimer
 from zbroker.streams.values import from_numpy
 from zbroker.units import format_duration
 
 Side = Literal["above", "below", "within"]
+Zone = Literal[Side, "near"]
+"""A number is near if it is within the limit, and yet does not clear an alarm."""
+Reading = tuple[int, float]
+"""A timestamp and a number."""
+Notice = tuple[int, dict[str, Any]]
+"""The timestamp and the value of an alarm or an all-clear."""
 CLEARED_KEPT = 32
 """So many of a key's last alarms are recognised if the device sends its readings again."""
 _FILL_IN = (
@@ -56,29 +55,39 @@ class Excursion(TypedDict):
 
 
 class AlarmRule:
-    """The arguments of one `Stream.alarm`, and the functions that apply them. Durations are in ms."""
+    """The arguments of one `Stream.alarm`, and the functions that apply them. Durations are in ms.
+
+    Attributes:
+        sorts: whether timestamps give the order of a key's values. Those of a running total do not.
+        patience: the longest wait for the rest of a backlog.
+        allowed: a number that clears an alarm.
+    """
 
     def __init__(
-        self, field: Field, above: Any, below: Any, clear: Any, *, after: int, max_gap: int, hold: bool
+        self, field: Field, above: Any, below: Any, clear: Any, *, after: int, max_gap: int, hold: bool, sorts: bool
     ) -> None:
         self._get = getter(field, _FILL_IN)
         self._name = _name_of(field)
         self._limits = _check_limits(above, below)
         self._clear = None if clear is None else _check_clear(clear, self._limits)
-        self._after = after
-        self._max_gap = math.inf if hold else max_gap
+        self.after = after
+        self.max_gap = math.inf if hold else max_gap
         self._hold = hold
+        self.sorts = sorts
+        self.patience = max_gap
+        self.allowed = min(self._limits.values()) if self._clear is None else self._clear
 
     def __str__(self) -> str:
-        return f"{' or '.join(map(self._text, self._limits))}, clear={self._clear}, max_gap={self._max_gap}"
+        return f"{' or '.join(map(self._text, self._limits))}, clear={self._clear}, max_gap={self.max_gap}"
 
-    def operator(self) -> Operator:
-        """Returns a new operator that takes the results of `read`."""
-        if self._hold:
-            return ProcessWithTimer(
-                Function(self._on_held_reading), Function(self._on_timer), None, own_clock_only=True
-            )
-        return ProcessFunction(Function(self._on_reading), None)
+    def zone(self, number: float) -> Zone:
+        """Returns all that matters of a number for the times of alarms."""
+        for side, limit in self._limits.items():
+            if _is_beyond(number, side, limit):
+                return side
+            if self._clear is not None and _is_beyond(number, side, self._clear):
+                return "near"
+        return "within"
 
     def read(self, value: Any) -> float | None:
         """Returns the number in a record's value, or None for None and NaN. Raises `TypeError` for anything else."""
@@ -94,33 +103,38 @@ class AlarmRule:
             raise blame_record(error)
         return None if number != number else number
 
-    def _on_reading(self, reading: Record, state: State[Excursion]) -> Iterator[dict[str, Any]]:
-        """Yields the records that a reading causes, and updates its key's excursion."""
-        number, time = reading.value, reading.timestamp
-        if number is None or _is_outdated(reading, state.value):
-            return
-        excursion = state.value
+    def step(
+        self, excursion: Excursion | None, time: int, number: float, arrival: int = 0
+    ) -> tuple[Excursion | None, list[Notice]]:
+        """Returns a key's state after its next reading, and the reading's results. It may change the given state."""
+        values: list[dict[str, Any]] = []
         if excursion is None or excursion["side"] == "within":
-            state.value = self._begin(number, time, excursion)
+            excursion = self._begin(number, time, excursion)
         else:
             self._undo_stray_time(excursion, time)
             if self._hold and self._follows(excursion["last"], time):
                 # The earlier value has lasted until now, whether or not its timer has fired.
-                yield from self._raise_if_due(excursion, time)
+                values += self._raise_if_due(excursion, time)
             if self._goes_on(excursion, number, time):
                 excursion["worst"] = _worst(excursion, number)
                 if not is_unset(time, excursion["last"]):
                     excursion["last"] = time
             else:
-                yield from _all_clear(excursion, time)
-                state.value = self._begin(number, time, excursion)
-        if state.value is not None and state.value["side"] != "within":
-            state.value["arrival"] = reading.arrival or 0
-            yield from self._raise_if_due(state.value, time)
+                values += all_clear(excursion, time)
+                excursion = self._begin(number, time, excursion)
+        if excursion is not None and excursion["side"] != "within":
+            excursion["arrival"] = arrival
+            values += self._raise_if_due(excursion, time)
+        return excursion, [(time, value) for value in values] if values else []
+
+    def raise_held(self, excursion: Excursion) -> list[Notice]:
+        """Returns the alarm for a value that has held for long enough, unless it has been raised."""
+        due = excursion["since"] + self.after
+        return [(due, value) for value in self._raise_if_due(excursion, due)]
 
     def _follows(self, last: int, time: int) -> bool:
         """Returns whether the time between two readings counts for `after`."""
-        return 0 <= time - last <= self._max_gap and not is_unset(last, time)
+        return 0 <= time - last <= self.max_gap and not is_unset(last, time)
 
     def _undo_stray_time(self, excursion: Excursion, time: int) -> None:
         """Resumes an interrupted count, if a time shows that the readings since then had wrong times."""
@@ -130,21 +144,6 @@ class AlarmRule:
         if self._follows(last, time) and not self._follows(excursion["last"], time):
             excursion.update({"since": since, "last": last, "worst": _worst(excursion, worst)})
             del excursion["before"]
-
-    def _on_held_reading(self, reading: Record, state: State[Excursion], timer: Timer) -> Iterator[dict[str, Any]]:
-        """Yields what `_on_reading` yields, and sets the timer for an alarm that is yet to be raised."""
-        yield from self._on_reading(reading, state)
-        if state.value is None or state.value["side"] == "within" or state.value["text"] is not None:
-            timer.cancel()
-        elif reading.value is not None and not _is_outdated(reading, state.value):
-            # Counted from `now`, which may be ahead of the reading: the rest of an upload must get its turn first.
-            remaining = state.value["since"] + self._after - reading.timestamp
-            timer.due = timer.now + max(remaining, 1)
-
-    def _on_timer(self, state: State[Excursion]) -> Iterator[dict[str, Any]]:
-        """Yields the alarm for a value that has held for long enough."""
-        if state.value is not None:
-            yield from self._raise_if_due(state.value, state.value["since"] + self._after)
 
     def _begin(self, number: float, time: int, ended: Excursion | None) -> Excursion | None:
         """Returns the state after a reading that continues no excursion, or None if there is nothing to remember."""
@@ -171,41 +170,24 @@ class AlarmRule:
 
     def _raise_if_due(self, excursion: Excursion, time: int) -> Iterator[dict[str, Any]]:
         """Yields an excursion's alarm, if it is due by a time and has not been raised."""
-        is_due = time - excursion["since"] >= self._after and not _is_repeated(excursion, time)
+        is_due = time - excursion["since"] >= self.after and not _is_repeated(excursion, time)
         if is_due and excursion["text"] is None and excursion["side"] in self._limits:
             excursion["text"] = self._text(excursion["side"])
             yield {"alarm": excursion["text"], "since": excursion["since"], "worst": excursion["worst"]}
 
     def _text(self, side: Side) -> str:
-        duration = f" for {format_duration(self._after)}" if self._after else ""
+        duration = f" for {format_duration(self.after)}" if self.after else ""
         return f"{self._name} {side} {self._limits[side]}{duration}"
 
 
-class StampHeldAlarms(Operator):
-    """Gives each alarm of a value that holds the timestamp `since + after`, whether a timer or a reading raised it."""
-
-    def __init__(self, after: int) -> None:
-        self._after = after
-
-    def process(self, events: Events, _side: int) -> None:
-        rows = zip(events.values, events.timestamps(), strict=True)
-        stamps = [value["since"] + self._after if "alarm" in value else own for value, own in rows]
-        if self.follows_window:  # a result's timestamp may be its window's start, which is too early for an event time
-            pairs = zip(events.origins, stamps, strict=True)
-            origins = [msgspec.structs.replace(origin, stamp=stamp) for origin, stamp in pairs]
-            self.emit(msgspec.structs.replace(events, origins=origins))
-        else:
-            self.emit(msgspec.structs.replace(events, times=stamps))
+def is_raised(excursion: Excursion | None) -> TypeGuard[Excursion]:
+    """Returns whether a key's alarm is written, and not yet cleared."""
+    return excursion is not None and excursion["text"] is not None
 
 
-def _is_outdated(reading: Record, excursion: Excursion | None) -> bool:
-    """Returns whether a later reading has overtaken this reading, as it does while this reading waits for a retry.
-
-    A timestamp alone does not tell, because the device's clock may have been set back.
-    """
-    if excursion is None or reading.arrival is None:
-        return False
-    return reading.timestamp < excursion["last"] and reading.arrival < excursion["arrival"]
+def is_counting(excursion: Excursion | None) -> TypeGuard[Excursion]:
+    """Returns whether a key's value is beyond a limit, and its alarm is yet to be written."""
+    return excursion is not None and excursion["side"] != "within" and excursion["text"] is None
 
 
 def _is_repeated(excursion: Excursion, time: int) -> bool:
@@ -213,7 +195,7 @@ def _is_repeated(excursion: Excursion, time: int) -> bool:
     return any(since == excursion["since"] <= time <= until for since, until in excursion.get("cleared", ()))
 
 
-def _all_clear(excursion: Excursion, time: int) -> Iterator[dict[str, Any]]:
+def all_clear(excursion: Excursion, time: int) -> Iterator[dict[str, Any]]:
     """Yields the record for the end of an excursion, and remembers its times, if its alarm was raised."""
     if excursion["text"] is None:
         return

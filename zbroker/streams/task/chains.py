@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 
 from zbroker.streams.lineage import has_windows
+from zbroker.streams.operators.alarm_operators import HeldAlarm, KeyHeldAlarm
 from zbroker.streams.operators.base import Context, Operator
 from zbroker.streams.operators.key_clocks import KeyClocked, KeyClocks
 from zbroker.streams.operators.key_timers import KeyTimers
@@ -62,7 +63,8 @@ def add_key_clocks(
             merge_wait = _merge_wait(stage, operators, chain)
             found.append(KeyClocks(context, prefix, is_on=is_on, merge_wait=merge_wait))
             for index in reversed(chain):
-                operators[index] = _kind(stage.steps[index].step).in_place_of(operators[index], found[-1])
+                kind = KeyHeldAlarm if isinstance(operators[index], HeldAlarm) else _kind(stage.steps[index].step)
+                operators[index] = kind.in_place_of(operators[index], found[-1])
     return found
 
 

@@ -1,0 +1,462 @@
+"""Applies an alarm to readings that arrive in any order.
+
+A reading in order goes to its key's *live* excursion at once. An older reading joins the key's *backlog*. When the
+backlog has paused for `idle`, it is sorted into the key's spans (`alarm_spans`), and those of its alarms are written
+that overlap no written alarm. A backlog can move the start of the live excursion back, and never ends that excursion.
+
+The newer readings of an upload wait in the backlog too, if the upload is out of order or in several partitions.
+
+Old readings may also come from a clock that was set back. So they also go to a *trial*, a copy of the live excursion. A
+reading in order drops the trial. If old readings keep pace with the broker's time instead, the trial becomes live.
+
+======================= ==========================================================================================
+key in the store        value
+======================= ==========================================================================================
+`k` key                 the live `Excursion`
+`An` key                `Newest`. It changes with each reading, and is small for that reason
+`As` key                earlier spans, in the order in which they will be forgotten
+`Aa` key                the times of the first and last reading of each alarm that has ended
+`Ab` key                `Backlog`
+`Ar` number, key        some of the backlog's readings
+`Aw` listened, key      True: the key's backlog is looked at then
+======================= ==========================================================================================
+"""
+
+from __future__ import annotations
+
+import copy
+from operator import itemgetter
+from typing import Any, NotRequired, TypedDict
+
+from zbroker.client.records import Record
+from zbroker.streams.events import Events
+from zbroker.streams.functions import State
+from zbroker.streams.operators import alarm_spans
+from zbroker.streams.operators.alarm import AlarmRule, Excursion, Notice, Reading, all_clear, is_counting, is_raised
+from zbroker.streams.operators.alarm_spans import FIRST, LAST, WORST, ZONE, Span, is_same_pace, span_of
+from zbroker.streams.operators.base import Context
+from zbroker.streams.operators.key_clocks import is_unset
+from zbroker.streams.state_store import TimeIndex
+
+REMEMBERED = 64
+"""So many spans, alarms and results of a trial are kept for each key."""
+SORTED_MAX = 5000
+"""A longer backlog is sorted in parts, so that the alarms of a part fit into one commit."""
+READINGS_IN_ROW = 50
+
+Moment = list[int]
+"""A time of the key's clock, and the broker's time then."""
+
+
+class Trial(TypedDict):
+    """The key's alarm as it would be if its clock was set back. `paused` is where the old readings last paused."""
+
+    excursion: Excursion | None
+    notices: list[Notice]
+    paused: Moment | None
+
+
+class Newest(TypedDict):
+    """The span with a key's newest reading, and the key's latest arrival.
+
+    `source` is the partition that all of the key's readings have come from. It is empty if there are several.
+    """
+
+    span: Span | None
+    heard: int
+    source: NotRequired[str]
+    has_backlog: NotRequired[bool]
+    trial: NotRequired[Trial]
+
+
+class Backlog(TypedDict):
+    """A key's readings whose alarms are not yet written.
+
+    `count` of them wait to be sorted, and all have times from `earliest` to `latest`. `last` is the moment of the last
+    arrival, and `checked` that from which their pace is measured. They wait for `patience` ms after the last arrival,
+    which is from `listened` to `wake` on the task's clock `listened`.
+    """
+
+    count: int
+    earliest: int
+    latest: int
+    last: Moment
+    checked: Moment
+    patience: int
+    listened: int
+    wake: int | None
+
+
+class Backlogs:
+    """The stored backlogs and spans of one alarm's keys."""
+
+    def __init__(self, rule: AlarmRule, context: Context, prefix: bytes) -> None:
+        self.rule = rule
+        self.context = context
+        self.prefix = prefix + b"A"
+        self.wakes = TimeIndex(context.store, self.prefix + b"w")
+        self.unkeyed: set[bytes] = set()
+        """The keys whose present readings were sent without a key, and so to any partition."""
+
+    def load(self, events: Events) -> None:
+        """Prepares the calls for some events. One look into the store for each key would be slow."""
+        start = self.prefix + b"n"
+        self.context.store.load([start + key for key in set(events.keys)])
+        if self.context.mixes_partitions:
+            self.unkeyed = {key for key, origin in zip(events.keys, events.origins, strict=True) if origin.key is None}
+
+    def take_due(self, listened: int, limit: int) -> dict[bytes, int]:
+        """Returns the keys whose backlogs have waited for long enough, each with its backlog's last arrival."""
+        store = self.context.store
+        due = self.wakes.take_due(listened, limit)
+        store.values.update(dict.fromkeys(due))
+        keys = [self.wakes.split(stored)[1] for stored in due]
+        return {key: store.get(self.prefix + b"b" + key)["last"][1] for key in keys}
+
+
+class KeyAlarm:
+    """The alarm of one key, during one call.
+
+    Attributes:
+        delayed: the results of readings that have waited.
+        is_changed: whether the live excursion has had a reading, or has got another start.
+    """
+
+    def __init__(self, backlogs: Backlogs, live: State[Excursion]) -> None:
+        self.delayed: list[Notice] = []
+        self.is_changed = False
+        self._backlogs = backlogs
+        self._rule = backlogs.rule
+        self._store = backlogs.context.store
+        self._timing = backlogs.context.timing
+        self._live = live
+        self._newest: Newest = self._get(b"n") or self._begin()
+
+    def _get(self, kind: bytes) -> Any:
+        return self._store.get(self._backlogs.prefix + kind + self._live.key)
+
+    def _put(self, kind: bytes, value: Any) -> None:
+        self._store.put(self._backlogs.prefix + kind + self._live.key, value)
+
+    def _remember(self, kind: bytes, item: list[Any]) -> None:
+        self._put(kind, [*(self._get(kind) or ()), item][-REMEMBERED:])
+
+    def _begin(self) -> Newest:
+        """Stores `Newest` for a new key, or for a key of which a version up to 0.13.0 has stored only the excursion."""
+        newest: Newest = {"span": None, "heard": 0}
+        self._put(b"n", newest)
+        if (excursion := self._live.value) is None:
+            return newest
+        for since, until in excursion.get("cleared", ()):
+            self._remember(b"a", [since, until - 1])
+            newest["span"] = span_of(self._rule, until, self._rule.allowed)
+        if excursion["side"] != "within" and self._has_order(excursion["last"], excursion["arrival"]):
+            newest["span"] = span_of(self._rule, excursion["last"], excursion["worst"])
+            newest["heard"] = excursion["arrival"]
+        return newest
+
+    @property
+    def heard(self) -> int:
+        """The latest time of the broker that the key knows."""
+        return self._newest["heard"]
+
+    @property
+    def _backlog(self) -> Backlog | None:
+        backlog: Backlog | None = self._get(b"b") if "has_backlog" in self._newest else None
+        return backlog
+
+    def _is_old(self, time: int) -> bool:
+        span = self._newest["span"]
+        return span is not None and time < span[LAST]
+
+    def _has_order(self, time: int, arrival: int) -> bool:
+        """Returns whether a timestamp tells which readings come before it. An impossible timestamp does not."""
+        is_impossible = arrival and (is_unset(time, arrival) or time > arrival + self._timing.future)
+        return self._rule.sorts and not is_impossible
+
+    # Arrivals ---
+
+    def take(self, reading: Record) -> list[Notice]:
+        """Takes a reading. Returns its own results, which come after `delayed`."""
+        time, number, arrival = reading.timestamp, reading.value, reading.arrival or 0
+        if not self._has_order(time, arrival):
+            return self._step(time, number, arrival)
+        is_overtaken = arrival < self.heard  # by a retry, or in another partition: its arrival says nothing of clocks
+        self._pass_time(arrival)
+        if self._is_old(time) and not is_overtaken and self._is_present(time, arrival):
+            self._set_back(time)
+        is_scattered = self._backlogs.context.mixes_partitions and self._note_source(reading)
+        if self._is_old(time):
+            if not is_overtaken:
+                self._try(time, number)
+        else:
+            self._newest.pop("trial", None)
+            if not self._must_wait(time, arrival, is_scattered=is_scattered):
+                return self._take_live(time, number)
+        self._hold(time, number)
+        return []
+
+    def wake(self, *, has_input_ended: bool) -> None:
+        """Writes the alarms of a backlog that has waited for long enough."""
+        backlog = self._backlog
+        if backlog is None:
+            return
+        if has_input_ended:
+            self._pause(backlog, is_complete=True)
+        elif (backlog["wake"] or 0) <= self._timing.listened:
+            self._pause(backlog, is_complete=not backlog["count"])
+
+    def _pass_time(self, arrival: int) -> None:
+        """Does what `wake` would have done by an arrival. So an app that catches up writes the same alarms."""
+        while (backlog := self._backlog) and arrival >= backlog["last"][1] + backlog["patience"]:
+            self._pause(backlog, is_complete=not backlog["count"])
+        self._newest["heard"] = max(self.heard, arrival)
+
+    def _note_source(self, reading: Record) -> bool:
+        """Returns whether the key's readings are spread over several partitions."""
+        source = f"{reading.topic}/{reading.partition}"
+        if self._newest.setdefault("source", source) != source or self._live.key in self._backlogs.unkeyed:
+            self._newest["source"] = ""
+        return not self._newest["source"]
+
+    def _must_wait(self, time: int, arrival: int, *, is_scattered: bool) -> bool:
+        """Returns whether earlier readings may follow, in an upload that is out of order or in several partitions."""
+        is_delayed = time < arrival - self._timing.idle
+        backlog, span = self._backlog, self._newest["span"]
+        if backlog is None or not backlog["count"]:
+            return is_delayed and is_scattered
+        is_next = span is not None and alarm_spans.is_next(span, time)
+        return self.holds_newer_readings or (is_delayed and (is_scattered or not is_next))
+
+    @property
+    def holds_newer_readings(self) -> bool:
+        """Whether readings wait that will go to the live excursion."""
+        backlog = self._backlog
+        return backlog is not None and backlog["count"] > 0 and not self._is_old(backlog["latest"])
+
+    # Readings in order ---
+
+    def _take_live(self, time: int, number: float) -> list[Notice]:
+        span = self._newest["span"]
+        own = span_of(self._rule, time, number)
+        if span is None or not alarm_spans.extend(self._rule, span, own):
+            if span is not None:
+                self._remember(b"s", span)
+            self._newest["span"] = own
+        return self._step(time, number, self.heard)
+
+    def _step(self, time: int, number: float, arrival: int) -> list[Notice]:
+        before = self._live.value
+        if before is not None and time < before["last"] and 0 < arrival < before["arrival"]:
+            return []  # a retry has given it back, and its timestamp has no order
+        self._live.value, notices = self._rule.step(before, time, number, arrival)
+        self.is_changed = True
+        for _, value in notices:
+            if before is not None and "cleared" in value:
+                self._remember(b"a", [value["since"], min(before["last"], value["until"])])
+        return notices
+
+    # A clock that was set back ---
+
+    def _is_present(self, time: int, arrival: int) -> bool:
+        """Returns whether an old reading has the broker's time, which shows that a fast clock has been set."""
+        idle = self._timing.idle
+        return abs(time - arrival) < idle and self._is_old(arrival + idle) and self._backlog is None
+
+    def _keeps_pace(self, earlier: Moment, later: Moment) -> bool:
+        elapsed = later[1] - earlier[1]
+        return elapsed >= self._timing.idle and is_same_pace(later[0] - earlier[0], elapsed)
+
+    def _try(self, time: int, number: float) -> None:
+        if "trial" not in self._newest:
+            self._newest["trial"] = {"excursion": copy.deepcopy(self._live.value), "notices": [], "paused": None}
+        trial = self._newest["trial"]
+        trial["excursion"], notices = self._rule.step(trial["excursion"], time, number, self.heard)
+        trial["notices"] += notices
+        del trial["notices"][1:-REMEMBERED]  # the first may be the live alarm's all-clear
+
+    def _adopt(self, trial: Trial, backlog: Backlog) -> None:
+        """Makes a trial the live excursion, and writes those of its results that the backlog has not written."""
+        written = {since for since, _ in self._get(b"a") or ()}
+        live = self._live.value
+        if is_raised(live):  # its timer or a backlog may have raised it since the trial began
+            self._carry_over(live, trial, backlog["last"][0])
+        if is_raised(excursion := trial["excursion"]):
+            written.discard(excursion["since"])
+        notices = [notice for notice in trial["notices"] if notice[1]["since"] not in written]
+        self.delayed += notices
+        self._live.value = excursion
+        self.is_changed = True
+        readings = self._take_readings(backlog)
+        self._drop(backlog)
+        self._set_back(backlog["earliest"])
+        self._newest["span"] = span_of(self._rule, *readings[-1])
+        for _, value in notices:
+            if "cleared" in value and value["until"] <= readings[-1][0]:
+                self._remember(b"a", [value["since"], value["until"] - 1])
+
+    @staticmethod
+    def _carry_over(live: Excursion, trial: Trial, time: int) -> None:
+        """Has a trial continue or clear the live alarm, if it does not know that alarm."""
+        excursion = trial["excursion"]
+        is_cleared = any("cleared" in value and value["since"] == live["since"] for _, value in trial["notices"])
+        if is_cleared or (is_raised(excursion) and excursion["since"] == live["since"]):
+            return
+        if excursion is not None and excursion["side"] == live["side"]:
+            trial["excursion"] = {**live, "last": excursion["last"]}
+            trial["notices"] = []
+        else:
+            trial["notices"] = [(time, value) for value in all_clear(live, time)]
+
+    def _set_back(self, time: int) -> None:
+        """Forgets the spans and alarms from a time on, since the key's clock will pass those times again."""
+        self._put(b"s", [span for span in self._get(b"s") or () if span[LAST] < time] or None)
+        self._put(b"a", [alarm for alarm in self._get(b"a") or () if alarm[1] < time] or None)
+        self._newest["span"] = None
+        self._newest.pop("trial", None)
+
+    # The backlog ---
+
+    def _hold(self, time: int, number: float) -> None:
+        now = [time, self.heard]
+        backlog = self._backlog or self._new_backlog(now)
+        row = _row_name(backlog["count"])
+        self._put(row, [*(self._get(row) or ()), [time, number]])
+        backlog["count"] += 1
+        backlog["earliest"] = min(backlog["earliest"], time)
+        backlog["latest"] = max(backlog["latest"], time)
+        if self.holds_newer_readings:
+            if self._is_old(time) and backlog["count"] < SORTED_MAX:
+                return  # old readings must not prolong the wait of newer readings
+            now = [backlog["latest"], self.heard]
+        backlog["last"] = now
+        backlog["listened"] = self._timing.listened
+        checked = backlog["checked"]
+        if backlog["count"] == 1 or now[1] >= checked[1] + self._timing.idle:
+            backlog["checked"] = now
+        may_never_pause = backlog["count"] > 1 and self._keeps_pace(checked, now)
+        if may_never_pause or backlog["count"] >= SORTED_MAX:
+            self._pause(backlog, is_complete=False)
+        else:
+            self._wait(backlog, self._timing.idle)
+
+    def _new_backlog(self, now: Moment) -> Backlog:
+        backlog = Backlog(
+            count=0, earliest=now[0], latest=now[0], last=now, checked=now, patience=0, listened=0, wake=None
+        )
+        self._put(b"b", backlog)
+        self._newest["has_backlog"] = True
+        return backlog
+
+    def _wait(self, backlog: Backlog, patience: int) -> None:
+        backlog["patience"] = patience
+        self._set_wake(backlog, backlog["listened"] + patience + self._timing.tick)  # `listened` may be a tick old
+
+    def _set_wake(self, backlog: Backlog, wake: int | None) -> None:
+        wakes = self._backlogs.wakes
+        if backlog["wake"] == wake:
+            return
+        if backlog["wake"] is not None:
+            self._store.put(wakes.key(backlog["wake"], self._live.key), None)
+        if wake is not None:
+            self._store.put(wakes.key(wake, self._live.key), True)
+        backlog["wake"] = wake
+
+    def _drop(self, backlog: Backlog) -> None:
+        self._set_wake(backlog, None)
+        self._put(b"b", None)
+        del self._newest["has_backlog"]
+
+    def _take_readings(self, backlog: Backlog) -> list[Reading]:
+        """Removes the readings that wait, and returns them in their order of arrival."""
+        readings: list[Reading] = []
+        for row in map(_row_name, range(0, backlog["count"], READINGS_IN_ROW)):
+            readings += self._get(row)
+            self._put(row, None)
+        backlog["count"] = 0
+        return readings
+
+    def _pause(self, backlog: Backlog, *, is_complete: bool) -> None:
+        """Writes the alarms of a backlog. Unless it is complete, an excursion at its end waits for further readings."""
+        if backlog["count"] and (trial := self._newest.get("trial")):
+            if trial["paused"] and self._keeps_pace(trial["paused"], backlog["last"]):
+                self._adopt(trial, backlog)
+                return
+            trial["paused"] = backlog["last"]
+        readings = sorted(self._take_readings(backlog), key=itemgetter(0))
+        old = [reading for reading in readings if self._is_old(reading[0])]
+        patience = 0
+        if self._is_old(backlog["earliest"]):
+            patience = self._sort_in(backlog, old, is_complete=is_complete)
+        for reading in readings[len(old) :]:
+            self.delayed += self._take_live(*reading)
+        if patience:
+            self._wait(backlog, patience)
+        else:
+            self._drop(backlog)
+
+    def _sort_in(self, backlog: Backlog, old: list[Reading], *, is_complete: bool) -> int:
+        """Adds old readings to the spans, and writes their alarms. Returns for how many ms to wait for the rest."""
+        spans = alarm_spans.with_readings(self._rule, self._spans(), old)
+        self._keep(alarm_spans.joined(self._rule, spans), backlog["last"][0])
+        ended, excursion, raised = alarm_spans.replay(self._rule, spans)
+        end = old[-1][0] if old else backlog["latest"]
+        # Readings are sent at least as fast as they were taken, so those of a hole come within its length.
+        hole = 0 if is_complete else int(min(alarm_spans.hole_behind(spans, end), self._rule.patience))
+        patience = 0
+        written = list(self._get(b"a") or ())
+        for alarm in ended:
+            is_in_backlog = alarm.since <= backlog["latest"] and backlog["earliest"] <= alarm.until
+            if not is_in_backlog or self._overlaps(written, alarm.since, alarm.last):
+                continue
+            if hole and alarm.since <= end < alarm.until:
+                patience = hole
+                continue
+            self.delayed += alarm.notices
+            self._remember(b"a", [alarm.since, alarm.last])
+        if excursion is None or not self._begins_before_live(excursion, written):
+            return patience
+        if hole and excursion["since"] <= end:
+            return hole
+        self._replace_live(excursion, raised)
+        return patience
+
+    def _spans(self) -> list[Span]:
+        """Returns the key's spans, but for those that an edit of the limits has made meaningless."""
+        earlier = [span for span in self._get(b"s") or () if span[ZONE] == self._rule.zone(span[WORST])]
+        return [*earlier, *filter(None, [self._newest["span"]])]
+
+    def _keep(self, spans: list[Span], time: int) -> None:
+        """Stores the newest of some ordered spans, and those near the time at which the backlog will go on."""
+        self._newest["span"] = spans.pop()
+        near = sum(span[FIRST] <= time for span in spans)
+        by_need = sorted(range(len(spans)), key=lambda at: min(abs(at - near), len(spans) - at))
+        self._put(b"s", [spans[at] for at in reversed(by_need[:REMEMBERED])] or None)
+
+    def _overlaps(self, written: list[list[int]], since: int, last: int) -> bool:
+        """Returns whether a period overlaps some written alarms, or the live alarm."""
+        live = self._live.value
+        if is_raised(live) and min(live["since"], live["last"]) <= last:
+            return True
+        return any(first <= last and since <= end for first, end in written)
+
+    def _begins_before_live(self, excursion: Excursion, written: list[list[int]]) -> bool:
+        """Returns whether the excursion at the end of the sorted readings is news to the live excursion."""
+        if excursion["side"] == "within" or self._overlaps(written, excursion["since"], excursion["last"]):
+            return False
+        live = self._live.value
+        if is_counting(live):
+            return excursion["since"] < live["since"]
+        return is_raised(excursion) and not is_raised(live)
+
+    def _replace_live(self, excursion: Excursion, raised: list[Notice]) -> None:
+        live = self._live.value
+        excursion["arrival"] = live["arrival"] if live else 0
+        self._live.value = excursion
+        self.is_changed = True
+        self.delayed += raised
+
+
+def _row_name(index: int) -> bytes:
+    """Returns the name of the row with one of a backlog's readings."""
+    return b"r" + (index // READINGS_IN_ROW).to_bytes(2)
