@@ -87,7 +87,7 @@ class _AlarmOperator(ProcessFunction):
 
     @property
     def next_wake(self) -> int:
-        return self._backlogs.wakes.earliest
+        return min(super().next_wake, self._backlogs.wakes.earliest)
 
     def _load(self, events: Events) -> list[bytes]:
         keys = super()._load(events)
@@ -151,6 +151,11 @@ class HeldAlarm(_AlarmOperator, ProcessWithTimer):
 
 class KeyHeldAlarm(_AlarmOperator, KeyTimers):
     """A `HeldAlarm` with a clock for each key."""
+
+    def __init__(self, rule: AlarmRule, *, is_on: bool) -> None:
+        self.functions = AlarmFunctions(rule)
+        on_reading = Function(self.functions.on_held_reading)
+        super().__init__(on_reading, Function(self.functions.on_timer), None, own_clock_only=True, is_on=is_on)
 
 
 class StampHeldAlarms(Operator):

@@ -58,9 +58,6 @@ class KeyTiming(Protocol):
     read_until: int
     """The broker's time up to which all inputs are read."""
 
-    latest_present: int
-    """The latest time of the broker that an input knows."""
-
     @property
     def listened(self) -> int:
         """The ms for which the task has found its inputs read to their ends, since its first start."""
@@ -79,6 +76,9 @@ class Context(Protocol):
 
     mixes_partitions: bool
     """Whether the records of one key may come from several partitions, in an order that is a matter of chance."""
+
+    history: int
+    """The bytes that each step may keep for records that arrive out of order."""
 
     halt: Halt
 
@@ -127,15 +127,17 @@ class Operator:
         index: the operator's work that waits for the watermark, if it has such work.
         is_input_idle: whether no event comes here until the task gets further input, which is idle.
         may_cut: whether the records that come here have changed no state yet, so that they can be put back.
-        can_follow_keys: whether the operator can be in a chain of windows that have a clock for each key.
+        lag: the ms by which the times of the operator's input may be behind those of the task's input.
+        is_waiting: whether an earlier operator has left work that is due.
     """
 
     context: Context
     prefix: bytes
     emit: Callable[[Events], None]
-    feeds_window = follows_window = is_shown = is_input_idle = may_cut = can_follow_keys = False
+    feeds_window = follows_window = is_shown = is_input_idle = may_cut = is_waiting = False
     place = b""
     lateness = 0
+    lag = 0
     watermark = NO_TIME
     grace = 0
     index: TimeIndex | None = None
@@ -144,6 +146,21 @@ class Operator:
     def delay(self) -> int:
         """The ms by which the times of future results may be behind `watermark`."""
         return self.grace
+
+    @property
+    def final_until(self) -> int:
+        """The time up to which earlier steps' results may leave a full history. `lateness` goes before the budget."""
+        return self.watermark - self.lateness - 1 if self.lateness else FLUSH
+
+    @property
+    def next_wake(self) -> int:
+        """The earliest time of `KeyTiming.listened` at which the silence of a key may give a result."""
+        return END_OF_TIME
+
+    @property
+    def takes_any_since(self) -> int | None:
+        """The time from which the operator takes records in any order. None if a clock decides what is late."""
+        return None
 
     def open(self, context: Context, prefix: bytes, emit: Callable[[Events], None]) -> None:
         """Connects the operator to its task."""
@@ -166,11 +183,6 @@ class Operator:
     def is_behind(self, until: int) -> bool:
         """Whether `advance` has left work that is due by a time."""
         return self.index is not None and self.index.earliest <= until
-
-    @property
-    def next_wake(self) -> int:
-        """The earliest time of `KeyTiming.listened` at which `advance` has work, apart from that of key clocks."""
-        return END_OF_TIME
 
     @property
     def _began_before_corrections(self) -> bool:

@@ -16,10 +16,15 @@ from zbroker.streams.operators.join_tally import JoinTally
 from zbroker.streams.task.rejected_keys import RejectedKeys, Unretried, UnretriedKeys
 from zbroker.version import written_by
 
-FORMAT = 4
+FORMAT = 5
 """The format of all that an app stores. A later one names the `software` that it needs, too."""
 
+HISTORY = 32 << 20
+"""The default of `App(history=)`."""
+
 Clock = Literal["key", "shared"]
+Rule = Literal["history", "key", "shared"]
+"""What makes a record late for a window (`window_rules`)."""
 
 Offsets = Mapping[str, Mapping[int, int]]
 """Offsets by topic id and partition."""
@@ -35,6 +40,7 @@ class TaskSettings(msgspec.Struct, frozen=True):
         cluster_id: the cluster in which the worker has started.
         clock: None stands for `"key"`, except in windows with a topic for late records.
         malformed_to: the topic for the malformed records of pipelines without `on_error`. None: they stop the task.
+        history: None stands for `HISTORY`, and lets a topic for late records choose the rule (`window_rules`).
     """
 
     idle: float = 5.0
@@ -49,6 +55,7 @@ class TaskSettings(msgspec.Struct, frozen=True):
     commit_interval: float = 5.0
     clock: Clock | None = None
     malformed_to: str | None = None
+    history: int | None = None
 
     @property
     def tick(self) -> float:
@@ -257,6 +264,8 @@ class Progress(msgspec.Struct):
         capped, listened: two of the clocks of `operators.key_clocks`.
         window_clocks: each window of the stage and the clock that it follows.
         unretried: the last malformed record, so that its finding outlasts a reboot.
+        window_rules: by the operator's prefix.
+        histories: the steps that take records in any order, each with `Operator.takes_any_since`.
     """
 
     fingerprint: str = ""
@@ -292,6 +301,8 @@ class Progress(msgspec.Struct):
     listened: int = 0
     window_clocks: tuple[tuple[str, Clock], ...] = ()
     unretried: Unretried | None = None
+    window_rules: dict[bytes, Rule] = {}
+    histories: tuple[tuple[str, int], ...] = ()
 
 
 class Place(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -321,6 +332,7 @@ class ProgressSummary(msgspec.Struct):
     late_topics: msgspec.Raw = msgspec.Raw(b"\x90")
     error_topics: msgspec.Raw = msgspec.Raw(b"\x90")
     window_clocks: msgspec.Raw = msgspec.Raw(b"\x90")
+    histories: msgspec.Raw = msgspec.Raw(b"\x90")
     outputs: msgspec.Raw = msgspec.Raw(b"\x80")
     rate: int | None = None
 
