@@ -38,13 +38,16 @@ class KeyTiming(Protocol):
     """What a task offers the clocks of its keys."""
 
     reads_sources: bool
-    """Whether all streams come straight from the application's topics. Only then does `listened` move."""
+    """Whether all streams come straight from the application's topics. Else `listened` may stand still."""
 
     listens: bool
     """Whether `listened` moves in this run. It does not with `until_end`."""
 
     idle: int
     """The app's `idle`, in ms."""
+
+    future: int
+    """The app's `future`, in ms."""
 
     tick: int
     """The ms between two moves of `listened`."""

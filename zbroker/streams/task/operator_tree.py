@@ -11,6 +11,7 @@ import msgspec
 
 from zbroker.streams.events import END_OF_TIME, NO_TIME, Events
 from zbroker.streams.lineage import has_windows, last_steps, lateness_of, shows_results
+from zbroker.streams.operators.alarm_operators import HeldAlarm, KeyHeldAlarm
 from zbroker.streams.operators.base import FLUSH, Context, Operator
 from zbroker.streams.operators.corrections import TOO_LATE
 from zbroker.streams.operators.key_clocks import KeyClocks
@@ -101,10 +102,12 @@ class OperatorTree:
         if isinstance(operator, RowHistoryOperator):
             operator.has_history = has_row_history(stage, index, settings, context)
         # A later stage would find a timer's results late if they had the time of their key.
-        if type(operator) is not ProcessWithTimer or stage.sends_watermarks or has_windows(planned.step):
+        if not isinstance(operator, ProcessWithTimer) or stage.sends_watermarks or has_windows(planned.step):
             return operator
         if clock == "shared" and not KeyClocks.exist(context, planned.prefix):
             return operator
+        if isinstance(operator, HeldAlarm):
+            return KeyHeldAlarm(operator.functions.rule, is_on=clock != "shared")
         own_clock_only = operator.own_clock_only or clock == "key"
         return KeyTimers(*operator.arguments, own_clock_only=own_clock_only, is_on=clock != "shared")
 
