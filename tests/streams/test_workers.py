@@ -24,7 +24,7 @@ from streams.deployment import COUNTER, Deployment, numbered
 from support.patience import PATIENCE
 from support.processes import gone
 
-from zbroker import Consumer, InvalidApp, UnknownTopic
+from zbroker import Consumer, InvalidApp, Producer, UnknownTopic
 from zbroker.streams import App, total, tumbling
 from zbroker.streams.task.partition import RemotePartition
 from zbroker.streams.worker.metrics import METRICS
