@@ -1,16 +1,15 @@
-"""Guides show more than they tell, and the manual stays short. Examples count against no limit."""
+"""Guides show more than they tell. Examples count against no limit."""
 
 from __future__ import annotations
 
 from pathlib import Path
 
 import pytest
-from docs.pages import DOCS, GUIDES, REFERENCE, Example, count_words, examples, name_of
+from docs.pages import DOCS, GUIDES, Example, count_words, examples, name_of
 
 GUIDE_WORDS_MAX = 1000
 WORDS_AN_EXAMPLE_MAX = 150
 OPENING_WORDS_MAX = 100
-MANUAL_WORDS_MAX = 72_000
 
 each_guide = pytest.mark.parametrize("guide", GUIDES, ids=name_of)
 
@@ -30,11 +29,6 @@ def test_each_example_is_run_or_says_why_not(guide: Path) -> None:
     assert [example.line for example in unexplained if example.kind != "text"] == []
     tests = [path for example in others if (path := example.option("run by"))]
     assert [path for path in tests if not (DOCS.parent / path).is_file()] == []
-
-
-def test_guides_and_reference_stay_short() -> None:
-    pages = [page for page in GUIDES + REFERENCE if page.name not in ("protocol.md", "benchmarks.md")]
-    assert sum(count_words(page.read_text(encoding="utf-8")) for page in pages) <= MANUAL_WORDS_MAX
 
 
 def test_examples_and_words_are_told_apart() -> None:

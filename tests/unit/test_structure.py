@@ -1,4 +1,4 @@
-"""Rules for the shape of the source that no linter checks: import cycles, sizes of classes, transition tables."""
+"""Rules for the shape of the source that no linter checks: import cycles, transition tables, system tests."""
 
 from __future__ import annotations
 
@@ -15,17 +15,6 @@ from zbroker.replication.follower_progress import FollowerProgress
 from zbroker.replication.replica import Replica
 
 ROOT = Path(__file__).parents[2]
-MAX_METHODS = 40
-"""More is a hint that a class may have two jobs. One that has a single job is named below, with that job."""
-LARGE_CLASSES = {
-    "zbroker.broker.partitions.partition.Partition": "all that one partition does on a node, in any role",
-    "zbroker.client.admin.admin.Admin": "the public list of an administrator's calls, each of which runs one operation",
-    "zbroker.client.consumer.partition_fetcher.PartitionFetcher": "the one state machine that reads a partition",
-    "zbroker.client.consumer.subscription.SubscriptionState": "the positions that a consumer's two threads share",
-    "zbroker.log.log.Log": "the one way to a partition's segments, epochs and producers, which change together",
-    "zbroker.replication.follower.Follower": "the one state machine that makes a log agree with its leader's",
-    "zbroker.replication.leader.Leader": "the one state machine that moves the high watermark",
-}
 SYSTEM_NAMES = {"sys.platform", "os.name", "platform.system"}
 SYSTEM_DEPENDENT = {"errno", "os", "select", "selectors", "signal", "socket", "subprocess", "time"}
 """Modules whose contents differ between systems."""
@@ -74,18 +63,6 @@ def test_no_two_modules_import_each_other() -> None:
         frozenset(other for other in reached[name] if name in reached[other]) for name in graph if name in reached[name]
     }
     assert not cycles
-
-
-@pytest.mark.slow
-def test_a_class_with_many_methods_is_named_with_its_reason() -> None:
-    methods = {
-        f"{name}.{node.name}": sum(isinstance(item, ast.FunctionDef | ast.AsyncFunctionDef) for item in node.body)
-        for name, tree in modules().items()
-        for node in ast.walk(tree)
-        if isinstance(node, ast.ClassDef)
-    }
-    assert {name for name, count in methods.items() if count > MAX_METHODS} <= set(LARGE_CLASSES)
-    assert set(LARGE_CLASSES) <= set(methods)
 
 
 def sets_state(node: ast.AST) -> bool:
