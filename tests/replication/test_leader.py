@@ -201,6 +201,9 @@ def test_a_pending_member_counts_at_once() -> None:
     assert bench.leader.isr_to_propose("abc", bench.now) == ["a", "b", "c"]
     bench.append()
     bench.flush()
+    # The leader also waits for any follower that keeps up, so c must lag while the proposal is unanswered.
+    assert bench.leader.isr_to_propose("abc", bench.now + 5000) is None
+    assert not bench.leader.awaited
     assert bench.hear("b", 11) == 10, "c may be in the ISR by now"
     assert bench.hear("c", 11) == 11
 

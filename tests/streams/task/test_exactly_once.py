@@ -126,12 +126,15 @@ def test_an_old_output_that_retention_may_have_removed_counts_as_delivered() -> 
     assert "count as delivered" in test.warnings[0]
 
 
-def test_a_task_that_was_idle_for_a_week_commits_a_new_epoch_and_goes_on() -> None:
+@pytest.mark.parametrize("steps", range(12))
+def test_a_task_that_was_idle_for_a_week_commits_a_new_epoch_before_it_uses_it(steps: int) -> None:
     test = counter().simulate()
     test.send("in", 1, "k")
     test.advance("7d")
     test.broker.logs["out"][0].producers.clear()
-    test.send("in", 2, "k")
+    test.send("in", 2, "k", run=False)
+    for _ in range(steps):
+        test.step()
     test.crash()
     assert (values(test), test.warnings) == ([[1, 1], [2, 2]], [])
     assert committed(test).outputs["out/0"].epoch == 1
