@@ -95,19 +95,6 @@ class FollowerProgress(msgspec.Struct):
         """The offset that counts."""
         return self.flushed if flushed else self.written
 
-    def caught_up_offset(self, epoch: int, *, flushed: bool) -> int:
-        """How far the follower counts as caught up: nowhere, while it has not kept the beginning of the epoch."""
-        if self.durable_epoch < epoch:
-            return -1
-        return self.flushed if flushed else self.written
-
-    def is_unanswered(self, epoch: int, epoch_start: int, *, flushed: bool) -> bool:
-        """Whether the follower has not acknowledged something that was sent: batches, the epoch, or a heartbeat."""
-        durable = self.counted_offset(flushed=flushed)
-        begins = self.durable_epoch < epoch and self.next_offset >= epoch_start
-        ignored = self.asked_at > self.heard_at
-        return not self.is_reading and (durable < self.next_offset or begins or ignored)
-
     def begin_session(self) -> None:
         """Ends the session; in the next nothing is acknowledged yet."""
         self.release_throttle()

@@ -316,8 +316,21 @@ class Leader:
         follower.acked_log_start = answer.log_start
         if follower.catch_up_reads:
             follower.release_arrived()
-        caught_up = follower.caught_up_offset(self.epoch, flushed=self.settings.flushed)
+        caught_up = self._caught_up_offset(follower)
         follower.update_caught_up(self._now, caught_up, self.log.end_offset)
+
+    def _caught_up_offset(self, follower: FollowerProgress) -> int:
+        """Returns the offset up to which a follower has caught up, or -1 until it has stored the epoch's start."""
+        if follower.durable_epoch < self.epoch:
+            return -1
+        return follower.flushed if self.settings.flushed else follower.written
+
+    def _is_unanswered(self, follower: FollowerProgress) -> bool:
+        """Returns whether a follower has yet to acknowledge batches, the epoch's start, or a heartbeat."""
+        owes_batches = follower.counted_offset(flushed=self.settings.flushed) < follower.next_offset
+        owes_epoch = follower.durable_epoch < self.epoch and follower.next_offset >= self.epoch_start
+        owes_heartbeat = follower.asked_at > follower.heard_at
+        return not follower.is_reading and (owes_batches or owes_epoch or owes_heartbeat)
 
     # Time ---
 
@@ -329,9 +342,8 @@ class Leader:
             return
         now = self._now
         log_start = self._log_start
-        epoch, flushed = self.epoch, self.settings.flushed
         for node, follower in self.followers.items():
-            if follower.caught_up_offset(epoch, flushed=flushed) >= self.log.end_offset:
+            if self._caught_up_offset(follower) >= self.log.end_offset:
                 follower.caught_up_at = now
             silent = now - (follower.heard_at if follower.heard_at > follower.asked_at else follower.asked_at)
             if follower.state == "waiting":
@@ -341,7 +353,7 @@ class Leader:
             elif follower.state == "probing":
                 if now - follower.sent_at >= follower.reply_timeout:
                     self._probe_again(follower)
-            elif silent >= follower.reply_timeout and follower.is_unanswered(epoch, self.epoch_start, flushed=flushed):
+            elif silent >= follower.reply_timeout and self._is_unanswered(follower):
                 if silent >= follower.reply_timeout + follower.throttle.allowance:
                     self._begin_session(follower, follower.written)
                 elif now - follower.sent_at >= follower.reply_timeout:
@@ -362,7 +374,6 @@ class Leader:
         if not self.followers:
             return self.proposed is None and len(self.isr) == 1
         end = self.log.end_offset
-        flushed = self.settings.flushed
         if self.high_watermark != end or self.proposed is not None or len(self.isr) != 1 + len(self.followers):
             return False
         for node, follower in self.followers.items():
@@ -371,7 +382,7 @@ class Leader:
                 and node in self.isr
                 and follower.state == "streaming"
                 and not follower.is_reading
-                and follower.caught_up_offset(self.epoch, flushed=flushed) >= end
+                and self._caught_up_offset(follower) >= end
                 and follower.acked_log_start >= self._log_start
                 and follower.asked_at <= follower.heard_at
             )
@@ -694,7 +705,7 @@ class Leader:
         lag_max = self.settings.max_lag_ms
         if now - follower.caught_up_at <= lag_max:
             return False
-        caught_up = follower.caught_up_offset(self.epoch, flushed=self.settings.flushed)
+        caught_up = self._caught_up_offset(follower)
         if follower.state == "streaming" and caught_up >= self.log.end_offset:
             return False
         if follower.state != "streaming" and now - follower.throttle.heard_at < lag_max:
