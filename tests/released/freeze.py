@@ -12,8 +12,16 @@ from pathlib import Path
 
 from released.releases import HERE, Release
 
-WRITERS = {"shop": "streams", "depot": "transactions", "bakery": "notify", "mill": "deploy", "garage": "mqtt"}
-"""The programs that leave files, each with the newest package that a release needs to run it."""
+WRITERS = {
+    "shop": "streams",
+    "depot": "transactions",
+    "bakery": "notify",
+    "mill": "deploy",
+    "garage": "mqtt",
+    "fleet": "streams/operators/key_windows.py",
+    "kiln": "node/disk/reports_file.py",
+}
+"""The programs that leave files, each with the newest package or module that a release needs to run it."""
 
 
 def anonymous(member: tarfile.TarInfo) -> tarfile.TarInfo:

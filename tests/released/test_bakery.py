@@ -9,7 +9,7 @@ import shutil
 import msgpack
 import pytest
 from released.programs import bakery
-from released.releases import FIFTH, FOURTH, HERE, SIXTH
+from released.releases import FIFTH, FOURTH, HERE, SEVENTH, SIXTH
 from released.stored import snapshot_of
 from support.bridges import fill, stored
 from support.inboxes import Webhook
@@ -32,7 +32,12 @@ only_the_folder = pytest.mark.parametrize("servers", ["data"], indirect=True)
 
 
 @pytest.fixture(
-    params=[FOURTH, pytest.param(FIFTH, marks=pytest.mark.long), pytest.param(SIXTH, marks=pytest.mark.long)]
+    params=[
+        FOURTH,
+        pytest.param(FIFTH, marks=pytest.mark.long),
+        pytest.param(SIXTH, marks=pytest.mark.long),
+        pytest.param(SEVENTH, marks=pytest.mark.long),
+    ]
 )
 def kept(request, tmp_path):
     """Unpacks the release's files, and returns what its users and clients have kept."""

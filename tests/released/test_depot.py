@@ -11,7 +11,7 @@ import subprocess
 import paho.mqtt.client as paho
 import pytest
 from released.programs import depot
-from released.releases import FIFTH, FOURTH, HERE, SIXTH, THIRD
+from released.releases import FIFTH, FOURTH, HERE, SEVENTH, SIXTH, THIRD
 from support.bridges import BridgeProcess, Mosquitto, numbers, query, run_mqtt_until, stored, values
 from support.patience import PATIENCE
 
@@ -28,7 +28,13 @@ only_the_folder = pytest.mark.parametrize("origin", ["data"])
 
 
 @pytest.fixture(
-    params=[THIRD, FOURTH, pytest.param(FIFTH, marks=pytest.mark.long), pytest.param(SIXTH, marks=pytest.mark.long)]
+    params=[
+        THIRD,
+        FOURTH,
+        pytest.param(FIFTH, marks=pytest.mark.long),
+        pytest.param(SIXTH, marks=pytest.mark.long),
+        pytest.param(SEVENTH, marks=pytest.mark.long),
+    ]
 )
 def commit(request):
     return request.param
@@ -127,7 +133,7 @@ def test_a_sql_sink_goes_on_at_its_stored_position(servers, admin, tmp_path):
     assert query(f"sqlite:///{tmp_path}/depot.db", "select n from readings order by n") == [(n,) for n in range(8)]
 
 
-@pytest.mark.parametrize("commit", [THIRD, FOURTH, FIFTH, SIXTH])
+@pytest.mark.parametrize("commit", [THIRD, FOURTH, FIFTH, SIXTH, SEVENTH])
 @pytest.mark.long
 def test_the_release_and_this_version_take_turns_at_the_same_sinks(commit, servers, install, tmp_path):
     for ends in (depot.sql_sink(tmp_path), depot.COPY):

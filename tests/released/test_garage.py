@@ -1,4 +1,4 @@
-"""The sixth release's MQTT sessions and users, outbox, load with `--once` and app continue where they were."""
+"""A release's MQTT sessions and users, outbox, load with `--once` and app continue where they were."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import shutil
 import pytest
 from client.outbox.devices import logged
 from released.programs import garage
-from released.releases import HERE, SIXTH
+from released.releases import HERE, SEVENTH, SIXTH
 from support.bridges import stored
 from support.mqtt_devices import connected, publish, subscribe
 from support.patience import PATIENCE
@@ -27,9 +27,14 @@ print(sum(len(known) for body in input().split() for known in decode(bytes.fromh
 """
 
 
+@pytest.fixture(params=[SIXTH, SEVENTH])
+def commit(request):
+    return request.param
+
+
 @pytest.fixture
-def kept(tmp_path):
-    shutil.unpack_archive(HERE / f"data/garage-{SIXTH}.tar.gz", tmp_path)
+def kept(commit, tmp_path):
+    shutil.unpack_archive(HERE / f"data/garage-{commit}.tar.gz", tmp_path)
     return json.loads((tmp_path / "kept.json").read_text())
 
 
@@ -54,7 +59,7 @@ def test_passwords_rights_a_session_and_a_retained_message_continue(kept, node):
     assert received == [*(("garage/lift/height", b"%d" % n) for n in (1, 2, 3)), ("garage/lift/state", b"up")]
 
 
-def test_an_outbox_is_uploaded_once_and_keeps_its_refused_record(node, tmp_path, install, caplog):
+def test_an_outbox_is_uploaded_once_and_keeps_its_refused_record(commit, node, tmp_path, install, caplog):
     outbox = tmp_path / "vehicle/outbox.db"
     with Producer(node.servers, outbox=outbox) as producer:
         producer.send("trips", "new", key="van")
@@ -64,11 +69,11 @@ def test_an_outbox_is_uploaded_once_and_keeps_its_refused_record(node, tmp_path,
     assert (records[1].key, records[1].timestamp, records[1].headers) == (b"van", 5, (("unit", b"km"),))
     assert logged(caplog) == []
     # The release can have its file back.
-    refused = json.loads(install(SIXTH).python("-m", "zbroker", "outbox", outbox, "--refused").stdout)
+    refused = json.loads(install(commit).python("-m", "zbroker", "outbox", outbox, "--refused").stdout)
     assert (refused["value"], refused["partition"]) == ("refused", 9)
 
 
-def test_the_release_reads_a_producer_snapshot_that_has_an_outbox(node, tmp_path, install):
+def test_the_release_reads_a_producer_snapshot_that_has_an_outbox(commit, node, tmp_path, install):
     with Producer(node.servers, outbox=tmp_path / "new.db") as producer:
         producer.send("trips", "new")
         producer.drain(PATIENCE)
@@ -77,7 +82,7 @@ def test_the_release_reads_a_producer_snapshot_that_has_an_outbox(node, tmp_path
     bodies = [durable_file.decode(producer_state.MAGIC, data, "") for data in snapshots]
     batches = [batch for body in bodies for known in producer_state.decode(body).producers.values() for batch in known]
     assert any(batch.first_epoch for batch in batches)
-    count = install(SIXTH).python("-c", COUNT_BATCHES, given=" ".join(body.hex() for body in bodies)).stdout
+    count = install(commit).python("-c", COUNT_BATCHES, given=" ".join(body.hex() for body in bodies)).stdout
     assert int(count) == len(batches)
 
 

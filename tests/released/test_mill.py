@@ -8,7 +8,7 @@ import shutil
 import msgspec
 import pytest
 from released.programs import mill
-from released.releases import FIFTH, HERE, SIXTH
+from released.releases import FIFTH, HERE, SEVENTH, SIXTH
 from support.bridges import stored
 from support.inboxes import Webhook
 from support.patience import PATIENCE
@@ -30,7 +30,9 @@ pytestmark = [
 DAY = 86_400_000
 
 
-@pytest.fixture(params=[FIFTH, pytest.param(SIXTH, marks=pytest.mark.long)])
+@pytest.fixture(
+    params=[FIFTH, pytest.param(SIXTH, marks=pytest.mark.long), pytest.param(SEVENTH, marks=pytest.mark.long)]
+)
 def commit(request):
     return request.param
 
@@ -60,8 +62,8 @@ def test_the_journal_tickets_and_cursors_continue(commit, kept, tmp_path):
         assert mill.ask_plain(node.plain, "produce", answered, "k", "c")[1] == "0 2"
         assert mill.ask_plain(node.plain, "produce", newest, "k", "d")[1] == "0 3"
         assert read_with(node, kept["cursor"], 3) == ["b", "c", "d"]
-        # In the fifth release's folder, this member's session had ended, so its last reply comes again.
-        expected = ["a", "b", "c", "d"] if commit == FIFTH else ["b", "c", "d"]
+        # Except in the sixth release's folder, this member's session had ended, so its last reply comes again.
+        expected = ["b", "c", "d"] if commit == SIXTH else ["a", "b", "c", "d"]
         assert read_with(node, kept["member"], len(expected)) == expected
 
 

@@ -9,7 +9,7 @@ import socket
 import pytest
 from mqtt import packets
 from mqtt.test_nodes import Device, run
-from released.releases import COMMITS, FIFTH, FIRST, HERE, SECOND, SIXTH
+from released.releases import COMMITS, FIFTH, FIRST, FOURTH, HERE, SECOND, SIXTH, THIRD
 from released.test_rolling_upgrade import MixedCluster
 from support.fences import store_fence
 from support.mqtt_devices import connected, publish, subscribe
@@ -67,7 +67,7 @@ def node(tmp_path_factory):
 
 @pytest.mark.keyless("the first release had none")
 @pytest.mark.parametrize("commit", COMMITS)
-@pytest.mark.long_cases(*COMMITS[1:-1])
+@pytest.mark.long_cases(SECOND, THIRD, FOURTH, FIFTH)
 def test_released_readers_pass_fences(install, commit, node, tmp_path):
     topic = node.admin.create_topic(f"t{commit}").name
     with Producer(node.servers) as producer:

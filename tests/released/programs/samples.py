@@ -21,7 +21,7 @@ def sample(kind, *, full=True):
             case inspect.UnionType():
                 return make(info.types[0], default)
             case inspect.LiteralType():
-                return next(value for value in info.values if value != default)
+                return next((value for value in info.values if value != default), default)
             case inspect.BoolType():
                 return default is not True
             case inspect.IntType() | inspect.AnyType():
