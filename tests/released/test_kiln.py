@@ -46,7 +46,7 @@ def node(request, key, tmp_path):
 
 def test_a_protobuf_topic_and_its_archive_are_queried_continued_and_replayed(node, tmp_path):
     def rows(**options):
-        statement = "select name, celsius, state, door.open, zones from ovens order by name"
+        statement = "select name, celsius, state, (door->>'open')::boolean, zones::double[] from ovens order by name"
         return zbroker.query(statement, servers=node.servers, **options).fetchall()
 
     expected = [(f"oven-{number}", 900.5 + number, "HEATING", True, [number]) for number in range(3)]
