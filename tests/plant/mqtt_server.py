@@ -6,7 +6,7 @@ import re
 from typing import ClassVar
 
 from plant.clients import Producer
-from plant.outcomes import NOT_RELEASED, Event, Outcome, Promise, Round
+from plant.outcomes import Event, Outcome, Promise, Round
 from plant.part import LOSES_UNSAVED, PROGRAMS, Part, Reader
 
 from zbroker.mqtt_shared.routes import OWN_TOPICS
@@ -26,7 +26,6 @@ class MqttDevice(Part):
             says="the MQTT server starts again: the topic device-.* has other partitions",
             is_warning=False,
         ),
-        Event.UPGRADE: NOT_RELEASED,
     }
 
     def rights(self):

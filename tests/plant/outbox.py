@@ -14,11 +14,6 @@ class Outbox(Producer):
     def command(self):
         return [CLIENTS, "produce_through_outbox", self.name]
 
-    def start(self):
-        if self.plant.runs_old_release:  # which has no outbox
-            self.variables["PYTHONPATH"] = str(CLIENTS.parent / "machine")
-        super().start()
-
     def is_settled(self):
         """A saved message is not uploaded yet, and a backup or an image must not come between."""
         return super().is_settled() and (not self._messages or self._messages[-1].number in self.results())

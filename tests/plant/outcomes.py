@@ -87,4 +87,3 @@ class Outcome:
 
 
 GOES_ON = Outcome()
-NOT_RELEASED = Outcome("The last release does not have this part.")

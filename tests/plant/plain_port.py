@@ -3,36 +3,16 @@
 from __future__ import annotations
 
 import json
-import subprocess
-import sys
 from typing import ClassVar
 
 import psutil
 from plant.clients import Group, Producer
 from plant.outcomes import Event, Outcome, Promise, Round
-from plant.part import PROGRAMS, ZBROKER, Part, Reader
-
-from zbroker.testing.nodes import free_ports
+from plant.part import PROGRAMS, Part, Reader
 
 
 class PlainClient(Part):
-    """If it starts while the nodes run a release without the port, it uses a `zbroker plain` of today."""
-
     program: ClassVar[str]
-
-    def start(self):
-        self._servers = [node.plain for node in self.plant.nodes]
-        if self.plant.runs_old_release:
-            self._start_local_port()
-        super().start()
-
-    def _start_local_port(self):
-        address = f"127.0.0.1:{free_ports(1)}"
-        options = ["--listen", address, "--servers", self.plant.servers, "--key", self.key]
-        port = self.plant.enter_context(subprocess.Popen([sys.executable, *ZBROKER, "plain", *options]))
-        self.plant.callback(port.kill)
-        self.variables["PLANT_LOCAL_PORT"] = address
-        self._servers = [address]
 
     def _port_processes(self):
         children = [child for node in self.plant.nodes for child in psutil.Process(node.pid).children()]
@@ -50,7 +30,7 @@ class PlainClient(Part):
                 port.resume()
 
     def command(self):
-        return [PROGRAMS / "plain_client.py", self.program, self.name, *self._servers]
+        return [PROGRAMS / "plain_client.py", self.program, self.name, *(node.plain for node in self.plant.nodes)]
 
 
 class PlainWriter(PlainClient, Producer):

@@ -101,12 +101,6 @@ class Plant(contextlib.ExitStack):
         """Has processes that start from now on use the zbroker in a folder. None is today's."""
         paths = [PROGRAMS / "machine"] if folder is None else [PROGRAMS / "machine", folder]
         self.variables |= {"PYTHONPATH": os.pathsep.join(map(str, paths)), "PYTHONSAFEPATH": "1"}
-        self.runs_old_release = folder is not None
-        for node in self.nodes:
-            config = json.loads(node.config.read_text()) | {"plain": node.plain}
-            if self.runs_old_release:
-                del config["plain"]
-            node.config.write_text(json.dumps(config))
 
     def slow_down_links(self, bits_a_second):
         """Gives each part a slow link of its own to the clusters. Returns the links by part. Call it before `open`."""

@@ -8,7 +8,7 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
-from plant.outcomes import GOES_ON, NOT_RELEASED, Event, Promise
+from plant.outcomes import GOES_ON, Event, Promise
 from plant.plant import PARTS
 
 PAGE = Path(__file__).parents[2] / "docs/reference/after-an-event.md"
@@ -43,8 +43,6 @@ EVENTS = {
 
 
 def verdict(outcome):
-    if outcome == NOT_RELEASED:
-        return "new"
     if outcome.remedy is not None:
         return "stops"
     if outcome.says:

@@ -8,9 +8,8 @@ import signal
 import time
 
 import pytest
-from plant.outcomes import NOT_RELEASED, Event, Round
-from plant.plant import PARTS
-from released.releases import FIFTH, Release
+from plant.outcomes import Event, Round
+from released.releases import COMMITS, Release
 from support.patience import PATIENCE
 from support.segments import used_size_of_file
 
@@ -291,14 +290,13 @@ def test_each_part_has_a_link_of_one_megabit(plant):
     assert [part.name for part, link in links.items() if link.up.carried + link.down.carried < count * size] == []
 
 
-@pytest.mark.parametrize(
-    "kinds", [[kind for kind in PARTS if kind.outcome(Event.UPGRADE) != NOT_RELEASED]], ids=["released"]
-)
 @pytest.mark.long
 def test_nodes_and_then_parts_are_upgraded_from_the_last_release(plant, tmp_path_factory):
-    plant.run_code_in(Release(FIFTH, tmp_path_factory.mktemp(FIFTH)).folder)
+    release = Release(COMMITS[-1], tmp_path_factory.mktemp("release"))
+    version = release.python("-c", "import zbroker; print(zbroker.__version__)").stdout.strip()
+    plant.run_code_in(release.folder)
     plant.open()
-    assert all("zbroker 0.7.2: starting" in node.said() for node in plant.nodes)
+    assert all(f"zbroker {version}: starting" in node.said() for node in plant.nodes)
     plant.run_code_in(None)
     for node in plant.nodes:
         plant.feed(Round.MEANWHILE)

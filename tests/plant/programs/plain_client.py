@@ -25,11 +25,10 @@ class Client:
         server = next(self._servers)
         self._socket = zmq.Context.instance().socket(zmq.REQ)
         self._socket.linger = 0
-        if server != os.environ.get("PLANT_LOCAL_PORT"):
-            key = dict(re.findall(rb'(?m)^(\w+): \[?"(.*?)"', Path(os.environ["ZBROKER_KEY"]).read_bytes()))
-            self._socket.curve_serverkey = key[b"cluster"]
-            self._socket.curve_publickey = key[b"public"]
-            self._socket.curve_secretkey = key[b"secret"]
+        key = dict(re.findall(rb'(?m)^(\w+): \[?"(.*?)"', Path(os.environ["ZBROKER_KEY"]).read_bytes()))
+        self._socket.curve_serverkey = key[b"cluster"]
+        self._socket.curve_publickey = key[b"public"]
+        self._socket.curve_secretkey = key[b"secret"]
         self._socket.connect(f"tcp://{server}")
 
     def ask(self, *request):
