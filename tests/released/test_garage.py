@@ -67,7 +67,10 @@ def test_an_outbox_is_uploaded_once_and_keeps_its_refused_record(commit, node, t
     records = stored(node.servers, "trips")
     assert [record.value for record in records] == [b"stored, and still in the file", b"waiting", b"new"]
     assert (records[1].key, records[1].timestamp, records[1].headers) == (b"van", 5, (("unit", b"km"),))
-    assert logged(caplog) == []
+    # From the seventh release on, an outbox knows where it was written, and the unpacked file is a copy.
+    warnings = logged(caplog)
+    assert len(warnings) == (0 if commit == SIXTH else 1)
+    assert all("has 2 records saved in another" in warning for warning in warnings)
     # The release can have its file back.
     refused = json.loads(install(commit).python("-m", "zbroker", "outbox", outbox, "--refused").stdout)
     assert (refused["value"], refused["partition"]) == ("refused", 9)
