@@ -27,7 +27,7 @@ from typing import Any, NamedTuple
 import msgspec
 
 from zbroker.streams.codec import new_packer, unpack
-from zbroker.streams.events import NO_TIME, Events, Origin, apply
+from zbroker.streams.events import END_OF_TIME, NO_TIME, Events, Origin, apply
 from zbroker.streams.operators.base import Context, KeyedOperator, require_keys
 from zbroker.streams.operators.corrections import append_withdrawal
 from zbroker.streams.operators.row_history import Entry, RowHistoryOperator, is_impossible
@@ -83,6 +83,16 @@ class StreamJoin(RowHistoryOperator):
         self._tally = context.join_tally(prefix)
         self._lifetime = self._window.before + self._window.after + self.grace + 1
         """The ms from a record's time until no record that is on time can match it."""
+        self._newest_committed = self._find_newest()
+        """No committed record has a later time. In a backlog, that saves most looks into the store."""
+
+    def _find_newest(self) -> int:
+        """Returns a time that no stored record exceeds, also once this transaction is committed."""
+        latest = max(self._totals.latest, self._totals.horizon)
+        later_entries = self.prefix + b"x" + time_bytes(latest + 1)
+        if not self.has_history or self.store.local.scan(later_entries, self.prefix + b"y", 1):
+            return END_OF_TIME  # the totals know nothing of records that were stored without a history
+        return latest - self._lifetime
 
     @property
     def takes_any_since(self) -> int | None:
@@ -203,7 +213,8 @@ class StreamJoin(RowHistoryOperator):
     def _find(self, group: bytes, earliest: int, latest: int) -> dict[bytes, bytes]:
         """The records of one side and key between two times. Records expire at the transaction's end."""
         low, high = group + time_bytes(earliest), group + time_bytes(latest + 1)
-        found = {stored: unpack(value) for stored, value in self.store.local.scan(low, high).items()}
+        committed = self.store.local.scan(low, high) if earliest <= self._newest_committed else {}
+        found = {stored: unpack(value) for stored, value in committed.items()}
         new = self._uncommitted.get(group, [])
         for stored in new[bisect_left(new, low) : bisect_left(new, high)]:
             found[stored] = self.store.values[stored]
@@ -244,6 +255,7 @@ class StreamJoin(RowHistoryOperator):
         done = len(due) + self._clean_up(limit - len(due))
         self._uncommitted.clear()
         self._removed.clear()
+        self._newest_committed = self._find_newest()
         return done
 
     def _key_of(self, stored: bytes) -> bytes:
