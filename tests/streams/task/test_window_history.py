@@ -98,6 +98,15 @@ def test_a_slow_clock_gives_no_version_for_each_reading():
     assert [row for row in counts(test) if row[0] == "k"] == [("k", 0, MINUTE, 15), ("k", MINUTE, 2 * MINUTE, 15)]
 
 
+def test_a_waiting_window_is_written_after_the_program_has_got_changes():
+    test = simulate()
+    send_at(test, 5 * MINUTE, 0)
+    test.pipelines = simulate(lambda rows: minutes(rows).changes()).pipelines
+    test.crash()
+    test.advance("10s")
+    assert ("k", 0, MINUTE, 1) in counts(test)
+
+
 def test_usual_corrections_of_a_total_read_no_other_result(monkeypatch):
     test = simulate(lambda rows: minutes(rows).aggregate(n=total("n"), high=greatest("n"), best=top(1, by="n")))
     send_at(test, 0, 1, MINUTE, 5 * MINUTE)

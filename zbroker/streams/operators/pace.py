@@ -130,13 +130,13 @@ class WaitingWindows:
             if self._move(self._prefix + b"t" + window, self._prefix + b"w" + window):
                 self._list(window)
 
-    def wake(self, index: TimeIndex, listened: int, limit: int) -> int:
-        """Makes the windows of up to `limit` silent keys due. Returns the number of these keys."""
-        done = 0
-        while done < limit and self.next_wake <= listened:
-            self._release(index, next(iter(self._by_key)))
-            done += 1
-        return done
+    def wake(self, index: TimeIndex, listened: int, limit: int) -> list[bytes]:
+        """Makes about `limit` windows of silent keys due. Returns their keys in the index."""
+        windows: list[bytes] = []
+        while len(windows) < limit and self.next_wake <= listened:
+            windows += self._release(index, next(iter(self._by_key)))
+        keys = [self._prefix + b"t" + window for window in windows]
+        return [stored for stored in keys if self._store.get(stored) is not None]
 
     def _release(self, index: TimeIndex, key: bytes) -> list[bytes]:
         _, windows = self._by_key.pop(key)

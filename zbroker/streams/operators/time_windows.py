@@ -303,7 +303,8 @@ class TimeWindowAggregation(WindowAggregation):
             self._waiting.follow(self.index, self._filled, self.plan.pace.last_times(), self.lag)
         self._filled = []
         woken = self._waiting.wake(self.index, self._listened(until), limit)
-        return max(woken, super().advance(until, limit))
+        self._note_changes(woken)  # the program may have got `changes` while they waited
+        return max(min(limit, len(woken)), super().advance(until, limit))
 
     def _group_of(self, stored: bytes) -> Group:
         window = stored[len(self.prefix) + 1 :]
