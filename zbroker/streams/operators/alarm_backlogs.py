@@ -115,7 +115,7 @@ class Backlogs:
 
 
 class KeyAlarm:
-    """The alarm of one key, during one call.
+    """The alarm of one key, during one call or slice.
 
     Attributes:
         delayed: the results of readings that have waited.
@@ -181,6 +181,15 @@ class KeyAlarm:
         time, number, arrival = reading.timestamp, reading.value, reading.arrival or 0
         if not self._has_order(time, arrival):
             return self._step(time, number, arrival)
+        if "has_backlog" not in self._newest and not (self._is_old(time) or self._backlogs.context.mixes_partitions):
+            self._newest.pop("trial", None)
+            self._newest["heard"] = max(self.heard, arrival)
+            return self._take_live(time, number)
+        return self._take_unordered(reading, arrival)
+
+    def _take_unordered(self, reading: Record, arrival: int) -> list[Notice]:
+        """Takes a reading that is old, or that older readings may follow."""
+        time, number = reading.timestamp, reading.value
         is_overtaken = arrival < self.heard  # by a retry, or in another partition: its arrival says nothing of clocks
         self._pass_time(arrival)
         if self._is_old(time) and not is_overtaken and self._is_present(time, arrival):
@@ -243,6 +252,9 @@ class KeyAlarm:
             if span is not None:
                 self._remember(b"s", span)
             self._newest["span"] = own
+        live = self._live.value
+        if own[ZONE] == "within" and (live is None or live["side"] == "within"):
+            return []  # most readings end here
         return self._step(time, number, self.heard)
 
     def _step(self, time: int, number: float, arrival: int) -> list[Notice]:

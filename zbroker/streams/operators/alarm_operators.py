@@ -1,6 +1,6 @@
-"""The operators of `Stream.alarm`. They run `alarm_backlogs` as a function with `State`.
+"""The operators of `Stream.alarm`. They run `alarm_backlogs` in a task.
 
-When a key's backlog has waited for long enough, the function gets a record whose value is a signal. So that call is in
+When a key's backlog has waited for long enough, the operator gives itself a record whose value is a signal. So that call is in
 order with the key's readings, and can set the timer of a value that holds.
 """
 
@@ -16,9 +16,9 @@ from zbroker.streams.events import NO_TIME, Events, Origin
 from zbroker.streams.functions import Function, State, Timer
 from zbroker.streams.operators.alarm import AlarmRule, Excursion, Notice, is_counting
 from zbroker.streams.operators.alarm_backlogs import Backlogs, KeyAlarm
-from zbroker.streams.operators.base import FLUSH, Context, Operator
+from zbroker.streams.operators.base import FLUSH, Context, KeyedOperator, Operator
 from zbroker.streams.operators.key_timers import KeyTimers
-from zbroker.streams.operators.process import ProcessFunction, ProcessWithTimer
+from zbroker.streams.operators.process import ProcessWithTimer
 
 PAUSED = "paused"
 ENDED = "ended"
@@ -28,46 +28,6 @@ Results = tuple[list[Notice], list[Notice]]
 """The results of readings that have waited, and those of the present call."""
 
 
-class AlarmFunctions:
-    """The functions that one task calls for an alarm. `backlogs` is set when the operator opens."""
-
-    backlogs: Backlogs
-
-    def __init__(self, rule: AlarmRule) -> None:
-        self.rule = rule
-
-    def on_reading(self, reading: Record, state: State[Excursion]) -> Results | None:
-        """Returns the results of a reading or a signal."""
-        if reading.value is None:
-            return None
-        alarm = KeyAlarm(self.backlogs, state)
-        own = _give(alarm, reading)
-        return (alarm.delayed, own) if own or alarm.delayed else None
-
-    def on_held_reading(self, reading: Record, state: State[Excursion], timer: Timer) -> Results | None:
-        """Returns what `on_reading` returns, and sets the timer for an alarm that is yet to be raised."""
-        if reading.value is None:
-            return None
-        alarm = KeyAlarm(self.backlogs, state)
-        own = _give(alarm, reading)
-        if is_counting(live := state.value):
-            # Each call ends the key's silence, for which its timer waits. Old readings must not put the alarm off.
-            waited = max(0, alarm.heard - live["arrival"]) if live["arrival"] else 0
-            remaining = live["since"] + self.rule.after - live["last"] - waited
-            if remaining <= 0 and waited >= self.backlogs.context.timing.idle and not alarm.holds_newer_readings:
-                own += self.rule.raise_held(live)
-            # Counted from `now`, which may be ahead of the reading: the rest of an upload must get its turn first.
-            due = timer.now + max(remaining, 1)
-            timer.due = due if alarm.is_changed or timer.due is None else min(due, timer.due)
-        if not is_counting(state.value) or alarm.holds_newer_readings:
-            timer.cancel()
-        return (alarm.delayed, own) if own or alarm.delayed else None
-
-    def on_timer(self, state: State[Excursion]) -> Results | None:
-        """Returns the alarm for a value that has held for long enough."""
-        return None if state.value is None else ([], self.rule.raise_held(state.value))
-
-
 def _give(alarm: KeyAlarm, reading: Record) -> list[Notice]:
     if type(reading.value) is not str:
         return alarm.take(reading)
@@ -75,15 +35,14 @@ def _give(alarm: KeyAlarm, reading: Record) -> list[Notice]:
     return []
 
 
-class _AlarmOperator(ProcessFunction):
+class _AlarmOperator(KeyedOperator):
     """Sends the signals, and gives each delayed result the time of its own reading."""
 
-    functions: AlarmFunctions
+    rule: AlarmRule
 
     def open(self, context: Context, prefix: bytes, emit: Callable[[Events], None]) -> None:
         super().open(context, prefix, emit)
-        self._backlogs = Backlogs(self.functions.rule, context, prefix)
-        self.functions.backlogs = self._backlogs
+        self._backlogs = Backlogs(self.rule, context, prefix)
 
     @property
     def next_wake(self) -> int:
@@ -116,7 +75,7 @@ class _AlarmOperator(ProcessFunction):
 
     def _emit_results(self, events: Events, results: list[list[Any]]) -> None:
         out = Events()
-        causes = []
+        causes: list[int] = []
         for index, returned in enumerate(results):
             for delayed, own in returned:
                 key = events.keys[index]
@@ -136,26 +95,63 @@ class Alarm(_AlarmOperator):
     """An alarm that only readings raise."""
 
     def __init__(self, rule: AlarmRule) -> None:
-        self.functions = AlarmFunctions(rule)
-        super().__init__(Function(self.functions.on_reading), None)
+        self.rule = rule
+
+    def process(self, events: Events, _side: int) -> None:
+        stored = dict(zip(events.keys, self._load(events), strict=True))
+        states = {key: State(key, self.store.values[name]) for key, name in stored.items()}
+        alarms = {key: KeyAlarm(self._backlogs, state) for key, state in states.items()}
+        results: list[list[Results]] = []
+        for reading in events.records():
+            alarm = alarms[reading.key]
+            own = [] if reading.value is None else _give(alarm, reading)
+            results.append([(alarm.delayed, own)] if own or alarm.delayed else [])
+            alarm.delayed = []
+        self.store.values.update({stored[key]: state.value for key, state in states.items()})
+        self._emit_results(events, results)
 
 
-class HeldAlarm(_AlarmOperator, ProcessWithTimer):
+class _HeldOperator(_AlarmOperator):
+    """The functions for a value that holds."""
+
+    def _on_reading(self, reading: Record, state: State[Excursion], timer: Timer) -> Results | None:
+        """Returns the results of a reading or a signal, and sets the timer for an alarm that is yet to be raised."""
+        if reading.value is None:
+            return None
+        alarm = KeyAlarm(self._backlogs, state)
+        own = _give(alarm, reading)
+        if is_counting(live := state.value):
+            # Each call ends the key's silence, for which its timer waits. Old readings must not put the alarm off.
+            waited = max(0, alarm.heard - live["arrival"]) if live["arrival"] else 0
+            remaining = live["since"] + self.rule.after - live["last"] - waited
+            if remaining <= 0 and waited >= self.context.timing.idle and not alarm.holds_newer_readings:
+                own += self.rule.raise_held(live)
+            # Counted from `now`, which may be ahead of the reading: the rest of an upload must get its turn first.
+            due = timer.now + max(remaining, 1)
+            timer.due = due if alarm.is_changed or timer.due is None else min(due, timer.due)
+        if not is_counting(state.value) or alarm.holds_newer_readings:
+            timer.cancel()
+        return (alarm.delayed, own) if own or alarm.delayed else None
+
+    def _on_held(self, state: State[Excursion]) -> Results | None:
+        """Returns the alarm for a value that has held for long enough."""
+        return None if state.value is None else ([], self.rule.raise_held(state.value))
+
+
+class HeldAlarm(_HeldOperator, ProcessWithTimer):
     """An alarm for a value that holds, whose timers follow the shared clock."""
 
     def __init__(self, rule: AlarmRule) -> None:
-        self.functions = AlarmFunctions(rule)
-        on_reading = Function(self.functions.on_held_reading)
-        super().__init__(on_reading, Function(self.functions.on_timer), None, own_clock_only=True)
+        super().__init__(Function(self._on_reading), Function(self._on_held), None, own_clock_only=True)
+        self.rule = rule
 
 
-class KeyHeldAlarm(_AlarmOperator, KeyTimers):
+class KeyHeldAlarm(_HeldOperator, KeyTimers):
     """A `HeldAlarm` with a clock for each key."""
 
     def __init__(self, rule: AlarmRule, *, is_on: bool) -> None:
-        self.functions = AlarmFunctions(rule)
-        on_reading = Function(self.functions.on_held_reading)
-        super().__init__(on_reading, Function(self.functions.on_timer), None, own_clock_only=True, is_on=is_on)
+        super().__init__(Function(self._on_reading), Function(self._on_held), None, own_clock_only=True, is_on=is_on)
+        self.rule = rule
 
 
 class StampHeldAlarms(Operator):

@@ -44,14 +44,15 @@ def extend(rule: AlarmRule, span: Span, later: Span) -> bool:
     if zone != later[ZONE]:
         return False
     gap = later[FIRST] - span[LAST]
-    intervals = [_interval(one) for one in (span, later) if one[COUNT] > 1]
-    is_even = all(is_same_pace(gap, interval) for interval in intervals)
+    own = _interval(span) if span[COUNT] > 1 else gap
+    other = _interval(later) if later[COUNT] > 1 else gap
+    is_even = is_same_pace(gap, own) and is_same_pace(gap, other)
     if zone in ("above", "below"):
         if not is_even or gap > rule.max_gap:
             return False
         pick = max if zone == "above" else min
         span[WORST] = pick(span[WORST], later[WORST])
-    elif not is_even and max(gap, *intervals) > rule.after:  # an alarm fits between two of the readings
+    elif not is_even and max(gap, own, other) > rule.after:  # an alarm fits between two of the readings
         return False
     span[LAST] = later[LAST]
     span[COUNT] += later[COUNT]

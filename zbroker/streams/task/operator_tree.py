@@ -103,7 +103,7 @@ class OperatorTree:
         if clock == "shared" and not KeyClocks.exist(context, planned.prefix):
             return operator
         if isinstance(operator, HeldAlarm):
-            return KeyHeldAlarm(operator.functions.rule, is_on=clock != "shared")
+            return KeyHeldAlarm(operator.rule, is_on=clock != "shared")
         own_clock_only = operator.own_clock_only or clock == "key"
         return KeyTimers(*operator.arguments, own_clock_only=own_clock_only, is_on=clock != "shared")
 
