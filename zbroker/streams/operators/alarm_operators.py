@@ -1,7 +1,7 @@
 """The operators of `Stream.alarm`. They run `alarm_backlogs` in a task.
 
-When a key's backlog has waited for long enough, the operator gives itself a record whose value is a signal. So that call is in
-order with the key's readings, and can set the timer of a value that holds.
+When a key's backlog has waited for long enough, the operator gives itself a record whose value is a signal. So the
+signal is in order with the key's readings, and can set the timer of a value that holds.
 """
 
 from __future__ import annotations
