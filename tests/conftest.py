@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 from hypothesis import HealthCheck, settings
-from support import needs, platforms
+from support import forks, needs, platforms
 from support.patience import PATIENCE
 from support.seeds import mark_repeated_seeds
 from support.transitions import check_transitions
@@ -55,6 +55,7 @@ SUMMARY_WIDTH = 400
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--keys", action="store_true", help="give keys to all real, fake and simulated nodes and clients")
+    parser.addoption("--real-starts", action="store_true", help="start a new Python for every node and command")
     platforms.add_option(parser)
 
 
@@ -64,6 +65,8 @@ def pytest_configure(config: pytest.Config) -> None:
     config.add_cleanup(folder.cleanup)
     set_test_key(Path(folder.name, "cluster.key") if config.getoption("keys") else None)
     config.pluginmanager.register(Watchdog(grace=PATIENCE))
+    if forks.is_possible() and not (config.getoption("real_starts") or config.getoption("platform")):
+        config.pluginmanager.register(forks.Forks(), "forks")
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:

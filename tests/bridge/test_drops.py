@@ -100,6 +100,7 @@ def test_the_finding_becomes_a_warning_after_five_minutes_and_ends_after_an_hour
     assert [warnings(now) for now in (299_999, 300_000, 3_599_999, 3_600_000)] == [[False], [True], [True], []]
 
 
+@pytest.mark.real_starts
 def test_an_outage_keeps_the_times_of_arrival_until_the_buffer_is_full(bridge, program, tmp_path):
     node = NodeProcess(tmp_path / "node", topics={"fsync": "never"}).start()
     try:

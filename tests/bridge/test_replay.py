@@ -123,6 +123,7 @@ def test_a_replay_merges_topics_and_partitions(more, servers, admin, name, bridg
     assert (sink.wait() if more else sink.stop()) == 0
 
 
+@pytest.mark.real_starts
 def test_a_replay_holds_only_a_part_of_its_frames(servers, admin, name, bridge, program):
     admin.create_topic(name, 2)
     with Producer(servers, compression="none") as producer:

@@ -35,6 +35,7 @@ def greet(producer, topic, *subscribers):
             pass
 
 
+@pytest.mark.real_starts
 @pytest.mark.parametrize("options", [(), ("--from", "earliest"), ("--last-values",), ("--newest",)], ids=" ".join)
 def test_a_stuck_viewer_stops_nobody_and_takes_little_memory(options, servers, admin, topic, bridge, program):
     sink = bridge(f"topic:{topic}", f"pub:{(address := tcp())}", "--bind", *options).ready()

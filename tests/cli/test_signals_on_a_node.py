@@ -15,7 +15,7 @@ import pytest
 from zbroker import Admin, Producer
 from zbroker.testing.nodes import NodeProcess, running_node, wait_for
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.real_starts]
 
 SESSION = 10
 """Seconds after which a silent member is out of its group."""

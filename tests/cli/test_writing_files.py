@@ -224,6 +224,7 @@ def test_send_many_gives_each_record_its_time(node, count):
         assert {record.timestamp == int(record.value) for record in consumer} == {True}
 
 
+@pytest.mark.real_starts
 @pytest.mark.soak
 @pytest.mark.timeout(1800)
 def test_a_gigabyte_loads_in_bounded_memory(node, tmp_path):

@@ -39,6 +39,7 @@ def test_a_plot_waits_for_numbers_and_then_follows_all_partitions(visitor, admin
     assert [(line["label"], line["last"][1]) for line in plot["lines"]] == [("a", 30), ("b", 40)]
 
 
+@pytest.mark.real_starts
 @pytest.mark.soak
 @pytest.mark.timeout(600)
 @pytest.mark.skipif(not Path("/proc/self/status").exists(), reason="it reads a process's memory in /proc")

@@ -196,6 +196,7 @@ def sessions(text: str) -> list[tuple[str, str]]:
 
 
 # In one test, in the order of the pages: a session may build on the one before it, as for a reader.
+@pytest.mark.real_starts
 @pytest.mark.long_cases("fresh")
 def test_the_first_steps_and_the_examples_run_as_written(clone: Clone) -> None:
     ran = 0

@@ -19,8 +19,8 @@ QUICK = {
     for name in ("bare-sockets", "clients", "groups", "queues", "streams", "tables", "topics", "transactions")
 }
 """The pages that plain `tox` runs. The others may need pandas or other programs."""
-FULL = {f"guides/{name}" for name in ("alarms", "choosing", "files", "outbox")}
-"""The pages that `tox -m full` adds. The rest waits for `tox -m long`."""
+LONG = {"guides/money", "guides/sql", "reference/apps", "reference/sql", "reference/web"}
+"""The pages that need sqlite3 or jq, and wait for `tox -m long`. `tox -m full` runs the rest."""
 
 pytestmark = [pytest.mark.processes, pytest.mark.keyless("a reader has no key"), pytest.mark.timeout(900)]
 
@@ -58,7 +58,7 @@ def check(reader: Reader, example: Example, command: str, shown: str, *, is_last
 def marks_of(page: Path) -> list[pytest.MarkDecorator]:
     if name_of(page) in QUICK:
         return []
-    return [pytest.mark.tools] if name_of(page) in FULL else [pytest.mark.tools, pytest.mark.long]
+    return [pytest.mark.tools, pytest.mark.long] if name_of(page) in LONG else [pytest.mark.tools]
 
 
 @pytest.mark.parametrize(

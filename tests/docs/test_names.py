@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -20,6 +21,7 @@ PATHS = re.compile(r"`((?:tests|zbroker|bench|docs|configs|examples)/[\w./-]+)`"
 DEFINED = re.compile(r"^(?:async )?def (test_\w+)", re.MULTILINE)
 
 
+@cache
 def defined() -> set[str]:
     return {
         name for file in ROOT.glob("tests/**/test_*.py") for name in DEFINED.findall(file.read_text(encoding="utf-8"))

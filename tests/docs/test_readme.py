@@ -32,6 +32,7 @@ def follow_all(text, reader, folder):
         follow(reader, example, folder)
 
 
+@pytest.mark.real_starts
 @pytest.mark.timeout(900)
 def test_the_readme_prints_what_it_shows(tmp_path):
     page = (ROOT / "README.md").read_text(encoding="utf-8")

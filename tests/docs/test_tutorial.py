@@ -20,6 +20,7 @@ from typing import NamedTuple
 
 import pytest
 import yaml
+from support import forks
 from support.patience import PATIENCE
 from support.tools import need
 
@@ -122,7 +123,7 @@ class Reader:
         done = subprocess.run(
             ["bash", "-e", "-o", "pipefail", "-c", script],
             cwd=self._folder,
-            env=self._environment,
+            env=forks.with_launcher(self._environment),
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
@@ -143,11 +144,13 @@ class Reader:
 
     def _start(self, command: str) -> str:
         log = self._folder / f"{len(self._running)}.log"
+        # Other jobs are killed with SIGKILL, which the launcher cannot pass on at once.
+        is_dev = command.startswith("zbroker dev")
         with log.open("wb") as output:
             process = subprocess.Popen(
                 ["bash", "-c", f"exec {command}"],
                 cwd=self._folder,
-                env=self._environment,
+                env=forks.with_launcher(self._environment) if is_dev else self._environment,
                 stdin=subprocess.DEVNULL,
                 stdout=output,
                 stderr=output,
@@ -184,7 +187,6 @@ def read_tutorial(reader: Reader, kill: str = "kill -9") -> None:
 @pytest.mark.tools
 @pytest.mark.keyless("a reader has no key")
 @pytest.mark.timeout(600)
-@pytest.mark.long
 def test_the_tutorial_runs_to_its_end(tmp_path: Path) -> None:
     need("curl")
     with contextlib.closing(Reader(tmp_path)) as reader:

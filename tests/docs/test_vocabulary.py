@@ -17,6 +17,7 @@ from collections.abc import Iterator
 from functools import cache
 from keyword import kwlist
 from pathlib import Path
+from typing import NamedTuple
 
 import click
 import msgspec
@@ -53,6 +54,7 @@ NAME = re.compile(r"[@.]?((?:\w+\.)*[A-Za-z_]\w*)(?:$|\(|\[|=|:(?: |$)|\{)")
 INNER = re.compile(r"(?<![\w.])(\w+)=|\[\"(\w+)\"\]")
 COMMIT = re.compile(r"(?=.*\d)[0-9a-f]{7,8}$")
 FILE = re.compile(r".*\.(?:py|md|ya?ml|json|m?js|key|pem|toml|cfg|ini|held|sh|txt)$")
+IDENTIFIER_FIELDS = frozenset({"name", "id", "attr", "arg"})
 
 
 def spans(text: str) -> list[str]:
@@ -72,21 +74,38 @@ def names_in(span: str, whole: frozenset[str]) -> set[str]:
     return names | set(re.findall(r"^\w+: ([a-z_]+)$", span))
 
 
+class Names(NamedTuple):
+    """What one source file names."""
+
+    literals: set[str]
+    details: set[str]
+    identifiers: set[str]
+
+
 @cache
-def nodes_of(path: Path) -> tuple[ast.AST, ...]:
-    return tuple(ast.walk(ast.parse(path.read_text(encoding="utf-8"))))
+def names_of(path: Path) -> Names:
+    """Returns a file's names. Its syntax tree is not kept, since all trees together take hundreds of megabytes."""
+    names = Names(set(), set(), set())
+    for node in ast.walk(ast.parse(path.read_text(encoding="utf-8"))):
+        if isinstance(node, ast.Constant):
+            if isinstance(node.value, str) and node.value.replace(".", "_").isidentifier():
+                names.literals.add(node.value)
+        elif isinstance(node, ast.Call):
+            if sets_details(node.func):
+                names.details.update(keyword.arg for keyword in node.keywords)
+        else:
+            for field in IDENTIFIER_FIELDS.intersection(node._fields):
+                names.identifiers.add(getattr(node, field))
+    return names
 
 
-def trees(*patterns: str) -> Iterator[ast.AST]:
-    for pattern in patterns:
-        for path in ROOT.glob(pattern):
-            yield from nodes_of(path)
+def files(*patterns: str) -> list[Names]:
+    return [names_of(path) for pattern in patterns for path in ROOT.glob(pattern)]
 
 
 def literals(*patterns: str) -> set[str]:
     """Strings that are one name: keys of files, events, metrics, kinds, reasons."""
-    constants = (node.value for node in trees(*patterns) if isinstance(node, ast.Constant))
-    return {value for value in constants if isinstance(value, str) and value.replace(".", "_").isidentifier()}
+    return {name for file in files(*patterns) for name in file.literals}
 
 
 def sets_details(function: ast.expr) -> bool:
@@ -97,9 +116,7 @@ def sets_details(function: ast.expr) -> bool:
 
 def details() -> set[str]:
     """The keys of errors' `details`, which are the keywords with which errors are made or updated."""
-    calls = (node for node in trees("zbroker/**/*.py") if isinstance(node, ast.Call))
-    made = (call for call in calls if sets_details(call.func))
-    return {keyword.arg for call in made for keyword in call.keywords}
+    return {name for file in files("zbroker/**/*.py") for name in file.details}
 
 
 @cache
@@ -150,7 +167,7 @@ def for_users() -> frozenset[str]:
         names |= {*module.split("."), *offered}
         for name in offered:
             names |= set(with_members(getattr(importlib.import_module(module), name)))
-    for words, _ in commands():
+    for words in flags_by_command():
         names |= set(words)
     return frozenset(names)
 
@@ -161,8 +178,8 @@ def in_the_source() -> frozenset[str]:
     names = {*for_users(), *literals(*folders)}
     for folder in folders:
         names |= {name for path in ROOT.glob(folder) for name in (path.stem, path.parent.name)}
-    for node in trees(*folders):
-        names |= {getattr(node, field, None) for field in ("name", "id", "attr", "arg")}
+    for file in files(*folders):
+        names |= file.identifiers
     return frozenset(names)
 
 
@@ -175,9 +192,14 @@ def commands(command: click.Command = cli, words: tuple[str, ...] = ()) -> Itera
             yield from commands(command.get_command(context, name), (*words, name))
 
 
+@cache
+def flags_by_command() -> dict[tuple[str, ...], set[str]]:
+    return dict(commands())
+
+
 def is_command(span: str) -> bool:
     """Whether `zbroker topic move sales --wait` names a command, and only flags that it has."""
-    known = dict(commands())
+    known = flags_by_command()
     typed = span.split()[1:]
     words = max((words for words in known if tuple(typed[: len(words)]) == words), key=len)
     rest = typed[len(words) :]
@@ -190,7 +212,7 @@ def is_command(span: str) -> bool:
 def unknown_in(page: str, text: str) -> list[str]:
     known = on_the_wire() if page == "protocol.md" else in_the_source() if page in ON_THE_SOURCE else for_users()
     known |= set(" ".join(NOT_OURS.findall(text)).split())
-    flags = set().union(*(flags for _, flags in commands()))
+    flags = set().union(*flags_by_command().values())
     unknown = set()
     for span in spans(text):
         if span.startswith("zbroker "):

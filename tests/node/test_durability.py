@@ -40,7 +40,6 @@ def read_all(client: RawClient, topic: str, partition: int = 0) -> dict[int, byt
         offset = reply.next_offset
 
 
-@pytest.mark.long
 def test_acknowledged_records_survive_kills_and_retries_make_no_duplicates(
     node: NodeProcess,
 ) -> None:

@@ -35,7 +35,7 @@ def mark(item: pytest.Function) -> None:
         if _first_seeds.setdefault(item.function, seed) != seed:
             item.add_marker("slow")
     markers = {marker.name for marker in item.iter_markers()}
-    if item.path.is_relative_to(TESTS / "docs") and markers & {"processes", "slow"} and "tools" not in markers:
+    if markers & {"processes", "slow"} and "tools" not in markers and item.path.is_relative_to(TESTS / "docs"):
         item.add_marker("smoke")
 
 

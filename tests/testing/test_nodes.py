@@ -17,7 +17,7 @@ from support.processes import gone
 from zbroker import Consumer, Producer
 from zbroker.testing.nodes import ClusterProcesses, NodeProcess, free_ports, running_node, wait_for
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.real_starts]
 
 NAMES = ["node1", "node2", "node3"]
 
