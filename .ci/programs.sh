@@ -18,3 +18,14 @@ provide_programs() {
         { apt-get update -qq && apt-get install -qq -y --no-install-recommends "${packages[@]}"; } >/dev/null
     fi
 }
+
+# check_parts KNOWN NAME…: exits unless each name is one of the words of KNOWN.
+check_parts() {
+    local name
+    for name in "${@:2}"; do
+        if [[ " $1 " != *" $name "* ]]; then
+            echo "$0 has no part '$name'; its parts are: $1" >&2
+            exit 2
+        fi
+    done
+}

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 from hypothesis import HealthCheck, settings
-from support import forks, needs, platforms
+from support import forks, marker_index, needs, platforms
 from support.patience import PATIENCE
 from support.seeds import mark_repeated_seeds
 from support.transitions import check_transitions
@@ -53,10 +53,11 @@ SUMMARY_WIDTH = 400
 """Characters of a line of pytest's summary where no terminal sets a width: a failure's reason is not cut off."""
 
 
-def pytest_addoption(parser: pytest.Parser) -> None:
+def pytest_addoption(parser: pytest.Parser, pluginmanager: pytest.PytestPluginManager) -> None:
     parser.addoption("--keys", action="store_true", help="give keys to all real, fake and simulated nodes and clients")
     parser.addoption("--real-starts", action="store_true", help="start a new Python for every node and command")
     platforms.add_option(parser)
+    pluginmanager.register(marker_index)
 
 
 def pytest_configure(config: pytest.Config) -> None:

@@ -154,6 +154,7 @@ def test_a_flood_of_connections_leaves_room_for_others(tmp_path: Path, monkeypat
         wait_for(lambda: "use all file descriptors" in node.said(), what="the log")
 
 
+@pytest.mark.real_starts
 @needs_proc
 def test_a_client_that_never_reads_its_replies_costs_bounded_memory(node: NodeProcess) -> None:
     with RawClient(node.servers) as writer:
@@ -170,6 +171,7 @@ def test_a_client_that_never_reads_its_replies_costs_bounded_memory(node: NodePr
             assert resident(node.pid) - before < 160 * MIB
 
 
+@pytest.mark.real_starts
 @needs_proc
 def test_a_frozen_subscriber_neither_delays_the_others_nor_fills_the_memory(node: NodeProcess, tmp_path: Path) -> None:
     script = tmp_path / "frozen.py"
@@ -231,6 +233,7 @@ def test_a_frame_of_twice_the_limit_ends_that_connection_only(node: NodeProcess)
         assert client.ask(Status()).node == "node1"
 
 
+@pytest.mark.real_starts
 @needs_proc
 @pytest.mark.keyless("`zmtp` shakes hands without CURVE")
 def test_a_message_that_never_ends_costs_bounded_memory(tmp_path: Path) -> None:
