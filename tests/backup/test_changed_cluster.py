@@ -397,6 +397,7 @@ def test_a_topic_that_was_made_again_in_small_letters_takes_the_old_ones_place()
     assert choose_topics(made, ["Sales"], removed=True) == [topics[0]]
 
 
+@pytest.mark.slow
 def test_a_second_ctrl_c_does_not_count_half_a_piece(
     cluster: Cluster, saved: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

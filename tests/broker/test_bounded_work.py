@@ -56,6 +56,7 @@ def finish(node):
     return turns
 
 
+@pytest.mark.slow
 def test_a_restore_is_unpacked_a_few_batches_a_turn(node, monkeypatch):
     chunk, unpacked, real = dark_frames(12), [], compression.decompress
     monkeypatch.setattr(compression, "decompress", lambda *given: unpacked.append(node.now) or real(*given))
@@ -74,6 +75,7 @@ def test_a_restore_of_many_tiny_batches_is_done_in_steps_and_in_order(node):
     assert (node.answer(first).end_offset, node.answer(second).end_offset) == (600, 601)
 
 
+@pytest.mark.slow
 def test_a_restore_whose_topic_is_deleted_between_steps_is_refused(node):
     number = node.send(RestoreRecords(topic="t"), dark_frames(6))
     node.ask(DeleteTopic(name="t"), client=b"other")
@@ -81,6 +83,7 @@ def test_a_restore_whose_topic_is_deleted_between_steps_is_refused(node):
     assert node.answer(number).code == "unknown_topic"
 
 
+@pytest.mark.slow
 def test_requests_that_wait_for_their_steps_count_against_the_memory(node):
     chunk = dark_frames(6)
     node.broker.replica_manager.memory_quota.limit = len(chunk) * 3 // 2
@@ -142,6 +145,7 @@ def test_a_client_has_one_search_by_time_at_a_time(node):
     node.check_idle()
 
 
+@pytest.mark.slow
 def test_compaction_decodes_many_headers_in_pieces_and_still_checks_them(monkeypatch):
     lengths, headers = spy(monkeypatch, "_decode_headers"), (("name", None),) * 50_000
     batch = packed([(0, b"k", None, headers)])
@@ -152,6 +156,7 @@ def test_compaction_decodes_many_headers_in_pieces_and_still_checks_them(monkeyp
         list(compacted_batch.iter_keys(batch, read_header(batch)))
 
 
+@pytest.mark.slow
 def test_a_commit_of_more_positions_than_a_head_can_name_is_refused(node):
     number = node.send(CommitOffsets(group="g", offsets=[GroupOffset()] * 60_000))
     assert "length <= 10000" in node.answer(number).message

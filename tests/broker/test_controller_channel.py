@@ -147,6 +147,7 @@ def test_what_was_not_decided_is_decided_when_it_is_repeated() -> None:
     assert len(stub.taken) == 2
 
 
+@pytest.mark.slow
 def test_what_is_remembered_of_answers_is_bounded() -> None:
     stub = StubSurroundings()
     for number in range(5000):
@@ -224,6 +225,7 @@ def test_an_answer_that_lacks_what_was_asked_for_is_an_error(result: dict[str, A
     assert other.is_up
 
 
+@pytest.mark.slow
 def test_who_left_and_is_back_is_not_fenced_by_its_leave() -> None:
     scenario = Scenario()
     controller = scenario.controller

@@ -21,6 +21,7 @@ def after(free: int, rates: list[tuple[int, int]]) -> DiskSpace:
     return room
 
 
+@pytest.mark.slow
 def test_a_disk_that_fills_says_when() -> None:
     room = after(100 * GB, [(7200, 10**6)])
     assert room.free == 100 * GB - 7200 * 10**6
@@ -31,6 +32,7 @@ def test_a_small_disk_is_said_to_fill_within_seconds() -> None:
     assert after(40 * 10**6, [(6, 10**6)]).full_in == pytest.approx(34_000, rel=0.05)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "rates",
     [[(7200, 0)], [(3600, 1000)], [(3600, 0), (20, 100 * 10**6)], [(600, 10**6), (600, -(10**6))]],
@@ -67,6 +69,7 @@ def test_a_step_is_never_taken_for_growth(rates: list[tuple[int, int]]) -> None:
     assert alarms(2 * GB, rates) == []
 
 
+@pytest.mark.slow
 def test_a_disk_that_fills_in_ten_minutes_is_reported_within_the_first_and_until_that_stops() -> None:
     assert alarms(600 * 10**6, [(600, 0), (580, 10**6)]) == list(range(656, 1181, 2))
     assert alarms(600 * 10**6, [(600, 0), (120, 10**6), (600, 0)])[-1] < 720 + 60

@@ -28,6 +28,7 @@ def history(nodes, fsync):
     return states, has_flowed
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("nodes", [1, 3])
 @pytest.mark.parametrize("fsync", ["always", "interval", "never"])
 def test_records_are_flushed_and_committed_as_with_ticks(nodes, fsync, monkeypatch):

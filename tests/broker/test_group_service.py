@@ -278,6 +278,7 @@ def test_members_and_positions_survive_a_restart_and_sessions_begin_anew(simulat
     assert committed(simulated) == {0: 5, 1: 6, 2: 7, 3: 8}
 
 
+@pytest.mark.slow
 def test_a_compacted_log_makes_the_same_state(monkeypatch: pytest.MonkeyPatch) -> None:
     small = msgspec.structs.replace(internal_topics.SETTINGS[TOPIC], segment_size=2048, min_dirty=1)
     monkeypatch.setitem(internal_topics.SETTINGS, TOPIC, small)

@@ -58,6 +58,7 @@ def live(simulated: SimulatedNode, seconds: float) -> None:
         simulated.run()
 
 
+@pytest.mark.slow
 def test_the_time_is_told_where_something_is_going_on(simulated: SimulatedNode, calls: Calls) -> None:
     ticks, seconds = calls.of("on_tick"), calls.of("on_second")
     simulated.produce(b"a", partition=7)
@@ -81,6 +82,7 @@ def test_what_is_due_by_time_is_done_without_being_looked_for(simulated: Simulat
     assert sum(ticks.values()) < 6
 
 
+@pytest.mark.slow
 def test_who_waits_for_a_record_costs_nothing_before_the_time_is_up(simulated: SimulatedNode, calls: Calls) -> None:
     number = simulated.send(Fetch(topic="t", partition=3, offset=0, max_wait=5000))
     live(simulated, 0.2)
@@ -109,6 +111,7 @@ def fresh():
     return node
 
 
+@pytest.mark.slow
 def test_a_large_topic_is_opened_and_deleted_in_steps(fresh, calls):
     opened, deleted = calls.of("open"), calls.of("delete")
     created = fresh.send(CreateTopic(name="big", settings={"partitions": 3 * STEPS_A_TICK}))

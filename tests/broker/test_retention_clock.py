@@ -29,6 +29,7 @@ def kept(simulated: SimulatedNode) -> tuple[int, int]:
     return found.log_start_offset, found.high_watermark
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("jump", [30 * DAY, 365 * DAY, -30 * DAY], ids=["month", "year", "back"])
 def test_a_clock_that_jumps_deletes_nothing_and_keeps_nothing_for_ever(jump: int) -> None:
     simulated = a_topic()

@@ -60,6 +60,7 @@ def test_what_an_unclean_election_has_lost_was_never_there() -> None:
     assert found.as_of(500).offset == 9
 
 
+@pytest.mark.slow
 def test_marks_are_few_and_the_answer_is_never_too_late_and_hardly_too_early() -> None:
     rng = random.Random(7)
     found, truth, now = history((0, 0)), [(0, 0)], 0
@@ -77,6 +78,7 @@ def test_marks_are_few_and_the_answer_is_never_too_late_and_hardly_too_early() -
         assert early <= (now - moment) / 16 + 2000, (moment, now, early)
 
 
+@pytest.mark.slow
 def test_a_slow_sensor_keeps_a_few_hundred_marks_for_a_month() -> None:
     found = history((0, 0))
     for minute in range(1, 30 * 1440):

@@ -113,6 +113,7 @@ def test_only_the_unit_of_a_node_on_a_low_port_may_listen_on_one(tmp_path):
     assert allowed == {"low": True, "high": False}
 
 
+@pytest.mark.slow
 def test_each_process_gets_a_whole_folder_and_ports_of_its_own(tmp_path):
     status, said = init(tmp_path, *THREE, "--node", "near=10.0.0.4:9080", "--processes", "3")
     assert status == 0, said

@@ -405,6 +405,7 @@ def test_a_bad_row_that_is_skipped_takes_no_good_one_with_it():
     assert ([row["n"] for row in objects.values], list(objects.problems)) == ([1, 3, 5, 12], [2, 4, 6, 7])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("bad", ['{"n": NaN}', '{"n": x, "o": {"s": "}"}}', "{'n': 1}", '{"m": 1}', '{"n": [1]}'])
 @pytest.mark.parametrize("form", ["[%s]", "%s\n"])
 @pytest.mark.parametrize("chunk", [7, 1000])

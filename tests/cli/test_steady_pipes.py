@@ -171,6 +171,7 @@ def be_stuck_after(pipe, signals, steps):
         steps.append("waited in vain")
 
 
+@pytest.mark.slow
 def test_a_signal_does_not_wait_for_ever_for_a_full_buffer(pipe, monkeypatch):
     monkeypatch.setattr(standard_input, "HOLD_S", 0.2)
     steps = []

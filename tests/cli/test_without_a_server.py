@@ -295,6 +295,7 @@ def test_a_dev_cluster_says_if_it_takes_the_default_port_of_web(nodes: str, is_t
 # Servers that are not there ---
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "line",
     [

@@ -181,6 +181,7 @@ def test_ctrl_c_interrupts_what_blocks(call: str, nowhere: str) -> None:
     assert done.returncode == 7
 
 
+@pytest.mark.slow
 def test_ctrl_c_is_not_swallowed_by_handlers_of_others(nowhere: str) -> None:
     before = signal.getsignal(signal.SIGINT)
     with Producer(nowhere, delivery_timeout=0.2) as producer:
@@ -228,6 +229,7 @@ def test_delivery_reports_are_one_of_the_two(topic: NodeProcess) -> None:
     assert threading.main_thread().name not in {name for *_, name in heard}
 
 
+@pytest.mark.slow
 def test_a_full_buffer_raises_when_told_to(nowhere: str) -> None:
     producer = Producer(nowhere, buffer_bytes=1_000_000, block_on_full=False, delivery_timeout=0.2)
     for _ in range(2):

@@ -41,6 +41,7 @@ def everywhere(once: Callable[[int], bool], least: int) -> None:
     assert at > least
 
 
+@pytest.mark.slow
 def test_the_first_poll(broker: FakeBroker) -> None:
     def once(at: int) -> bool:
         with Consumer(broker.server, "t", start="earliest") as consumer:
@@ -62,6 +63,7 @@ def test_the_poll_after_an_error(broker: FakeBroker) -> None:
         everywhere(once, 10)
 
 
+@pytest.mark.slow
 def test_seek_pause_and_resume(broker: FakeBroker) -> None:
     def pause() -> None:
         consumer.pause()
@@ -84,6 +86,7 @@ def test_seek_pause_and_resume(broker: FakeBroker) -> None:
         everywhere(once, 20)
 
 
+@pytest.mark.slow
 def test_a_poll_that_takes_a_lone_batch() -> None:
     with (
         FakeBroker({"t": 1}) as broker,
@@ -102,6 +105,7 @@ def test_a_poll_that_takes_a_lone_batch() -> None:
         everywhere(once, 15)
 
 
+@pytest.mark.slow
 def test_the_first_record_that_is_sent(broker: FakeBroker) -> None:
     def once(at: int) -> bool:
         with Producer(broker.server, linger_ms=0) as producer:
@@ -112,6 +116,7 @@ def test_the_first_record_that_is_sent(broker: FakeBroker) -> None:
     everywhere(once, 10)
 
 
+@pytest.mark.slow
 def test_a_poll_that_hears_of_partitions() -> None:
     """A partition of which the application does not hear would be skipped to, or never given back to the group."""
     groups, tp = FakeGroups({"t": 1}, sharing=False), ("t", 0)

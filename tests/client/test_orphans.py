@@ -80,6 +80,7 @@ def unclosed(kind: str = "Producer") -> Iterator[None]:
 # Records ---
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("linger_ms", [0, 60_000])
 def test_what_a_forgotten_producer_has_taken_is_sent(broker: FakeBroker, linger_ms: float) -> None:
     with unclosed():
@@ -89,6 +90,7 @@ def test_what_a_forgotten_producer_has_taken_is_sent(broker: FakeBroker, linger_
     assert not thread.is_alive()
 
 
+@pytest.mark.slow
 def test_a_forgotten_producer_tries_for_its_delivery_timeout(broker: FakeBroker) -> None:
     broker.frozen = True
     with unclosed():
@@ -98,6 +100,7 @@ def test_a_forgotten_producer_tries_for_its_delivery_timeout(broker: FakeBroker)
     assert not thread.is_alive()
 
 
+@pytest.mark.slow
 def test_a_producer_in_a_cycle_is_a_forgotten_one(broker: FakeBroker) -> None:
     handler: dict[str, Any] = {"producer": Producer(broker.server, linger_ms=60_000)}
     handler["itself"] = handler
@@ -107,6 +110,7 @@ def test_a_producer_in_a_cycle_is_a_forgotten_one(broker: FakeBroker) -> None:
     assert delivery.result(20).offset == 0
 
 
+@pytest.mark.slow
 def test_python_warns_of_a_forgotten_client_whose_thread_is_quicker(broker: FakeBroker) -> None:
     """Of a client in a cycle, the collector tells the thread first."""
     producer = Producer(broker.server)
@@ -157,6 +161,7 @@ def test_forgotten_producers_are_only_so_many(broker: FakeBroker) -> None:
 # Membership ---
 
 
+@pytest.mark.slow
 def test_a_forgotten_member_commits_what_is_done_and_leaves_its_group() -> None:
     """Others go on at once, rather than after its session, and do again only what was in hand."""
     groups = FakeGroups({"t": 1})
@@ -184,6 +189,7 @@ def lines(caplog: pytest.LogCaptureFixture) -> list[str]:
     return [one.getMessage() for one in caplog.records if one.levelno == logging.ERROR]
 
 
+@pytest.mark.slow
 def test_records_that_fail_and_that_nobody_asks_about_are_in_the_log(
     broker: FakeBroker, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -210,6 +216,7 @@ def test_records_that_fail_are_not_in_the_log_where_somebody_has_heard_of_it(
     assert lines(caplog) == []
 
 
+@pytest.mark.slow
 def test_a_delivery_that_is_dropped_after_its_producer_has_closed_is_in_the_log(
     broker: FakeBroker, caplog: pytest.LogCaptureFixture
 ) -> None:

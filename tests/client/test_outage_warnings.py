@@ -33,6 +33,7 @@ def start_producer(world):
     SimProducer(world, delivery_timeout=3600).keep_sending(5)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("state", ["dark", "down"])
 @pytest.mark.parametrize("start", [start_producer, SimConsumer])
 def test_ten_minutes_without_a_network_give_one_warning_and_one_at_the_end(start, state, caplog):

@@ -162,6 +162,7 @@ def test_a_full_disk_and_a_restart_lose_nothing(simulated: World) -> None:
     assert world.read_all() == (world.kept(0, 30), [])
 
 
+@pytest.mark.slow
 def test_a_batch_that_failed_is_not_back_after_a_power_loss(simulated: World) -> None:
     for seed in range(60):
         world = World(None, seed)
@@ -540,6 +541,7 @@ def test_the_newest_batches_are_cut_whatever_came_before(simulated: World, befor
         assert world.read_all() == (world.kept(world.log.start_offset), [])
 
 
+@pytest.mark.slow
 def test_an_index_of_another_time_is_not_back_after_a_crash(simulated: World) -> None:
     world = simulated
     for seed in range(20):

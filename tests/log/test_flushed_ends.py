@@ -300,6 +300,7 @@ def test_small_logs_get_no_checkpoint_however_many_there_are(monkeypatch):
     assert node.recovery_point == node.log.end_offset
 
 
+@pytest.mark.slow
 def test_a_busy_log_with_many_producers_writes_them_less_often():
     node = Node()
     for producer in range(CHECKPOINT_SOON_BYTES // PRODUCER_COST):

@@ -98,6 +98,7 @@ def test_a_new_follower_remembers_that_the_leader_is_compacted(lazy):
     assert lazy.log.cleaner.state.compacted_below == 7
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("loses_power", [True, False])
 def test_a_crash_in_the_first_write_is_no_loss_and_the_next_write_is_safe(loses_power):
     ends = set()
@@ -179,6 +180,7 @@ def test_the_damage_reaches_as_far_as_the_log_is_known_to_have_reached():
     assert world.log.flushed_offset == 6
 
 
+@pytest.mark.slow
 def test_a_crash_does_not_hide_a_loss():
     for operation in OPERATIONS:
         for seed in range(3):

@@ -91,6 +91,7 @@ def retire_without_a_flush(patch):
     patch.setattr(FlushSegments, "run", lambda *_: None)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("mistake", "symptom"),
     [
@@ -155,6 +156,7 @@ def test_a_quiet_node_retires_its_entries():
     assert frames.read(node.disk).runs == []
 
 
+@pytest.mark.slow
 def test_a_replay_can_be_interrupted_at_each_step():
     for step in range(1, 16):
         node = journaled()
@@ -306,6 +308,7 @@ def test_the_loss_of_the_last_frames_is_a_finding(loss):
     assert node.disk.list(f"{set_aside.FOLDER}/{SET_ASIDE[0]}") == [frames.NAME]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("errors_in_last_try", [0, 20])
 def test_logs_wait_for_as_long_as_no_page_of_the_journal_is_readable(errors_in_last_try):
     node = journaled()
@@ -320,6 +323,7 @@ def test_logs_wait_for_as_long_as_no_page_of_the_journal_is_readable(errors_in_l
     assert_nothing_is_left(node)
 
 
+@pytest.mark.slow
 def test_a_long_wait_for_room_does_not_turn_a_short_read_error_into_damage():
     node = journaled()
     node.drop_unflushed()

@@ -79,6 +79,7 @@ def test_a_batch_larger_than_a_segment_gets_one_of_its_own(world: World) -> None
     assert world.read_all() == (world.kept(), [])
 
 
+@pytest.mark.slow
 def test_one_write_covers_eight_mebibytes_at_most(simulated: World) -> None:
     simulated.open(settings(segment_size=1 << 30))
     simulated.append()
@@ -167,6 +168,7 @@ def test_what_nobody_waits_for_and_is_not_flushed_does_not_grow_without_end(
     assert world.read_all() == (world.kept(), [])
 
 
+@pytest.mark.slow
 def test_never_flushes_in_the_background_once_much_is_unflushed(simulated: World) -> None:
     simulated.open(settings(fsync="never", segment_size=1 << 30))
     for _ in range(17):

@@ -235,6 +235,7 @@ def test_the_last_batch_of_an_outbox_is_known_for_a_year() -> None:
     assert restart(past, 367) == set()
 
 
+@pytest.mark.slow
 def test_short_lived_producers_neither_stay_nor_push_a_parked_outbox_out(monkeypatch) -> None:
     monkeypatch.setattr(ProducerStates, "OUTBOXES_KEPT", 2)
     past = Past(7 * DAY)

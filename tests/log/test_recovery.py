@@ -377,6 +377,7 @@ def test_verification_finds_nothing_in_a_healthy_log_and_the_fault_in_another(wo
     assert "epochs is corrupt" in problems
 
 
+@pytest.mark.slow
 def test_a_large_log_opens_without_being_read(world: World) -> None:
     world.fill(300)
     world.close()

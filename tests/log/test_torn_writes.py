@@ -255,6 +255,7 @@ def test_a_log_within_a_record_has_no_say(world: World) -> None:
 # The power goes again ---
 
 
+@pytest.mark.slow
 def test_wherever_the_power_goes_while_a_torn_write_is_cut(simulated: World) -> None:
     done, step = False, 0
     while not done:

@@ -270,6 +270,7 @@ def count_reads(world):
     return paths
 
 
+@pytest.mark.slow
 def test_aborts_take_no_room_beside_the_segments():
     sizes = []
     for aborts in (10, 1000):

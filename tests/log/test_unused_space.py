@@ -225,6 +225,7 @@ def test_the_last_batch_is_believed_before_a_batch_within_a_damaged_record(world
 # Power failures ---
 
 
+@pytest.mark.slow
 def test_any_subset_of_the_sectors_of_an_overwrite():
     """The log ends with the last batch before the first missing sector."""
     for arrived in product([False, True], repeat=5):

@@ -55,6 +55,7 @@ def test_a_clock_that_jumped_is_set_right_by_the_next_heartbeat() -> None:
     assert 9100 <= run_time.stamp_at(200 + MONTH) <= 9100 + MAX_DELAY_MS
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seconds", [2, 5, 30, 59, 100, 1000, 100_000])
 def test_little_of_a_run_is_lost_if_everything_stops_at_once(seconds: int) -> None:
     state = nodes("a")

@@ -72,6 +72,7 @@ QUIET_PLANTS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("plant", QUIET_PLANTS)
 def test_a_quiet_plant_writes_as_little_as_if_no_pause_were_skipped(new_rig, monkeypatch, plant):
     written = bytes_written(new_rig(), *QUIET_PLANTS[plant])

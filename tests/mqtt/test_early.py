@@ -73,6 +73,7 @@ def test_without_older_messages_the_wait_ends_and_holds_up_nobody_else(rig):
     assert (stored(rig), press.expect(PUBACK).packet_id) == ([0, 5], 5)
 
 
+@pytest.mark.slow
 def test_after_a_quick_login_the_wait_is_short(rig):
     rig.open().send(packets.connect("press"), readings(5))
     assert stored(rig) == [5]

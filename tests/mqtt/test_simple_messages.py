@@ -115,6 +115,7 @@ def test_mixed_traffic_has_the_same_outcome(compare, limits):
     assert all(uses[name, is_taken] for name in SHORT_PATHS for is_taken in (True, False)), uses
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("version", [4, 5])
 def test_faulty_packets_have_the_same_outcome(compare, version):
     body = packets.publish("ab", "c", 1, 1, version=version)[2:]

@@ -36,6 +36,7 @@ def read(client):
 # Retained messages ---
 
 
+@pytest.mark.slow
 def test_all_listings_together_send_a_few_hundred_messages_in_a_turn(rig, monkeypatch):
     retain(rig, TOPICS)
     clients = [rig.connect() for _ in range(3)]
@@ -46,6 +47,7 @@ def test_all_listings_together_send_a_few_hundred_messages_in_a_turn(rig, monkey
     assert max(growths) <= 500
 
 
+@pytest.mark.slow
 def test_a_search_that_finds_little_takes_steps_too(rig, monkeypatch):
     retain(rig, [*TOPICS, "u/last"])
     works = []
@@ -64,6 +66,7 @@ def test_a_search_that_finds_little_takes_steps_too(rig, monkeypatch):
     assert max(growths) < len(TOPICS) < sum(growths)
 
 
+@pytest.mark.slow
 def test_a_listing_shows_the_values_of_its_beginning_and_changes_follow_it(new_rig):
     rig = new_rig(unsent_bytes=1000)
     retain(rig, TOPICS, b"old" * 30)
@@ -75,6 +78,7 @@ def test_a_listing_shows_the_values_of_its_beginning_and_changes_follow_it(new_r
     assert found == [(topic, b"oldol", True) for topic in TOPICS] + changes
 
 
+@pytest.mark.slow
 def test_a_listing_goes_on_after_a_reconnection_with_the_newest_values(new_rig):
     rig = new_rig(unsent_bytes=1000)
     retain(rig, TOPICS, b"old" * 30)
@@ -119,6 +123,7 @@ def test_retained_messages_wait_while_the_cluster_is_silent_and_then_come(rig):
 # QoS 0 behind a full link ---
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("large", "small"), [(1, 100), (3, 3000)])
 def test_small_messages_with_qos_0_wait_behind_large_ones(rig, large, small):
     client = paused_subscriber(rig)

@@ -90,6 +90,7 @@ def test_a_subscription_behind_a_retained_publish_finds_it_retained(rig):
     assert [(one.kind, one.retain) for one in client.take()] == [(packets.SUBACK, False), (PUBLISH, True)]
 
 
+@pytest.mark.slow
 def test_retained_messages_beyond_the_buffer_wait_for_the_socket_and_precede_new_ones(new_rig):
     rig = new_rig(unsent_bytes=20_000)
     headers = (("mqtt.retain", b"1"), ("mqtt.qos", b"0"))

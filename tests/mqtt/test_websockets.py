@@ -102,6 +102,7 @@ def test_a_wrong_request_gets_an_answer_and_is_logged(rig, headers, logged):
     assert logged in rig.log
 
 
+@pytest.mark.slow
 def test_a_garbled_request_is_accepted_or_refused_and_raises_nothing_else():
     rng = random.Random(0)
     pieces = [

@@ -135,6 +135,7 @@ def test_both_lanes_keep_order_and_bytes(pair: tuple[End, End]) -> None:
     assert not b.links.counters
 
 
+@pytest.mark.slow
 def test_what_was_received_is_sent_on_as_it_is_and_in_part(pair: tuple[End, End]) -> None:
     a, b = pair
     body = random.Random(7).randbytes(500 * KIB)
@@ -150,6 +151,7 @@ def test_what_was_received_is_sent_on_as_it_is_and_in_part(pair: tuple[End, End]
     assert part == body[1000 : 300 * KIB]
 
 
+@pytest.mark.slow
 def test_at_most_so_many_messages_are_taken_at_once(pair: tuple[End, End]) -> None:
     a, b = pair
     for number in range(10):
@@ -198,6 +200,7 @@ def test_a_frozen_peer_fills_a_lane_and_what_is_more_is_dropped_at_once(
         assert a.links.counters["data_messages_dropped"] > before
 
 
+@pytest.mark.slow
 def test_a_message_to_nobody_is_dropped(pair: tuple[End, End]) -> None:
     a, _ = pair
     a.links.send("c", "control", [b"x"])
@@ -295,6 +298,7 @@ def test_a_frozen_process_that_goes_on_is_linked_again(ports: tuple[int, int], m
         assert a.events == [("b", "up")]
 
 
+@pytest.mark.slow
 @on_linux
 def test_a_refused_peer_is_gone_but_an_unreachable_one_is_not(
     ports: tuple[int, int],
@@ -307,6 +311,7 @@ def test_a_refused_peer_is_gone_but_an_unreachable_one_is_not(
         assert set(a.events) == {("b", "gone")}
 
 
+@pytest.mark.slow
 def test_probes_do_not_disturb_the_port(pair: tuple[End, End], ports: tuple[int, int]) -> None:
     a, b = pair
     for number in range(300):
@@ -323,6 +328,7 @@ def test_probes_do_not_disturb_the_port(pair: tuple[End, End], ports: tuple[int,
     assert b.events == [("a", "up")]
 
 
+@pytest.mark.slow
 @on_linux
 def test_links_that_are_idle_wake_nobody_and_leave_no_descriptor(pair: tuple[End, End], ports: tuple[int, int]) -> None:
     a, b = pair
@@ -383,6 +389,7 @@ def test_a_name_that_is_never_answered_stalls_nobody(ports: tuple[int, int], nam
         assert time.monotonic() - started < 2
 
 
+@pytest.mark.slow
 @on_linux
 def test_a_peer_under_another_address_is_found(ports: tuple[int, int], names: Hosts) -> None:
     names["b.test"] = ["127.0.0.1"]
@@ -397,6 +404,7 @@ def test_a_peer_under_another_address_is_found(ports: tuple[int, int], names: Ho
             assert not select.select(a.links.sockets()[2:], [], [], 0.3)[0], "nothing is left to do"
 
 
+@pytest.mark.slow
 @on_linux
 def test_of_several_addresses_the_one_that_accepts_is_used(ports: tuple[int, int], names: Hosts) -> None:
     names["b.test"] = ["127.0.0.3", "127.0.0.2", "127.0.0.4"]
@@ -408,6 +416,7 @@ def test_of_several_addresses_the_one_that_accepts_is_used(ports: tuple[int, int
         assert a.events[1] == ("b", "gone"), "the address that it was linked at refuses"
 
 
+@pytest.mark.slow
 @on_linux
 def test_a_peer_is_gone_only_if_all_its_addresses_refuse(ports: tuple[int, int], names: Hosts) -> None:
     names["b.test"] = ["127.0.0.2", "127.0.0.3"]
@@ -430,6 +439,7 @@ def test_a_peer_is_reached_where_it_says_that_it_is(ports: tuple[int, int]) -> N
         run(a, b, until=lambda: len(b.received["control"]) == 2)
 
 
+@pytest.mark.slow
 @on_linux
 def test_a_peer_that_has_moved_is_found_and_found_again_where_it_was(
     ports: tuple[int, int],
@@ -462,6 +472,7 @@ def test_an_impossible_address_does_no_harm(ports: tuple[int, int]) -> None:
         _open(a, "b", b)
 
 
+@pytest.mark.slow
 def test_there_are_only_so_many_peers(ports: tuple[int, int], monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(peer_transport, "PEERS_MAX", 2)
     with End(ports[0], {"b": ports[1]}) as a:
@@ -472,6 +483,7 @@ def test_there_are_only_so_many_peers(ports: tuple[int, int], monkeypatch: pytes
         assert {name for name, _ in a.events} == {"b", "c"}
 
 
+@pytest.mark.slow
 def test_links_over_ipv6(ports: tuple[int, int]) -> None:
     skip_without_ipv6()
     with (
@@ -524,6 +536,7 @@ def test_a_sender_that_dies_with_unread_messages_does_not_crash_the_receiver(
     assert there.returncode == 0
 
 
+@pytest.mark.slow
 def test_a_message_of_too_many_frames_is_dropped_whole(pair: tuple[End, End]) -> None:
     a, b = pair
     a.links.send("b", "data", [b"x"] * FRAMES_MAX)
@@ -535,6 +548,7 @@ def test_a_message_of_too_many_frames_is_dropped_whole(pair: tuple[End, End]) ->
     assert b.links.counters == {"messages_of_too_many_frames": 2}
 
 
+@pytest.mark.slow
 def test_an_oversized_frame_ends_its_connection_only(pair: tuple[End, End], ports: tuple[int, int]) -> None:
     a, b = pair
     with _stranger(ports[1] + 3, a, b) as hostile:
@@ -548,6 +562,7 @@ def test_an_oversized_frame_ends_its_connection_only(pair: tuple[End, End], port
     assert len(b.received["data"][1][0]) == 2 * FRAME_MAX
 
 
+@pytest.mark.slow
 def test_reopening_ends_an_endless_message_without_reporting_peers_gone(
     pair: tuple[End, End], ports: tuple[int, int]
 ) -> None:
@@ -596,6 +611,7 @@ def test_a_port_that_is_taken_is_an_error_that_names_it(ports: tuple[int, int], 
     End(ports[0], {"b": ports[1]}).close()
 
 
+@pytest.mark.slow
 @on_linux
 def test_close_leaves_no_thread_and_no_descriptor(ports: tuple[int, int]) -> None:
     peers = {f"n{number}": ports[1] + number for number in range(9)}

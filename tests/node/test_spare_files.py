@@ -44,6 +44,7 @@ def files(tmp_path, monkeypatch):
         yield files
 
 
+@pytest.mark.slow
 def test_a_small_file_is_replaced_more_often_than_there_are_spares(files):
     for size in range(30, 0, -1):
         durable_file.save(files, "metadata", "vote-state", b"x" * size)

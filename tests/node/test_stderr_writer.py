@@ -23,6 +23,7 @@ def pipe() -> Iterator[tuple[int, int]]:
     os.close(writing)
 
 
+@pytest.mark.slow
 def test_a_reader_that_stops_costs_lines_and_is_told_how_many(pipe: tuple[int, int]) -> None:
     reading, writing = pipe
     said = StderrWriter(writing)

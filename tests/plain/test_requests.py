@@ -175,6 +175,7 @@ def test_large_requests_are_bounded_and_leave_room_for_the_same_users_small_ones
     assert asyncio.run(run()) == [2]
 
 
+@pytest.mark.slow
 def test_the_kept_result_of_a_large_request_displaces_no_other_result():
     small, large, other = ([b"produce", SHORT, b"", value] for value in (b"v", bytes(17 << 20), b"x" * (17 << 20)))
     performed = []

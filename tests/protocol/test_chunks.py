@@ -48,6 +48,7 @@ def batch_of(records):
     return Batch(data, 0, read_header(data))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("first", [0, 11, 30_000, 60_009])
 def test_slices_have_the_same_records_and_a_bounded_size(first):
     rows = [(n, None, b"v" * (300_000 if n == 20_000 else 1), ()) if n % 7 else None for n in range(60_000)]

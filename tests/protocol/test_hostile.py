@@ -119,6 +119,7 @@ def test_a_batch_that_declares_more_than_it_holds(codec: int, length: int) -> No
     assert peak_of(lambda: validate_batch(batch, max_length=4 * MIB)) < 300_000
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("codec", [1, 2])
 def test_a_bomb_that_declares_little_and_holds_much(codec: int) -> None:
     payload = oracle.compress(codec, b"\xdd\x04\x00\x00\x00" + bytes(64 * MIB))
@@ -136,6 +137,7 @@ def test_a_bomb_within_a_bomb(codec: int) -> None:
     assert peak_of(lambda: validate_batch(batch, max_length=4 * MIB)) < 2 * MIB
 
 
+@pytest.mark.slow
 def test_an_honest_bomb_stops_at_the_limit() -> None:
     """What says truly that it holds 64 MiB is refused before it is opened."""
     for codec in (1, 2):

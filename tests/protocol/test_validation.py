@@ -312,6 +312,7 @@ def test_a_stamped_header_whose_offsets_cannot_be_is_refused(stamp: dict[str, in
         list(iter_batches(batch))
 
 
+@pytest.mark.slow
 def test_a_reader_bounds_what_it_decompresses() -> None:
     plain = msgpack.packb([[0, None, bytes(1 << 20), []]], use_bin_type=True)
     for codec in (0, 1, 2):

@@ -47,6 +47,7 @@ def test_deleted_records_are_counted_as_lost_and_logged_without_any_worker():
     assert world.counts()["lost"] == 5
 
 
+@pytest.mark.slow
 def test_the_first_description_after_a_deletion_counts_it():
     world = World()
     world.produce(*[b"v"] * 20_000, headers=delay(60_000))

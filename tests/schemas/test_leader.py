@@ -41,6 +41,7 @@ def findings(scenario):
     return [one for one in machine.broker.health.findings() if one.code == "schema_violations"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", [200, 40_000])
 def test_a_refusal_names_all_misfits_and_the_finding_names_the_writer(count):
     scenario = Scenario()
@@ -111,6 +112,7 @@ def test_the_controller_refuses_what_a_bare_client_asks_for():
             scenario.admin.call(AlterTopic(name=name, schema=TopicSchema("{}")))
 
 
+@pytest.mark.slow
 def test_a_large_batch_is_checked_in_steps_between_which_others_are_served(monkeypatch):
     scenario = Scenario(nodes=1)
     set_schema(scenario)
@@ -131,6 +133,7 @@ def test_a_large_batch_is_checked_in_steps_between_which_others_are_served(monke
     assert max(costs) <= VALUE_US_MAX
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("acks", "linger"), [("all", 0.005), ("all", 0.0), ("leader", 0.005)])
 def test_a_misfit_fails_alone_and_the_others_keep_their_order(acks, linger):
     scenario = Scenario()

@@ -168,6 +168,7 @@ def test_a_misfit_says_why(value, cause):
         decoder_of(OVEN_SCHEMA).as_json(value)
 
 
+@pytest.mark.slow
 def test_damaged_values_give_json_or_a_value_error():
     chance = random.Random(2)
     whole = oven('name: "a" celsius: 1 cycles: 2 state: HEATING at { seconds: 5 } door { open: true } zones: [1]')

@@ -115,6 +115,7 @@ def test_jobs_count_against_a_rate_and_leases_are_renewed_meanwhile(site):
     assert 7 <= site.cluster.now - began < 12
 
 
+@pytest.mark.slow
 def test_a_worker_that_names_a_wrong_topic_is_not_told_the_right_ones(site):
     site.grant(read=("t", "third"))
     with pytest.raises(UnknownTopic, match="third") as refused:

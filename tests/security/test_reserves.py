@@ -40,6 +40,7 @@ def answers(scenario, client, requests, node):
     return [str(each) for each in heard if isinstance(each, ZBrokerError)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("node", ["n1", "n2", "n3"])
 def test_requests_at_the_same_time_leave_the_reserve_of_queues_at_any_node(monkeypatch, node):
     monkeypatch.setattr("zbroker.metadata.controller.queues.QUEUES_MAX", LIMIT)

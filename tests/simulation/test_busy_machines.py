@@ -45,6 +45,7 @@ def seconds_until_fenced(scenario, machine, fault):
     return scenario.cluster.now - began
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("nodes", "busy", "pause"), [(3, 1, 3), (3, 2, 3), (3, 3, 3), (3, 2, 6), (3, 3, 8), (5, 5, 3)])
 def test_records_are_stored_while_machines_are_busy(nodes, busy, pause):
     scenario = Scenario(nodes=nodes, voters=nodes)
@@ -68,6 +69,7 @@ def test_busy_nodes_replace_a_dead_controller_in_one_election(fault, seed):
     assert scenario.controller.broker.quorum.replica.epoch == epoch + 1
 
 
+@pytest.mark.slow
 def test_records_do_not_wait_for_the_pauses_of_a_single_follower():
     scenario = Scenario()
     producer = ready_producer(scenario)
@@ -77,6 +79,7 @@ def test_records_do_not_wait_for_the_pauses_of_a_single_follower():
     assert longest_wait(scenario, producer, 20) < 3
 
 
+@pytest.mark.slow
 def test_a_busy_leader_still_answers_what_its_followers_must_confirm():
     scenario = Scenario()
     scenario.takes()
@@ -86,6 +89,7 @@ def test_a_busy_leader_still_answers_what_its_followers_must_confirm():
     assert isinstance(answers[0], ListOffsetsReply)
 
 
+@pytest.mark.slow
 def test_a_member_of_a_group_keeps_reading():
     scenario = Scenario()
     producer = ready_producer(scenario)
@@ -99,6 +103,7 @@ def test_a_member_of_a_group_keeps_reading():
         assert deliveries.checks > before
 
 
+@pytest.mark.slow
 def test_timeouts_grow_up_to_their_limit_and_shrink_again():
     scenario = Scenario()
     cluster = scenario.cluster
@@ -113,6 +118,7 @@ def test_timeouts_grow_up_to_their_limit_and_shrink_again():
     assert seconds_until_fenced(scenario, scenario.controller, "lose_power") < 1.6
 
 
+@pytest.mark.slow
 def test_a_node_with_very_long_pauses_is_not_waited_for():
     scenario = Scenario()
     starve(scenario.followers[0], pause=2.6 * PAUSE_MAX_MS / 1000, seconds=70)
@@ -121,6 +127,7 @@ def test_a_node_with_very_long_pauses_is_not_waited_for():
         assert allowances(scenario) == {0}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("fault", "limit"), [("kill", 0.2), ("lose_power", 1.6), ("freeze", 1.6)])
 def test_one_fail_over_after_another_is_as_fast_as_the_first(fault, limit):
     scenario = Scenario()
@@ -133,6 +140,7 @@ def test_one_fail_over_after_another_is_as_fast_as_the_first(fault, limit):
         assert allowances(scenario) == {0}
 
 
+@pytest.mark.slow
 def test_a_change_of_the_controller_is_no_pause():
     scenario = Scenario()
     for _ in range(8):

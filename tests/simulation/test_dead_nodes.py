@@ -10,6 +10,7 @@ from zbroker.metadata.records import LeaderChanged
 from zbroker.protocol.messages import Metadata, MetadataReply
 
 
+@pytest.mark.slow
 def test_a_new_controller_does_not_call_a_dead_node_up():
     scenario = Scenario()
     dead, returns, survivor = scenario.cluster.up
@@ -26,6 +27,7 @@ def test_a_new_controller_does_not_call_a_dead_node_up():
     assert {node.alive for reply in replies for node in reply.nodes if node.name == dead.name} == {False}
 
 
+@pytest.mark.slow
 def test_a_node_that_only_the_controller_hears_is_up():
     scenario = Scenario()
     one, other = (machine for machine in scenario.cluster.up if machine is not scenario.controller)
@@ -36,6 +38,7 @@ def test_a_node_that_only_the_controller_hears_is_up():
     assert [node.alive for node in found[0].nodes] == [True] * 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "decide",
     [

@@ -46,6 +46,7 @@ class Site:
         self.admin.call(messages.AlterUsers(users=[user], version=version, request_id=self.cluster.new_id()))
 
 
+@pytest.mark.slow
 def test_a_deleted_partition_is_freed_without_the_collector() -> None:
     site = Site(nodes=3)
     site.write(3)
@@ -84,6 +85,7 @@ def test_a_producer_forgets_a_deleted_topic_and_writes_to_its_successor() -> Non
     assert [(each.outcome, each.offset) for each in site.producer.history.sends[3:]] == [("ok", 0), ("ok", 1)]
 
 
+@pytest.mark.slow
 def test_a_producer_does_not_grow_with_the_topics_that_are_deleted() -> None:
     site = Site()
     sizes = []

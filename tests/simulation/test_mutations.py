@@ -493,6 +493,7 @@ def test_sequences_that_are_overlooked_within_a_turn_are_noticed(monkeypatch: Pa
         test_turns.test_sequences_count_within_a_turn()
 
 
+@pytest.mark.slow
 def test_sequences_that_are_not_forgotten_are_noticed(monkeypatch: Patch) -> None:
     """The simulation rarely meets this one: it is noticed by script."""
     keep_sequences_of_what_was_cut(monkeypatch)

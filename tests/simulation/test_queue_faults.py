@@ -12,6 +12,7 @@ from zbroker.testing.simulator.cluster import Machine
 from zbroker.testing.simulator.timeline import MS, SECOND
 
 
+@pytest.mark.slow
 def test_a_coordinator_hears_of_a_leader_that_is_elected_right_after_its_start() -> None:
     scenario = QueueScenario(nodes=1, fsync="never")
     scenario.worker()
@@ -109,6 +110,7 @@ def test_a_worker_that_leaves_twice_fails_its_job_once() -> None:
     assert [each.attempts for each in scenario.admin.call(ListJobs(queue=QUEUE, state="delayed")).jobs] == [1]
 
 
+@pytest.mark.slow
 def test_a_job_that_is_damaged_only_at_its_leader_comes_from_another_replica() -> None:
     scenario = QueueScenario()
     (job,) = scenario.put()

@@ -81,6 +81,7 @@ def test_jobs_wait_for_their_first_worker() -> None:
     expires(scenario, 3)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("way_out", ["redrive", "discard", "keep_dead", "hold_retention", "delete_queue"])
 def test_a_dead_job_keeps_the_log_until_somebody_decides(way_out: str) -> None:
     scenario = aging(keep_dead="40s" if way_out == "keep_dead" else "14d")
@@ -129,6 +130,7 @@ def test_a_leader_that_does_not_hear_the_coordinator_deletes_nothing() -> None:
     scenario.done(jobs)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cause", ["hold_retention", "retention_size", "delete_records"])
 def test_jobs_that_are_deleted_all_the_same_count_as_lost(cause: str) -> None:
     settings = {"hold_retention": "no" if cause == "hold_retention" else "yes"}

@@ -65,6 +65,7 @@ def test_an_open_transaction_holds_readers_back_after_a_restart() -> None:
     assert scene.read() == [b"plain"]
 
 
+@pytest.mark.slow
 def test_compaction_lets_no_aborted_record_replace_a_committed_one() -> None:
     scene = TransactionScenario(cleanup="compact", segment_size="1KiB", min_dirty=1)
     app = scene.app()
@@ -162,6 +163,7 @@ def test_a_late_copy_of_a_marker_does_not_end_the_next_transaction() -> None:
 # Nodes that fail ---
 
 
+@pytest.mark.slow
 def test_a_decision_that_dies_with_its_coordinator_was_told_to_nobody() -> None:
     scene = TransactionScenario()
     app = scene.app(timeout=1.0)
@@ -177,6 +179,7 @@ def test_a_decision_that_dies_with_its_coordinator_was_told_to_nobody() -> None:
     assert app.current.is_committed is False
 
 
+@pytest.mark.slow
 def test_a_new_coordinator_sends_the_markers_that_are_missing() -> None:
     scene = TransactionScenario()
     app = scene.app()
@@ -207,6 +210,7 @@ def test_a_marker_that_dies_with_its_leader_is_sent_to_the_next() -> None:
     assert scene.read() == app.current.values[:1]
 
 
+@pytest.mark.slow
 def test_a_commit_outlives_a_power_loss_of_all_whatever_fsync_says() -> None:
     scene = TransactionScenario(fsync="never")
     app = scene.app()
@@ -218,6 +222,7 @@ def test_a_commit_outlives_a_power_loss_of_all_whatever_fsync_says() -> None:
     assert scene.read() == app.current.values[:1]
 
 
+@pytest.mark.slow
 def test_a_sweep_spares_a_transaction_whose_coordinator_is_silent() -> None:
     with patch("zbroker.broker.requests.transaction_sweep.SWEEP_MS", 200):
         scene = TransactionScenario()
@@ -234,6 +239,7 @@ def test_a_sweep_spares_a_transaction_whose_coordinator_is_silent() -> None:
 # Producers that fail ---
 
 
+@pytest.mark.slow
 def test_a_timeout_ends_what_a_producer_has_left_open() -> None:
     scene = TransactionScenario()
     app = scene.app(timeout=1.0)
@@ -246,6 +252,7 @@ def test_a_timeout_ends_what_a_producer_has_left_open() -> None:
     assert (scene.read(), scene.position()) == ([b"plain"], -1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_open", [True, False])
 def test_a_zombie_neither_commits_nor_fences_its_successor(is_open: bool) -> None:
     scene = TransactionScenario()
@@ -265,6 +272,7 @@ def test_a_zombie_neither_commits_nor_fences_its_successor(is_open: bool) -> Non
     assert scene.read() == successor.transactions[0].values[:1]
 
 
+@pytest.mark.slow
 def test_a_commit_whose_answer_is_lost_is_never_called_an_abort() -> None:
     scene = TransactionScenario()
     app = scene.app(CoreApp)
@@ -283,6 +291,7 @@ def test_a_commit_whose_answer_is_lost_is_never_called_an_abort() -> None:
     assert scene.read() == app.current.values[:1]
 
 
+@pytest.mark.slow
 def test_a_commit_waits_for_a_batch_whose_leader_is_out_of_reach() -> None:
     scene = TransactionScenario()
     app = scene.app(CoreApp)
@@ -295,6 +304,7 @@ def test_a_commit_waits_for_a_batch_whose_leader_is_out_of_reach() -> None:
     scene.cluster.run_until(lambda: app.current.is_committed, 5, "it is committed")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("all_nodes", [False, True])
 def test_an_open_transaction_commits_after_a_power_loss(all_nodes: bool) -> None:
     scene = TransactionScenario(fsync="never")
@@ -314,6 +324,7 @@ def test_an_open_transaction_commits_after_a_power_loss(all_nodes: bool) -> None
 # Offsets ---
 
 
+@pytest.mark.slow
 def test_an_offset_counts_with_its_results_and_is_not_told_before() -> None:
     scene = TransactionScenario()
     app = scene.app()
@@ -368,6 +379,7 @@ def test_every_check_is_made_and_faults_meet_transactions_in_every_state() -> No
 # The last epoch ---
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("commit", [True, False])
 @pytest.mark.parametrize("fails_over", [False, True])
 def test_a_producer_whose_epochs_are_used_up_goes_on_under_a_new_producer_id(commit: bool, fails_over: bool) -> None:
@@ -397,6 +409,7 @@ def test_a_producer_whose_epochs_are_used_up_goes_on_under_a_new_producer_id(com
         assert scene.read() == [app.transactions[number].values[0] for number in shown]
 
 
+@pytest.mark.slow
 def test_the_holder_of_the_last_epoch_is_fenced_by_its_successor() -> None:
     with patch("zbroker.transactions.coordinator.EPOCH_MAX", 1):
         scene = TransactionScenario()

@@ -39,6 +39,7 @@ def findings(machine):
     return [each for each in machine.broker.health.findings() if each.code == "frame_too_small"]
 
 
+@pytest.mark.slow
 def test_a_max_batch_that_one_node_does_not_take_is_refused_with_its_name():
     scenario = Scenario()
     small = other_than_controller(scenario)
@@ -96,6 +97,7 @@ def test_an_older_node_is_taken_to_have_the_frame_that_this_nodes_file_sets():
     assert frame_limits("a", DEFAULT_FRAME, DEFAULT_MEMORY, {"b": 0})["b"] == FrameLimit(8 * MIB, is_assumed=True)
 
 
+@pytest.mark.slow
 def test_a_follower_that_is_slow_to_write_a_large_batch_gives_valid_answers():
     scenario = Scenario(max_batch="32MiB")
     slow = other_than_controller(scenario)

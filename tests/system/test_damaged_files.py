@@ -69,6 +69,7 @@ class Site(Scenario):
         return [each for each in self.harmed.broker.health.findings() if each.code == code]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_alone", [False, True])
 def test_lost_first_segments_do_not_count_as_deleted(is_alone):
     site = Site(replicas=2, min_insync=1)
@@ -84,6 +85,7 @@ def test_lost_first_segments_do_not_count_as_deleted(is_alone):
     assert not any(map(kept_by, site.cluster.up))
 
 
+@pytest.mark.slow
 def test_a_log_that_begins_beyond_the_leaders_end_is_set_aside():
     site = Site(replicas=2, min_insync=1)
     site.delete_before(site.end() - PER_BATCH)
@@ -96,6 +98,7 @@ def test_a_log_that_begins_beyond_the_leaders_end_is_set_aside():
     assert kept_by(site.healthy[0]) == kept != b""
 
 
+@pytest.mark.slow
 def test_records_are_set_aside_if_the_leader_has_lost_its_folder_and_knows_its_end():
     site = Site(replicas=2, min_insync=1)
     kept = b"".join(used_bytes(site.healthy[0].disk, path) for path in site.segments())
@@ -109,6 +112,7 @@ def test_records_are_set_aside_if_the_leader_has_lost_its_folder_and_knows_its_e
     assert kept_by(site.healthy[0]) == kept != b""
 
 
+@pytest.mark.slow
 def test_flushed_records_are_set_aside_without_fsync_always_too():
     site = Site(replicas=2, min_insync=1, fsync="interval")
     kept = b"".join(map(site.healthy[0].disk.durable, site.segments()))
@@ -144,6 +148,7 @@ def test_an_old_epoch_table_is_corrected_from_the_batches():
     assert site.values() == values
 
 
+@pytest.mark.slow
 def test_damage_that_the_checkpoint_hides_never_reaches_a_consumer():
     site = Site()
     site.cluster.run(6)
@@ -164,6 +169,7 @@ def test_damage_that_the_checkpoint_hides_never_reaches_a_consumer():
         assert len(outcomes) < 100
 
 
+@pytest.mark.slow
 def test_damage_that_no_replica_can_mend_is_a_finding_until_it_is_deleted():
     site = Site(replicas=1)
     site.cluster.run(6)
@@ -205,6 +211,7 @@ def has_kept_tail(site, machine):
     return bool(file_names.offsets(machine.disk.list(site.folder), file_names.KEPT_TAIL))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("numbers", "min_insync"), [((1, 4), 1), ((1, 4), 2), ((1, 3, 5), 2), ((2, 2, 6), 2)])
 def test_replicas_with_different_damage_repair_each_other(numbers, min_insync):
     site = Site(replicas=len(numbers), min_insync=min_insync)
@@ -240,6 +247,7 @@ class CompactedSite(Site):
         self.cluster.run_until(lambda: all(log.cleaner.state.first_dirty_offset > 16 for log in logs), 60, "compaction")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("numbers", [(1, 3, 5), (1, 5, 3), (5, 3, 1)])
 def test_compacted_replicas_with_different_damage_repair_each_other(numbers):
     site = CompactedSite(replicas=3, min_insync=2)
@@ -264,6 +272,7 @@ def test_a_tail_that_may_lack_tombstones_gives_no_compacted_batches():
     assert restarted.usable_compacted_below(10) == 0
 
 
+@pytest.mark.slow
 def test_a_kept_tail_survives_a_restart_and_is_set_aside_if_the_leader_cannot_deliver(monkeypatch):
     monkeypatch.setattr(follower, "STALLS_MAX", 3)
     site = Site(replicas=2, min_insync=1)

@@ -48,6 +48,7 @@ def stands_still(_mesh: Scenario, leader: Machine) -> None:
 WAYS = [does_not_pass, hears_nobody, reaches_nobody, stands_still]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("what", WAYS)
 def test_a_deposed_leader_names_no_end_that_others_have_passed(
     what: Callable[[Scenario, Machine], None],
@@ -87,6 +88,7 @@ QUESTIONS: dict[str, tuple[Callable[[], Request], bytearray | None]] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("question", QUESTIONS)
 @pytest.mark.parametrize("what", WAYS)
 def test_a_deposed_leader_refuses_nothing_for_good(what: Callable[[Scenario, Machine], None], question: str) -> None:

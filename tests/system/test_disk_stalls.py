@@ -63,6 +63,7 @@ def test_a_follower_whose_disk_stalls_holds_records_up_for_no_longer_than_it_may
     scenario.heal()
 
 
+@pytest.mark.slow
 def test_a_new_leader_does_not_wait_for_a_follower_whose_disk_stalls() -> None:
     """Such a follower acknowledges nothing, the beginning of the epoch included; and nobody writes."""
     scenario = Scenario(nodes=5, voters=5)
@@ -94,6 +95,7 @@ def test_where_all_disks_stall_everything_goes_on_once_they_answer() -> None:
     scenario.heal()
 
 
+@pytest.mark.slow
 def test_a_single_node_goes_on_as_it_was() -> None:
     scenario = Scenario(nodes=1)
     scenario.takes()

@@ -80,6 +80,7 @@ def test_a_twin_among_nodes_that_form_a_cluster_leaves_one_cluster_of_all_names(
         assert isinstance(twin.error, NameTaken)
 
 
+@pytest.mark.slow
 def test_a_voter_s_replacement_elsewhere_is_told_of_once_and_waits_for_the_command_alone() -> None:
     scenario = Scenario(replicas=3, min_insync=2)
     scenario.cluster.machines["n2"].lose_power()
@@ -91,6 +92,7 @@ def test_a_voter_s_replacement_elsewhere_is_told_of_once_and_waits_for_the_comma
     scenario.serves(new, 5)
 
 
+@pytest.mark.slow
 def test_a_dead_machine_is_replaced_by_one_of_its_name() -> None:
     scenario = Scenario(nodes=4, voters=3, replicas=3, min_insync=2)
     scenario.takes()

@@ -55,6 +55,7 @@ def commit(scenario):
     return messages.CommitOffsets(group="g", offsets=[offset])
 
 
+@pytest.mark.slow
 def test_an_upgrade_alone_can_be_undone():
     scenario = upgraded("n1", "n2", "n3")
     scenario.admin.create_topic("more")
@@ -64,6 +65,7 @@ def test_an_upgrade_alone_can_be_undone():
     scenario.admin.delete_topic("more")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("request_of", [lambda _: DRAIN, commit], ids=["for the controller", "for a group"])
 def test_the_first_use_raises_the_level_once_every_node_knows_it(request_of):
     scenario = upgraded("n1", "n2")
@@ -85,6 +87,7 @@ def test_an_old_controller_is_named_and_not_waited_for():
         scenario.admin.call(DRAIN, node=new)
 
 
+@pytest.mark.slow
 def test_a_node_that_is_down_may_come_back_old_and_holds_the_level():
     scenario = upgraded("n1", "n2", "n3")
     scenario.cluster.machines["n2"].kill()
@@ -94,6 +97,7 @@ def test_a_node_that_is_down_may_come_back_old_and_holds_the_level():
     assert levels(scenario) == {2}
 
 
+@pytest.mark.slow
 def test_a_record_above_the_clusters_level_is_never_written():
     quorum = upgraded("n1", "n2", "n3").controller.broker.quorum
     end = quorum.replica.log.end_offset
@@ -155,11 +159,13 @@ def levels_of(cluster):
     return {machine.broker.metadata.feature_level for machine in cluster.up}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("nodes", [1, 3, 4])
 def test_a_new_cluster_starts_at_the_level_that_all_its_nodes_know(nodes):
     assert levels_of(new_cluster(nodes)) == {3}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("old", ["n1", "n2", "n3", "n4"])
 def test_an_older_node_holds_the_level_of_a_new_cluster_even_after_its_upgrade(old):
     cluster = new_cluster(4, old=[old])
@@ -169,6 +175,7 @@ def test_an_older_node_holds_the_level_of_a_new_cluster_even_after_its_upgrade(o
     assert levels_of(cluster) == {2}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("level", [2, 3])
 def test_a_new_cluster_waits_with_its_level_for_a_node_that_starts_late(level):
     cluster = new_cluster(4, late=["n4"])

@@ -58,6 +58,7 @@ def slow_disk_is_awaited(monkeypatch):
     monkeypatch.setattr("zbroker.node.disk.reports_file.CLOSE_TIMEOUT_S", None)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("clock_step_ms", "expected"),
     [
@@ -78,6 +79,7 @@ def test_findings_last_as_long_as_without_a_reboot(clock_step_ms, expected, tmp_
     assert findings(machine) == {code: before[code] for code in expected}
 
 
+@pytest.mark.slow
 def test_a_reboot_brings_back_no_finding_that_a_remedy_has_ended(tmp_path):
     site = site_with_findings()
     (machine,) = site.cluster.up

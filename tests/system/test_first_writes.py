@@ -37,6 +37,7 @@ def move(scenario, nodes):
     scenario.cluster.run(1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fsync", ["always", "never"])
 def test_a_partition_has_no_files_through_elections_and_power_cuts_until_its_first_record(fsync):
     scenario = Scenario(fsync=fsync)
@@ -85,6 +86,7 @@ def test_a_topic_that_was_deleted_while_a_node_was_down_leaves_no_entry(is_folde
     assert nodes_with(scenario, inventory.FOLDER) == []
 
 
+@pytest.mark.slow
 def test_two_replicas_that_have_lost_their_folders_do_not_outvote_the_third():
     scenario = Scenario(invariants=LossIsExpected())
     for _ in range(3):
@@ -99,6 +101,7 @@ def test_two_replicas_that_have_lost_their_folders_do_not_outvote_the_third():
     assert losses(scenario) == []
 
 
+@pytest.mark.slow
 def test_a_folder_that_all_replicas_have_lost_stays_a_finding_after_a_change_of_leader(monkeypatch):
     scenario = Scenario(invariants=LossIsExpected())
     cluster = scenario.cluster
@@ -119,6 +122,7 @@ def test_a_folder_that_all_replicas_have_lost_stays_a_finding_after_a_change_of_
     assert losses(scenario) == []
 
 
+@pytest.mark.slow
 def test_a_folder_is_as_older_releases_expect_it_until_the_upgrade_is_finished(monkeypatch):
     old_cluster = partial(SimulatedCluster, feature_level=LAZY_FILES_LEVEL - 1)
     monkeypatch.setattr("simulation.scenario.SimulatedCluster", old_cluster)
@@ -168,6 +172,7 @@ def test_a_single_node_and_the_log_commands_report_a_lost_folder(tmp_path):
             assert list(consumer) == []
 
 
+@pytest.mark.slow
 def test_a_follower_that_creates_the_files_of_one_partition_after_the_other_stays_in_sync(monkeypatch):
     scenario = Scenario(partitions=30)
     cluster = scenario.cluster

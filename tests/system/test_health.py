@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from simulation.scenario import Scenario
 from support.segments import fill_up
 
@@ -12,6 +13,7 @@ def codes(machine: Machine) -> list[tuple[str, str]]:
     return [(each.code, each.subject) for each in machine.broker.health.findings()]
 
 
+@pytest.mark.slow
 def test_every_node_knows_what_is_wrong_with_another() -> None:
     scenario = Scenario(replicas=3, min_insync=2)
     first, second, third = scenario.cluster.machines.values()

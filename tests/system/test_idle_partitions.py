@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import pytest
 from simulation.scenario import Scenario
 
 from zbroker.protocol.messages import AlterTopic
 from zbroker.testing.simulator.timeline import MS
 
 
+@pytest.mark.slow
 def test_a_quiet_partition_keeps_its_replicas_in_sync_when_it_is_altered_and_written_to() -> None:
     """Followers had everything until that moment, however long ago somebody last looked."""
     scenario = Scenario(replicas=3, min_insync=2)

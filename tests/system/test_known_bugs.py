@@ -16,6 +16,7 @@ from zbroker.protocol.messages import DeleteRecords, Metadata, MetadataReply, Pr
 from zbroker.testing.simulator.history import check
 
 
+@pytest.mark.slow
 def test_no_other_replica_leads_after_the_last_in_sync_one_dies() -> None:
     """Jepsen on Kafka 2013, KIP-966: the ISR shrinks to one, which acknowledges and dies; nobody else may lead."""
     scenario = Scenario(nodes=5, voters=5, replicas=3, min_insync=1)
@@ -36,6 +37,7 @@ def test_no_other_replica_leads_after_the_last_in_sync_one_dies() -> None:
     scenario.heal()
 
 
+@pytest.mark.slow
 def test_fast_fail_overs_do_not_part_the_logs() -> None:
     """KIP-101 and KIP-279: leaders change again and again, with records that nobody committed."""
     scenario = Scenario(seed=7)
@@ -55,6 +57,7 @@ def test_fast_fail_overs_do_not_part_the_logs() -> None:
     scenario.heal()
 
 
+@pytest.mark.slow
 def test_a_follower_of_an_older_epoch_does_not_move_the_high_watermark() -> None:
     """KIP-320: a deposed leader hears nobody, and whatever it was acknowledged before commits nothing now."""
     scenario = Scenario()
@@ -92,6 +95,7 @@ def test_a_topic_made_again_while_a_replica_was_away() -> None:
     assert not [folder for folder in away.disk.list("topics") if folder != scenario.topic_id]
 
 
+@pytest.mark.slow
 def test_a_retry_after_a_leader_was_killed_does_not_double() -> None:
     """RP#3039: the batch is in the followers' logs when its leader dies, and the producer sends it again."""
     scenario = Scenario(seed=3)
@@ -110,6 +114,7 @@ def test_a_retry_after_a_leader_was_killed_does_not_double() -> None:
     scenario.heal()
 
 
+@pytest.mark.slow
 def test_sequences_are_forgotten_with_the_records_that_were_cut() -> None:
     """A batch that was truncated is no duplicate when it comes again."""
     scenario = Scenario()
@@ -119,6 +124,7 @@ def test_sequences_are_forgotten_with_the_records_that_were_cut() -> None:
     assert scenario.values().count(b"once") == 1
 
 
+@pytest.mark.slow
 def test_a_deposed_leader_names_no_end() -> None:
     """RP#2954: clients still reach it, and it does not know that another leads."""
     scenario = Scenario()
@@ -152,6 +158,7 @@ def test_what_was_acknowledged_outlives_a_power_failure_of_all(seed: int) -> Non
     scenario.heal()
 
 
+@pytest.mark.slow
 def test_one_power_failure_and_pauses_do_not_split_the_cluster() -> None:
     """NS#7567: one loses its power while another stands still; two never lead one epoch."""
     scenario = Scenario(seed=5)
@@ -171,6 +178,7 @@ def test_one_power_failure_and_pauses_do_not_split_the_cluster() -> None:
     scenario.heal()
 
 
+@pytest.mark.slow
 def test_cuts_and_a_kill_lose_nothing_that_was_acknowledged() -> None:
     """NS#7545: a minority is cut off, then one of the majority dies."""
     scenario = Scenario(nodes=5, replicas=3, seed=2)
@@ -187,6 +195,7 @@ def test_cuts_and_a_kill_lose_nothing_that_was_acknowledged() -> None:
     scenario.heal()
 
 
+@pytest.mark.slow
 def test_a_partially_connected_voter_does_not_depose_leaders() -> None:
     """Pre-vote and check-quorum: a voter that cannot hear the controller, and can hear the others, changes nothing."""
     scenario = Scenario()
@@ -201,6 +210,7 @@ def test_a_partially_connected_voter_does_not_depose_leaders() -> None:
     scenario.heal()
 
 
+@pytest.mark.slow
 def test_metadata_are_the_same_from_every_node_after_a_fail_over() -> None:
     """etcd#15271: nobody is shown an older state than before."""
     scenario = Scenario(seed=9)

@@ -42,6 +42,7 @@ def test_a_consumer_that_starts_before_the_node_gets_no_old_record(clock_error):
     assert not [poll for poll in scenario.history.polls if poll.records]
 
 
+@pytest.mark.slow
 @CLOCKS
 def test_a_member_that_gets_its_partition_after_a_restart_starts_where_its_first_poll_began(clock_error, monkeypatch):
     scenario = Scenario(nodes=1, steady=True)
@@ -62,6 +63,7 @@ def test_a_member_that_gets_its_partition_after_a_restart_starts_where_its_first
     assert starts == [end]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("clock_error", [-50 * YEAR, 0])
 def test_a_restarted_leader_says_where_its_log_ended_and_errs_early(clock_error):
     scenario = Scenario(nodes=1, steady=True)

@@ -12,6 +12,7 @@ from zbroker.protocol.messages import AlterTopic, ReassignPartitions
 from zbroker.replication.leader import Leader
 
 
+@pytest.mark.slow
 @pytest.mark.long_cases("[12]-*")
 @pytest.mark.parametrize("fault", ["none", "full", "kill"])
 @pytest.mark.parametrize("seed", range(3))

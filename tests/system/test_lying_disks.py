@@ -75,6 +75,7 @@ def dark_with_a_short_leader(scenario):
     return harmed, whole[len(whole) // 2 :]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("order", list(permutations(["n1", "n2", "n3"])), ids=" ".join)
 def test_no_record_is_lost_in_any_order_of_starts(order):
     scenario = Scenario()
@@ -87,6 +88,7 @@ def test_no_record_is_lost_in_any_order_of_starts(order):
     assert not any(map(kept_by, scenario.cluster.up))
 
 
+@pytest.mark.slow
 def test_no_record_is_lost_with_a_whole_log_after_an_orderly_stop():
     scenario = Scenario()
     for _ in range(RECORDS):
@@ -104,6 +106,7 @@ def test_no_record_is_lost_with_a_whole_log_after_an_orderly_stop():
     assert len(scenario.values()) == RECORDS
 
 
+@pytest.mark.slow
 def test_a_log_whose_compaction_state_is_damaged_does_not_make_others_discard_their_logs():
     scenario = Scenario()
     for _ in range(RECORDS):
@@ -125,6 +128,7 @@ def test_a_log_whose_compaction_state_is_damaged_does_not_make_others_discard_th
     assert len(scenario.values()) == RECORDS
 
 
+@pytest.mark.slow
 def test_a_replica_that_returns_too_late_keeps_what_it_has_to_truncate():
     scenario = Scenario(invariants=LossIsExpected(), replicas=2, min_insync=1)
     (healthy,) = scenario.followers
@@ -150,6 +154,7 @@ def test_a_replica_that_returns_too_late_keeps_what_it_has_to_truncate():
     assert len(scenario.values()) == RECORDS // 2 + 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("late", ["n1", "n2", "n3"])
 def test_a_late_replica_keeps_what_both_others_have_lost(late):
     scenario = Scenario(invariants=LossIsExpected())
@@ -171,6 +176,7 @@ def test_a_late_replica_keeps_what_both_others_have_lost(late):
     assert kept_by(healthy) == whole[len(whole) // 2 :]
 
 
+@pytest.mark.slow
 def test_a_disk_that_returns_after_an_accepted_loss_keeps_its_records():
     scenario = Scenario(invariants=LossIsExpected(), replicas=2, min_insync=1)
     cluster = scenario.cluster
@@ -202,6 +208,7 @@ def dark_with_a_topic_on_one_disk(scenario):
     return behind, harmed, healthy
 
 
+@pytest.mark.slow
 def test_two_voters_without_a_committed_change_wait_for_the_third():
     scenario = Scenario()
     behind, harmed, healthy = dark_with_a_topic_on_one_disk(scenario)
@@ -217,6 +224,7 @@ def test_two_voters_without_a_committed_change_wait_for_the_third():
         assert not kept_by(machine)
 
 
+@pytest.mark.slow
 def test_a_voter_that_returns_too_late_keeps_the_changes_that_it_has_to_truncate():
     scenario = Scenario(invariants=LossIsExpected())
     behind, harmed, healthy = dark_with_a_topic_on_one_disk(scenario)
@@ -229,6 +237,7 @@ def test_a_voter_that_returns_too_late_keeps_the_changes_that_it_has_to_truncate
     assert b"topic_created" in kept_by(healthy)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("leader_changes", [0, 3])
 def test_records_are_set_aside_if_the_metadata_have_lost_a_change_of_the_isr(leader_changes):
     scenario = Scenario(invariants=LossIsExpected())
@@ -260,6 +269,7 @@ def test_records_are_set_aside_if_the_metadata_have_lost_a_change_of_the_isr(lea
     assert kept_by(healthy) == lost != b""
 
 
+@pytest.mark.slow
 def test_producer_ids_that_the_metadata_have_lost_are_not_given_out_again():
     scenario = Scenario(invariants=LossIsExpected())
     healthy = scenario.controller
@@ -330,6 +340,7 @@ def test_real_nodes_report_a_loss_until_its_records_are_removed(tmp_path):
         wait_for(lambda: not findings(), 60)
 
 
+@pytest.mark.slow
 def test_an_upgraded_cluster_compares_logs_once_its_upgrade_is_finished(monkeypatch):
     monkeypatch.setattr("simulation.scenario.SimulatedCluster", partial(SimulatedCluster, feature_level=5))
     scenario = Scenario()

@@ -43,6 +43,7 @@ def test_one_voter_becomes_three_once_all_files_say_so(seed: int) -> None:
     scenario.takes()
 
 
+@pytest.mark.slow
 def test_a_vote_that_was_taken_by_command_does_not_come_back_by_a_restart() -> None:
     scenario = Scenario(nodes=4, replicas=3, min_insync=2)
     scenario.admin.call(ChangeVoters(node="n3", action="remove", request_id="1"))
@@ -52,6 +53,7 @@ def test_a_vote_that_was_taken_by_command_does_not_come_back_by_a_restart() -> N
     assert set(scenario.invariants.metadata.voters) == {"n1", "n2"}
 
 
+@pytest.mark.slow
 def test_a_node_that_was_forgotten_is_told_so_and_may_join_anew_with_an_empty_disk() -> None:
     scenario = Scenario(nodes=4, replicas=3, min_insync=2)
     gone = scenario.cluster.machines["n4"]
@@ -73,6 +75,7 @@ def test_a_node_that_was_forgotten_is_told_so_and_may_join_anew_with_an_empty_di
     assert "n4" in scenario.invariants.metadata.nodes
 
 
+@pytest.mark.slow
 def test_of_three_nodes_one_can_be_forgotten_with_what_the_system_keeps_there() -> None:
     scenario = Scenario(replicas=3, min_insync=2)
     assert scenario.ask("n1", FindCoordinator(group="g")) == []

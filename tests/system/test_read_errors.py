@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import pytest
 from simulation.scenario import Scenario
 
 from zbroker.metadata.quorum import FOLDER as METADATA
 
 
+@pytest.mark.slow
 def test_a_node_stops_at_unreadable_metadata_and_is_whole_afterwards():
     scenario = Scenario()
     scenario.takes()
@@ -24,6 +26,7 @@ def test_a_node_stops_at_unreadable_metadata_and_is_whole_afterwards():
     scenario.heal()
 
 
+@pytest.mark.slow
 def test_others_lead_while_a_node_cannot_open_its_log():
     scenario = Scenario()
     scenario.takes()
@@ -38,6 +41,7 @@ def test_others_lead_while_a_node_cannot_open_its_log():
     assert len(scenario.values()) == 2
 
 
+@pytest.mark.slow
 def test_no_replica_gives_up_its_log_while_no_other_leads(monkeypatch):
     monkeypatch.setattr("zbroker.log.read_retries.RECOVERY_TRIES", 2)
     scenario = Scenario()

@@ -1,5 +1,6 @@
 """Each replica knows the newest timestamp that its partition has removed, whenever it joined."""
 
+import pytest
 from simulation.scenario import Scenario
 
 from zbroker.protocol.batch import encode_batch
@@ -12,6 +13,7 @@ def answer(scenario, request, body=None):
     return found[0]
 
 
+@pytest.mark.slow
 def test_a_follower_that_missed_the_removed_records_knows_their_time_as_the_leader():
     scenario = Scenario(steady=True, segment_size="1MiB")
     cluster, away = scenario.cluster, scenario.followers[0]

@@ -71,6 +71,7 @@ class Crash(Scenario):
         )
 
 
+@pytest.mark.slow
 def test_resent_batches_move_to_cut_off_however_they_are_grouped(monkeypatch):
     monkeypatch.setattr(resent_batches, "SLICE_BATCHES", 1)
     crash = Crash(batch("abc"), batch("d", sequence=3))
@@ -81,6 +82,7 @@ def test_resent_batches_move_to_cut_off_however_they_are_grouped(monkeypatch):
     assert "abcd" in crash.letters(cut_off.FOLDER)
 
 
+@pytest.mark.slow
 def test_batches_stay_without_proof():
     crash = Crash(batch("a", 1), batch("b", 2), batch("cd", 3), batch("e", 4), batch("f", -1, -1, -1), batch("g", 5))
     crash.resend(batch("x", 1), batch("b", 2, 1), batch("c", 3), batch("e", 4), batch("f", -1, -1, -1), batch("g", 6))
@@ -88,6 +90,7 @@ def test_batches_stay_without_proof():
     assert crash.letters() == "abcdfg"
 
 
+@pytest.mark.slow
 def test_log_show_prints_only_what_is_missing(tmp_path):
     crash = Crash(batch("a", 1), batch("b", 2), batch("c", 3), batch("d", 4))
     crash.resend(batch("a", 1), batch("c", 3))
@@ -103,6 +106,7 @@ def test_log_show_prints_only_what_is_missing(tmp_path):
     assert [record["value"] for line in lines if line["payload_intact"] for record in line["records"]] == ["b", "d"]
 
 
+@pytest.mark.slow
 def test_later_resends_count_also_after_a_restart():
     crash = Crash(batch("a", 1), batch("b", 2), batch("c", 3), batch("d", 4))
     crash.start_late()
@@ -119,6 +123,7 @@ def test_later_resends_count_also_after_a_restart():
     assert crash.letters() == "b"
 
 
+@pytest.mark.slow
 def test_an_uncommitted_resend_does_not_count():
     crash = Crash(batch("a"))
     crash.start_late()
@@ -129,6 +134,7 @@ def test_an_uncommitted_resend_does_not_count():
     assert crash.letters() == "a"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("call", ["write", "flush", "rename", "flush_folder"])
 def test_a_failed_step_loses_nothing_and_is_repeated(call, monkeypatch):
     monkeypatch.setattr("zbroker.log.log.RETRY_MS", 1000)

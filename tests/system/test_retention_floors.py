@@ -56,6 +56,7 @@ class Site(Scenario):
         return {each.code: each for each in self.admin.call(m.Metadata(include_findings=True)).findings}
 
 
+@pytest.mark.slow
 def test_records_stay_from_the_oldest_unfinished_or_dead_job_on_and_a_finding_says_so():
     site = Site()
     site.fill(4)
@@ -114,6 +115,7 @@ def test_size_deletes_in_spite_of_a_hold_and_the_loss_is_a_finding():
     assert "has lost 3 jobs" in site.findings()["queue_lost_jobs"].sentence
 
 
+@pytest.mark.slow
 def test_jobs_that_wait_for_long_without_a_worker_are_a_finding(monkeypatch):
     monkeypatch.setattr(queue_checks, "UNATTENDED_MS", 10_000)
     site = Site()
@@ -208,6 +210,7 @@ def test_new_leaders_and_restarted_nodes_delete_nothing_that_is_needed():
     assert site.starts() == {3}
 
 
+@pytest.mark.slow
 def test_a_leader_that_hears_no_floor_or_one_of_another_history_keeps_the_records():
     site = Site()
     site.fill(2)
@@ -225,6 +228,7 @@ def test_a_leader_that_hears_no_floor_or_one_of_another_history_keeps_the_record
     assert site.starts() == {2}
 
 
+@pytest.mark.slow
 def test_with_start_latest_exactly_the_records_after_the_reply_are_jobs():
     site = Scenario()
     site.takes()

@@ -32,6 +32,7 @@ def stopped(scenario: Scenario, *machines: Machine) -> None:
     scenario.cluster.run_until(lambda: not any(each.is_up for each in machines), 20, "stopped in order")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["stopped", "killed"])
 @pytest.mark.parametrize("role", ["leader", "follower"])
 def test_a_copy_from_before_the_last_start_is_refused(role: str, how: str) -> None:
@@ -76,6 +77,7 @@ def test_a_snapshot_of_a_running_node_is_refused_after_a_crash_once_it_is_old_en
     is_refused(scenario, victim)
 
 
+@pytest.mark.slow
 def test_a_copy_of_what_was_stopped_last_is_the_original() -> None:
     scenario = Scenario()
     victim = scenario.followers[0]
@@ -87,6 +89,7 @@ def test_a_copy_of_what_was_stopped_last_is_the_original() -> None:
     scenario.heal()
 
 
+@pytest.mark.slow
 def test_all_nodes_stop_and_the_copy_of_the_last_in_sync_replica_is_an_old_one() -> None:
     """The others have everything: they go on without it."""
     scenario = Scenario()
@@ -108,6 +111,7 @@ def test_all_nodes_stop_and_the_copy_of_the_last_in_sync_replica_is_an_old_one()
     assert len(scenario.values()) == 6
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("starts", [0, 1, 2])
 @pytest.mark.parametrize("has_clock", [True, False])
 def test_a_single_node_goes_on_with_an_older_copy_and_readers_are_told(starts: int, has_clock: bool) -> None:
@@ -157,6 +161,7 @@ def goes_on_alone(scenario: Scenario, left: Machine) -> None:
     scenario.serves(left)
 
 
+@pytest.mark.slow
 def test_clients_still_take_the_metadata_once_the_lost_nodes_are_forgotten() -> None:
     scenario = Scenario()
     left, *lost = scenario.cluster.machines.values()
@@ -173,6 +178,7 @@ def test_clients_still_take_the_metadata_once_the_lost_nodes_are_forgotten() -> 
         assert left.broker.quorum.version > before
 
 
+@pytest.mark.slow
 def test_two_of_three_nodes_are_lost_and_the_third_goes_on() -> None:
     scenario = Scenario()
     left = scenario.followers[0]
@@ -198,6 +204,7 @@ def test_two_of_three_nodes_are_lost_and_the_third_goes_on() -> None:
     assert list(reader.positions.values()) == [6], "it follows the new leader"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["killed", "power-lost"])
 @pytest.mark.parametrize("role", ["controller", "voter"])
 def test_lost_voters_are_given_up_without_being_started_again(how: str, role: str) -> None:
@@ -213,6 +220,7 @@ def test_lost_voters_are_given_up_without_being_started_again(how: str, role: st
     goes_on_alone(scenario, left)
 
 
+@pytest.mark.slow
 def test_voters_that_answer_are_not_given_up_while_they_elect_a_controller() -> None:
     scenario = Scenario()
     assert scenario.controller is not None
@@ -250,6 +258,7 @@ def told(monkeypatch: pytest.MonkeyPatch) -> Reports:
     return Reports(monkeypatch)
 
 
+@pytest.mark.slow
 def test_a_node_that_runs_on_says_that_the_majority_is_lost_and_what_to_do(told: Reports) -> None:
     scenario = Scenario()
     left, *others = scenario.cluster.machines.values()
@@ -272,6 +281,7 @@ def test_a_node_that_runs_on_says_that_the_majority_is_lost_and_what_to_do(told:
     assert "no_controller" in [each["code"] for each in over], "there is a majority again"
 
 
+@pytest.mark.slow
 def test_a_new_disk_that_waits_for_a_controller_says_what_it_knows(told: Reports) -> None:
     scenario = Scenario()
     left, *others = scenario.cluster.machines.values()
@@ -287,6 +297,7 @@ def test_a_new_disk_that_waits_for_a_controller_says_what_it_knows(told: Reports
         assert left.name in waiting
 
 
+@pytest.mark.slow
 def test_all_nodes_are_put_back_from_copies_made_in_turn_and_the_newest_goes_on() -> None:
     scenario = Scenario()
     copies = {}
@@ -353,6 +364,7 @@ class Outlived:
         return producer_id
 
 
+@pytest.mark.slow
 def test_new_producers_are_not_taken_for_those_that_the_lost_voters_knew() -> None:
     outlived = Outlived()
     scenario = outlived.scenario

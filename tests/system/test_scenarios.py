@@ -13,6 +13,7 @@ from zbroker.testing.simulator.cluster import Machine, SimulatedCluster
 from zbroker.testing.simulator.timeline import MS
 
 
+@pytest.mark.slow
 def test_a_replica_that_was_away_while_another_was_appointed_follows_again() -> None:
     """It learns of the appointment while it is not up for the metadata, and then that it is up again."""
     scenario = Scenario()
@@ -28,6 +29,7 @@ def test_a_replica_that_was_away_while_another_was_appointed_follows_again() -> 
     scenario.heal()
 
 
+@pytest.mark.slow
 def test_a_node_that_stops_before_it_serves_knows_nothing_and_says_nothing() -> None:
     """It was asked to stop while it had not read its metadata: it must not deny the topics that there are."""
     scenario = Scenario()
@@ -49,6 +51,7 @@ def test_a_node_that_stops_before_it_serves_knows_nothing_and_says_nothing() -> 
         ), answer
 
 
+@pytest.mark.slow
 def test_a_leader_with_too_few_in_sync_does_not_name_an_end_that_others_have_passed() -> None:
     """After its start it knows only a part of what is committed, and waits for the other replica to know the rest."""
     scenario = Scenario(nodes=5, replicas=2, min_insync=2)
@@ -71,6 +74,7 @@ def test_a_leader_with_too_few_in_sync_does_not_name_an_end_that_others_have_pas
     assert scenario.history.reported_ends[-1].offset > acknowledged.offset
 
 
+@pytest.mark.slow
 def test_a_replica_that_had_nothing_to_do_for_long_stays_in_sync() -> None:
     """A partition at rest is not told the time; its next record must not be taken for one that is long overdue."""
     scenario = Scenario()
@@ -107,6 +111,7 @@ def test_a_node_that_stops_does_not_spin() -> None:
     assert not machine.is_up
 
 
+@pytest.mark.slow
 def test_a_node_that_is_given_a_partition_while_it_closes_its_logs_still_stops() -> None:
     scenario = Scenario()
     cluster, machine = scenario.cluster, next(each for each in scenario.followers if each is not scenario.controller)
@@ -145,6 +150,7 @@ def test_a_controller_that_stops_lets_go_of_what_it_has_handed_over() -> None:
     assert max(send.ended - send.began for send in sends) < 0.5
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("what", ["metadata", "records"])
 def test_a_follower_that_waits_for_a_probe_is_probed_although_it_is_sent_heartbeats(
     what: str,
@@ -169,6 +175,7 @@ def test_a_follower_that_waits_for_a_probe_is_probed_although_it_is_sent_heartbe
     scenario.heal()
 
 
+@pytest.mark.slow
 def test_a_replica_that_begins_behind_the_start_of_its_leaders_epoch_is_in_sync_again() -> None:
     """The records with which the epoch began are deleted, and it is never quiet: no new session says it again."""
     scenario = Scenario(segment_size="1KiB", max_batch="1KiB")
@@ -186,6 +193,7 @@ def test_a_replica_that_begins_behind_the_start_of_its_leaders_epoch_is_in_sync_
     scenario.cluster.run_until(scenario.in_sync, 10, "it is in sync again")
 
 
+@pytest.mark.slow
 def test_a_node_that_was_taken_for_dead_while_it_registered_registers_again() -> None:
     """It learns that it is fenced while an older registration waits for its answer, and hears of nothing after that."""
     scenario = Scenario()
@@ -221,6 +229,7 @@ def test_a_controller_that_is_stopped_while_it_registers_stops() -> None:
     scenario.heal()
 
 
+@pytest.mark.slow
 def test_leaderships_go_back_one_after_the_other() -> None:
     """Whoever reads them all pauses for one at a time."""
     scenario = Scenario(partitions=20)

@@ -24,6 +24,7 @@ from zbroker.testing.simulator.cluster import Machine
 # A topic is deleted and made again while a replica is away (KIP-516) ---
 
 
+@pytest.mark.slow
 def test_a_topic_made_again_while_a_replica_was_away_has_nothing_of_the_old_one() -> None:
     """Longer, and of a higher epoch, is what the replica has: it goes, and the lower epoch is followed."""
     scenario = Scenario(session_timeout=4000)
@@ -99,6 +100,7 @@ def test_a_cut_a_kill_and_a_voter_that_goes_lose_nothing(who: str, action: str) 
     scenario.heal()
 
 
+@pytest.mark.slow
 def test_a_replacement_may_be_asked_for_before_the_new_disk_is_there() -> None:
     """What is remembered of a link to a node that is gone does not say that its old disk is up."""
     scenario = Scenario()
@@ -124,6 +126,7 @@ def test_a_replacement_may_be_asked_for_before_the_new_disk_is_there() -> None:
 # A disk that is full while its node starts ---
 
 
+@pytest.mark.slow
 def test_a_full_disk_at_a_start_wipes_nothing() -> None:
     """The last in-sync replica starts on it, and alone has what was acknowledged: nobody leads without that."""
     scenario = Scenario(replicas=2, min_insync=1)
@@ -156,6 +159,7 @@ def log_files(machine: Machine, place: str) -> dict[str, bytes]:
 # The last in-sync replica never comes back, and a person gives up what it had ---
 
 
+@pytest.mark.slow
 def test_a_loss_is_accepted_and_whoever_had_read_further_is_told() -> None:
     """Another replica leads with what it has; the election counts as unclean, and nobody is left with what is gone."""
     scenario = Scenario(nodes=4, voters=["n1", "n2", "n3", "n4"], replicas=2, min_insync=1)

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import json
 
+import pytest
+
 from zbroker import config
 from zbroker.protocol.messages import ChangeVoters
 from zbroker.testing.simulator.clients import SimulatedAdmin
@@ -37,6 +39,7 @@ def upgrade(machine: Machine) -> None:
     cluster.voters = released
 
 
+@pytest.mark.slow
 def test_new_disks_in_a_minority_of_the_voters_form_no_second_cluster() -> None:
     cluster = released_cluster(SEVEN)
     cluster.form()
@@ -59,6 +62,7 @@ def test_nodes_of_both_versions_form_a_cluster_for_a_restore() -> None:
     cluster.form(10)
 
 
+@pytest.mark.slow
 def test_a_rolling_upgrade_asks_for_no_voter_and_adds_none() -> None:
     cluster = released_cluster(FOUR)
     cluster.form()

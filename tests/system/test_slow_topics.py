@@ -37,6 +37,7 @@ def segment_of(folder):
     return file_names.path(folder, 0, file_names.LOG)
 
 
+@pytest.mark.slow
 def test_an_idle_node_flushes_only_its_run_time(site):
     assert flushes_in_a_minute(site, lambda: None).keys() == {segment_of(METADATA)}
 
@@ -64,6 +65,7 @@ def test_a_record_costs_one_flush_and_its_loss_is_noticed_after_a_minute(site):
     assert "records_damaged" in [finding.code for finding in machine.broker.health.findings()]
 
 
+@pytest.mark.slow
 def test_a_change_of_the_metadata_is_recorded_after_a_minute(site):
     machine = site.leader
     site.admin.create_topic("another")

@@ -15,6 +15,7 @@ def found(site, code):
     return [one for one in site.admin.call(m.Metadata(include_findings=True)).findings if one.code == code]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("sign", [1, -1])
 def test_a_clock_that_is_off_by_over_a_minute_is_one_warning_until_it_is_set(sign):
     site = Scenario(nodes=3)
@@ -62,6 +63,7 @@ def test_the_first_drop_of_an_older_worker_is_a_warning():
     assert [(one.subject, one.unhealthy) for one in found(site, "app_drops_late")] == [("ovens", False)]
 
 
+@pytest.mark.slow
 def test_each_node_names_the_dropped_record_and_no_http_port_can_show_it():
     site = Scenario(nodes=3)
     coordinator = site.admin.call(m.FindCoordinator(group="ovens")).node
@@ -87,6 +89,7 @@ def test_a_later_drop_replaces_the_cause_at_all_nodes():
         assert coordinator.causes() == peer.causes() == {"ovens": expected}
 
 
+@pytest.mark.slow
 def test_clocks_that_are_set_while_a_node_is_down_do_not_differ():
     site = Scenario(nodes=3)
     site.cluster.run(7)
@@ -127,6 +130,7 @@ def test_drops_that_nodes_tell_each_other_do_not_multiply():
         assert len(coordinator.ages(0)["ovens"]) == 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("drops", "last"), [((0,), 7199), ((0, 40, 80), 379)])
 def test_drops_that_nodes_tell_each_other_do_not_last_for_ever(drops, last):
     coordinator = LateDrops()

@@ -64,6 +64,7 @@ def findings(scenario):
     return [code for code in codes if code.startswith("records_")]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("nodes", "code"), [(1, "records_damaged"), (3, "records_lost")])
 def test_the_finding_outlasts_restarts(nodes, code):
     scenario = with_records(nodes)
@@ -76,6 +77,7 @@ def test_the_finding_outlasts_restarts(nodes, code):
         scenario.takes()
 
 
+@pytest.mark.slow
 def test_the_finding_ends_by_the_run_time_since_the_loss(monkeypatch):
     monkeypatch.setattr(lost_offsets, "LOSS_SHOWN_MS", 30_000)
     scenario = with_records()
@@ -91,6 +93,7 @@ def test_the_finding_ends_by_the_run_time_since_the_loss(monkeypatch):
     assert losses(scenario) == []
 
 
+@pytest.mark.slow
 def test_a_new_replica_reports_what_its_leader_has_lost():
     scenario = with_records(replicas=1)
     lose_everywhere(scenario)
@@ -103,6 +106,7 @@ def test_a_new_replica_reports_what_its_leader_has_lost():
     assert findings(scenario) == ["records_lost"]
 
 
+@pytest.mark.slow
 def test_a_new_replica_reports_segments_that_its_leader_has_lost():
     scenario = with_records(replicas=1)
     disk = scenario.leader.disk
@@ -118,6 +122,7 @@ def test_a_new_replica_reports_segments_that_its_leader_has_lost():
     assert findings(scenario) == ["records_lost"]
 
 
+@pytest.mark.slow
 def test_a_follower_with_a_new_disk_reports_what_its_leader_has_lost():
     scenario = with_records(replicas=2)
     (follower,) = scenario.followers
@@ -134,6 +139,7 @@ def test_a_follower_with_a_new_disk_reports_what_its_leader_has_lost():
     assert findings(scenario) == ["records_lost"]
 
 
+@pytest.mark.slow
 def test_a_new_replica_does_not_take_deleted_records_for_lost():
     scenario = with_records(replicas=1)
     lose_everywhere(scenario)
@@ -150,6 +156,7 @@ def read_as_group(scenario, name):
     return member
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("nodes", "new_records", "is_running"), [(1, 1, False), (1, 2 * RECORDS, True), (3, 2 * RECORDS, False)]
 )
@@ -180,6 +187,7 @@ def test_a_group_is_told_of_reused_offsets_and_gets_the_new_records(nodes, new_r
     assert handed.next == offsets[-1] + 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("nodes", [1, 3])
 def test_the_finding_warns_of_groups_whose_offset_has_no_epoch(nodes):
     """Such an offset is valid in any log that reaches it, so the consumer cannot be told."""

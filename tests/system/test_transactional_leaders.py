@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from simulation.scenario import Scenario, numbered
 
 from zbroker.errors import ZBrokerError
@@ -61,6 +62,7 @@ class Transactional(Scenario):
         return min(self.partition_at(self.cluster.machines[name]).log.flushed_offset for name in self.state.isr)
 
 
+@pytest.mark.slow
 def test_what_is_acknowledged_is_on_every_disk_in_sync():
     scenario = Transactional()
     old = scenario.leader
@@ -82,6 +84,7 @@ def test_what_is_acknowledged_is_on_every_disk_in_sync():
     assert scenario.stable_end() == end + 1 == 3
 
 
+@pytest.mark.slow
 def test_no_step_of_a_commit_waits_for_a_tick():
     scenario = Transactional()
     scenario.write(b"first")
@@ -95,6 +98,7 @@ def test_no_step_of_a_commit_waits_for_a_tick():
         assert partition.last_stable_offset == end - 1
 
 
+@pytest.mark.slow
 def test_an_answer_does_not_outlast_the_leadership():
     scenario = Transactional()
     old, questions = scenario.leader, []

@@ -37,6 +37,7 @@ def switch_off_for_the_night(site):
     machine.start()
 
 
+@pytest.mark.slow
 def test_a_plant_that_is_switched_off_each_night_adds_up_its_days(site):
     site.batch(2)
     found = []
@@ -53,6 +54,7 @@ def test_a_plant_that_is_switched_off_each_night_adds_up_its_days(site):
     assert "queue_without_workers" not in site.findings()
 
 
+@pytest.mark.slow
 def test_a_worker_that_hangs_is_a_finding_until_it_finishes_also_after_a_restart_of_the_node(site):
     site.batch(4)
     run_job(site, 0)
@@ -71,6 +73,7 @@ def test_a_worker_that_hangs_is_a_finding_until_it_finishes_also_after_a_restart
     assert "queue_stalled" not in site.findings()
 
 
+@pytest.mark.slow
 def test_jobs_that_always_take_long_are_no_finding(site):
     site.batch(4)
     for _ in range(2):

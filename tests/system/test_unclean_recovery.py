@@ -110,6 +110,7 @@ def with_holes(scenario: Scenario, *lost: int) -> None:
     scenario.cluster.run(0.5)
 
 
+@pytest.mark.slow
 def test_every_log_has_a_hole_and_the_longest_is_kept() -> None:
     scenario = Scenario(fsync="never")
     with_holes(scenario, 1, 3, 2)
@@ -131,6 +132,7 @@ def test_the_only_replica_goes_on_where_its_hole_began() -> None:
     assert scenario.end() == 3
 
 
+@pytest.mark.slow
 def test_the_leader_that_was_chosen_stops_before_it_leads() -> None:
     scenario = Scenario(fsync="never")
     with_holes(scenario, 1, 3, 2)
@@ -151,6 +153,7 @@ def test_the_leader_that_was_chosen_stops_before_it_leads() -> None:
     assert scenario.end() == 4
 
 
+@pytest.mark.slow
 def test_a_consumer_that_had_read_lost_records_is_told() -> None:
     scenario = Scenario(fsync="never")
     for _ in range(6):
@@ -189,6 +192,7 @@ def test_kills_lose_nothing_that_was_written() -> None:
 # Who is waited for ---
 
 
+@pytest.mark.slow
 def test_recovery_waits_for_a_replica_until_a_person_gives_it_up() -> None:
     scenario = Scenario(fsync="never", min_insync=1)
     for _ in range(3):
@@ -229,6 +233,7 @@ def test_a_disk_that_is_lost_in_the_power_failure_is_not_waited_for() -> None:
     made_equal(scenario)
 
 
+@pytest.mark.slow
 def test_a_last_replica_that_was_only_cut_off_leads_again() -> None:
     """The last in-sync replica did not stop: it comes back and leads, and nothing is missing."""
     scenario = Scenario(nodes=3, voters=["n3"], replicas=2, min_insync=1, fsync="never")
@@ -248,6 +253,7 @@ def test_a_last_replica_that_was_only_cut_off_leads_again() -> None:
     assert (scenario.end(), scenario.state.unclean) == (2, False)
 
 
+@pytest.mark.slow
 def test_recovery_does_not_wait_for_a_replica_that_left_the_isr() -> None:
     """A leader whose in-sync replicas became fewer says that it lives: the others are behind, and do not matter."""
     scenario = Scenario(nodes=4, voters=1, replicas=3, min_insync=1, fsync="never")
@@ -267,6 +273,7 @@ def test_recovery_does_not_wait_for_a_replica_that_left_the_isr() -> None:
     assert scenario.end() == 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("thawed", [False, True])
 def test_a_leader_that_was_replaced_by_one_that_lived_is_not_waited_for(*, thawed: bool) -> None:
     """Nothing was committed after it; nor does it count again that it hears late of what was copied under it."""
@@ -293,6 +300,7 @@ def test_a_leader_that_was_replaced_by_one_that_lived_is_not_waited_for(*, thawe
     assert list(recovered(scenario)) == [follower.name]
 
 
+@pytest.mark.slow
 def test_a_start_that_was_stopped_before_it_was_known_does_not_count_as_a_stop_in_order() -> None:
     """What its machine had lost before, nobody has heard of yet: its next start is to say so."""
     scenario = Scenario(fsync="never", min_insync=1)
@@ -325,6 +333,7 @@ def decided(scenario: Scenario) -> bool:
     return scenario.state.unclean
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("step", [began, one_has_said, decided])
 @pytest.mark.parametrize("apart", [True, False])
 def test_recovery_goes_on_when_the_controller_dies_at_any_step(step: Callable[[Scenario], bool], apart: bool) -> None:

@@ -11,6 +11,7 @@ from support.segments import fill_up
 from zbroker.protocol.messages import AlterTopic
 
 
+@pytest.mark.slow
 def test_a_log_that_cannot_be_opened_holds_up_nobody() -> None:
     """As where a node was started as another user once, and files of its data folder are that user's now."""
     scenario = Scenario(replicas=3, min_insync=2)
@@ -33,6 +34,7 @@ def test_a_log_that_cannot_be_opened_holds_up_nobody() -> None:
     scenario.cluster.run_until(lambda: all(len(each.isr) == 3 for each in partitions), 10, "all are in sync")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("code", [errno.ENOSPC, errno.EACCES], ids=errno.errorcode.get)
 def test_a_new_leader_with_a_full_disk_is_replaced_at_once(code: int) -> None:
     """Its disk became full while nothing happened in the partition, so that nobody knew before it was appointed."""
@@ -56,6 +58,7 @@ def test_a_new_leader_with_a_full_disk_is_replaced_at_once(code: int) -> None:
     scenario.heal()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("restarts", [False, True])
 def test_a_leader_whose_disk_has_no_room_for_metadata_is_replaced(restarts: bool) -> None:
     """Its disk is full to the last byte: it would not hear that it leads, nor that another does."""
@@ -78,6 +81,7 @@ def test_a_leader_whose_disk_has_no_room_for_metadata_is_replaced(restarts: bool
     scenario.cluster.run_until(scenario.in_sync, 10, "it is in sync again")
 
 
+@pytest.mark.slow
 def test_a_restarted_node_with_a_full_disk_does_not_count_as_up() -> None:
     """That one is registered as up, and nobody tells the controller otherwise but a start that it never heard of."""
     scenario = Scenario(replicas=3, min_insync=2)

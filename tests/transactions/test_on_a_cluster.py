@@ -88,6 +88,7 @@ class Site(Scenario):
         return self.coordinator.broker.partitions[topic.topic_id][partition_of(self.name, len(topic.partitions))]
 
 
+@pytest.mark.slow
 def test_transactions_follow_each_other_without_a_refusal_a_tick_or_a_third_record(monkeypatch):
     site = Site()
     site.commit_offset(1)
@@ -134,6 +135,7 @@ def test_no_marker_leaves_before_its_decision_is_on_disk_and_it_does_leave_after
     assert (type(found[0]), partition.last_stable_offset) == (m.EndTransactionReply, 2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("victim", ["coordinator", "leader"])
 def test_markers_and_questions_find_the_successor_of_a_lost_node(victim):
     site = Site()
@@ -151,6 +153,7 @@ def test_markers_and_questions_find_the_successor_of_a_lost_node(victim):
     assert site.values() == [b"a", b"b"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_deposed", [True, False])
 def test_a_marker_is_repeated_for_long_only_by_a_node_that_still_coordinates(is_deposed, monkeypatch):
     monkeypatch.setattr("zbroker.broker.requests.transaction_markers.REPEAT_FOR_MS", 2000)
@@ -219,6 +222,7 @@ def test_an_operator_lists_and_aborts_and_a_new_instance_finds_nothing_open():
     assert site.values() == []
 
 
+@pytest.mark.slow
 def test_bad_requests_are_refused_and_an_operators_question_creates_nothing():
     site = Scenario(nodes=1)
     with pytest.raises(UnknownTransaction):
@@ -260,6 +264,7 @@ def test_the_markers_of_many_partitions_are_written_in_steps():
     site.becomes_idle()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("lost", ["nothing", "marker", "record"])
 def test_what_stays_open_is_ended_as_a_coordinator_knows_it(lost, monkeypatch):
     site = Site(1, timeout=600_000)
@@ -300,6 +305,7 @@ def go_on_with_a_stale_replica(site, meanwhile):
     site.cluster.run_until(lambda: site.state.leader and site.end() >= 0, 20)
 
 
+@pytest.mark.slow
 def test_a_later_commit_does_not_commit_the_transaction_whose_marker_was_lost():
     site = Site(replicas=2, min_insync=1)
     site.write(b"aborted")
@@ -350,6 +356,7 @@ def test_a_transaction_does_not_commit_without_its_deleted_topic():
     site.finish(commit=False)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("nodes", "restarts"), [(1, ["kill", "stop"]), (3, ["kill"])])
 def test_a_producer_that_checks_nothing_repeats_its_first_transaction_after_a_crash_of_all(nodes, restarts):
     site = Site(nodes)
@@ -375,6 +382,7 @@ def test_a_transaction_outlasts_a_clean_stop_and_with_a_long_timeout_also_a_cras
     assert site.values() == [b"a"]
 
 
+@pytest.mark.slow
 def test_a_transaction_outlasts_crashes_of_one_node_after_another():
     site = Site()
     site.write(b"a")

@@ -85,6 +85,7 @@ def test_a_chain_is_not_taken_while_it_grows(files, certificate):
     assert presented_end(certificate) > END
 
 
+@pytest.mark.slow
 def test_files_that_stay_unusable_are_logged_once_and_hide_no_end(files, certificate, caplog):
     files[0].write_bytes(issue(END + timedelta(days=90))[0])
     for _ in range(3 * PATIENCE_LOOKS):

@@ -74,6 +74,7 @@ def test_only_a_command_that_succeeds_may_leave_children(keeper, status, may_lea
     assert not psutil.pid_exists(int(escaped))
 
 
+@pytest.mark.slow
 def test_a_command_ends_if_its_guard_is_killed_and_a_killed_keeper_is_replaced(keeper):
     started, guard = start(keeper, "echo $PPID; sleep 600")
     helper = psutil.Process(int(guard)).parent()

@@ -24,6 +24,7 @@ def has_examples(name: str) -> bool:
     return b">>> " in source.read_bytes()
 
 
+@pytest.mark.slow
 def test_every_module_can_be_imported() -> None:
     for name in MODULES:
         assert importlib.import_module(name).__name__ == name

@@ -42,6 +42,7 @@ def test_a_closed_peer_makes_a_socket_readable(pair):
     assert wait_until_ready([own], []) == ([own], [])
 
 
+@pytest.mark.slow
 def test_no_other_module_calls_select():
     files = Path(zbroker.__file__).parent.rglob("*.py")
     callers = {file.name for file in files if b"select.select(" in file.read_bytes()}

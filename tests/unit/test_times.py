@@ -58,6 +58,7 @@ def test_a_time_is_the_same_in_every_form_of_a_zone(set_local_zone, text, utc):
     assert parse_start(text, 0) == ("time", expected)
 
 
+@pytest.mark.slow
 def test_what_could_be_misread_is_refused():
     for zone in "UTC+1", "GMT+05:30", "CET-1CEST,M13", "ABC-99":
         with pytest.raises(ValueError, match="expected a zone"):
@@ -67,6 +68,7 @@ def test_what_could_be_misread_is_refused():
             parse_time(text, 0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("zone", "clocks"),
     [("+05:30", "05:30 05:30"), ("-03:30", "20:30 20:30"), ("-5", "19:00 19:00"), (RULE, "01:00 02:00")],
@@ -75,6 +77,7 @@ def test_sql_has_the_chosen_zone(zone, clocks):
     assert clocks_in_sql(zone) == (clocks, [])
 
 
+@pytest.mark.slow
 def test_sql_has_a_local_zone_that_has_no_name(set_local_zone, tmp_path):
     folder = next(filter(Path.is_dir, map(Path, TZPATH)), None) or files("tzdata.zoneinfo")
     (tmp_path / "localtime").write_bytes((folder / "Europe/Berlin").read_bytes())

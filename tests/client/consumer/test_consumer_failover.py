@@ -50,6 +50,7 @@ def test_after_a_crash_it_reads_from_the_next_leader_with_the_push(seed: int) ->
     assert consumer.live()
 
 
+@pytest.mark.slow
 def test_a_frozen_leader_is_left_with_the_push() -> None:
     world, producer, consumer = reading()
     producer.keep_sending()

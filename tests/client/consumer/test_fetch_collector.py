@@ -95,6 +95,7 @@ def test_positions_are_known_of_partitions_that_wait_behind_others(broker: FakeB
 # Memory ---
 
 
+@pytest.mark.slow
 def test_memory_goes_by_what_records_come_to_and_not_by_how_well_they_are_compressed(
     broker: FakeBroker,
 ) -> None:
@@ -453,6 +454,7 @@ def test_a_partition_that_is_paused_when_it_is_assigned_begins_where_it_is_commi
         assert offsets(consumer.poll(10)) == [5, 6, 7, 8, 9]
 
 
+@pytest.mark.slow
 def test_a_pause_before_the_first_poll_keeps_where_a_partition_begins(broker: FakeBroker) -> None:
     fill(broker, 5)
     with Consumer(broker.server, "t", start={("t", 0): 3}) as consumer:
@@ -462,6 +464,7 @@ def test_a_pause_before_the_first_poll_keeps_where_a_partition_begins(broker: Fa
         assert offsets(consumer.poll(10)) == [3, 4]
 
 
+@pytest.mark.slow
 def test_a_pause_before_anything_is_handed_over_loses_nothing(broker: FakeBroker) -> None:
     for partition in range(2):
         fill(broker, 3, partition=partition)
@@ -477,6 +480,7 @@ def test_a_pause_before_anything_is_handed_over_loses_nothing(broker: FakeBroker
         ]  # fmt: skip
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("start", ["earliest", ("time", 0)])
 @pytest.mark.parametrize("known", [False, True], ids=["not read yet", "read"])
 def test_what_is_sought_during_a_pause_holds_when_it_ends(broker: FakeBroker, start: Any, known: bool) -> None:
@@ -492,6 +496,7 @@ def test_what_is_sought_during_a_pause_holds_when_it_ends(broker: FakeBroker, st
         assert offsets(consumer.poll(10)) == [0, 1, 2]
 
 
+@pytest.mark.slow
 def test_what_was_sought_before_a_pause_holds_when_it_ends(broker: FakeBroker) -> None:
     fill(broker, 3)
     with Consumer(broker.server, "t", start="latest") as consumer:

@@ -92,6 +92,7 @@ def automatic_commits(consumer: Consumer) -> None:
 # At least once ---
 
 
+@pytest.mark.slow
 def test_a_batch_in_hand_is_not_committed_before_the_next_call(
     broker: FakeBroker, groups: FakeGroups, fill: Fill
 ) -> None:
@@ -105,6 +106,7 @@ def test_a_batch_in_hand_is_not_committed_before_the_next_call(
         until(lambda: {groups.committed()[place] for place in partitions} == {5}, "the commit")
 
 
+@pytest.mark.slow
 def test_in_an_iteration_the_record_in_hand_is_not_committed_and_those_before_it_are(
     broker: FakeBroker, groups: FakeGroups, fill: Fill
 ) -> None:
@@ -295,6 +297,7 @@ def test_closing_from_another_thread_leaves_what_is_in_hand_undone(
 # Partitions move ---
 
 
+@pytest.mark.slow
 def test_members_share_and_hand_over_without_a_record_twice(broker: FakeBroker, groups: FakeGroups, fill: Fill) -> None:
     fill(50)
     got: list[tuple[int, int]] = []
@@ -399,6 +402,7 @@ def test_the_application_hears_in_its_own_thread_and_can_commit_and_seek(
     assert heard[-1][0] == "revoked"  # closing gives everything up
 
 
+@pytest.mark.slow
 def test_a_callback_that_raises_does_not_keep_the_partition(broker: FakeBroker, groups: FakeGroups, fill: Fill) -> None:
     def on_revoked(_: list[Any]) -> None:
         raise KeyError("mine")
@@ -529,6 +533,7 @@ def test_a_replaced_instance_stays_out(broker: FakeBroker, groups: FakeGroups, f
     assert [epoch for _, epoch in groups.left] == [-2]
 
 
+@pytest.mark.slow
 def test_a_coordinator_in_trouble_is_no_error(broker: FakeBroker, groups: FakeGroups, fill: Fill) -> None:
     fill(5)
     refused = 0
@@ -578,6 +583,7 @@ def test_committing_in_a_loop_covers_the_record_in_hand(broker: FakeBroker, grou
                 break
 
 
+@pytest.mark.slow
 def test_automatic_commits_do_not_put_back_what_is_committed_in_a_loop(
     broker: FakeBroker, groups: FakeGroups, fill: Fill
 ) -> None:
@@ -596,6 +602,7 @@ def test_automatic_commits_do_not_put_back_what_is_committed_in_a_loop(
     assert groups.committed()[tp] == 8
 
 
+@pytest.mark.slow
 def test_automatic_commits_do_not_undo_what_the_application_says_is_done(
     broker: FakeBroker, groups: FakeGroups, fill: Fill
 ) -> None:
@@ -814,6 +821,7 @@ def test_a_pattern_in_a_group_is_the_coordinators_to_resolve(
     assert joined == ("t*",)
 
 
+@pytest.mark.slow
 def test_a_topic_that_does_not_exist_is_told(broker: FakeBroker) -> None:
     with member(broker, "nonesuch") as consumer, pytest.raises(UnknownTopic):
         until(lambda: consumer.poll(0.5), "being told")

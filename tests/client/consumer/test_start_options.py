@@ -165,6 +165,7 @@ def test_a_groups_position_that_is_not_there_is_told_until_somebody_decides(
                 take(consumer, 1)
 
 
+@pytest.mark.slow
 def test_who_follows_the_latest_records_and_falls_behind_does_not_skip_what_is_left(
     broker: FakeBroker,
 ) -> None:

@@ -171,6 +171,7 @@ def test_a_socket_that_cannot_be_opened_is_tried_again(kind: int, monkeypatch: p
             assert producer.send("t", b"w").result(10).offset == 1
 
 
+@pytest.mark.slow
 def test_a_socket_that_can_never_be_opened_is_tried_ever_less_often(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

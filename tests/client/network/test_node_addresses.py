@@ -290,6 +290,7 @@ def hidden(broker: FakeBroker, request: Any, _body: Any) -> Any:
     return reply
 
 
+@pytest.mark.slow
 def test_who_has_read_before_goes_on_once_a_way_opens(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -72,6 +72,7 @@ def warnings_of_a_copy(caplog):
 # Parked ---
 
 
+@pytest.mark.slow
 def test_a_parked_outbox_is_recognised_beside_a_program_that_starts_often(tmp_path, boot, monkeypatch):
     monkeypatch.setattr(ProducerStates, "OUTBOXES_KEPT", 2)
     skipped, run_time = [0], Partition.run_time

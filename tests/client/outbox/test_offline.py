@@ -88,6 +88,7 @@ def test_a_delivery_means_that_the_record_is_saved(nowhere, file):
     assert waiting(file) == [b"1"]
 
 
+@pytest.mark.slow
 def test_closing_saves_the_buffer_and_does_not_wait_for_an_upload_while_offline(nowhere, file, caplog, monkeypatch):
     monkeypatch.setattr(outbox, "CLOSE_UPLOAD", 10 * PATIENCE)
     with opened(nowhere, file, linger_ms=60_000) as producer:
@@ -98,6 +99,7 @@ def test_closing_saves_the_buffer_and_does_not_wait_for_an_upload_while_offline(
     assert f"the outbox {file} keeps 3 records for the next start: no server answers" in logged(caplog)[-1]
 
 
+@pytest.mark.slow
 def test_a_name_server_that_never_answers_delays_nothing(file, monkeypatch):
     asked = threading.Event()
     monkeypatch.setattr(sockets, "resolve_in_background", lambda _host, _done: asked.set())
@@ -286,6 +288,7 @@ def test_a_read_error_is_no_damage(nowhere, file, monkeypatch):
     assert waiting(file) == [b"1"]
 
 
+@pytest.mark.slow
 def test_an_emptied_file_shrinks(file):
     with contextlib.closing(OutboxStore(file, 1 << 30)) as opened:
         opened.open()

@@ -246,6 +246,7 @@ def test_a_missing_topic_holds_up_no_other_and_is_logged_once_an_hour(site, capl
     assert site.values("later") == [b"early"]
 
 
+@pytest.mark.slow
 def test_an_outage_takes_one_line_of_the_log_and_one_more_at_its_end(site, caplog):
     device = site.start_device()
     device.put(b"0")
@@ -262,6 +263,7 @@ def test_an_outage_takes_one_line_of_the_log_and_one_more_at_its_end(site, caplo
     assert [line[:17] for line in logged(caplog)] == ["no server answers", "a server answers "]
 
 
+@pytest.mark.slow
 def test_a_short_gap_is_logged_only_if_no_server_has_ever_answered(site, caplog):
     device = site.start_device(offline=True)
     for value in numbers(0, 3):
@@ -274,6 +276,7 @@ def test_a_short_gap_is_logged_only_if_no_server_has_ever_answered(site, caplog)
     assert [line[:17] for line in logged(caplog)] == ["no server answers", "a server answers "]
 
 
+@pytest.mark.slow
 def test_rounds_grow_on_a_fast_link_and_are_small_again_after_a_gap(site):
     device = site.start_device(offline=True)
     rounds = []
@@ -375,6 +378,7 @@ def test_a_record_that_is_larger_than_the_outbox_fails_alone(site):
     assert site.values() == [b"1", b"2"]
 
 
+@pytest.mark.slow
 def test_while_the_disk_fails_records_wait_for_delivery_timeout_and_no_batch_is_sent(site):
     device = site.start_device()
     device.put(b"0")

@@ -280,6 +280,7 @@ def test_cancelled_calls_send_nothing_and_hold_up_nobody(broker):
     asyncio.run(send())
 
 
+@pytest.mark.slow
 def test_max_block_also_ends_the_calls_that_wait_behind_another_call(broker):
     async def send():
         async with AsyncProducer(broker.server, max_block=0.05, **SMALL_BUFFER) as producer:

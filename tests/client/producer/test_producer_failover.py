@@ -81,6 +81,7 @@ def test_a_leader_that_hands_over_costs_a_few_milliseconds() -> None:
     producer.check()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("late", [0.03, 0.1, 0.4])
 def test_a_leader_that_learns_of_it_last_is_tried_as_soon_as_it_says_that_it_has(
     late: float,
@@ -129,6 +130,7 @@ def test_without_a_push_the_next_leader_is_found_soon() -> None:
     assert max(asked) < 12
 
 
+@pytest.mark.slow
 def test_while_nobody_leads_nothing_spins() -> None:
     world, producer = started()
     world.detection = lambda: 10.0

@@ -93,6 +93,7 @@ def test_a_callback_may_look_and_may_close_when_nothing_is_on_its_way(broker: Fa
         producer.send("sales", b"after")
 
 
+@pytest.mark.slow
 def test_a_line_of_the_client_waits_for_no_handler(broker: FakeBroker) -> None:
     """An application's log that goes to a topic waits for the client, which may have something to say just then."""
     lines: list[str] = []
@@ -118,6 +119,7 @@ def test_a_line_of_the_client_waits_for_no_handler(broker: FakeBroker) -> None:
     assert lines[0].encode() in broker.values("sales", 0)
 
 
+@pytest.mark.slow
 def test_who_waits_for_a_callback_that_does_not_return_is_told_of_it(
     broker: FakeBroker, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -45,6 +45,7 @@ class Program:
         return self.table.call(self.lease.release())
 
 
+@pytest.mark.slow
 def test_a_lock_is_kept_by_renewals_and_then_expires_even_for_a_newcomer():
     cluster, _ = one_node()
     holder, waiter = Program(cluster, -1e9), Program(cluster, 1e9)

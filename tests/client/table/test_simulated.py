@@ -56,6 +56,7 @@ def increase(table, key, times, revisions):
         times -= 1
 
 
+@pytest.mark.slow
 def test_one_create_wins():
     cluster = Scenario(cleanup="compact").cluster
     tables = [SimulatedTable(cluster) for _ in range(5)]
@@ -103,6 +104,7 @@ def test_a_counter_is_exact_through_fail_overs_and_lost_replies(seed):
     assert sum(table.duplicates for table in tables)
 
 
+@pytest.mark.slow
 def test_writers_of_different_keys_never_conflict_and_all_get_turns():
     cluster = Scenario(cleanup="compact").cluster
     tables = [SimulatedTable(cluster) for _ in range(3)]
@@ -117,6 +119,7 @@ def test_writers_of_different_keys_never_conflict_and_all_get_turns():
     assert not any(ends)
 
 
+@pytest.mark.slow
 def test_conditional_writes_are_not_starved_by_writes_to_other_keys():
     cluster = Scenario(cleanup="compact").cluster
     table, *others = (SimulatedTable(cluster) for _ in range(5))
@@ -190,6 +193,7 @@ def test_a_write_after_one_that_was_given_up_is_no_duplicate():
     assert table.items() == {b"k": b"unknown", b"other": b"next"}
 
 
+@pytest.mark.slow
 def test_a_deposed_leader_answers_no_conflict():
     scenario = Scenario(cleanup="compact")
     table, old = SimulatedTable(scenario.cluster), scenario.leader
@@ -203,6 +207,7 @@ def test_a_deposed_leader_answers_no_conflict():
     assert (answers[0].retriable, answers[0].outcome_unknown) == (True, False)
 
 
+@pytest.mark.slow
 def test_a_record_that_is_never_committed_causes_no_conflict():
     scenario = Scenario(cleanup="compact")
     SimulatedTable(scenario.cluster).put(b"k", b"1")
@@ -232,6 +237,7 @@ def test_a_reader_that_has_missed_a_tombstone_starts_over():
     assert watcher.changes() == [(b"gone", None), (b"changed", b"new")]
 
 
+@pytest.mark.slow
 def test_a_reader_forgets_what_the_cluster_has_lost():
     scenario = Scenario(cleanup="compact", replicas=2, min_insync=1)
     cluster, old, (behind,) = scenario.cluster, scenario.leader, scenario.followers
@@ -337,6 +343,7 @@ def test_a_condition_needs_the_right_to_read():
         table.put(b"k", b"2", revision)
 
 
+@pytest.mark.slow
 def test_the_jobs_of_a_queue_are_not_compacted_early():
     cluster = SimulatedCluster(1, 3)
     cluster.form()

@@ -276,6 +276,7 @@ def test_a_worker_asks_for_no_more_than_it_may_hold():
     assert script.works[-1].max_jobs == 1
 
 
+@pytest.mark.slow
 def test_outcomes_that_do_not_fit_are_held_until_the_next_request():
     topics = tuple(f"{number:0249}" for number in range(100))
     script = Script(topics=topics, client_id="😀" * 255)

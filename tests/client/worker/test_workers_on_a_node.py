@@ -667,6 +667,7 @@ def test_a_worker_outlives_a_restart_of_its_node_and_needs_only_the_rights_to_wo
             worker.take()
 
 
+@pytest.mark.slow
 def test_a_node_that_is_down_is_an_error_at_first():
     worker = QueueWorker(f"127.0.0.1:{free_ports(1)}", "t", queue="q", request_timeout=0.2)
     with worker, pytest.raises(ServersUnreachable):

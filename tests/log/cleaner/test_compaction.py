@@ -61,6 +61,7 @@ def test_the_active_segment_and_what_is_not_committed_stay_whole(keyed: Keyed) -
     assert all(offset in found for offset in range(event.first_dirty_offset, keyed.log.end_offset))
 
 
+@pytest.mark.slow
 def test_what_is_compacted_once_is_compacted_again_with_what_came_since(keyed: Keyed) -> None:
     for _ in range(5):
         keyed.fill(25, keys=5)
@@ -172,6 +173,7 @@ def test_a_compacted_batch_keeps_everything_but_its_records(keyed: Keyed, codec:
     ]
 
 
+@pytest.mark.slow
 def test_a_large_batch_is_compacted_in_pieces() -> None:
     count = compacted_batch.CHUNK_RECORDS * 2 + 5
     batch, header = keyed_batch([(b"k%d" % at, b"v") for at in range(count)], offset=7, codec=1)
@@ -190,6 +192,7 @@ def test_a_large_batch_is_compacted_in_pieces() -> None:
     assert offsets == [offset for offset in range(7, 7 + count) if offset not in gone]
 
 
+@pytest.mark.slow
 def test_the_map_of_keys_has_a_bound_and_the_rest_waits_for_the_next_time(keyed: Keyed) -> None:
     keyed.fill(80, keys=40)
     keyed.roll()
@@ -327,6 +330,7 @@ def test_epochs_stay_as_they_were(keyed: Keyed) -> None:
     assert [keyed.log.epoch_at(offset) for offset in range(90)] == before
 
 
+@pytest.mark.slow
 def test_every_offset_can_be_read_from_with_and_without_indexes(keyed: Keyed) -> None:
     keyed.fill(80, keys=30)
     keyed.roll()

@@ -22,6 +22,7 @@ def create(state: ClusterState, name: str, **given: int) -> list[MetadataRecord]
     return topic_lifecycle.create_topic(state, CreateTopic(name=name, settings=dict(given)), name)
 
 
+@pytest.mark.slow
 def test_a_cluster_takes_as_many_partitions_as_its_nodes_carry_and_says_how_many_that_are() -> None:
     state = nodes("abc")
     first = create(state, "first", partitions=PARTITIONS_PER_SECOND - 10)
@@ -42,6 +43,7 @@ def test_a_node_that_is_alone_carries_more() -> None:
     assert partition_limit(3, 60_000) == MAX_PARTITIONS
 
 
+@pytest.mark.slow
 def test_more_copies_count_as_well() -> None:
     state = nodes("abc")
     apply(state, create(state, "t", partitions=3000, replicas=1))

@@ -274,6 +274,7 @@ def test_a_voter_is_replaced() -> None:
     assert world.acknowledged == {0, 1}
 
 
+@pytest.mark.slow
 def test_a_replacement_that_was_interrupted_is_gone_on_with_by_the_next_leader() -> None:
     world, leader = formed(voters=5)
     two = others(world, leader)[0]
@@ -292,6 +293,7 @@ def test_a_replacement_that_was_interrupted_is_gone_on_with_by_the_next_leader()
     world.check_healed()
 
 
+@pytest.mark.slow
 def test_a_node_is_added_and_another_removed() -> None:
     world, leader = formed(learners=1)
     assert world.change_voters("v3", "add")
@@ -354,6 +356,7 @@ def test_who_votes_is_what_the_log_says_committed_or_not() -> None:
     assert dict(two.partition.voter_set.voters) == before
 
 
+@pytest.mark.slow
 def test_a_change_that_is_cut_from_the_log_is_no_more_in_force() -> None:
     world, leader = formed(seed=4, learners=1)
     before = dict(leader.partition.voter_set.voters)

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import pytest
+
 from zbroker.protocol import messages
 from zbroker.testing.simulator.clients import SimulatedAdmin
 from zbroker.testing.simulator.cluster import SimulatedCluster
 
 
+@pytest.mark.slow
 def test_every_node_names_a_long_transaction_until_it_ends():
     cluster = SimulatedCluster(1, 2, keys=False)
     cluster.form()

@@ -43,6 +43,7 @@ def away(world: QuorumSimulation, node: Node) -> None:
         decide(world, 5)
 
 
+@pytest.mark.slow
 def test_the_logs_prefix_goes_once_a_snapshot_has_it() -> None:
     world, leader = running()
     for node in world.nodes.values():
@@ -109,6 +110,7 @@ def test_who_was_away_for_long_gets_a_snapshot(seed: int, monkeypatch: pytest.Mo
     world.check_healed()
 
 
+@pytest.mark.slow
 def test_a_snapshot_on_its_way_is_heard_as_the_leader_is() -> None:
     """Who gets one neither stands for election nor is taken for dead."""
     world, leader = running()
@@ -211,6 +213,7 @@ def test_an_installation_that_is_interrupted_at_any_step(power: bool) -> None:
     assert step > 12, "there were steps"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("more", [8, 80])
 def test_a_log_that_diverged_goes_for_a_snapshot(more: int) -> None:
     """Its tail was never committed, whether it ends before the snapshot or behind it."""
@@ -243,6 +246,7 @@ def until_installing(world: QuorumSimulation, node: Node, state: str = "incoming
             world.tick(50)
 
 
+@pytest.mark.slow
 def test_nobody_votes_while_the_log_is_being_discarded() -> None:
     """What is left of it says less than what was acknowledged."""
     world, leader = running()
@@ -265,6 +269,7 @@ def test_nobody_votes_while_the_log_is_being_discarded() -> None:
     assert not any(isinstance(message, VoteReply) for message in said)
 
 
+@pytest.mark.slow
 def test_a_leader_whose_own_disk_is_slow_writes_no_snapshot_ahead_of_its_log() -> None:
     world, leader = running()
     partition = leader.partition
@@ -325,6 +330,7 @@ def test_a_damaged_snapshot_is_made_anew_where_the_log_has_everything() -> None:
     world.check_healed()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["flipped", "gone", "old"])
 def test_a_damaged_snapshot_stops_a_node_whose_log_begins_later(how: str) -> None:
     world, leader = running()
@@ -342,6 +348,7 @@ def test_a_damaged_snapshot_stops_a_node_whose_log_begins_later(how: str) -> Non
     assert node.partition.state == "failed"
 
 
+@pytest.mark.slow
 def test_a_damaged_incoming_snapshot_stops_a_node() -> None:
     world, leader = running()
     node = next(each for each in world.nodes.values() if each is not leader)
@@ -360,6 +367,7 @@ def test_a_log_that_lost_what_the_snapshot_follows_stops_a_node() -> None:
     assert "replace the voter" in restarted(node)
 
 
+@pytest.mark.slow
 def test_a_full_disk_keeps_the_old_snapshot_and_the_log() -> None:
     world, leader = running()
     node = next(each for each in world.nodes.values() if each is not leader)
@@ -375,6 +383,7 @@ def test_a_full_disk_keeps_the_old_snapshot_and_the_log() -> None:
     world.check_healed()
 
 
+@pytest.mark.slow
 def test_where_a_vote_goes_by_a_log_that_is_empty_behind_a_snapshot() -> None:
     """The last record's epoch is the snapshot's, not that of an empty log."""
     world, leader = running()
@@ -393,6 +402,7 @@ def test_where_a_vote_goes_by_a_log_that_is_empty_behind_a_snapshot() -> None:
     assert snapshots.epoch >= 0
 
 
+@pytest.mark.slow
 def test_topics_that_a_snapshot_changed_are_noted() -> None:
     world, leader = running()
     node = next(each for each in world.nodes.values() if each is not leader)
@@ -436,6 +446,7 @@ def test_the_metadata_leader_probes_nothing_before_its_log() -> None:
     assert all(message.log_start == 0 for message in seen), "followers have snapshots of their own"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", ["as it is", "after a restart", "from an older version"])
 def test_followers_take_the_records_of_a_leader_that_has_only_a_snapshot(case: str, monkeypatch) -> None:
     """They refuse a batch with a lower run time than their last batch, which that leader has never seen."""

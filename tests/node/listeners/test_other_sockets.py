@@ -96,6 +96,7 @@ def test_a_long_random_routing_id_is_taken_only_without_keys(served):
         assert (served.requests, frames.decode_reply(socket.recv()).code) == ([], "invalid_request")
 
 
+@pytest.mark.slow
 def test_requests_stop_when_the_turn_is_over(served):
     socket = served.connect(zmq.DEALER)
     socket.send(b"first")

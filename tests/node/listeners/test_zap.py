@@ -122,6 +122,7 @@ def test_no_port_takes_an_http_request_for_messages(ports: Ports, name: str, met
         wait_for(lambda: ports.take()[name])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", PORTS)
 def test_whatever_a_connection_begins_with_it_has_to_speak_zmtp_3(ports: Ports, name: str) -> None:
     """TLS, HTTP/2, TURN, and ZMTP 1.0 and 2.0 as their own clients speak them."""
