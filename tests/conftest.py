@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 from hypothesis import HealthCheck, settings
-from support import forks, marker_index, needs, platforms
+from support import collection_order, forks, marker_index, needs, platforms
 from support.patience import PATIENCE
 from support.seeds import mark_repeated_seeds
 from support.transitions import check_transitions
@@ -66,6 +66,8 @@ def pytest_configure(config: pytest.Config) -> None:
     config.add_cleanup(folder.cleanup)
     set_test_key(Path(folder.name, "cluster.key") if config.getoption("keys") else None)
     config.pluginmanager.register(Watchdog(grace=PATIENCE))
+    if collection_order.is_due(config):
+        config.pluginmanager.register(collection_order.Backwards())
     if forks.is_possible() and not (config.getoption("real_starts") or config.getoption("platform")):
         config.pluginmanager.register(forks.Forks(), "forks")
 
