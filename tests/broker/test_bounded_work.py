@@ -93,6 +93,7 @@ def test_requests_that_wait_for_their_steps_count_against_the_memory(node):
     assert node.answer(taken).end_offset == 6
 
 
+@pytest.mark.slow
 def test_many_keys_are_checked_in_steps_and_later_batches_wait(node):
     count = 8 * CHUNK_RECORDS
     large = node.send(Produce(topic="table"), packed([(0, b"k", None, ())] * count))

@@ -206,6 +206,7 @@ def test_another_node_does_not_depose_a_leader() -> None:
     assert scenario.state.epoch == epoch
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("result", [{}, {"first": "x", "count": None}, {"first": -1, "count": 2**40}])
 def test_an_answer_that_lacks_what_was_asked_for_is_an_error(result: dict[str, Any]) -> None:
     """Nobody stops for it."""

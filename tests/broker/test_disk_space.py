@@ -75,10 +75,12 @@ def test_a_disk_that_fills_in_ten_minutes_is_reported_within_the_first_and_until
     assert alarms(600 * 10**6, [(600, 0), (120, 10**6), (600, 0)])[-1] < 720 + 60
 
 
+@pytest.mark.slow
 def test_growth_in_regular_steps_is_sustained() -> None:
     assert after(GB, [(2, 10 * 10**6), (58, 0)] * 20).full_in is not None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "installation",
     [[(900, 3 * 10**6)], [(1800, 2 * 10**6)], [(60, 15 * 10**6), (240, 0)] * 4],
@@ -95,6 +97,7 @@ def test_other_files_are_reported_if_they_keep_growing_or_time_is_short() -> Non
     assert alarms(600 * 10**6, [(100, 10**6)], are_records=False)[0] < 60
 
 
+@pytest.mark.slow
 def test_the_outlook_ends_soon_after_free_space_begins_to_grow() -> None:
     assert 3600 <= alarms(18 * GB, [(600, 0), (3000, 10**6), (1200, -(10**4))], step=60)[-1] <= 3600 + 180
 

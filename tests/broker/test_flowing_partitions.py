@@ -49,6 +49,7 @@ def flowing():
     return plant, node, partition
 
 
+@pytest.mark.slow
 def test_the_flow_has_few_ticks_and_ends_with_the_records(flowing, monkeypatch):
     plant, _, partition = flowing
     ticks = []

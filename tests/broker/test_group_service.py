@@ -310,6 +310,7 @@ def test_a_compacted_log_makes_the_same_state(monkeypatch: pytest.MonkeyPatch) -
     simulated.check_idle()
 
 
+@pytest.mark.slow
 def test_positions_expire_a_while_after_the_group_became_empty_not_after_a_reload() -> None:
     simulated = SimulatedNode(offsets_retention=60_000, max_offsets_retention=10 * 60_000)
     simulated.start()

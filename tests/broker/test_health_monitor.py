@@ -26,6 +26,7 @@ def codes(simulated: SimulatedNode) -> list[str]:
     return [each.code for each in simulated.ask(Metadata(include_findings=True)).findings]
 
 
+@pytest.mark.slow
 def test_a_finding_is_told_once_it_lasts_and_again_and_when_it_is_over() -> None:
     simulated = SimulatedNode()
     simulated.start()

@@ -110,6 +110,7 @@ def test_no_message_of_a_peer_reaches_an_assertion(seed: int) -> None:
     assert dropped["malformed"] > MESSAGES // 10
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("field", ["incarnation", "disk_id"])
 def test_a_start_that_is_not_the_one_linked_is_not_registered(field: str) -> None:
     """It would be for ever: no start after it could be registered."""

@@ -131,6 +131,7 @@ def test_a_large_topic_is_opened_and_deleted_in_steps(fresh, calls):
     assert not fresh.disk.list(TOPICS_FOLDER)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("then", ["delete", "stop", "delete and stop"])
 def test_steps_that_wait_leave_nothing_behind(fresh, then, monkeypatch):
     monkeypatch.setattr("zbroker.log.log.Log.make_lazy", lambda _: None)  # so that empty partitions have files

@@ -3,6 +3,8 @@
 import random
 from collections import Counter
 
+import pytest
+
 from zbroker.broker.requests.record_check import is_plainly_readable
 from zbroker.protocol.batch import HEADER_SIZE, decode_records, encode_batch, read_header
 
@@ -27,6 +29,7 @@ def test_a_batch_that_is_cut_short_does_not_take_the_shortcut():
     assert not any(is_plainly_readable(batch[:length]) for length in range(len(batch)))
 
 
+@pytest.mark.slow
 def test_a_reader_decodes_each_changed_record_that_takes_the_shortcut():
     rng = random.Random(1)
     verdicts = Counter()

@@ -125,6 +125,7 @@ def test_nobody_else_reads_or_writes_before_it_is_whole(simulated: SimulatedNode
     simulated.check_idle()
 
 
+@pytest.mark.slow
 def test_retention_counts_from_the_restore_and_not_before_it_is_done(simulated: SimulatedNode) -> None:
     def live(seconds: int) -> None:
         for _ in range(seconds * 10):

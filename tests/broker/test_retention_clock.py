@@ -130,6 +130,7 @@ def test_records_are_kept_no_more_than_a_quarter_longer_than_asked_for() -> None
     assert partition.log_start_offset > 15
 
 
+@pytest.mark.slow
 def test_a_size_to_keep_that_is_smaller_than_a_segment_is_kept_to() -> None:
     """Or a disk could fill up with one segment, of which nothing goes before the next one is begun."""
     simulated = a_topic(retention_size="4MiB", segment_size="128MiB")

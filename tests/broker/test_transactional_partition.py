@@ -377,6 +377,7 @@ def test_readers_go_on_when_the_log_start_passes_an_open_transaction():
 # Retention, conditional writes, figures ---
 
 
+@pytest.mark.slow
 def test_age_counts_from_when_a_record_could_be_read():
     node = Node(retention="10m")
     node.write(b"a")

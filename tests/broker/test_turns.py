@@ -196,6 +196,7 @@ def test_a_large_batch_does_not_wait_for_the_end_of_the_turn() -> None:
     assert [*ends, partition.log.end_offset] == [0, 2, 2, 3]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("timestamp", ["create", "append"])
 def test_batches_and_indexes_are_those_of_one_request_a_turn(timestamp: str) -> None:
     """Through rolls of the segment. Only the flush marks differ, since there are fewer writes."""

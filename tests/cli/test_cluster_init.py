@@ -30,6 +30,7 @@ def files(folder):
     return {path: path.read_bytes() for path in folder.rglob("*") if path.is_file()}
 
 
+@pytest.mark.slow
 def test_each_folder_is_whole_wherever_it_is_put(tmp_path):
     status, said = init(tmp_path / "my plant", *THREE, "--name", "2024")
     assert status == 0, said
@@ -135,6 +136,7 @@ def test_each_process_gets_a_whole_folder_and_ports_of_its_own(tmp_path):
     assert (len(set(ports)), len(keys)) == (12 * 6, 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("machines", "voters", "replicas", "min_insync"), [(1, 1, 1, 1), (2, 2, 2, 2), (4, 3, 3, 2), (6, 5, 3, 2)]
 )

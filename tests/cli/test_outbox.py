@@ -42,6 +42,7 @@ def counts():
     return {each["topic"]: (each["waiting"], each["refused"]) for each in json.loads(run("outbox o.db --json").stdout)}
 
 
+@pytest.mark.slow
 def test_input_is_saved_offline_and_a_misspelt_topic_can_be_dropped(nowhere):
     table = "\ufefftime;celsius\r\n2027-01-04T06:00:00Z;1,5\r\n2027-01-04T06:01:00Z;2,5\r\n"
     said = run(f"produce rooms --csv --time-field time --outbox o.db --servers {nowhere}", table).stderr

@@ -434,6 +434,7 @@ def test_an_object_that_is_far_too_large_is_skipped_unread(monkeypatch):
     assert "max_batch" in sink.problems[1]
 
 
+@pytest.mark.slow
 def test_the_last_row_of_a_long_file_counts_for_the_first(monkeypatch):
     monkeypatch.setattr(load, "READ_SIZE", 4096)
     sink = read("id;x\n" + "12;1.234\n" * 3000 + "007;0,5\n")
@@ -540,6 +541,7 @@ def dated(*days, is_csv=True, **options):
     return read(text, is_csv=is_csv, **{"time_fields": ("t",), "time_zone": "UTC", **options})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_csv", [True, False])
 @pytest.mark.parametrize("skips", [False, True])
 @pytest.mark.parametrize(
@@ -580,6 +582,7 @@ def test_an_impossible_date_decides_nothing():
     assert list(dated("02/03/2026", "31/02/2026", skips=True).problems) == [2, 3]
 
 
+@pytest.mark.slow
 def test_a_date_that_a_later_row_decides_is_checked_too():
     with pytest.raises(BadInput, match=r"line 2: .* skipped that time"):
         dated("03/08/2026 02:30", *["03/09/2026 02:30"] * 600, "03/14/2026 02:30", time_zone="America/New_York")

@@ -105,6 +105,7 @@ class Interrupted:
         signal.raise_signal(self.number)
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(sys.platform == "win32", reason="Windows ends whoever gets SIGTERM")
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_a_signal_in_a_destructor_ends_the_command_all_the_same(number: signal.Signals) -> None:

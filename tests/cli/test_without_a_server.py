@@ -263,6 +263,7 @@ def test_a_wrong_configuration(command: tuple[str, ...], tmp_path: Path) -> None
     assert str(tmp_path) in one_sentence(invoke(*command, str(tmp_path)), 1)
 
 
+@pytest.mark.slow
 def test_config_check_refuses_a_gateway_that_would_keep_the_node_from_starting(tmp_path, monkeypatch):
     file = tmp_path / "node1.yaml"
     invoke("config", "init", str(file))

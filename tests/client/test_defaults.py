@@ -11,6 +11,7 @@ from zbroker.client.topic_patterns import matches
 from zbroker.security.keys import cluster_key
 
 
+@pytest.mark.slow
 def test_all_clients_find_the_servers_in_the_variable(monkeypatch):
     async def use_asyncio():
         async with AsyncProducer(delivery_timeout=5) as producer, AsyncAdmin() as admin:

@@ -299,6 +299,7 @@ def test_a_running_message_survives_a_new_consumer(broker, admin, name, monkeypa
     wait_for(lambda: admin.describe_queue(name).workers == 0, PATIENCE_S)
 
 
+@pytest.mark.slow
 def test_without_a_node_actors_are_declared_and_sending_fails_as_dramatiq_expects():
     with contextlib.closing(ZBroker(f"127.0.0.1:{free_ports()}", delivery_timeout=0.1)) as broker:
         note = dramatiq.actor(lambda: None, broker=broker, actor_name="note")

@@ -126,6 +126,7 @@ def test_a_name_that_is_slow_to_look_up_holds_nobody_up(monkeypatch: pytest.Monk
         released.set()
 
 
+@pytest.mark.slow
 def test_a_log_that_was_rewritten_is_told_once_and_read_on_from_there() -> None:
     """n2 comes to lead without the last two records, and has taken another."""
 

@@ -52,6 +52,7 @@ def test_the_first_poll(broker: FakeBroker) -> None:
     everywhere(once, 10)
 
 
+@pytest.mark.slow
 def test_the_poll_after_an_error(broker: FakeBroker) -> None:
     with Consumer(broker.server, "t", start=99) as consumer:
 

@@ -96,6 +96,7 @@ def test_gaps_in_the_wifi_and_restarts_give_no_warning(start, state, count, capl
     assert warnings(caplog) == []
 
 
+@pytest.mark.slow
 def test_a_partition_is_blamed_only_while_other_nodes_answer(caplog):
     world = SimCluster(1)
     start_producer(world)

@@ -31,6 +31,7 @@ def results(test):
     return [(record.key, record.value["metric"], record.value["value"]) for record in test.read("metrics")]
 
 
+@pytest.mark.slow
 def test_aliases_belong_to_their_sender_and_last_until_the_next_birth(test):
     send(test, "NBIRTH/a", {"name": "on", "alias": 0, "type": BOOLEAN, "flag": False})
     send(test, "DBIRTH/a/oven", {"name": "celsius", "alias": 1, "type": FLOAT, "short_float": 0.0})

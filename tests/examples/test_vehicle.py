@@ -65,6 +65,7 @@ def simulate(program=VEHICLE / "minutes.py"):
     return runpy.run_path(str(program))["app"].simulate(partitions=1)
 
 
+@pytest.mark.slow
 def test_an_upload_after_a_holiday_corrects_its_minute_and_raises_its_alarm():
     test = simulate()
     start = test.now

@@ -1,5 +1,6 @@
 """What the members of groups can make a coordinator match and keep."""
 
+import pytest
 from groups.coordinator_harness import CoordinatorHarness, assigned_partitions
 from groups.simulated_group import catalog
 
@@ -19,6 +20,7 @@ def test_patterns_that_cost_too_much_are_refused_before_they_are_matched():
     assert len(assigned_partitions(harness.beat("modest", 0, "*.temp"))) == 200
 
 
+@pytest.mark.slow
 def test_the_patterns_of_all_members_count_together_and_equal_ones_once():
     harness = CoordinatorHarness(**TOPICS)
     patterns = [f"*{number}*" for number in range(100)]

@@ -49,6 +49,7 @@ def test_a_new_segment_counts_only_once_the_sealed_one_and_its_name_are_on_disk(
     assert mine[:4] == [f"flush {first}", f"write {second}", f"flush {second}", "flush_folder 0"]
 
 
+@pytest.mark.slow
 def test_the_names_of_a_new_log_and_its_folders_outlive_a_power_loss(simulated: World) -> None:
     for seed in range(30):
         world = World(None, seed)
@@ -208,6 +209,7 @@ def test_an_epoch_begins_once_a_full_disk_has_room(simulated: World) -> None:
     assert world.log.last_epoch == 5
 
 
+@pytest.mark.slow
 def test_a_disk_with_room_for_less_than_was_refused_is_full_still(simulated: World) -> None:
     world = simulated
     world.open(msgspec.structs.replace(SMALL, segment_size=1 << 30))
@@ -693,6 +695,7 @@ def test_bad_blocks_are_not_the_end(simulated: World) -> None:
     assert world.log.end_offset == 8
 
 
+@pytest.mark.slow
 def test_a_flipped_bit_is_never_served(simulated: World) -> None:
     for seed in range(40):
         world = World(None, seed)

@@ -191,6 +191,7 @@ def test_a_crash_does_not_hide_a_loss():
             assert world.log.damaged == [(0, 1)], (operation, seed)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("deleted", [FOLDER, "topics/t"])
 def test_a_deleted_log_is_not_lost(deleted):
     ends = set()

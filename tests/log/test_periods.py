@@ -104,6 +104,7 @@ def put_back(world, maps):
 # Cost ---
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("segment_size", [8000, 1 << 20], ids=["sealed", "active"])
 @pytest.mark.parametrize("strays", [(), (5, YEAR_2099)], ids=["right_clocks", "wrong_clocks"])
 def test_an_hour_costs_the_same_with_ten_times_the_later_records(segment_size, strays):
@@ -122,6 +123,7 @@ def test_an_hour_costs_the_same_with_ten_times_the_later_records(segment_size, s
     assert read_with_more < 1.2 * read
 
 
+@pytest.mark.slow
 def test_writes_make_no_map_and_a_restart_keeps_the_maps(log):
     write_hours(log, range(10))
     log.close()

@@ -163,6 +163,7 @@ def test_only_what_lies_behind_the_checkpoint_is_scanned(world: World) -> None:
     assert 0 < opened.scanned_bytes <= sum(header.size for header, _ in world.appended[-2:])
 
 
+@pytest.mark.slow
 def test_rolling_checkpoints_so_that_a_scan_stays_short(world: World) -> None:
     world.fill(200)
     assert world.crash().scanned_bytes <= 2 * SMALL.segment_size

@@ -45,6 +45,7 @@ def test_logs_that_are_written_at_different_times_share_a_flush_within_the_inter
     assert flushed_offsets(node) == {3}
 
 
+@pytest.mark.slow
 def test_what_is_written_during_a_shared_flush_belongs_to_the_next(node):
     node.write_to_all()
     node.tick(INTERVAL)

@@ -36,6 +36,7 @@ def append_value(world, value, headers=()):
 # How much ---
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fsync", ["always", "interval"])
 def test_few_small_flushes_change_the_size_of_the_file(simulated, fsync):
     world = simulated
@@ -249,6 +250,7 @@ def test_any_subset_of_the_sectors_of_an_overwrite():
         assert world.read_all() == (world.kept(0, end), []), arrived
 
 
+@pytest.mark.slow
 def test_the_simulated_disk_keeps_any_subset_of_the_sectors_of_an_overwrite():
     found = set()
     for seed in range(200):

@@ -235,6 +235,7 @@ BAD_PACKETS = {
 }
 
 
+@pytest.mark.slow
 def test_a_bad_packet_ends_its_connection_with_its_reason(rig):
     found = {}
     for name, (data, _) in BAD_PACKETS.items():

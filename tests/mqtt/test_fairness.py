@@ -224,6 +224,7 @@ def test_a_client_id_beyond_the_tables_max_batch_does_not_end_the_server(rig):
     assert "would not outlast a fail-over" in rig.log
 
 
+@pytest.mark.slow
 def test_many_subscriptions_in_a_row_do_not_each_save_all_partitions(rig):
     rig.cluster.add_partitions("mqtt", 63)
     rig.restart()

@@ -81,6 +81,7 @@ def test_a_successor_does_not_carry_out_what_its_predecessor_has_shown(rig, is_e
     assert len(sessions(rig)) == 5
 
 
+@pytest.mark.slow
 def test_retained_messages_stay_deleted_after_a_crash_and_their_records_stay(rig):
     topics = [b"meter/%d" % number for number in range(1200)] + [b"meters"]
     rig.cluster.produce("mqtt", [(topic, b"1", RETAIN) for topic in topics])

@@ -103,6 +103,7 @@ def test_an_empty_buffer_takes_any_one_message(new_rig):
     assert not client.is_closed
 
 
+@pytest.mark.slow
 def test_a_client_that_asks_and_never_reads_is_disconnected(new_rig):
     rig = new_rig(unsent_bytes=1000)
     client = rig.connect("a")

@@ -226,6 +226,7 @@ def test_the_age_in_a_standbys_line_suits_released_servers_and_may_be_missing():
     assert lines.read_line(line.replace(b"+4200", b"")) == (client, (1883,), len(line) - 5, 0)
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux tells a connection's age")
 def test_the_kernel_tells_how_long_a_closed_connection_has_waited():
     with socket.create_server(("127.0.0.1", 0)) as listener:

@@ -134,6 +134,7 @@ def test_small_messages_with_qos_0_wait_behind_large_ones(rig, large, small):
     assert rig.counts("dropped_messages_total") == {}
 
 
+@pytest.mark.slow
 def test_a_client_that_stays_too_slow_lags_by_a_few_large_messages_at_most(new_rig):
     rig = new_rig(unsent_bytes=16_000, backlog=5)
     client = paused_subscriber(rig)

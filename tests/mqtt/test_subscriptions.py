@@ -17,6 +17,7 @@ def names(levels):
     ]
 
 
+@pytest.mark.slow
 def test_live_and_retained_messages_match_as_the_plain_rule_says(rig):
     topics = names(["a", "a.", "", "$s"])
     filters = [name for name in names(["a", "", "$s", "+", "#"]) if not filter_problem(name)]

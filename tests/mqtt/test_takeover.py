@@ -208,6 +208,7 @@ def test_an_added_partition_begins_at_0(rig):
     assert retained(rig) == {"a": b"moved"}
 
 
+@pytest.mark.slow
 def test_earlier_records_keep_their_routes(new_rig):
     rig = new_rig(routes={"plant/#": "old"}, backlog=1)
     away(rig)

@@ -22,6 +22,7 @@ def take_turns(rig, hosts, pause, **options):
     return clients
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("hosts", "pause", "options"),
     [([ONE, OTHER] * 2, 30, {}), ([ONE, OTHER] * 2, 0, {"node": "n2", "persistent": True}), ([ONE] * 11, 2, {})],
@@ -51,6 +52,7 @@ def test_a_device_that_closes_its_connections_is_no_alarm(rig):
     assert listed(rig) == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("end", [lambda rig: rig.run(302), lambda rig: rig.restart()], ids=["time", "fail-over"])
 def test_twins_leave_the_list_when_their_take_overs_have_ceased(rig, end):
     take_turns(rig, [ONE, OTHER] * 2, 0)

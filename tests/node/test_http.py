@@ -75,6 +75,7 @@ def ask(
             return answer.read().decode()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "host",
     [
@@ -87,6 +88,7 @@ def test_the_node_s_own_names_are_answered_to(served: Served, host: str) -> None
     assert served.ask(f"Host: {host}").startswith("HTTP/1.0 200 ")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "host",
     [
@@ -108,6 +110,7 @@ def test_dns_rebinding_learns_nothing(served: Served, host: str, path: str) -> N
     assert "\x1b" not in answer
 
 
+@pytest.mark.slow
 def test_the_name_to_add_is_one_that_the_configuration_takes(served: Served) -> None:
     answer = served.ask("Host: Lab2.example.org:20004")
     assert "'lab2.example.org' is not known" in answer
@@ -126,6 +129,7 @@ def test_head_is_answered_like_get_without_a_body(served: Served, path: str, hos
     assert headers("HEAD") == (wanted, "")
 
 
+@pytest.mark.slow
 def test_one_name_that_is_known_does_not_help_another(served: Served) -> None:
     assert " 421 " in served.ask("Host: localhost", "Host: page.example")
 
@@ -136,12 +140,14 @@ def test_a_request_without_a_name_comes_from_no_browser(served: Served, version:
     assert " 200 " in served.ask(*headers, version=version)
 
 
+@pytest.mark.slow
 def test_no_page_of_another_origin_may_read_the_answer(served: Served) -> None:
     answer = served.ask("Host: 127.0.0.1", "Origin: http://page.example")
     assert " 200 " in answer
     assert "access-control" not in answer.lower()
 
 
+@pytest.mark.slow
 def test_the_log_tells_of_a_refused_name_once_a_minute(served: Served, monkeypatch: pytest.MonkeyPatch) -> None:
     for number in range(20):
         served.ask(f"Host: page{number}.example")
@@ -175,6 +181,7 @@ def test_a_client_that_disconnects_early_is_not_logged(
     assert capfd.readouterr().err == ""
 
 
+@pytest.mark.slow
 def test_metrics_are_made_once_for_all_who_ask(served: Served, monkeypatch: pytest.MonkeyPatch) -> None:
     made: list[NodeMetrics] = []
     monkeypatch.setattr(http, "exposition", lambda snapshot: made.append(snapshot) or b"text")
@@ -222,6 +229,7 @@ def test_a_node_that_cannot_write_is_not_healthy(served: Served, snapshot: NodeM
     assert served.ask("Host: node1").split()[1] == status
 
 
+@pytest.mark.slow
 def test_idle_connections_shut_nobody_out(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(http_server, "REQUESTS_MAX", 3)
     served = Served()
@@ -236,12 +244,14 @@ def test_idle_connections_shut_nobody_out(monkeypatch: pytest.MonkeyPatch) -> No
         assert silent[-1].recv(12) == b"HTTP/1.0 200"
 
 
+@pytest.mark.slow
 def test_headers_past_the_limit_are_refused(served: Served, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(http_server, "HEADERS_BYTES_MAX", 1000)
     assert " 200 " in served.ask(*[f"Cookie: {'x' * 300}"] * 3)
     assert " 431 " in served.ask(*[f"Cookie: {'x' * 300}"] * 4)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("path", ["/health", "/metrics"])
 def test_no_page_quotes_a_record_or_a_programs_output(served: Served, path: str) -> None:
     codes = ("queue_dead_jobs", "schema_violations", "of_a_newer_node")

@@ -49,6 +49,7 @@ def run(files, count):
     return {int(done.request.owner): done.result for done in completions}
 
 
+@pytest.mark.slow
 def test_requests_of_different_lengths_take_one_flush_for_each_step():
     files = CountingFiles(shares=True)
     assert run(files, 40) == {number: number % 4 for number in range(40)}

@@ -234,6 +234,7 @@ def test_a_killed_process_is_gone_at_once_and_up_again_when_it_is_back(
     assert sorted(took)[2] < 0.1
 
 
+@pytest.mark.slow
 def test_what_is_sent_to_a_peer_that_is_gone_never_reaches_its_next_process(
     ports: tuple[int, int],
 ) -> None:

@@ -60,6 +60,7 @@ def test_the_metadata_log_grows_and_records_do_not(files):
         files.write("0.log", 0, [b"x"])
 
 
+@pytest.mark.slow
 def test_each_log_can_save_a_snapshot_of_many_producers(files):
     for log in [*range(8)] * 2:
         files.make_folder(f"topics/t/{log}")

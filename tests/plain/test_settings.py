@@ -43,6 +43,7 @@ def test_dev_keeps_clear_of_its_other_ports(tmp_path, nodes, port, kafka):
     assert len({config.load(file).plain.port for file in files.values()}) == nodes
 
 
+@pytest.mark.slow
 def test_a_taken_port_is_a_problem_and_stops_nothing(tmp_path, monkeypatch):
     monkeypatch.setattr(gateway_process, "BIND_TIMEOUT_S", 0)
     events = []

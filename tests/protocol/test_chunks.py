@@ -58,6 +58,7 @@ def test_slices_have_the_same_records_and_a_bounded_size(first):
     assert max(len(offsets) for offsets, _ in slices) < SLICE_BYTES / 6
 
 
+@pytest.mark.slow
 def test_a_record_with_too_many_headers_is_refused_before_it_is_decoded():
     assert len(list(batch_of([(0, None, None, (("", None),) * HEADERS_MAX)]).slices(0))) == 1
     with pytest.raises(InvalidRecord, match="50,001 headers") as refused:

@@ -8,6 +8,7 @@ from zbroker.protocol.batch import HEADER_SIZE, decode_records, finish_batch, re
 from zbroker.protocol.chunks import Batch
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("count", "size"), [(1, 1), (5000, 1), (2, 200_000)])
 def test_a_str_is_read_as_its_bytes(count, size):
     value = b"\xb0C" * size

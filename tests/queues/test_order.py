@@ -231,6 +231,7 @@ def test_partitions_take_turns():
     assert [taken.count(partition) for partition in range(3)] == [10, 10, 10]
 
 
+@pytest.mark.slow
 def test_more_large_batches_than_fit_in_memory_are_not_read_over_and_over(monkeypatch):
     monkeypatch.setattr(reader, "CACHE_BYTES", 16 * 12_000)
     world = World({"t": 40})

@@ -78,6 +78,7 @@ def bytes_for_a_job(world, held):
     return sum(len(key) + len(value) for _, key, value, _ in world.written[before:]) / 50
 
 
+@pytest.mark.slow
 def test_what_a_job_stores_does_not_grow_with_the_jobs_in_hand():
     world = World()
     assert bytes_for_a_job(world, 900) < 1.2 * bytes_for_a_job(World(), 20)

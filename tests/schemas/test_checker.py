@@ -232,6 +232,7 @@ def test_an_inferred_schema_takes_rare_types_for_mistakes():
         infer_schema([msgspec.msgpack.encode({"a": 1})], "json")
 
 
+@pytest.mark.slow
 def test_an_inferred_schema_stays_within_the_limits():
     value = json.dumps({f"a{n}": {f"b{m}": 1 for m in range(50)} for n in range(50)}).encode()
     document = infer_schema([value], "json")

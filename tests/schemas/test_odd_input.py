@@ -73,6 +73,7 @@ def test_decimal_steps_are_exact():
     assert checker.misfits([b"1.11", b"300.52", b"1.115", b"1" + b"0" * 400]) == [2]
 
 
+@pytest.mark.slow
 def test_the_quick_check_takes_nothing_that_the_library_refuses():
     types = ["null", "boolean", "integer", "number", "string", "object", ["integer", "number"], ["string", "null"]]
     limits = [{}, {"minimum": 1}, {"maximum": 0.5}, {"exclusiveMinimum": 0}, {"exclusiveMaximum": 1}]

@@ -58,6 +58,7 @@ def test_requests_at_the_same_time_leave_the_reserve_of_queues_at_any_node(monke
     assert findings(scenario) == []
 
 
+@pytest.mark.slow
 def test_partitions_have_a_reserve(monkeypatch):
     scenario, user = site(monkeypatch)
     monkeypatch.setattr("zbroker.metadata.controller.partition_limit.MAX_PARTITIONS", 100)

@@ -2,6 +2,7 @@
 
 import shlex
 
+import pytest
 from simulation.scenario import Scenario
 
 from zbroker.protocol.messages import Fetch
@@ -20,6 +21,7 @@ def test_not_leader_gives_the_address_of_the_leader():
     )
 
 
+@pytest.mark.slow
 def test_a_topic_s_name_does_not_become_an_option():
     scenario = Scenario()
     scenario.admin.create_topic("--help", replicas=1)

@@ -150,6 +150,7 @@ def test_a_change_of_the_controller_is_no_pause():
         assert allowances(scenario) == {0}
 
 
+@pytest.mark.slow
 def test_a_controller_without_a_majority_soon_stops_naming_itself_to_clients():
     scenario = Scenario()
     starve_all(scenario, pause=3, seconds=10)

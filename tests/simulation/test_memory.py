@@ -59,12 +59,14 @@ def test_a_deleted_partition_is_freed_without_the_collector() -> None:
         gc.enable()
 
 
+@pytest.mark.slow
 def test_the_controller_keeps_no_note_of_a_deleted_topic() -> None:
     site = Site()
     site.delete()
     assert not census(site.cluster.up[0].broker)["ClusterState.changed_partitions"]
 
 
+@pytest.mark.slow
 def test_a_node_forgets_closed_connections() -> None:
     site = Site()
     hello = frames.encode(messages.Hello(software="device"))
@@ -118,6 +120,7 @@ def test_an_admin_client_forgets_a_topic_that_does_not_exist() -> None:
 # A consumer of a pattern ---
 
 
+@pytest.mark.slow
 def test_a_consumer_keeps_nothing_of_a_deleted_topic_in_the_end(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(fetcher, "GONE_TOPICS_KEPT", 20.0)
     site = Site()

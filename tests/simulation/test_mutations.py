@@ -527,12 +527,14 @@ def vote_twice_around_a_restart() -> Scenario:
     return scenario
 
 
+@pytest.mark.slow
 def test_a_voter_that_starts_anew_does_not_vote_again() -> None:
     """The simulation meets this one too rarely to find it: a stale request has to come just then."""
     scenario = vote_twice_around_a_restart()
     assert scenario.invariants.checks["election-safety vote states"] > 0
 
 
+@pytest.mark.slow
 def test_votes_that_are_forgotten_at_the_start_are_noticed(monkeypatch: Patch) -> None:
     forget_votes_at_start(monkeypatch)
     with pytest.raises(InvariantViolated, match=r"election-safety: n. voted for n. in epoch"):

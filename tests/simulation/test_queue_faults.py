@@ -22,6 +22,7 @@ def test_a_coordinator_hears_of_a_leader_that_is_elected_right_after_its_start()
     scenario.done(scenario.put())
 
 
+@pytest.mark.slow
 def test_a_frozen_worker_knows_that_its_job_is_lost_before_another_gets_it() -> None:
     scenario = QueueScenario({"lease": "1s"}, nodes=1)
     slow = scenario.worker(handler=lambda _attempt: (60 * SECOND, "ack", None))
@@ -46,6 +47,7 @@ def test_a_request_that_comes_late_releases_nothing() -> None:
     assert not other.attempts
 
 
+@pytest.mark.slow
 def test_a_coordinator_that_is_cut_off_confirms_no_ack() -> None:
     scenario = QueueScenario()
     worker = scenario.worker(handler=lambda _attempt: (200 * MS, "ack", None))
@@ -94,6 +96,7 @@ def test_a_worker_that_starts_cut_off_from_its_coordinator_is_told_and_can_try_a
     scenario.done(jobs)
 
 
+@pytest.mark.slow
 def test_a_worker_that_leaves_twice_fails_its_job_once() -> None:
     scenario = QueueScenario(nodes=1)
     worker = scenario.worker(handler=lambda _attempt: (60 * SECOND, "ack", None))

@@ -242,6 +242,7 @@ def test_a_mistake_is_noticed(monkeypatch: Patch, mistake, rule: str, profile: s
     pytest.fail(f"{rule} has not noticed in {SEEDS} seeds: {mistake.__doc__} {seen[:3]}")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("mistake", "rule", "script"), RARE, ids=[each[0].__name__ for each in RARE])
 def test_a_rare_mistake_is_noticed_by_script(monkeypatch: Patch, mistake, rule: str, script) -> None:
     mistake(monkeypatch)

@@ -71,6 +71,7 @@ def test_a_delayed_job_outlives_its_retention_through_fail_overs_and_that_is_sai
     assert scenario.describe().lost == 0
 
 
+@pytest.mark.slow
 def test_jobs_wait_for_their_first_worker() -> None:
     scenario = aging()
     jobs = scenario.put(3)

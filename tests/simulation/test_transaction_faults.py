@@ -79,6 +79,7 @@ def test_compaction_lets_no_aborted_record_replace_a_committed_one() -> None:
     assert scene.read()[:-2] == app.transactions[1].values
 
 
+@pytest.mark.slow
 def test_nothing_expires_before_it_can_be_read() -> None:
     scene = TransactionScenario(retention="1s", segment_age="1s")
     scene.observer.aging.add("t")
@@ -93,6 +94,7 @@ def test_nothing_expires_before_it_can_be_read() -> None:
 # Late messages ---
 
 
+@pytest.mark.slow
 def test_a_batch_behind_its_marker_opens_nothing() -> None:
     scene = TransactionScenario()
     app = scene.app(keeps_epoch=True)
@@ -105,6 +107,7 @@ def test_a_batch_behind_its_marker_opens_nothing() -> None:
     assert isinstance(answer[0], InvalidTransactionState)
 
 
+@pytest.mark.slow
 def test_a_marker_that_overtakes_the_coordinators_answer_voids_it() -> None:
     scene = TransactionScenario()
     app = scene.app(keeps_epoch=True)
@@ -119,6 +122,7 @@ def test_a_marker_that_overtakes_the_coordinators_answer_voids_it() -> None:
     assert isinstance(answer[0], InvalidTransactionState)
 
 
+@pytest.mark.slow
 def test_a_marker_that_overtakes_the_answer_about_an_offset_voids_it() -> None:
     scene = TransactionScenario()
     app = scene.app()
@@ -132,6 +136,7 @@ def test_a_marker_that_overtakes_the_answer_about_an_offset_voids_it() -> None:
     assert scene.position() == -1
 
 
+@pytest.mark.slow
 def test_a_late_commit_does_not_end_the_next_transaction() -> None:
     scene = TransactionScenario()
     app = scene.app()
@@ -145,6 +150,7 @@ def test_a_late_commit_does_not_end_the_next_transaction() -> None:
     scene.settle()
 
 
+@pytest.mark.slow
 def test_a_late_copy_of_a_marker_does_not_end_the_next_transaction() -> None:
     scene = TransactionScenario()
     app = scene.app(keeps_epoch=True)
@@ -195,6 +201,7 @@ def test_a_new_coordinator_sends_the_markers_that_are_missing() -> None:
     assert (scene.read(scene.far), scene.position()) == (app.current.values[:1], 5)
 
 
+@pytest.mark.slow
 def test_a_marker_that_dies_with_its_leader_is_sent_to_the_next() -> None:
     scene = TransactionScenario()
     app = scene.app()

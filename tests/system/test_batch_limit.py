@@ -63,6 +63,7 @@ def test_the_memory_that_a_refusal_advises_is_enough():
     alter(scenario, max_batch="100MiB")
 
 
+@pytest.mark.slow
 def test_a_node_that_returns_with_a_small_limit_is_a_finding_and_blocks_no_other_change():
     scenario = Scenario(max_batch="32MiB")
     assert findings(scenario.leader) == []

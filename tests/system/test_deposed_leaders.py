@@ -126,6 +126,7 @@ def question_of(name: str) -> tuple[Callable[[], Request], Any]:
     return make, None if body is None else bytearray(body)
 
 
+@pytest.mark.slow
 def test_a_deposed_leader_does_not_say_that_records_are_deleted() -> None:
     """Its successor has them still; whether they go is not known."""
     scenario = Scenario()
@@ -157,6 +158,7 @@ def test_a_leader_refuses_for_good_once_its_replicas_confirm_it() -> None:
     scenario.heal()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("what", [does_not_pass, hears_nobody, reaches_nobody])
 def test_a_deposed_leader_leaves_out_of_its_stats_what_it_may_not_lead(
     what: Callable[[Scenario, Machine], None],
@@ -232,6 +234,7 @@ def test_a_leader_alone_in_its_isr_asks_the_controller_whether_an_eligible_repli
     assert answers[0].code == "not_leader"
 
 
+@pytest.mark.slow
 def test_the_last_node_that_is_left_still_says_where_its_log_ends() -> None:
     scenario, leader, _ = left_alone()
     for machine in scenario.cluster.up:

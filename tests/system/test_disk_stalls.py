@@ -53,6 +53,7 @@ def test_others_lead_for_a_node_whose_disk_stalls(controls: bool) -> None:
     scenario.heal()
 
 
+@pytest.mark.slow
 def test_a_follower_whose_disk_stalls_holds_records_up_for_no_longer_than_it_may_lag() -> None:
     scenario = Scenario()
     follower = scenario.followers[0]

@@ -106,6 +106,7 @@ def test_a_record_above_the_clusters_level_is_never_written():
     assert quorum.replica.log.end_offset == end
 
 
+@pytest.mark.slow
 def test_a_snapshot_has_a_new_field_only_from_its_level_on():
     state = Scenario().controller.broker.metadata.copy()
     state.users_version = 5
@@ -119,6 +120,7 @@ def test_a_snapshot_has_a_new_field_only_from_its_level_on():
     assert fields()["users_version"] == 5
 
 
+@pytest.mark.slow
 def test_a_higher_level_keeps_the_last_known_isr():
     state = Scenario().controller.broker.metadata.copy()
     (partition,) = state.topic_by_name("t").partitions

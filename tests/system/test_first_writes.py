@@ -55,6 +55,7 @@ def test_a_partition_has_no_files_through_elections_and_power_cuts_until_its_fir
     assert nodes_with(scenario, TOPICS_FOLDER) == nodes_with(scenario, inventory.FOLDER) == ["n1", "n2", "n3"]
 
 
+@pytest.mark.slow
 def test_a_partition_that_is_moved_away_and_back_or_deleted_is_not_lost():
     scenario = Scenario(replicas=1)
     home = scenario.leader
@@ -71,6 +72,7 @@ def test_a_partition_that_is_moved_away_and_back_or_deleted_is_not_lost():
     assert nodes_with(scenario, TOPICS_FOLDER) == nodes_with(scenario, inventory.FOLDER) == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_folder_lost", [False, True])
 def test_a_topic_that_was_deleted_while_a_node_was_down_leaves_no_entry(is_folder_lost):
     scenario = Scenario()

@@ -75,6 +75,7 @@ def test_a_follower_of_an_older_epoch_does_not_move_the_high_watermark() -> None
     assert sent.value not in found
 
 
+@pytest.mark.slow
 def test_a_topic_made_again_while_a_replica_was_away() -> None:
     """KIP-516: nothing of the old topic shows under its name, and its lower epoch is not ignored."""
     scenario = Scenario()

@@ -27,6 +27,7 @@ def position(client):
     return fetcher.merger.position
 
 
+@pytest.mark.slow
 @CLOCKS
 def test_a_consumer_that_starts_before_the_node_gets_no_old_record(clock_error):
     scenario = Scenario(nodes=1, steady=True)

@@ -55,6 +55,7 @@ def test_no_replica_gives_up_its_log_while_no_other_leads(monkeypatch):
     assert len(scenario.values()) == 1
 
 
+@pytest.mark.slow
 def test_unreadable_records_are_not_reported_as_damaged():
     scenario = Scenario()
     scenario.takes()

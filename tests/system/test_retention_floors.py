@@ -75,6 +75,7 @@ def test_records_stay_from_the_oldest_unfinished_or_dead_job_on_and_a_finding_sa
     assert site.findings() == {}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "request_",
     [
@@ -93,6 +94,7 @@ def test_the_slowest_queue_holds_a_topic_until_it_lets_go(request_):
     assert site.starts(3) == {2}
 
 
+@pytest.mark.slow
 def test_a_name_that_is_used_again_does_not_inherit_a_floor():
     site = Site()
     site.admin.call(m.AlterTopic(name="t", settings={"retention": "forever", "segment_age": "1s"}))
@@ -105,6 +107,7 @@ def test_a_name_that_is_used_again_does_not_inherit_a_floor():
     assert site.starts() == {0}
 
 
+@pytest.mark.slow
 def test_size_deletes_in_spite_of_a_hold_and_the_loss_is_a_finding():
     site = Site()
     site.fill(3)

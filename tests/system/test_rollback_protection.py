@@ -325,6 +325,7 @@ def test_all_nodes_are_put_back_from_copies_made_in_turn_and_the_newest_goes_on(
     assert len(scenario.values()) == 3, "as many as there were when the newest copy was made"
 
 
+@pytest.mark.slow
 def test_nobody_is_given_up_while_there_is_a_majority() -> None:
     scenario = Scenario()
     victim = scenario.followers[0]
@@ -444,6 +445,7 @@ def test_the_only_voter_goes_on_with_an_older_copy_and_takes_the_records_of_the_
     assert all(machine.is_up for machine in scenario.cluster.machines.values())
 
 
+@pytest.mark.slow
 def test_a_copy_from_when_its_node_voted_alone_is_refused_by_a_cluster_with_more_voters() -> None:
     scenario = Scenario(nodes=3, voters=1, replicas=3, min_insync=1)
     first = scenario.cluster.machines["n1"]

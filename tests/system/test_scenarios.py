@@ -95,6 +95,7 @@ def test_a_replica_that_had_nothing_to_do_for_long_stays_in_sync() -> None:
     scenario.heal()
 
 
+@pytest.mark.slow
 def test_a_node_that_stops_does_not_spin() -> None:
     """While its metadata log is being closed, no election is due: its loop would not sleep."""
     cluster = SimulatedCluster(1)
@@ -210,6 +211,7 @@ def test_a_node_that_was_taken_for_dead_while_it_registered_registers_again() ->
     scenario.heal()
 
 
+@pytest.mark.slow
 def test_a_controller_that_is_stopped_while_it_registers_stops() -> None:
     """It is registered after that, and opens nothing any more."""
     scenario = Scenario()
@@ -257,6 +259,7 @@ def test_leaderships_go_back_one_after_the_other() -> None:
     assert led() == wanted
 
 
+@pytest.mark.slow
 def test_a_stopping_leader_that_is_deposed_does_not_take_its_epoch_for_the_newest(monkeypatch) -> None:
     """It would tell a reader of the next epoch that the cluster has lost its records."""
     scenario = Scenario()

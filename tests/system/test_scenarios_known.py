@@ -224,6 +224,7 @@ def test_a_power_failure_of_all_machines_loses_nothing_that_was_acknowledged(see
 # A voter's metadata are harmed ---
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("lost", ["vote", "log"])
 def test_a_voter_without_what_it_promised_stops_until_it_is_replaced(lost: str) -> None:
     """It has voted, and acknowledged: with neither on its disk it must not take part as the voter that it was."""

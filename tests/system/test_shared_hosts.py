@@ -56,6 +56,7 @@ def test_new_disks_in_a_minority_of_the_voters_form_no_second_cluster() -> None:
     cluster.run_until(lambda: all(each.broker.metadata.cluster_id == cluster_id for each in cluster.up), 40, "all join")
 
 
+@pytest.mark.slow
 def test_nodes_of_both_versions_form_a_cluster_for_a_restore() -> None:
     cluster = released_cluster(FOUR)
     upgrade(cluster.machines["n1"])

@@ -57,6 +57,7 @@ def behind(scenario: Scenario) -> Machine:
     return machine
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("request_", [Fetch(topic="new"), Stats(topic="new"), Produce(topic="new")])
 def test_a_node_with_old_metadata_refuses_no_request_for_a_new_topic(request_: Request) -> None:
     scenario = Scenario()
@@ -94,6 +95,7 @@ def test_a_node_with_slow_links_finds_a_topic_that_was_just_created() -> None:
     scenario.heal()
 
 
+@pytest.mark.slow
 def test_a_coordinator_commits_and_finds_positions_in_topics_that_it_does_not_know_yet() -> None:
     scenario = Scenario()
     assert scenario.controller is not None

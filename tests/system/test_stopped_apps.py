@@ -37,6 +37,7 @@ def found_after(site, seconds):
     return [one for one in findings if one.code == "app_without_workers"]
 
 
+@pytest.mark.slow
 def test_a_missing_app_is_a_warning_after_a_while_and_over_a_reboot_but_not_for_ever():
     site = site_with_app()
     site.batch(1)
@@ -52,6 +53,7 @@ def test_a_missing_app_is_a_warning_after_a_while_and_over_a_reboot_but_not_for_
     assert not found_after(site, 20)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("nodes", [1, 3])
 def test_the_finding_needs_unread_input_and_ends_with_a_worker(nodes):
     site = site_with_app(nodes)
@@ -62,6 +64,7 @@ def test_the_finding_needs_unread_input_and_ends_with_a_worker(nodes):
     assert not found_after(site, 2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("notes", [(APP_NOTE, APP_NOTE), (BY_HAND_NOTE, APP_NOTE)])
 def test_an_app_that_nobody_expects_to_run_is_no_finding(notes):
     site = site_with_app(notes=notes)

@@ -83,6 +83,7 @@ def test_jobs_that_always_take_long_are_no_finding(site):
         site.work(ack=[job.receipt], max_jobs=0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("jobs", "asks"), [(2, {}), (4, {"max_jobs": 1, "partitions": {"t": []}})], ids=["none waits", "a thread is free"]
 )

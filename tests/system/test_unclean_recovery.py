@@ -219,6 +219,7 @@ def test_recovery_waits_for_a_replica_until_a_person_gives_it_up() -> None:
     made_equal(scenario)
 
 
+@pytest.mark.slow
 def test_a_disk_that_is_lost_in_the_power_failure_is_not_waited_for() -> None:
     scenario = Scenario(nodes=4, voters=1, replicas=3, fsync="never", min_insync=1)
     others = [machine for machine in scenario.followers if machine.name != "n1"]
@@ -359,6 +360,7 @@ def test_recovery_goes_on_when_the_controller_dies_at_any_step(step: Callable[[S
     made_equal(scenario)
 
 
+@pytest.mark.slow
 def test_the_feature_level_rises_by_itself() -> None:
     """A cluster that an older version formed writes the newer records once every node understands them."""
     scenario = Scenario(fsync="never")

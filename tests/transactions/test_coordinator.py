@@ -269,6 +269,7 @@ def test_a_busy_producer_writes_two_records_for_a_transaction(bench):
     assert not bench.c.decided
 
 
+@pytest.mark.slow
 def test_idle_ids_are_listed_in_pages_and_expire_a_few_at_a_time(bench):
     names = [f"job-{number}" for number in range(1500)]
     for name in names:

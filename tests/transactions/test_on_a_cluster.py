@@ -109,6 +109,7 @@ def test_transactions_follow_each_other_without_a_refusal_a_tick_or_a_third_reco
     assert (site.values(), site.offsets()) == ([b"0", b"2", b"4", b"6", b"8"], ([5], False))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("nodes", [1, 3])
 def test_a_commit_that_is_answered_outlives_a_loss_of_power(nodes):
     site = Site(nodes, fsync="never")
@@ -122,6 +123,7 @@ def test_a_commit_that_is_answered_outlives_a_loss_of_power(nodes):
     assert (site.values(), site.offsets()) == ([b"a"], ([1], False))
 
 
+@pytest.mark.slow
 def test_no_marker_leaves_before_its_decision_is_on_disk_and_it_does_leave_afterwards():
     site = Site()
     site.write(b"a")
@@ -192,6 +194,7 @@ def test_a_partition_without_a_leader_holds_the_next_transaction_until_its_topic
     site.becomes_idle()
 
 
+@pytest.mark.slow
 def test_a_full_disk_delays_an_end_and_a_timeout_and_loses_neither():
     site = Site(1, timeout=2000)
     site.write(b"a")
@@ -208,6 +211,7 @@ def test_a_full_disk_delays_an_end_and_a_timeout_and_loses_neither():
     assert site.write(b"b").details == {"reason": "timeout"}
 
 
+@pytest.mark.slow
 def test_an_operator_lists_and_aborts_and_a_new_instance_finds_nothing_open():
     site = Site(1)
     site.write(b"a")

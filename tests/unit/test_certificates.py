@@ -59,6 +59,7 @@ def test_the_end_is_that_of_the_first_certificate(year):
     assert [end_of(text) for text in (key, chain[:200])] == [None, None]
 
 
+@pytest.mark.slow
 def test_a_half_written_renewal_keeps_the_former_certificate(files, certificate, caplog):
     later = END + timedelta(days=90)
     chain, key = issue(later)

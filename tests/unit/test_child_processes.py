@@ -35,6 +35,7 @@ def start(keeper, script, **options):
         return closing(child), output.readline().strip()
 
 
+@pytest.mark.slow
 def test_a_command_gets_its_input_variables_and_folder(keeper, tmp_path):
     env = os.environ | {"WORD": os.fsdecode(b"\xff\xc3\x84")}
     started, line = start(
@@ -51,6 +52,7 @@ def test_a_command_that_cannot_start_raises(keeper):
         keeper.start(["true", "\0"])
 
 
+@pytest.mark.slow
 def test_a_kill_ends_the_descendants_of_that_command_only(keeper):
     first, escaped = start(keeper, f"{ESCAPE}; sleep 600")
     second, other = start(keeper, f"{ESCAPE}; sleep 600")
@@ -63,6 +65,7 @@ def test_a_kill_ends_the_descendants_of_that_command_only(keeper):
         assert not psutil.pid_exists(int(other))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("status", "may_leave", "runs_on"), [(0, True, True), (1, True, False), (0, False, False)])
 def test_only_a_command_that_succeeds_may_leave_children(keeper, status, may_leave, runs_on):
     script = f"trap 'exit {status}' TERM; {ESCAPE}; sleep 600 & wait"
@@ -107,6 +110,7 @@ def test_a_command_ends_with_its_group_if_keeper_and_guard_are_killed_at_once(ke
         wait_for(lambda: all(map(has_ended, group)), PATIENCE)
 
 
+@pytest.mark.slow
 def test_a_command_is_killed_at_its_last_deadline(keeper):
     started, _ = start(keeper, "trap 'exit 3' TERM; echo; sleep 600 & wait")
     with started as child:

@@ -71,6 +71,7 @@ def test_white_space_inside_a_value_is_kept(tmp_path):
     assert load(tmp_path, "'\xa0a\t'").data.name == "\xa0a\t"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("home", ["~", "$HOME", "${HOME}"])
 def test_paths_know_the_home_folder(home, tmp_path, monkeypatch):
     monkeypatch.setenv("HOME", str(tmp_path))

@@ -37,6 +37,7 @@ def test_every_short_filter_matches_what_its_regular_expression_matches():
         assert {topic for topic in TOPICS if matches(topic_filter, topic)} == topics, topic_filter
 
 
+@pytest.mark.slow
 def test_covering_and_overlapping_are_those_of_the_matched_topics():
     for one, other in itertools.product(FILTERS, repeat=2):
         assert covers(one, other) == (MATCHED[one] >= MATCHED[other]), (one, other)

@@ -86,6 +86,7 @@ def test_sql_has_a_local_zone_that_has_no_name(set_local_zone, tmp_path):
         assert clocks_in_sql("local") == ("01:00 02:00", [])
 
 
+@pytest.mark.slow
 def test_a_zone_that_duckdb_lacks_is_reported():
     assert "no such time zone" in clocks_in_sql("AAA-1BBB,M2.1.0,M8.1.0")[1][0]
 

@@ -47,6 +47,7 @@ class SlowReader(FetcherHarness):
                 self.values[row[1]] = row[2]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("later_key", "expected"), [(b"k", b"new"), (b"other", b"old")])
 def test_the_end_moves_only_if_compaction_has_removed_a_record_before_it(later_key: bytes, expected: bytes) -> None:
     reader = SlowReader()

@@ -375,6 +375,7 @@ def test_a_coordinator_that_is_none_is_looked_for_and_the_application_hears_noth
     assert member.take_record(0)
 
 
+@pytest.mark.slow
 def test_attempts_at_a_coordinator_that_keeps_refusing_come_ever_less_often() -> None:
     member = MemberHarness()
     member.join(0)

@@ -180,6 +180,7 @@ def test_an_iteration_ends_when_its_consumer_is_closed_in_the_loop(broker: FakeB
     assert consumer.position("t", 0) == 3
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not hasattr(os, "fork"), reason="there is no fork")
 def test_an_iteration_is_refused_in_a_forked_child_and_goes_on_in_the_parent(
     broker: FakeBroker,
@@ -423,6 +424,7 @@ def test_a_paused_partition_is_not_at_its_end_before_all_is_handed_out(
     assert to_the_end.ended
 
 
+@pytest.mark.slow
 def test_what_is_held_back_is_not_the_end(to_the_end: Consumer) -> None:
     to_the_end._subscription.session_deadline = -inf  # as that of a member which was frozen
     assert to_the_end.poll(0.1) == []
@@ -434,6 +436,7 @@ def test_what_is_held_back_is_not_the_end(to_the_end: Consumer) -> None:
 # Pausing before a position is known ---
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("resumed", ["at once", "later"])
 def test_a_partition_that_is_paused_when_it_is_assigned_begins_where_it_is_committed(
     coordinator: FakeBroker, groups: FakeGroups, resumed: str

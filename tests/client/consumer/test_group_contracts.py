@@ -326,6 +326,7 @@ def test_members_share_and_hand_over_without_a_record_twice(broker: FakeBroker, 
     assert set(groups.committed().values()) == {50}
 
 
+@pytest.mark.slow
 def test_what_is_not_in_hand_is_given_up_without_the_application(
     broker: FakeBroker, groups: FakeGroups, fill: Fill
 ) -> None:
@@ -339,6 +340,7 @@ def test_what_is_not_in_hand_is_given_up_without_the_application(
             assert len(first.assignment()) == 2
 
 
+@pytest.mark.slow
 def test_an_iteration_over_a_long_batch_gives_up_in_its_middle(
     broker: FakeBroker, groups: FakeGroups, fill: Fill
 ) -> None:
@@ -371,6 +373,7 @@ def test_an_iteration_over_a_long_batch_gives_up_in_its_middle(
         other.close()
 
 
+@pytest.mark.slow
 def test_the_application_hears_in_its_own_thread_and_can_commit_and_seek(
     broker: FakeBroker, groups: FakeGroups, fill: Fill
 ) -> None:
@@ -456,6 +459,7 @@ def test_a_member_that_is_out_hands_out_nothing_is_told_once_and_rejoins(
         assert name not in groups.members
 
 
+@pytest.mark.slow
 def test_a_waiting_member_is_told_at_once(broker: FakeBroker, groups: FakeGroups) -> None:
     with member(broker) as consumer:
         until(lambda: not consumer.poll(0.05) and consumer.assignment(), "joining")
@@ -669,6 +673,7 @@ def test_a_member_that_is_out_cannot_commit_what_it_has_in_hand_however_often_it
     assert groups.committed() == {}
 
 
+@pytest.mark.slow
 def test_a_record_of_before_its_partition_went_and_came_back_is_not_committed(
     broker: FakeBroker, groups: FakeGroups, fill: Fill
 ) -> None:
@@ -739,6 +744,7 @@ def test_options_are_checked_at_once(broker: FakeBroker, options: dict[str, Any]
 # Positions ---
 
 
+@pytest.mark.slow
 def test_positions_and_pauses_are_of_the_time_since_a_partition_was_assigned(
     broker: FakeBroker, groups: FakeGroups, fill: Fill
 ) -> None:
@@ -757,6 +763,7 @@ def test_positions_and_pauses_are_of_the_time_since_a_partition_was_assigned(
         assert len(first.paused()) == 2
 
 
+@pytest.mark.slow
 def test_the_offset_in_the_log_no_more_goes_on_with_what_there_is(
     broker: FakeBroker, groups: FakeGroups, fill: Fill
 ) -> None:
@@ -771,6 +778,7 @@ def test_the_offset_in_the_log_no_more_goes_on_with_what_there_is(
         assert {record.offset for record in take(consumer, 4)} == {20}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("sought", [False, True])
 def test_an_offset_that_does_not_exist_is_never_committed(
     broker: FakeBroker, groups: FakeGroups, fill: Fill, sought: bool
@@ -850,6 +858,7 @@ def test_a_position_in_a_partition_that_does_not_exist_is_an_error(broker: FakeB
 # asyncio ---
 
 
+@pytest.mark.slow
 def test_the_asyncio_face_does_the_same(broker: FakeBroker, groups: FakeGroups, fill: Fill) -> None:
     fill(10)
     heard: list[Any] = []

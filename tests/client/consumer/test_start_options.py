@@ -217,6 +217,7 @@ def test_the_last_records_can_be_asked_for(broker: FakeBroker, count: int, first
         assert take(consumer, 3) == [END - 3, END - 2, END - 1]
 
 
+@pytest.mark.slow
 def test_a_time_can_be_the_end(broker: FakeBroker) -> None:
     with Producer(broker.server) as producer:
         for hour in range(4):

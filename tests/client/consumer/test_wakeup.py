@@ -64,6 +64,7 @@ def test_wakeup_ends_an_asyncio_iteration_too(filled: FakeBroker) -> None:
     asyncio.run(run())
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not hasattr(signal, "setitimer"), reason="there are no timers")
 def test_a_signals_handler_may_wake_a_consumer(broker: FakeBroker) -> None:
     with Consumer(broker.server, "t") as consumer:
@@ -77,6 +78,7 @@ def test_a_signals_handler_may_wake_a_consumer(broker: FakeBroker) -> None:
             signal.signal(signal.SIGALRM, before)
 
 
+@pytest.mark.slow
 def test_who_gives_up_waiting_for_a_record_may_ask_again(filled: FakeBroker) -> None:
     """However often, and wherever it is cancelled."""
 

@@ -160,6 +160,7 @@ def scarce(monkeypatch: pytest.MonkeyPatch, kind: int, failures: float) -> list[
     return asked
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [zmq.DEALER, zmq.PAIR, zmq.SUB])
 def test_a_socket_that_cannot_be_opened_is_tried_again(kind: int, monkeypatch: pytest.MonkeyPatch) -> None:
     with FakeBroker({"t": 1}) as broker:

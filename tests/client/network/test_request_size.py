@@ -78,6 +78,7 @@ def test_a_member_of_a_thousand_partitions_asks_for_its_positions_in_parts() -> 
     assert all(reader.start == 5 for reader in member.fetcher.partitions.values())
 
 
+@pytest.mark.slow
 def test_a_thousand_positions_are_committed_in_parts_and_answered_once() -> None:
     member = large_member()
     answer_offsets(member)
@@ -97,6 +98,7 @@ def test_a_thousand_positions_are_committed_in_parts_and_answered_once() -> None
     assert member.coordinator.committer.committed == {tp(n): 2**62 + n for n in range(MANY)}
 
 
+@pytest.mark.slow
 def test_a_commit_in_parts_ends_with_the_first_error_once_all_are_answered() -> None:
     member = large_member()
     answer_offsets(member)
@@ -111,6 +113,7 @@ def test_a_commit_in_parts_ends_with_the_first_error_once_all_are_answered() -> 
     assert member.coordinator.committer.committed[tp(MANY - 1)] == 2**62 + MANY - 1
 
 
+@pytest.mark.slow
 def test_a_commit_in_parts_ends_once_where_the_member_is_out_or_nobody_answers() -> None:
     member = large_member()
     answer_offsets(member)
@@ -146,6 +149,7 @@ def test_nothing_is_one_part() -> None:
     assert split_partitions({}) == [{}]
 
 
+@pytest.mark.slow
 def test_a_group_of_a_thousand_partitions_is_reset() -> None:
     topic = "t" * 40
     groups = FakeGroups({topic: MANY})
@@ -156,6 +160,7 @@ def test_a_group_of_a_thousand_partitions_is_reset() -> None:
     assert all(len(encode(request)) < HEAD_MAX for request in groups.log)
 
 
+@pytest.mark.slow
 def test_the_metadata_of_four_thousand_topics_are_asked_for_whole() -> None:
     exchange = NetworkClient()
     cluster = MetadataCache((HERE,), exchange, lambda: 0.0)

@@ -57,6 +57,7 @@ def await_subscriptions(pub, subjects):
         missing.discard(pub.recv())
 
 
+@pytest.mark.slow
 def test_a_new_connection_gets_thousands_of_subscriptions(pair):
     pub, subscriber = pair
     subjects = [frames.subject("t", number) for number in range(3000)]
@@ -68,6 +69,7 @@ def test_a_new_connection_gets_thousands_of_subscriptions(pair):
     await_subscriptions(pub, subjects)
 
 
+@pytest.mark.slow
 def test_a_client_subscribes_to_no_more_than_a_node_takes(pair):
     pub, subscriber = pair
     subjects = [frames.subject("t" * 249, number) for number in range(1000, 3000)]

@@ -136,6 +136,7 @@ def test_a_node_that_does_not_tell_its_time_proves_a_fast_clock_with_the_next_up
     assert len(warnings(caplog)) == 1
 
 
+@pytest.mark.slow
 def test_uploads_renew_the_finding_and_it_ends_without_them(site, monkeypatch):
     monkeypatch.setattr(clock_check, "REPORT_AGAIN_S", 3)
     monkeypatch.setattr(outbox_clocks, "REMEMBERED_MS", 6000)

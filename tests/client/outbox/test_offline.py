@@ -218,6 +218,7 @@ def test_a_bad_format_byte_counts_as_damage(nowhere, file, position):
     assert file.with_suffix(".db.damaged-1").read_bytes() == damaged
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(WINDOWS, reason="Windows does not tell a file's blocks")
 @pytest.mark.parametrize("sparse_bytes", [0, store.RESERVE_BYTES_MAX], ids=["new", "left sparse"])
 def test_the_reserve_takes_room_without_fallocate(file, monkeypatch, sparse_bytes):
@@ -254,6 +255,7 @@ def test_a_wal_is_renamed_with_its_file(file):
     assert sorted(path.name for path in file.parent.iterdir()) == ["outbox.db.damaged-1", "outbox.db.damaged-1-wal"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("statement", "error", "sentence"),
     [

@@ -107,6 +107,7 @@ def test_two_devices_from_one_disk_image_lose_and_double_nothing(site):
     assert sorted(site.values()) == sorted(in_image + own)
 
 
+@pytest.mark.slow
 def test_a_lone_record_takes_one_commit_and_its_batch_leaves_after_an_idle_second(site):
     device = site.start_device()
     device.put(b"first")
@@ -352,6 +353,7 @@ def test_offsets_that_go_back_are_reported_as_a_loss(site, caplog):
 # The file ---
 
 
+@pytest.mark.slow
 def test_a_full_outbox_takes_no_records_until_it_has_uploaded_some(site, caplog):
     device = site.start_device(offline=True, limit=100_000)
     with pytest.raises(BufferFull, match=r"is full, at .* \(outbox_bytes\)"):  # noqa: PT012

@@ -613,6 +613,7 @@ def hasty() -> Iterator[None]:
     sys.setswitchinterval(before)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("hasty")
 def test_threads_that_send_and_seal_at_once_lose_and_double_nothing() -> None:
     producer = a_producer(Clock(), batch_bytes=4000)
@@ -749,6 +750,7 @@ def test_many_records_go_into_batches_that_the_topic_takes(keyed: bool) -> None:
     assert group.accepted() == 1000
 
 
+@pytest.mark.slow
 def test_any_number_of_partitions_share_the_buffer() -> None:
     accumulator = an_accumulator(Clock(), buffer_bytes=64 << 20)
     for number in range(5000):

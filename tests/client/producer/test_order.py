@@ -262,6 +262,7 @@ async def fill_the_buffer(broker, producer, values):
     return tasks
 
 
+@pytest.mark.slow
 def test_cancelled_calls_send_nothing_and_hold_up_nobody(broker):
     values = numbers(600, 100)
 
@@ -307,6 +308,7 @@ def test_a_call_behind_a_long_send_many_is_not_refused_as_if_the_buffer_were_ful
     assert broker.values("t", 0) == values
 
 
+@pytest.mark.slow
 def test_waiting_calls_share_the_loops_iterations_and_leave_room_for_other_tasks(broker, monkeypatch):
     monkeypatch.setattr("zbroker.client.aio.producer.LOOP_SLICE", 0.0)
 
@@ -335,6 +337,7 @@ def test_a_task_that_never_waits_lets_the_loop_run(broker):
     asyncio.run(send())
 
 
+@pytest.mark.slow
 def test_calls_in_a_stopped_loop_hold_up_no_other_loop(broker):
     producer = AsyncProducer(broker.server, **SMALL_BUFFER)
     with asyncio.Runner() as stopped:

@@ -70,6 +70,7 @@ def test_what_is_under_way_to_a_frozen_leader_goes_to_the_next_one_with_the_push
     producer.check()
 
 
+@pytest.mark.slow
 def test_a_leader_that_hands_over_costs_a_few_milliseconds() -> None:
     world, producer = started()
     producer.keep_sending()

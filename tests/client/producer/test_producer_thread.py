@@ -197,6 +197,7 @@ def test_a_thread_that_fails_leaves_nobody_waiting(broker: FakeBroker) -> None:
     assert [type(error) for error in heard] == [ClientClosed]
 
 
+@pytest.mark.slow
 def test_what_is_still_open_when_a_producer_closes_fails(broker: FakeBroker) -> None:
     broker.frozen = True
     producer = Producer(broker.server)

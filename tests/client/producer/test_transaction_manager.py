@@ -158,6 +158,7 @@ def test_a_failed_batch_aborts_and_the_producer_never_raises_its_own_epoch(fate)
     assert harness.commit(harness.begin(b"next")) == "committed"
 
 
+@pytest.mark.slow
 def test_a_commit_is_repeated_for_as_long_as_it_takes():
     harness = Harness()
     transaction = harness.begin(b"a")

@@ -67,6 +67,7 @@ def test_a_lock_is_kept_by_renewals_and_then_expires_even_for_a_newcomer():
     assert newcomer.renew()
 
 
+@pytest.mark.slow
 def test_a_restart_of_the_node_neither_shortens_a_lock_nor_keeps_it_for_ever():
     cluster, _ = one_node()
     assert Program(cluster).acquire()
@@ -77,6 +78,7 @@ def test_a_restart_of_the_node_neither_shortens_a_lock_nor_keeps_it_for_ever():
     assert Program(cluster).acquire()
 
 
+@pytest.mark.slow
 def test_a_waiter_measures_the_ttl_itself_if_the_leader_cannot(monkeypatch):
     cluster, _ = one_node()
     monkeypatch.setattr("zbroker.broker.partitions.watermark_history.WatermarkHistory.covers", lambda *_: False)
@@ -90,6 +92,7 @@ def test_a_waiter_measures_the_ttl_itself_if_the_leader_cannot(monkeypatch):
     assert waiter.acquire()
 
 
+@pytest.mark.slow
 def test_the_number_rises_after_compaction_though_the_leaders_clock_is_behind():
     cluster, _ = one_node(tombstone_grace="1s")
     first = Program(cluster)

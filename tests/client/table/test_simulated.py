@@ -139,6 +139,7 @@ def test_conditional_writes_are_not_starved_by_writes_to_other_keys():
     assert not any(ends)
 
 
+@pytest.mark.slow
 def test_a_leader_that_ignores_by_key_still_compares_and_sets(monkeypatch):
     holds = conditional_produce._condition_holds
 
@@ -153,6 +154,7 @@ def test_a_leader_that_ignores_by_key_still_compares_and_sets(monkeypatch):
     assert tables[0].items() == {b"0": b"10", b"1": b"10"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("settings", "keeps_history"), [({}, False), ({"segment_age": "7d"}, True)])
 def test_a_table_is_compacted_once_half_of_it_is_new_unless_its_segments_are_set(settings, keeps_history):
     cluster, _ = one_node(**settings)
@@ -220,6 +222,7 @@ def test_a_record_that_is_never_committed_causes_no_conflict():
     assert [(each.retriable, each.outcome_unknown) for each in first + second] == [(True, True), (True, False)]
 
 
+@pytest.mark.slow
 def test_a_reader_that_has_missed_a_tombstone_starts_over():
     cluster, _ = one_node(segment_size="64KiB", tombstone_grace="1s", min_dirty=1)
     writer, reader, watcher = (SimulatedTable(cluster) for _ in range(3))
@@ -257,6 +260,7 @@ def test_a_reader_forgets_what_the_cluster_has_lost():
     assert watcher.changes() == [(b"new", b"3"), (b"lost", b"4")]
 
 
+@pytest.mark.slow
 def test_deleted_records_are_gone_for_old_readers_too():
     cluster, admin = one_node()
     table, watcher = SimulatedTable(cluster), SimulatedTable(cluster)

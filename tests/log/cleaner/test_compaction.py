@@ -71,6 +71,7 @@ def test_what_is_compacted_once_is_compacted_again_with_what_came_since(keyed: K
     assert len(keyed.log.segments) == 2  # and what became small was joined
 
 
+@pytest.mark.slow
 def test_a_segment_ends_where_it_ended_though_its_last_batch_goes(keyed: Keyed) -> None:
     """The next one begins there: between the two nothing is missing."""
     for at in range(12):
@@ -350,6 +351,7 @@ def test_every_offset_can_be_read_from_with_and_without_indexes(keyed: Keyed) ->
                 assert first == (following, whole[following])  # type: ignore[index]
 
 
+@pytest.mark.slow
 def test_a_stale_index_leads_nobody_past_a_record(keyed: Keyed) -> None:
     """An index of the old file whose entries happen to point at batches of the new one."""
     keyed.fill(80, keys=30)
@@ -468,6 +470,7 @@ def test_closing_restarting_and_altering_end_it(simulated: World, steps: int) ->
         assert not keyed.log.cleaner.is_running
 
 
+@pytest.mark.slow
 def test_a_full_disk_leaves_everything_as_it_was(simulated: World) -> None:
     keyed = Keyed(simulated)
     keyed.fill(60)
@@ -640,6 +643,7 @@ def test_the_settings_of_a_log_that_is_not_compacted_leave_it_alone(keyed: Keyed
     assert keyed.log.cleaner.cleanable_ratio(keyed.log.end_offset, 0, 0) == 0
 
 
+@pytest.mark.slow
 def test_a_close_during_a_swap_leaves_the_new_segment_and_holds_reads_back(tmp_path: Path) -> None:
     world = World(tmp_path)
     keyed = Keyed(world)

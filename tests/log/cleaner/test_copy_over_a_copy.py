@@ -1,8 +1,10 @@
 """A stopped node's folder is copied over an older copy, as `cp -a` and `rsync -a` do: files that are gone stay."""
 
+import pytest
 from log.cleaner.keyed_log import COMPACT, Keyed
 
 
+@pytest.mark.slow
 def test_segments_that_compaction_has_replaced_are_left_out(world):
     keyed = Keyed(world)
     keyed.fill(60)

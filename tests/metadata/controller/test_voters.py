@@ -182,6 +182,7 @@ def cut_off(world: QuorumSimulation, away: Sequence[Node]) -> None:
                 world.network.cut.add((one, two))
 
 
+@pytest.mark.slow
 def test_an_empty_disk_under_a_voters_name_elects_nobody() -> None:
     """A disk that forgot its vote could elect a second leader of an epoch, and one that forgot records lose them."""
     world, leader = formed()
@@ -309,6 +310,7 @@ def test_a_node_is_added_and_another_removed() -> None:
     world.check_healed()
 
 
+@pytest.mark.slow
 def test_one_change_at_a_time() -> None:
     world, leader = formed(learners=2)
     cut_off(world, [leader])
@@ -324,6 +326,7 @@ def test_one_change_at_a_time() -> None:
     assert dict(partition.uncommitted_state.voters) == first.voters
 
 
+@pytest.mark.slow
 def test_voters_change_by_one_only() -> None:
     world, leader = formed(learners=2)
     partition = leader.partition
@@ -390,6 +393,7 @@ def test_a_leader_that_is_removed_leads_until_that_is_committed(seed: int) -> No
     world.check_healed()
 
 
+@pytest.mark.slow
 def test_a_voter_that_does_not_know_yet_that_it_is_one_votes() -> None:
     """Two voters become three, and the leader dies with the change on its own disk and the new voter's alone."""
     world, leader = formed(voters=2, learners=1)

@@ -54,6 +54,7 @@ def test_the_logs_prefix_goes_once_a_snapshot_has_it() -> None:
     assert leader.partition.cluster_state.next_producer_id == 20
 
 
+@pytest.mark.slow
 def test_nothing_goes_before_the_snapshot_is_on_disk() -> None:
     world = QuorumSimulation(1, 1)
     world.run(200)
@@ -288,6 +289,7 @@ def test_a_leader_whose_own_disk_is_slow_writes_no_snapshot_ahead_of_its_log() -
     assert partition._snapshots.offset > partition.applied_offset - 6
 
 
+@pytest.mark.slow
 def test_the_epoch_before_a_snapshot_is_known_even_if_the_epoch_table_is_lost() -> None:
     world, leader = running()
     node = next(each for each in world.nodes.values() if each is not leader)
@@ -315,6 +317,7 @@ def restarted(node: Node) -> str:
     return str(node.partition.error or "")
 
 
+@pytest.mark.slow
 def test_a_damaged_snapshot_is_made_anew_where_the_log_has_everything() -> None:
     world = QuorumSimulation(1, snapshots=SnapshotSettings())
     world.run(4 * TIMEOUT)
@@ -357,6 +360,7 @@ def test_a_damaged_incoming_snapshot_stops_a_node() -> None:
     assert "replace the voter" in restarted(node)
 
 
+@pytest.mark.slow
 def test_a_log_that_lost_what_the_snapshot_follows_stops_a_node() -> None:
     world, leader = running(snapshots=ONE_SEGMENT)
     node = next(each for each in world.nodes.values() if each is not leader)
@@ -422,6 +426,7 @@ def test_topics_that_a_snapshot_changed_are_noted() -> None:
     assert node.partition.cluster_state.nodes_changed
 
 
+@pytest.mark.slow
 def test_the_metadata_leader_probes_nothing_before_its_log() -> None:
     """A follower may not be told to begin anew where the leader's log begins: it would lack the state before."""
     world, leader = running()

@@ -139,6 +139,7 @@ def test_a_plain_socket_that_tries_only_once_is_named(served):
     assert served.until(lambda: served.events.get("wrong_socket"))["peer"] == "a program at 127.0.0.1"
 
 
+@pytest.mark.slow
 def test_clients_that_come_and_go_are_not_named(served):
     for count in range(1, 6):
         with served.connect(zmq.DEALER) as socket:

@@ -209,6 +209,7 @@ def test_who_connects_before_the_node_takes_its_first_turn_is_served(ports: Port
         wait_for(lambda: all(ports.take().values()))
 
 
+@pytest.mark.slow
 def test_a_client_whose_handshake_timed_out_reconnects(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
