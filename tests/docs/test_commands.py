@@ -118,7 +118,8 @@ def clone(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Clone]:
     `fresh` runs the README's whole first command, which downloads packages. `installed` runs its last part, with the
     zbroker that is under test.
     """
-    folder, command = tmp_path / "zbroker", install_command()
+    # Beside the scripts, a folder named zbroker would hide an editable installation.
+    folder, command = tmp_path / "clone", install_command()
     programs = folder / ".venv/bin"
     if request.param == "installed":
         programs, command = Path(sys.executable).parent, command.rpartition("&& .venv/bin/")[2]
