@@ -21,6 +21,7 @@ def after(free: int, rates: list[tuple[int, int]]) -> DiskSpace:
     return room
 
 
+@pytest.mark.slow
 def test_a_disk_that_fills_says_when() -> None:
     room = after(100 * GB, [(7200, 10**6)])
     assert room.free == 100 * GB - 7200 * 10**6
@@ -31,6 +32,7 @@ def test_a_small_disk_is_said_to_fill_within_seconds() -> None:
     assert after(40 * 10**6, [(6, 10**6)]).full_in == pytest.approx(34_000, rel=0.05)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "rates",
     [[(7200, 0)], [(3600, 1000)], [(3600, 0), (20, 100 * 10**6)], [(600, 10**6), (600, -(10**6))]],
@@ -67,15 +69,18 @@ def test_a_step_is_never_taken_for_growth(rates: list[tuple[int, int]]) -> None:
     assert alarms(2 * GB, rates) == []
 
 
+@pytest.mark.slow
 def test_a_disk_that_fills_in_ten_minutes_is_reported_within_the_first_and_until_that_stops() -> None:
     assert alarms(600 * 10**6, [(600, 0), (580, 10**6)]) == list(range(656, 1181, 2))
     assert alarms(600 * 10**6, [(600, 0), (120, 10**6), (600, 0)])[-1] < 720 + 60
 
 
+@pytest.mark.slow
 def test_growth_in_regular_steps_is_sustained() -> None:
     assert after(GB, [(2, 10 * 10**6), (58, 0)] * 20).full_in is not None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "installation",
     [[(900, 3 * 10**6)], [(1800, 2 * 10**6)], [(60, 15 * 10**6), (240, 0)] * 4],
@@ -92,6 +97,7 @@ def test_other_files_are_reported_if_they_keep_growing_or_time_is_short() -> Non
     assert alarms(600 * 10**6, [(100, 10**6)], are_records=False)[0] < 60
 
 
+@pytest.mark.slow
 def test_the_outlook_ends_soon_after_free_space_begins_to_grow() -> None:
     assert 3600 <= alarms(18 * GB, [(600, 0), (3000, 10**6), (1200, -(10**4))], step=60)[-1] <= 3600 + 180
 

@@ -28,6 +28,7 @@ def history(nodes, fsync):
     return states, has_flowed
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("nodes", [1, 3])
 @pytest.mark.parametrize("fsync", ["always", "interval", "never"])
 def test_records_are_flushed_and_committed_as_with_ticks(nodes, fsync, monkeypatch):
@@ -48,6 +49,7 @@ def flowing():
     return plant, node, partition
 
 
+@pytest.mark.slow
 def test_the_flow_has_few_ticks_and_ends_with_the_records(flowing, monkeypatch):
     plant, _, partition = flowing
     ticks = []

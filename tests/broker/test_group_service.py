@@ -278,6 +278,7 @@ def test_members_and_positions_survive_a_restart_and_sessions_begin_anew(simulat
     assert committed(simulated) == {0: 5, 1: 6, 2: 7, 3: 8}
 
 
+@pytest.mark.slow
 def test_a_compacted_log_makes_the_same_state(monkeypatch: pytest.MonkeyPatch) -> None:
     small = msgspec.structs.replace(internal_topics.SETTINGS[TOPIC], segment_size=2048, min_dirty=1)
     monkeypatch.setitem(internal_topics.SETTINGS, TOPIC, small)
@@ -309,6 +310,7 @@ def test_a_compacted_log_makes_the_same_state(monkeypatch: pytest.MonkeyPatch) -
     simulated.check_idle()
 
 
+@pytest.mark.slow
 def test_positions_expire_a_while_after_the_group_became_empty_not_after_a_reload() -> None:
     simulated = SimulatedNode(offsets_retention=60_000, max_offsets_retention=10 * 60_000)
     simulated.start()

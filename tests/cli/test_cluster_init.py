@@ -30,6 +30,7 @@ def files(folder):
     return {path: path.read_bytes() for path in folder.rglob("*") if path.is_file()}
 
 
+@pytest.mark.slow
 def test_each_folder_is_whole_wherever_it_is_put(tmp_path):
     status, said = init(tmp_path / "my plant", *THREE, "--name", "2024")
     assert status == 0, said
@@ -113,6 +114,7 @@ def test_only_the_unit_of_a_node_on_a_low_port_may_listen_on_one(tmp_path):
     assert allowed == {"low": True, "high": False}
 
 
+@pytest.mark.slow
 def test_each_process_gets_a_whole_folder_and_ports_of_its_own(tmp_path):
     status, said = init(tmp_path, *THREE, "--node", "near=10.0.0.4:9080", "--processes", "3")
     assert status == 0, said
@@ -134,6 +136,7 @@ def test_each_process_gets_a_whole_folder_and_ports_of_its_own(tmp_path):
     assert (len(set(ports)), len(keys)) == (12 * 6, 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("machines", "voters", "replicas", "min_insync"), [(1, 1, 1, 1), (2, 2, 2, 2), (4, 3, 3, 2), (6, 5, 3, 2)]
 )

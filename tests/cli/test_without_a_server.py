@@ -263,6 +263,7 @@ def test_a_wrong_configuration(command: tuple[str, ...], tmp_path: Path) -> None
     assert str(tmp_path) in one_sentence(invoke(*command, str(tmp_path)), 1)
 
 
+@pytest.mark.slow
 def test_config_check_refuses_a_gateway_that_would_keep_the_node_from_starting(tmp_path, monkeypatch):
     file = tmp_path / "node1.yaml"
     invoke("config", "init", str(file))
@@ -295,6 +296,7 @@ def test_a_dev_cluster_says_if_it_takes_the_default_port_of_web(nodes: str, is_t
 # Servers that are not there ---
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "line",
     [

@@ -33,6 +33,7 @@ def start_producer(world):
     SimProducer(world, delivery_timeout=3600).keep_sending(5)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("state", ["dark", "down"])
 @pytest.mark.parametrize("start", [start_producer, SimConsumer])
 def test_ten_minutes_without_a_network_give_one_warning_and_one_at_the_end(start, state, caplog):
@@ -95,6 +96,7 @@ def test_gaps_in_the_wifi_and_restarts_give_no_warning(start, state, count, capl
     assert warnings(caplog) == []
 
 
+@pytest.mark.slow
 def test_a_partition_is_blamed_only_while_other_nodes_answer(caplog):
     world = SimCluster(1)
     start_producer(world)

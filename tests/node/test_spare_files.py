@@ -44,6 +44,7 @@ def files(tmp_path, monkeypatch):
         yield files
 
 
+@pytest.mark.slow
 def test_a_small_file_is_replaced_more_often_than_there_are_spares(files):
     for size in range(30, 0, -1):
         durable_file.save(files, "metadata", "vote-state", b"x" * size)
@@ -59,6 +60,7 @@ def test_the_metadata_log_grows_and_records_do_not(files):
         files.write("0.log", 0, [b"x"])
 
 
+@pytest.mark.slow
 def test_each_log_can_save_a_snapshot_of_many_producers(files):
     for log in [*range(8)] * 2:
         files.make_folder(f"topics/t/{log}")

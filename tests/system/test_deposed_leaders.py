@@ -48,6 +48,7 @@ def stands_still(_mesh: Scenario, leader: Machine) -> None:
 WAYS = [does_not_pass, hears_nobody, reaches_nobody, stands_still]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("what", WAYS)
 def test_a_deposed_leader_names_no_end_that_others_have_passed(
     what: Callable[[Scenario, Machine], None],
@@ -87,6 +88,7 @@ QUESTIONS: dict[str, tuple[Callable[[], Request], bytearray | None]] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("question", QUESTIONS)
 @pytest.mark.parametrize("what", WAYS)
 def test_a_deposed_leader_refuses_nothing_for_good(what: Callable[[Scenario, Machine], None], question: str) -> None:
@@ -124,6 +126,7 @@ def question_of(name: str) -> tuple[Callable[[], Request], Any]:
     return make, None if body is None else bytearray(body)
 
 
+@pytest.mark.slow
 def test_a_deposed_leader_does_not_say_that_records_are_deleted() -> None:
     """Its successor has them still; whether they go is not known."""
     scenario = Scenario()
@@ -155,6 +158,7 @@ def test_a_leader_refuses_for_good_once_its_replicas_confirm_it() -> None:
     scenario.heal()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("what", [does_not_pass, hears_nobody, reaches_nobody])
 def test_a_deposed_leader_leaves_out_of_its_stats_what_it_may_not_lead(
     what: Callable[[Scenario, Machine], None],
@@ -230,6 +234,7 @@ def test_a_leader_alone_in_its_isr_asks_the_controller_whether_an_eligible_repli
     assert answers[0].code == "not_leader"
 
 
+@pytest.mark.slow
 def test_the_last_node_that_is_left_still_says_where_its_log_ends() -> None:
     scenario, leader, _ = left_alone()
     for machine in scenario.cluster.up:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import json
 
+import pytest
+
 from zbroker import config
 from zbroker.protocol.messages import ChangeVoters
 from zbroker.testing.simulator.clients import SimulatedAdmin
@@ -37,6 +39,7 @@ def upgrade(machine: Machine) -> None:
     cluster.voters = released
 
 
+@pytest.mark.slow
 def test_new_disks_in_a_minority_of_the_voters_form_no_second_cluster() -> None:
     cluster = released_cluster(SEVEN)
     cluster.form()
@@ -53,12 +56,14 @@ def test_new_disks_in_a_minority_of_the_voters_form_no_second_cluster() -> None:
     cluster.run_until(lambda: all(each.broker.metadata.cluster_id == cluster_id for each in cluster.up), 40, "all join")
 
 
+@pytest.mark.slow
 def test_nodes_of_both_versions_form_a_cluster_for_a_restore() -> None:
     cluster = released_cluster(FOUR)
     upgrade(cluster.machines["n1"])
     cluster.form(10)
 
 
+@pytest.mark.slow
 def test_a_rolling_upgrade_asks_for_no_voter_and_adds_none() -> None:
     cluster = released_cluster(FOUR)
     cluster.form()

@@ -59,6 +59,7 @@ def test_the_end_is_that_of_the_first_certificate(year):
     assert [end_of(text) for text in (key, chain[:200])] == [None, None]
 
 
+@pytest.mark.slow
 def test_a_half_written_renewal_keeps_the_former_certificate(files, certificate, caplog):
     later = END + timedelta(days=90)
     chain, key = issue(later)
@@ -85,6 +86,7 @@ def test_a_chain_is_not_taken_while_it_grows(files, certificate):
     assert presented_end(certificate) > END
 
 
+@pytest.mark.slow
 def test_files_that_stay_unusable_are_logged_once_and_hide_no_end(files, certificate, caplog):
     files[0].write_bytes(issue(END + timedelta(days=90))[0])
     for _ in range(3 * PATIENCE_LOOKS):

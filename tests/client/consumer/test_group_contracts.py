@@ -92,6 +92,7 @@ def automatic_commits(consumer: Consumer) -> None:
 # At least once ---
 
 
+@pytest.mark.slow
 def test_a_batch_in_hand_is_not_committed_before_the_next_call(
     broker: FakeBroker, groups: FakeGroups, fill: Fill
 ) -> None:
@@ -105,6 +106,7 @@ def test_a_batch_in_hand_is_not_committed_before_the_next_call(
         until(lambda: {groups.committed()[place] for place in partitions} == {5}, "the commit")
 
 
+@pytest.mark.slow
 def test_in_an_iteration_the_record_in_hand_is_not_committed_and_those_before_it_are(
     broker: FakeBroker, groups: FakeGroups, fill: Fill
 ) -> None:
@@ -295,6 +297,7 @@ def test_closing_from_another_thread_leaves_what_is_in_hand_undone(
 # Partitions move ---
 
 
+@pytest.mark.slow
 def test_members_share_and_hand_over_without_a_record_twice(broker: FakeBroker, groups: FakeGroups, fill: Fill) -> None:
     fill(50)
     got: list[tuple[int, int]] = []
@@ -323,6 +326,7 @@ def test_members_share_and_hand_over_without_a_record_twice(broker: FakeBroker, 
     assert set(groups.committed().values()) == {50}
 
 
+@pytest.mark.slow
 def test_what_is_not_in_hand_is_given_up_without_the_application(
     broker: FakeBroker, groups: FakeGroups, fill: Fill
 ) -> None:
@@ -336,6 +340,7 @@ def test_what_is_not_in_hand_is_given_up_without_the_application(
             assert len(first.assignment()) == 2
 
 
+@pytest.mark.slow
 def test_an_iteration_over_a_long_batch_gives_up_in_its_middle(
     broker: FakeBroker, groups: FakeGroups, fill: Fill
 ) -> None:
@@ -368,6 +373,7 @@ def test_an_iteration_over_a_long_batch_gives_up_in_its_middle(
         other.close()
 
 
+@pytest.mark.slow
 def test_the_application_hears_in_its_own_thread_and_can_commit_and_seek(
     broker: FakeBroker, groups: FakeGroups, fill: Fill
 ) -> None:
@@ -399,6 +405,7 @@ def test_the_application_hears_in_its_own_thread_and_can_commit_and_seek(
     assert heard[-1][0] == "revoked"  # closing gives everything up
 
 
+@pytest.mark.slow
 def test_a_callback_that_raises_does_not_keep_the_partition(broker: FakeBroker, groups: FakeGroups, fill: Fill) -> None:
     def on_revoked(_: list[Any]) -> None:
         raise KeyError("mine")
@@ -452,6 +459,7 @@ def test_a_member_that_is_out_hands_out_nothing_is_told_once_and_rejoins(
         assert name not in groups.members
 
 
+@pytest.mark.slow
 def test_a_waiting_member_is_told_at_once(broker: FakeBroker, groups: FakeGroups) -> None:
     with member(broker) as consumer:
         until(lambda: not consumer.poll(0.05) and consumer.assignment(), "joining")
@@ -529,6 +537,7 @@ def test_a_replaced_instance_stays_out(broker: FakeBroker, groups: FakeGroups, f
     assert [epoch for _, epoch in groups.left] == [-2]
 
 
+@pytest.mark.slow
 def test_a_coordinator_in_trouble_is_no_error(broker: FakeBroker, groups: FakeGroups, fill: Fill) -> None:
     fill(5)
     refused = 0
@@ -578,6 +587,7 @@ def test_committing_in_a_loop_covers_the_record_in_hand(broker: FakeBroker, grou
                 break
 
 
+@pytest.mark.slow
 def test_automatic_commits_do_not_put_back_what_is_committed_in_a_loop(
     broker: FakeBroker, groups: FakeGroups, fill: Fill
 ) -> None:
@@ -596,6 +606,7 @@ def test_automatic_commits_do_not_put_back_what_is_committed_in_a_loop(
     assert groups.committed()[tp] == 8
 
 
+@pytest.mark.slow
 def test_automatic_commits_do_not_undo_what_the_application_says_is_done(
     broker: FakeBroker, groups: FakeGroups, fill: Fill
 ) -> None:
@@ -662,6 +673,7 @@ def test_a_member_that_is_out_cannot_commit_what_it_has_in_hand_however_often_it
     assert groups.committed() == {}
 
 
+@pytest.mark.slow
 def test_a_record_of_before_its_partition_went_and_came_back_is_not_committed(
     broker: FakeBroker, groups: FakeGroups, fill: Fill
 ) -> None:
@@ -732,6 +744,7 @@ def test_options_are_checked_at_once(broker: FakeBroker, options: dict[str, Any]
 # Positions ---
 
 
+@pytest.mark.slow
 def test_positions_and_pauses_are_of_the_time_since_a_partition_was_assigned(
     broker: FakeBroker, groups: FakeGroups, fill: Fill
 ) -> None:
@@ -750,6 +763,7 @@ def test_positions_and_pauses_are_of_the_time_since_a_partition_was_assigned(
         assert len(first.paused()) == 2
 
 
+@pytest.mark.slow
 def test_the_offset_in_the_log_no_more_goes_on_with_what_there_is(
     broker: FakeBroker, groups: FakeGroups, fill: Fill
 ) -> None:
@@ -764,6 +778,7 @@ def test_the_offset_in_the_log_no_more_goes_on_with_what_there_is(
         assert {record.offset for record in take(consumer, 4)} == {20}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("sought", [False, True])
 def test_an_offset_that_does_not_exist_is_never_committed(
     broker: FakeBroker, groups: FakeGroups, fill: Fill, sought: bool
@@ -814,6 +829,7 @@ def test_a_pattern_in_a_group_is_the_coordinators_to_resolve(
     assert joined == ("t*",)
 
 
+@pytest.mark.slow
 def test_a_topic_that_does_not_exist_is_told(broker: FakeBroker) -> None:
     with member(broker, "nonesuch") as consumer, pytest.raises(UnknownTopic):
         until(lambda: consumer.poll(0.5), "being told")
@@ -842,6 +858,7 @@ def test_a_position_in_a_partition_that_does_not_exist_is_an_error(broker: FakeB
 # asyncio ---
 
 
+@pytest.mark.slow
 def test_the_asyncio_face_does_the_same(broker: FakeBroker, groups: FakeGroups, fill: Fill) -> None:
     fill(10)
     heard: list[Any] = []

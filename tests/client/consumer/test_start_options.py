@@ -165,6 +165,7 @@ def test_a_groups_position_that_is_not_there_is_told_until_somebody_decides(
                 take(consumer, 1)
 
 
+@pytest.mark.slow
 def test_who_follows_the_latest_records_and_falls_behind_does_not_skip_what_is_left(
     broker: FakeBroker,
 ) -> None:
@@ -216,6 +217,7 @@ def test_the_last_records_can_be_asked_for(broker: FakeBroker, count: int, first
         assert take(consumer, 3) == [END - 3, END - 2, END - 1]
 
 
+@pytest.mark.slow
 def test_a_time_can_be_the_end(broker: FakeBroker) -> None:
     with Producer(broker.server) as producer:
         for hour in range(4):

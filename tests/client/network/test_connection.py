@@ -160,6 +160,7 @@ def scarce(monkeypatch: pytest.MonkeyPatch, kind: int, failures: float) -> list[
     return asked
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [zmq.DEALER, zmq.PAIR, zmq.SUB])
 def test_a_socket_that_cannot_be_opened_is_tried_again(kind: int, monkeypatch: pytest.MonkeyPatch) -> None:
     with FakeBroker({"t": 1}) as broker:
@@ -171,6 +172,7 @@ def test_a_socket_that_cannot_be_opened_is_tried_again(kind: int, monkeypatch: p
             assert producer.send("t", b"w").result(10).offset == 1
 
 
+@pytest.mark.slow
 def test_a_socket_that_can_never_be_opened_is_tried_ever_less_often(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -61,6 +61,7 @@ def test_the_active_segment_and_what_is_not_committed_stay_whole(keyed: Keyed) -
     assert all(offset in found for offset in range(event.first_dirty_offset, keyed.log.end_offset))
 
 
+@pytest.mark.slow
 def test_what_is_compacted_once_is_compacted_again_with_what_came_since(keyed: Keyed) -> None:
     for _ in range(5):
         keyed.fill(25, keys=5)
@@ -70,6 +71,7 @@ def test_what_is_compacted_once_is_compacted_again_with_what_came_since(keyed: K
     assert len(keyed.log.segments) == 2  # and what became small was joined
 
 
+@pytest.mark.slow
 def test_a_segment_ends_where_it_ended_though_its_last_batch_goes(keyed: Keyed) -> None:
     """The next one begins there: between the two nothing is missing."""
     for at in range(12):
@@ -172,6 +174,7 @@ def test_a_compacted_batch_keeps_everything_but_its_records(keyed: Keyed, codec:
     ]
 
 
+@pytest.mark.slow
 def test_a_large_batch_is_compacted_in_pieces() -> None:
     count = compacted_batch.CHUNK_RECORDS * 2 + 5
     batch, header = keyed_batch([(b"k%d" % at, b"v") for at in range(count)], offset=7, codec=1)
@@ -190,6 +193,7 @@ def test_a_large_batch_is_compacted_in_pieces() -> None:
     assert offsets == [offset for offset in range(7, 7 + count) if offset not in gone]
 
 
+@pytest.mark.slow
 def test_the_map_of_keys_has_a_bound_and_the_rest_waits_for_the_next_time(keyed: Keyed) -> None:
     keyed.fill(80, keys=40)
     keyed.roll()
@@ -327,6 +331,7 @@ def test_epochs_stay_as_they_were(keyed: Keyed) -> None:
     assert [keyed.log.epoch_at(offset) for offset in range(90)] == before
 
 
+@pytest.mark.slow
 def test_every_offset_can_be_read_from_with_and_without_indexes(keyed: Keyed) -> None:
     keyed.fill(80, keys=30)
     keyed.roll()
@@ -346,6 +351,7 @@ def test_every_offset_can_be_read_from_with_and_without_indexes(keyed: Keyed) ->
                 assert first == (following, whole[following])  # type: ignore[index]
 
 
+@pytest.mark.slow
 def test_a_stale_index_leads_nobody_past_a_record(keyed: Keyed) -> None:
     """An index of the old file whose entries happen to point at batches of the new one."""
     keyed.fill(80, keys=30)
@@ -464,6 +470,7 @@ def test_closing_restarting_and_altering_end_it(simulated: World, steps: int) ->
         assert not keyed.log.cleaner.is_running
 
 
+@pytest.mark.slow
 def test_a_full_disk_leaves_everything_as_it_was(simulated: World) -> None:
     keyed = Keyed(simulated)
     keyed.fill(60)
@@ -636,6 +643,7 @@ def test_the_settings_of_a_log_that_is_not_compacted_leave_it_alone(keyed: Keyed
     assert keyed.log.cleaner.cleanable_ratio(keyed.log.end_offset, 0, 0) == 0
 
 
+@pytest.mark.slow
 def test_a_close_during_a_swap_leaves_the_new_segment_and_holds_reads_back(tmp_path: Path) -> None:
     world = World(tmp_path)
     keyed = Keyed(world)
