@@ -7,6 +7,7 @@ from streams import nexmark_model
 from streams.apps import example, values
 
 
+@pytest.mark.slow
 def test_words_are_counted_across_a_crash() -> None:
     test = example("word_count").simulate(partitions=2)
     test.send("lines", "To be or")
@@ -20,6 +21,7 @@ def test_words_are_counted_across_a_crash() -> None:
     }
 
 
+@pytest.mark.slow
 def test_sensors_give_averages_and_alarms() -> None:
     test = example("sensors").simulate()
     start = test.now
@@ -36,6 +38,7 @@ def test_sensors_give_averages_and_alarms() -> None:
     assert values(test, "bad-readings") == [{"celsius": "broken"}] * 3
 
 
+@pytest.mark.slow
 def test_orders_are_settled() -> None:
     test = example("payments").simulate(partitions={"orders": 3, "payments": 2})
     for number in (1, 2, 3):

@@ -228,6 +228,7 @@ AMBIGUOUS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", AMBIGUOUS)
 @pytest.mark.parametrize(("clock", "by_others"), [(None, 1), ("key", 0)])
 def test_other_keys_fire_a_timer_in_old_data_unless_the_app_has_only_key_clocks(case, clock, by_others):
@@ -236,6 +237,7 @@ def test_other_keys_fire_a_timer_in_old_data_unless_the_app_has_only_key_clocks(
     assert [due for due, _ in fired["unit-0"]] == [first.time + SILENCE] * by_others + [last.time + SILENCE]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", AMBIGUOUS)
 def test_other_keys_never_raise_the_alarm_of_a_held_value(case):
     _, held = timer_results(AMBIGUOUS[case])
@@ -249,6 +251,7 @@ UPLOAD = [Reading(START + 2 * HOUR, "vans", "unit-1", one.time, -20) for one in 
 FAST_CLOCK = [Reading(START + 21 * MINUTE, "vans", "intruder", START + 76 * MINUTE, -20)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("check", "others"),
     [(check_results, UPLOAD), (check_results, FAST_CLOCK), (check_timers, FAST_CLOCK)],

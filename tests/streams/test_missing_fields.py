@@ -15,6 +15,7 @@ def program(before_key="", before_window=""):
     return app
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("reading", "place", "counted"), [({"van": "a"}, "before_window", 3), ({"speed": 9}, "before_key", 2)]
 )

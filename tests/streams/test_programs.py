@@ -85,6 +85,7 @@ class Price:
         self.cents = int(self.cents.replace(".", ""))
 
 
+@pytest.mark.slow
 def test_values_come_back_with_their_types_in_another_process() -> None:
     value = [
         {(1, 2): {Part(Point(1))}}, Price("3.50"), Colour.RED, 1 << 80, defaultdict(list, a=[1]),
@@ -133,6 +134,7 @@ def test_a_second_owner_on_one_machine_takes_another_file(tmp_path: Path) -> Non
         assert successor.get_many([b"k"]) == {}
 
 
+@pytest.mark.slow
 def test_no_flipped_bit_in_the_local_store_changes_the_state_unnoticed(tmp_path: Path) -> None:
     state = {b"key %d" % number: b"value %d" % number for number in range(300)}
     with closing(open_store(tmp_path, "task")) as store:

@@ -41,6 +41,7 @@ PLACES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("place", PLACES)
 @pytest.mark.parametrize(("seconds", "is_stuck"), [(2, False), (6, True)])
 def test_many_slow_calls_are_not_stuck_and_one_long_call_is(place, seconds, is_stuck, monkeypatch):

@@ -96,6 +96,7 @@ def test_a_number_as_text_is_named_with_its_field():
         app.simulate().send("in", {"sensor": "oven", "celsius": "81,5"})
 
 
+@pytest.mark.slow
 def test_field_types_of_the_standard_library_come_back_from_the_state():
     addresses = [IPv4Address("192.0.2.1"), ip_interface("2001:db8::1/64"), ip_network("192.0.2.0/24")]
     kept = [*addresses, Path("a/b.jpg"), PureWindowsPath("C:/a"), Fraction(1, 3), 1 + 2j, re.compile("a+", re.I)]

@@ -75,6 +75,7 @@ def test_text_whose_order_is_not_in_doubt_has_a_greatest(texts):
     assert result_of(texts, it=greatest("x")) == {"it": texts[1]}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("live", "rekey"), [(False, False), (False, True), (True, True)])
 def test_sums_and_deviations_have_the_same_digits_however_records_are_grouped(live, rekey):
     assert result_of([0.1] * 10, live=live, rekey=rekey, it=total("x")) == {"it": 1}

@@ -145,6 +145,7 @@ def test_a_device_that_boots_into_1970_gets_the_same_alarm_after_each_boot():
         assert [next(iter(one.value)) for one in test.read("alarms")] == ["alarm", "cleared"] * 2
 
 
+@pytest.mark.slow
 def test_a_held_value_raises_its_alarm_without_a_further_reading():
     with alarm_app("open", above=0, after="5m", hold=True).simulate() as test:
         start = test.now
@@ -201,6 +202,7 @@ def test_a_record_that_is_set_aside_leaves_the_count_as_it_is(hold):
         assert [record.value for record in test.read("errors")] == [{"celsius": "broken"}]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("hold", [False, True])
 def test_retried_readings_of_a_renamed_field_do_not_clear_a_later_alarm(hold):
     names = ["celsius"]
@@ -248,6 +250,7 @@ def test_an_alarm_works_behind_a_new_key():
         assert sorted((record.key, record.value["worst"]) for record in test.read("alarms")) == [("a", -5), ("c", -6)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("hold", [False, True])
 def test_an_alarm_on_windows_has_the_timestamps_of_their_results(hold):
     app = App("cold")

@@ -23,6 +23,7 @@ def send(test, *records):
         test.send(topic, time, "k", timestamp=START + time)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(8))
 @pytest.mark.parametrize("order", ["live", "backlog", "readings first"])
 def test_each_record_gets_the_value_of_its_time(seed, order):
@@ -113,6 +114,7 @@ def test_options_of_another_join_are_refused(options, said):
         stream.join(stream, **options)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rekeyed", [True, False])
 def test_the_keys_of_a_broadcast_table_may_lie_anywhere(rekeyed):
     app = App("app")

@@ -164,6 +164,7 @@ class SlowingDown:
         return test
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["map", "state", "async", "behind flat_map", "behind a table", "behind key"])
 def test_a_worker_that_is_to_stop_commits_after_the_call_that_is_running(kind):
     app, slow = App("app"), SlowingDown()
@@ -190,6 +191,7 @@ def test_a_worker_that_is_to_stop_commits_after_the_call_that_is_running(kind):
             assert sum(test.state("with_state").values()) == 2000
 
 
+@pytest.mark.slow
 def test_records_that_were_put_back_have_not_moved_event_time():
     app, slow = App("app", late="late"), SlowingDown()
     app.stream("in").map(slow).window(tumbling("10ms", grace="0")).aggregate(n=count()).to("out")
@@ -197,6 +199,7 @@ def test_records_that_were_put_back_have_not_moved_event_time():
     assert (sum(n for *_, n in counts(test)), times(test)) == (2000, [])
 
 
+@pytest.mark.slow
 def test_a_task_computes_while_its_commit_is_under_way_and_sends_nothing_of_it_early():
     app, calls = App("app"), []
 

@@ -73,6 +73,7 @@ def test_a_result_that_waits_in_a_join_is_not_late_for_a_window_without_grace(ho
     assert (results(test), test.warnings) == ([("k", 0, 1)], [])
 
 
+@pytest.mark.slow
 def test_functions_see_the_end_of_a_window_whatever_follows():
     def stamp(record: Record):
         return {"n": record.timestamp - START}
@@ -86,6 +87,7 @@ def test_functions_see_the_end_of_a_window_whatever_follows():
     assert results(test) == [("k", 0, HOUR)]
 
 
+@pytest.mark.slow
 def test_a_late_upload_corrects_its_minute_hour_and_day():
     app = App("app")
     hours = hourly(minutes_of(app).key(lambda _: "hall"))
@@ -102,6 +104,7 @@ def test_a_late_upload_corrects_its_minute_hour_and_day():
     assert test.warnings == []
 
 
+@pytest.mark.slow
 def test_a_run_to_the_end_does_not_use_up_the_lateness():
     app = App("app")
     minutes_of(app).window(tumbling("1d")).aggregate(n=total("n")).to("out")
@@ -112,6 +115,7 @@ def test_a_run_to_the_end_does_not_use_up_the_lateness():
     assert results(test) == [("k", 0, 1), ("k", DAY, 1), ("k", 0, 2), ("k", DAY, 2)]
 
 
+@pytest.mark.slow
 def test_a_correction_follows_the_earlier_result_to_its_key_although_a_table_has_changed():
     app = App("app")
     placed = minutes_of(app).join(app.table("halls", str)).key(lambda pair: pair.right)
@@ -126,6 +130,7 @@ def test_a_correction_follows_the_earlier_result_to_its_key_although_a_table_has
     assert results(test) == [("north", 0, 1), ("north", 0, 0), ("south", 0, 2)]
 
 
+@pytest.mark.slow
 def test_functions_and_folds_get_no_withdrawn_result():
     def note(minute):
         seen.append(minute["n"])
@@ -142,6 +147,7 @@ def test_functions_and_folds_get_no_withdrawn_result():
     assert (seen, test.state("out")["all"][0]["n"]) == ([1, 1, 2], [2, 1])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("how", "options"), [("asof", {}), ("left", {"before": "1m"})])
 def test_a_record_is_paired_again_when_the_other_side_is_corrected(how, options):
     app = App("app")

@@ -92,6 +92,7 @@ def stopped_between_stages(app):
     return test
 
 
+@pytest.mark.slow
 def test_new_code_on_both_sides_of_records_is_refused_and_the_same_code_is_not():
     with stopped_between_stages(renaming("heat")) as test:
         restart_as(test, renaming("warmth"))
@@ -116,6 +117,7 @@ def test_a_batch_of_a_newer_format_stops_its_receiver(monkeypatch):
         test.send("in", {"oven": "a", "celsius": 180})
 
 
+@pytest.mark.slow
 def test_a_late_partial_aggregate_is_counted_and_not_written():
     with ovens(clock="shared").simulate() as test:
         send(test, 180)
@@ -153,6 +155,7 @@ def faults(windows, *, changes):
     return app
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("windows", [tumbling("1h"), hopping("1h", "30m"), session("1h")], ids=str)
 def test_new_changes_report_each_open_window_once_whatever_crashes(windows, monkeypatch):
     monkeypatch.setattr("zbroker.streams.task.processor.RECORDS_MAX", 2)

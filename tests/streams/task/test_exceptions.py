@@ -48,6 +48,7 @@ def test_a_record_that_is_set_aside_leaves_no_state_and_no_result() -> None:
     assert found == {b"2": 0, b"4": b"{", b"5": 13}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("kept", "calls_max"), [(1, 2000), ([1], 8000)], ids=["nothing to undo", "undone"])
 def test_a_flaky_function_is_not_called_until_most_records_have_failed(kept: Any, calls_max: int) -> None:
     app, rng, calls = App("app", on_error="bad"), random.Random(1), []
@@ -124,6 +125,7 @@ def test_results_that_raise_can_be_skipped(kind: str) -> None:
     assert values(test) == [3]
 
 
+@pytest.mark.slow
 def test_a_record_that_makes_the_state_too_large_is_set_aside_as_far_as_it_fits() -> None:
     app = App("app", on_error="bad")
     app.stream("in", str).aggregate(n=distinct()).to("out")

@@ -70,6 +70,7 @@ def test_less_than_the_first_grace_or_another_change_is_refused(windows):
         test.run()
 
 
+@pytest.mark.slow
 def test_a_later_stage_waits_for_a_resting_sender_whose_grace_was_raised():
     def chain(grace):
         app = App("app", late="late")

@@ -89,6 +89,7 @@ def keep_keys(monkeypatch):
 # Windows ---
 
 
+@pytest.mark.slow
 def test_an_upload_gives_one_result_for_each_window_and_the_last_after_a_silence():
     test = counting().simulate()
     live(test, 5)
@@ -103,6 +104,7 @@ def test_an_upload_gives_one_result_for_each_window_and_the_last_after_a_silence
     assert test.warnings == []
 
 
+@pytest.mark.slow
 def test_the_window_in_which_a_device_went_away_is_completed_and_is_all_that_it_costs():
     test = counting(history=0).simulate()
     send_at(test, 0, MINUTE, 2 * MINUTE + SECOND, key="van")
@@ -137,6 +139,7 @@ def test_allowed_lateness_corrects_at_once_and_ends_as_with_the_shared_clock():
     assert (counts(test), late_count(test)) == ([("k", 2 * MINUTE, 3 * MINUTE, 3)], 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("windows", [MINUTES, hopping("2m", "1m")])
 def test_a_fast_clock_closes_no_window_of_another_key(windows):
     alone, test = counting(windows).simulate(), counting(windows).simulate()
@@ -171,6 +174,7 @@ def test_the_shared_clock_does_not_run_on_from_a_fast_timestamp(clock, late, rek
     assert late_count(test) == late
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("time", [5, START + 1000 * 365 * 24 * HOUR], ids=["1970", "future"])
 def test_a_record_from_a_clock_that_is_far_off_is_late_and_moves_no_clock(time):
     test = counting().simulate()
@@ -247,6 +251,7 @@ def test_a_step_of_minutes_to_the_brokers_time_is_no_jump():
 # Chains ---
 
 
+@pytest.mark.slow
 def test_later_steps_count_each_record_of_an_upload_once():
     test = chained().simulate()
     send_at(test, 0, key="van")
@@ -260,6 +265,7 @@ def test_later_steps_count_each_record_of_an_upload_once():
     assert (values(test, "totals")[-1], test.warnings) == ({"n": 26}, [])
 
 
+@pytest.mark.slow
 def test_a_later_window_keeps_only_the_results_that_can_still_change_and_takes_them_in_order():
     app = App("app", history=0)
     minutes = app.stream("in", str).window(MINUTES).aggregate(n=count())
@@ -307,6 +313,7 @@ def test_a_window_has_key_clocks_if_all_later_steps_take_corrections(build, expe
 # Settings ---
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("clock", "late"), [(None, [0]), ("shared", [0]), ("key", [])])
 def test_an_app_with_a_topic_for_late_records_keeps_the_shared_clock_unless_it_asks(clock, late):
     test = counting(late="late", clock=clock).simulate()
@@ -315,6 +322,7 @@ def test_an_app_with_a_topic_for_late_records_keeps_the_shared_clock_unless_it_a
     assert times(test) == late
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("clock", "late"), [(None, []), ("shared", [0])])
 def test_adding_a_topic_for_late_records_keeps_the_clock_of_the_last_run(clock, late):
     test = counting(on_error="late").simulate()
@@ -332,6 +340,7 @@ def test_an_unknown_clock_is_refused():
         App("app", clock="device")
 
 
+@pytest.mark.slow
 def test_windows_that_the_shared_clock_has_closed_stay_closed_and_open_windows_go_on():
     test = counting(clock="shared").simulate()
     send_at(test, 0, key="van")
@@ -364,6 +373,7 @@ def test_a_longer_wait_also_counts_for_windows_from_before_the_edit(edited):
     assert late_count(test) == 0
 
 
+@pytest.mark.slow
 def test_a_change_to_the_shared_clock_loses_no_held_result_and_counts_none_twice():
     test = chained().simulate()
     send_at(test, 0, key="van")
@@ -380,6 +390,7 @@ def test_a_change_to_the_shared_clock_loses_no_held_result_and_counts_none_twice
 # The bound on keys ---
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("build", [counting, chained, partial(watchdog, "1s")], ids=["window", "chain", "timer"])
 def test_the_state_does_not_grow_with_the_keys_that_have_come_and_gone(build, keep_keys):
     keep_keys(20)
@@ -431,6 +442,7 @@ def test_a_record_counts_in_the_hopping_windows_that_its_key_has_not_passed(seed
 # Timers ---
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rekey", [False, True])
 @pytest.mark.parametrize("run", [False, True])
 def test_timers_fire_within_an_upload_and_then_by_silence(run, rekey):

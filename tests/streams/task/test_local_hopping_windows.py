@@ -41,6 +41,7 @@ def results_with(clock, windows, moments, aggregate, rekey, lateness="0"):
     return [(one["start"], one["end"], one["n"]) for one in values(test)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("first_day", [datetime(2025, 3, 28), datetime(2025, 10, 24)], ids=["spring", "autumn"])
 @pytest.mark.parametrize(("size", "every"), [(72, 24), (36, 24), (2, 1), (5, 2)])
 @pytest.mark.parametrize(("aggregate", "rekey"), [(count(), False), (count(), True), (distinct(), False)])
@@ -78,6 +79,7 @@ def test_wrong_windows_are_refused(size, every, tz, said):
         hopping(size, every, tz=tz)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("tz", "leap", "size", "every"),
     [("Antarctica/Troll", "2026-03-29T01:00Z", "2h", "1h"), ("Pacific/Apia", "2011-12-30T10:00Z", "1d", "8h")],

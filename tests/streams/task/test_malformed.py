@@ -203,6 +203,7 @@ def test_an_app_cannot_both_stop_and_set_aside():
         App("app", on_error="bad", on_malformed="raise")
 
 
+@pytest.mark.slow
 def test_a_device_that_has_long_been_unreadable_hides_no_other():
     test = running(program(alarm, Reading, on_error="bad"))
     for key in ["van-1"] * 15 + ["van-2", "van-1"] * 10:

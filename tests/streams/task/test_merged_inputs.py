@@ -77,6 +77,7 @@ def upload(test, topic, times):
     test.advance("10s")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("shape", SHAPES)
 def test_an_upload_counts_whole_if_its_topics_arrive_one_after_the_other(shape):
     test = simulation(shape)
@@ -88,6 +89,7 @@ def test_an_upload_counts_whole_if_its_topics_arrive_one_after_the_other(shape):
     assert newest(test) == plain_python(shape, [time for times in parts.values() for time in times])
 
 
+@pytest.mark.slow
 def test_a_live_topic_does_not_make_the_upload_of_another_late():
     test = app_of("tumbling").simulate()
     for _ in range(4):

@@ -75,6 +75,7 @@ def test_merged_topics_are_read_in_the_order_of_time() -> None:
     assert "".join(values(test)) == "abbaab"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("windows", [tumbling("1m"), session("8ms")], ids=["tumbling", "sessions that merge"])
 def test_every_aggregate(windows: Any) -> None:
     app = App("app")
@@ -108,6 +109,7 @@ def test_changes_come_once_for_each_key_and_commit() -> None:
     assert not test.state("out")
 
 
+@pytest.mark.slow
 def test_the_last_minute_of_an_hour_counts_in_that_hour() -> None:
     app = App("app")
     minutes = app.stream("in", str).window(tumbling("1m", grace="5m")).aggregate(n=count())
@@ -184,6 +186,7 @@ def test_state_that_is_changed_in_place_is_committed_and_results_are_copies() ->
     assert test.state("collect") == {"k": [1, 2, 3, 4]}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("live", [True, False])
 def test_timers_fire_between_the_same_records_live_and_in_a_replay(live: bool) -> None:
     app = App("app")

@@ -97,6 +97,7 @@ def test_key_without_an_argument_brings_the_records_of_a_key_together():
     assert {one.key: one.value["n"] for one in test.read("out")} == dict.fromkeys(KEYS, 2)
 
 
+@pytest.mark.slow
 def test_producers_that_agree_on_another_hash_are_right():
     test = counting(partitions=4)
     for key in KEYS * 2:
@@ -163,6 +164,7 @@ def test_a_table_that_the_app_fills_is_waited_for(running, hops, guarantee):
     assert {one.key: one.value for one in test.read("out")} == {key: number for number, key in enumerate(KEYS)}
 
 
+@pytest.mark.slow
 def test_a_task_says_that_it_waits_for_the_pipeline_of_its_table():
     test = self_filled()
     test.run()

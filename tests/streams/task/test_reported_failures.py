@@ -66,6 +66,7 @@ def joined(records: list[tuple[str, int]], *, live: bool = True, sides: str = "a
     return test
 
 
+@pytest.mark.slow
 def test_a_rebalance_at_each_step_of_a_restore() -> None:
     """quix-streams #1067"""
     test = counter().simulate()
@@ -99,6 +100,7 @@ def test_input_that_retention_has_deleted_is_an_error_or_a_stated_jump(policy: s
         assert "going on at offset 2" in test.warnings[0]
 
 
+@pytest.mark.slow
 def test_a_state_of_ten_times_the_memory_is_restored() -> None:
     """faust #74"""
     test = hoarder(memory="1MiB").simulate()
@@ -179,6 +181,7 @@ def test_a_join_finds_the_same_pairs_with_its_sides_swapped() -> None:
     assert values(joined(records, within="5ms", sides="ba")) == [[5, 0], [5, 10]]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("partitions", "rekey"), [(1, False), (4, False), (4, True)])
 @pytest.mark.parametrize("seconds", [1, 60])
 def test_one_record_and_then_silence_gives_a_result(seconds: int, partitions: int, rekey: bool) -> None:
@@ -316,6 +319,7 @@ def test_a_table_is_read_to_its_end_first(running: bool) -> None:
     assert values(test) == [[1, 2]]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("partitions", [1, 7])
 def test_totals_do_not_depend_on_the_partitions(partitions: int) -> None:
     """faust #172"""
@@ -337,6 +341,7 @@ def test_a_restart_in_the_middle_of_a_window(kind: str) -> None:
     assert [n for *_, n in counts(test)] == [2] * (1 + (kind == "hopping"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 def test_closed_windows_and_sent_results_are_freed(kind: str) -> None:
     """robinhood/faust #44, #383"""
@@ -371,6 +376,7 @@ def test_an_output_topic_has_no_markers() -> None:
     assert ([record.offset for record in test.read("out")], test.broker.logs["out"][0].end) == ([0, 1, 2], 3)
 
 
+@pytest.mark.slow
 def test_the_engine_has_a_budget_of_calls_for_a_record() -> None:
     """bytewax PR #418, #414. Calls are counted, because times on a busy machine say nothing."""
     app, calls = App("app"), Counter()

@@ -73,6 +73,7 @@ def test_a_long_window_behind_resting_senders_closes_on_time(crash):
     assert counts(test) == [("k", 0, 3_600_000, 1)]
 
 
+@pytest.mark.slow
 def test_time_goes_on_for_lateness_while_nothing_is_open():
     test = window_counter(tumbling("1s"), rekey=True).simulate(partitions=2)
     send_at(test, 0)
@@ -95,6 +96,7 @@ def test_a_receiver_does_not_run_ahead_of_the_results_that_a_resting_sender_hold
     assert (values(test), times(test)) == ([{"n": 2, "start": START, "end": START + 300_000}], [])
 
 
+@pytest.mark.slow
 def test_pauses_between_uploads_do_not_add_up():
     test = window_counter(tumbling("1m"), rekey=True).simulate()
     for time in range(4):

@@ -142,6 +142,7 @@ def test_each_record_is_processed_once_although_commands_and_workers_are_killed(
     assert values(test)[-1] == {"n": 61, "sum": sum(range(61))}
 
 
+@pytest.mark.slow
 def test_a_task_passes_over_parcels_that_it_has_processed():
     typo = Typo()
     test = two_pipelines(typo).simulate()
@@ -194,6 +195,7 @@ def test_a_record_that_failed_in_a_function_with_a_timer_comes_again():
     assert values(test) == [2, 1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("pause", "lateness", "counts"), [("1s", "0", [2]), ("2m", "0", [1]), ("2m", "1h", [1, 2])])
 def test_a_retried_record_counts_in_a_window_that_is_open_or_can_be_corrected_and_is_late_otherwise(
     pause, lateness, counts
@@ -214,6 +216,7 @@ def test_a_retried_record_counts_in_a_window_that_is_open_or_can_be_corrected_an
     assert values(test, "late") == ([1] if counts == [1] else [])
 
 
+@pytest.mark.slow
 def test_records_that_cannot_be_used_are_reported():
     typo = Typo(lambda _value: True)
     app = App("app", on_error="bad")
@@ -296,6 +299,7 @@ def test_a_pipeline_counts_its_malformed_records_apart_from_its_exceptions():
     assert counts["alarms"][4].startswith("key 'key 3': AttributeError: celcius, in check")
 
 
+@pytest.mark.slow
 def test_a_key_is_named_while_all_its_records_are_malformed():
     test = two_pipelines(Typo(lambda value: value == 3)).simulate()
 

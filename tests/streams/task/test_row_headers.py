@@ -42,6 +42,7 @@ def test_a_correction_is_a_version_of_its_row_also_after_a_restart_and_behind_ma
     ]  # fmt: skip
 
 
+@pytest.mark.slow
 def test_other_apps_pipelines_and_steps_have_other_rows_for_the_same_key_and_window():
     rows = []
     for name in ("one", "two"):

@@ -78,6 +78,7 @@ QUERIES = {
         f"SELECT 'all', (stop - 1) // 200 * 200, count(*), sum(n) FROM ({SESSIONS.format('records')}) GROUP BY ALL"
     ),
 }
+pytestmark = pytest.mark.slow
 both = pytest.mark.parametrize("program", [sessions, pairs])
 seeds = pytest.mark.parametrize("seed", range(10))
 

@@ -30,6 +30,7 @@ def counting(kind, ttl, clock=None):
     return app
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("live", [True, False])
 @pytest.mark.parametrize("clock", ["shared", "key"])
@@ -46,6 +47,7 @@ def test_a_key_starts_anew_after_a_pause_live_and_in_a_replay(kind, live, clock)
     assert committed(test).counts.state_keys <= 2 + for_clock  # the setting, and a serial number
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 def test_ttl_is_added_and_removed_without_a_reset(kind):
     test = counting(kind, "1m").simulate()
@@ -60,6 +62,7 @@ def test_ttl_is_added_and_removed_without_a_reset(kind):
     assert not test.state("out")
 
 
+@pytest.mark.slow
 def test_a_large_set_is_forgotten_with_its_key():
     app = App("app")
     app.stream("in").flat_map(range).aggregate(n=distinct(), ttl="1m").to("out")
@@ -92,6 +95,7 @@ def spread_over_partitions(kind, ttl):
     return test
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_partition_that_is_read_first_makes_no_pause(kind):
     test = spread_over_partitions(kind, "30s")
@@ -101,6 +105,7 @@ def test_a_partition_that_is_read_first_makes_no_pause(kind):
     assert kind == "aggregate" or counts == [*range(1, 21), *range(1, 11)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS[:2])
 def test_records_that_wait_are_processed_once_the_ttl_is_removed(kind):
     test = spread_over_partitions(kind, "30s")
@@ -111,6 +116,7 @@ def test_records_that_wait_are_processed_once_the_ttl_is_removed(kind):
     assert values(test)[-1] == {"n": 10}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS[:2])
 def test_a_record_that_fails_after_it_has_waited_is_set_aside_once(kind):
     async def add(value, seen: State[int]):
@@ -128,6 +134,7 @@ def test_a_record_that_fails_after_it_has_waited_is_set_aside_once(kind):
     assert [record.value for record in test.read("bad")] == [{"k": 1, "x": "1"}]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS[:2])
 @pytest.mark.parametrize("inputs", ["merged", "added partitions", "two keys"])
 def test_one_sender_that_mixes_partitions_makes_no_pause(kind, inputs):
@@ -156,6 +163,7 @@ def test_one_sender_that_mixes_partitions_makes_no_pause(kind, inputs):
     assert values(test)[-1] == {"n": 5}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS[:2])
 @pytest.mark.parametrize("had_ttl", [False, True])
 def test_records_between_the_stages_do_not_wait_for_further_input_when_ttl_is_added(kind, had_ttl):

@@ -27,6 +27,7 @@ def sell(test, customers):
     test.run()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", JOINS)
 @pytest.mark.parametrize("ending", ["live", "until_end"])
 def test_keys_in_two_spellings_are_reported_once_with_a_key_of_each_side(kind, ending):
@@ -45,6 +46,7 @@ def test_keys_in_two_spellings_are_reported_once_with_a_key_of_each_side(kind, e
     assert 'A key of sales is "17850", and a key of customers is "17850.0"' in warning
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", JOINS)
 def test_one_match_in_any_task_and_any_run_is_enough(kind):
     with shop(kind, partitions=2) as test:
@@ -57,6 +59,7 @@ def test_one_match_in_any_task_and_any_run_is_enough(kind):
         assert test.warnings == []
 
 
+@pytest.mark.slow
 def test_a_few_records_are_not_reported():
     with shop("table") as test:
         test.send("customers", {}, "ann")
@@ -65,6 +68,7 @@ def test_a_few_records_are_not_reported():
         assert test.warnings == []
 
 
+@pytest.mark.slow
 def test_records_whose_match_may_still_come_are_not_reported():
     with shop("stream") as test:
         test.send("customers", {}, "ann")
@@ -73,6 +77,7 @@ def test_records_whose_match_may_still_come_are_not_reported():
         assert test.warnings == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["left table", "stream", "asof"])
 def test_records_from_before_the_right_sides_first_record_are_not_reported(kind):
     with shop(kind) as test:

@@ -37,6 +37,7 @@ def pace(test, times, pause, key="van"):
         test.advance(pause)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("run", [False, True])
 @pytest.mark.parametrize(
     ("windows", "last"),
@@ -60,6 +61,7 @@ def test_the_last_windows_come_after_idle_and_only_once(windows, last, run):
     assert (counts(test), test.warnings) == ([], [])
 
 
+@pytest.mark.slow
 def test_a_window_that_is_not_over_comes_at_its_end_by_the_brokers_time():
     test = counting(tumbling("1d"), after="20h")
     upload(test)
@@ -69,6 +71,7 @@ def test_a_window_that_is_not_over_comes_at_its_end_by_the_brokers_time():
     assert counts(test) == [("van", 0, DAY, 10)]
 
 
+@pytest.mark.slow
 def test_each_upload_ends_by_itself_and_leaves_the_windows_of_other_keys_open():
     test = counting(tumbling("1d"))
     send_at(test, HOUR, key="slow")
@@ -89,6 +92,7 @@ def test_old_readings_that_come_one_by_one_give_one_result(step, pause):
     assert counts(test) == []
 
 
+@pytest.mark.slow
 def test_a_slow_clock_that_never_pauses_for_long_is_no_upload():
     test = counting(idle="10m")
     pace(test, range(0, 30 * MINUTE, 6 * MINUTE), "6m")
@@ -96,6 +100,7 @@ def test_a_slow_clock_that_never_pauses_for_long_is_no_upload():
     assert counts(test) == []
 
 
+@pytest.mark.slow
 def test_merged_topics_with_different_delays_are_no_upload():
     test = counting(tumbling("1d"), merged=True)
     for time in range(0, 3 * MINUTE, MINUTE):
@@ -104,6 +109,7 @@ def test_merged_topics_with_different_delays_are_no_upload():
     assert counts(test) == []
 
 
+@pytest.mark.slow
 def test_a_slow_clock_that_goes_on_after_its_upload_gives_one_extra_version():
     test = counting()
     send_at(test, *SHIFT[:-1], key="van")
@@ -111,6 +117,7 @@ def test_a_slow_clock_that_goes_on_after_its_upload_gives_one_extra_version():
     assert [n for _, start, _, n in counts(test) if start == HOUR] == [4, 11]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("rest", "wait"), [([91], "10s"), ([91, 105], "0s")], ids=["short", "long"])
 def test_the_rest_of_a_stalled_upload_corrects_the_result(rest, wait):
     test = counting()
@@ -131,6 +138,7 @@ def test_an_upload_that_goes_on_after_a_restart_gives_one_result():
     assert counts(test) == [("van", HOUR, 2 * HOUR, 8)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("memory", ["256MiB", "1MiB"])
 def test_later_windows_come_too_and_count_each_record_once(memory, monkeypatch):
     if memory == "1MiB":  # two records or windows in each transaction
@@ -149,6 +157,7 @@ def test_later_windows_come_too_and_count_each_record_once(memory, monkeypatch):
     assert counts(test) == []
 
 
+@pytest.mark.slow
 def test_dense_readings_are_an_upload_although_most_are_not_looked_at():
     test = counting()
     upload(test, range(0, 11 * MINUTE, 20_000))

@@ -11,6 +11,7 @@ SECONDS = tumbling("1s", grace="0")
 CENTURY = 100 * 365 * 86_400_000
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rekey", [False, True])
 def test_a_device_with_its_clock_in_the_next_century_neither_closes_windows_nor_keeps_them_open(rekey: bool) -> None:
     test = window_counter(SECONDS, rekey=rekey).simulate()
@@ -22,6 +23,7 @@ def test_a_device_with_its_clock_in_the_next_century_neither_closes_windows_nor_
     assert counts(test) == [("k", 0, 1000, 2)]
 
 
+@pytest.mark.slow
 def test_in_silence_time_goes_on_from_the_last_record_and_does_not_jump_to_now() -> None:
     test = window_counter(tumbling("1m")).simulate()
     year_ago = -365 * 86_400_000
@@ -35,6 +37,7 @@ def test_in_silence_time_goes_on_from_the_last_record_and_does_not_jump_to_now()
     assert counts(test) == [("k", year_ago, year_ago + 60_000, 2)]
 
 
+@pytest.mark.slow
 def test_a_partition_without_a_leader_is_not_at_its_end() -> None:
     test = window_counter(SECONDS, rekey=True).simulate(partitions=2)
     test.advance("10s")
@@ -47,6 +50,7 @@ def test_a_partition_without_a_leader_is_not_at_its_end() -> None:
     assert (counts(test)[0], times(test)) == (("k", 0, 1000, 2), [])
 
 
+@pytest.mark.slow
 def test_a_sender_that_dies_while_it_is_idle_is_waited_for() -> None:
     test = window_counter(SECONDS, rekey=True).simulate(partitions=2)
     test.advance("10s")
@@ -60,6 +64,7 @@ def test_a_sender_that_dies_while_it_is_idle_is_waited_for() -> None:
     assert (counts(test)[0], times(test)) == (("k", 0, 1000, 2), [])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("skew_ms", [0, 200, 400])
 def test_a_burst_on_the_partitions_of_an_idle_app_makes_no_record_late(skew_ms: int) -> None:
     test = window_counter(SECONDS, rekey=True).simulate(partitions=2)
@@ -70,6 +75,7 @@ def test_a_burst_on_the_partitions_of_an_idle_app_makes_no_record_late(skew_ms: 
     assert (counts(test), times(test)) == ([("k", 0, 1000, 2)], [])
 
 
+@pytest.mark.slow
 def test_an_idle_partition_does_not_hold_back_a_busy_one() -> None:
     test = window_counter(SECONDS, rekey=True).simulate(partitions=3)
     for second in range(10):
@@ -78,6 +84,7 @@ def test_an_idle_partition_does_not_hold_back_a_busy_one() -> None:
     assert len(counts(test)) >= 8
 
 
+@pytest.mark.slow
 def test_a_run_after_the_end_goes_on_with_later_windows() -> None:
     test = window_counter(SECONDS, rekey=True).simulate(partitions=2)
     for moments in ((0,), (1, 1000), ()):
@@ -87,6 +94,7 @@ def test_a_run_after_the_end_goes_on_with_later_windows() -> None:
     assert "until_end has closed" in test.warnings[0]
 
 
+@pytest.mark.slow
 def test_a_run_after_the_end_still_joins_with_earlier_records() -> None:
     app = App("app", late="late")
     app.stream("in", str).join(app.stream("other", str), within="15m", how="left").map(list).to("out")
@@ -98,6 +106,7 @@ def test_a_run_after_the_end_still_joins_with_earlier_records() -> None:
     assert (values(test), times(test)) == ([["a", None], ["b", "b"]], [1])
 
 
+@pytest.mark.slow
 def test_old_idle_markers_make_no_record_late_when_a_receiver_catches_up() -> None:
     def slow(value: int) -> int:
         test.host.seconds += 0.005
@@ -118,6 +127,7 @@ def test_old_idle_markers_make_no_record_late_when_a_receiver_catches_up() -> No
     assert (times(test), len(values(test))) == ([], 88)
 
 
+@pytest.mark.slow
 def test_an_input_without_any_record_does_not_hold_back_a_join_several_stages_later() -> None:
     app = App("app")
     app.stream("in", str).key(str).join(app.stream("empty").key(str).key(str), within="1s", how="left").map(list).to(

@@ -35,6 +35,7 @@ def calls_of(action):
     return calls["call"] + calls["c_call"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rekey", [False, True])
 def test_a_device_that_was_offline_gets_corrected_results(rekey):
     test = counting(tumbling("1s", grace="0"), rekey=rekey, clock="shared", allowed_lateness="1h").simulate()
@@ -123,6 +124,7 @@ def test_windows_equal_a_plain_model(seed, clock):
     assert lateness or has_key_clocks or committed(test).counts.state_keys == 0
 
 
+@pytest.mark.slow
 def test_one_partial_aggregate_crosses_the_shuffle_for_many_records():
     test = counting(tumbling("1m"), rekey=True).simulate()
     send_at(test, *range(500), run=False)
@@ -173,6 +175,7 @@ def test_many_open_sessions_are_those_of_the_sorted_records(seed):
     assert committed(test).counts.state_keys == 2 * len(model) + 1, "two rows for each closed session, and their size"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("windows", [tumbling("1m"), hopping("2m", "1m"), session("1m")])
 def test_a_lookup_costs_the_same_however_many_keys_there_are(windows):
     def cost(keys):

@@ -60,18 +60,21 @@ APPS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", APPS)
 def test_nine_readings_a_second_cause_less_than_three_times_their_bytes(kind):
     _, ratio = measure(APPS[kind](), rate=9, seconds=16)
     assert 0 < ratio < 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", APPS)
 def test_a_reading_a_second_causes_less_than_a_write_a_second(kind):
     writes, _ = measure(APPS[kind](), rate=1, seconds=70)
     assert 0 < writes < 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rekey", [False, True])
 @pytest.mark.parametrize("partitions", [1, 3])
 def test_a_window_closes_without_waiting_for_the_interval(rekey, partitions):
@@ -84,6 +87,7 @@ def test_a_window_closes_without_waiting_for_the_interval(rekey, partitions):
         assert sum(log.end for log in written) == partitions * max(0, (time - 1000) // 2000)
 
 
+@pytest.mark.slow
 def test_a_partition_without_records_does_not_make_a_window_wait_for_the_interval():
     test = window_counter(tumbling("10s"), rekey=True, commit_interval="1h").simulate(partitions=2)
     for time in range(0, 25_000, 1000):
@@ -123,6 +127,7 @@ def test_deferred_work_is_committed_before_a_result_that_stops_the_app():
     assert (committed(test).counts.processed, committed(test).stopped) == (2, True)
 
 
+@pytest.mark.slow
 def test_a_record_that_fills_a_commit_may_follow_deferred_work():
     app = App("app")
 
@@ -173,6 +178,7 @@ def test_small_writes_to_the_local_store_share_their_pages(tmp_path):
     store.close()
 
 
+@pytest.mark.slow
 def test_the_committed_rate_follows_the_input():
     test = remembering().simulate()
     for number in range(48):
