@@ -6,10 +6,12 @@ import re
 
 import pytest
 from support.bridges import fill, query
-from support.rows import replacing, send_result
+from support.rows import HOUR, START, replacing, send_result
 
+import zbroker
 from zbroker.bridge.sql import table
 from zbroker.client.producer.partitioner import partition_of
+from zbroker.streams import App, count, session
 
 
 @pytest.fixture
@@ -112,6 +114,21 @@ def test_a_record_removes_only_the_rows_that_it_names(mode, topic, url, load, se
     query(url, f"delete from zbroker_positions where table_name = '{topic}'")
     assert load(*mode)[0] == 0
     assert numbers(url, topic) == [2, 5, 100]
+
+
+@pytest.mark.parametrize("mode", [(), ("--upsert", "_key,start")], ids=["by id", "upsert"])
+def test_an_apps_merged_sessions_are_one_row_in_a_table_and_a_query(mode, servers, admin, topic, url, load, tmp_path):
+    clicks = admin.create_topic(f"{topic}.clicks").name
+    app = App(topic, servers, state_dir=tmp_path)
+    app.stream(clicks).window(session("2h")).aggregate(n=count()).to(topic)
+    for hours, expected in ([0, 2, 9], [1, 1, 1]), ([1], [1, 3]):
+        with zbroker.Producer(servers) as producer:
+            for hour in hours:
+                producer.send(clicks, "{}", key="ann", timestamp=START + hour * HOUR)
+        app.run(until_end=True)
+        assert load(*mode)[0] == 0
+        assert numbers(url, topic) == expected
+    assert zbroker.query(f"select n from {topic} order by n", servers=servers).fetchall() == [(1,), (3,)]
 
 
 def test_a_successor_with_the_same_upsert_key_keeps_the_owners_columns(topic, url, load, send):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from unittest.mock import Mock
 
+import apprise
 import pytest
 from click.testing import CliRunner
 from support.inboxes import SECRET, MailServer, Webhook
@@ -79,7 +80,6 @@ def test_wrong_arguments_are_refused_without_their_secrets(words, said):
         (f"mailto://127.0.0.1?user=ada&pass=a;{SECRET}&from=plant@plant.test", "write it as %3B"),
         ("mailto://127.0.0.1?from=plant@plant.test&to=ada@plant.test,bob", "is left out"),
         ("mailto://127.0.0.1?from=plant@plant.test&to=ada@plant.test&TO=bob@plant.test", "an option twice"),
-        ("mailto://127.0.0.1?from=plant@plant.test&to=o'brien@plant.test", "left out or changed"),
         ("mailto://127.0.0.1?from=plant@plant.test&cc=ada@plant.test,bob@müller.test", "is left out"),
         (f"mailto:/{SECRET},json://127.0.0.1", "URL 1 to begin with a service"),
         (f"json://127.0.0.1/hook mailto:/{SECRET}", "text that is no URL"),
@@ -92,6 +92,14 @@ def test_a_url_that_apprise_would_misread_fails_the_test(text, said):
     assert said in result.stderr
     assert SECRET not in result.output
     assert "uRL" not in result.output
+
+
+@pytest.mark.slow
+def test_an_address_with_an_apostrophe_is_a_flaw_only_if_apprise_cuts_it():
+    """Apprise cuts it before version 2.5."""
+    url = "mailto://127.0.0.1?from=plant@plant.test&to=o'brien@plant.test"
+    ((_, understood),) = apprise.Apprise.instantiate(url).targets
+    assert ("left out or changed" in Destination(url, 1).flaw) == (understood != "o'brien@plant.test")
 
 
 @pytest.mark.slow

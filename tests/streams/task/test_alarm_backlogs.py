@@ -137,6 +137,46 @@ def test_a_clock_that_is_set_back_is_noticed_without_a_pause():
         assert periods(test) == [(pytest.approx(minutes[0]),)]
 
 
+@pytest.mark.parametrize("opens", [False, True])
+def test_a_contact_whose_fast_clock_is_set_between_two_changes_keeps_the_second(opens):
+    warm = [0.03] if opens else [0.06]
+    with simulate(hold=True) as test:
+        send(test, [0.06], warm)
+        live(test, [0.03], warm)
+        test.advance("10m")
+        assert periods(test) == [(0.03,)] * opens
+
+
+@pytest.mark.parametrize("minutes", [[10, 10, 10], [10, 24, 30]], ids=["stuck", "uneven delays"])
+def test_a_clock_that_falls_back_and_does_not_catch_up_clears_the_alarm(minutes):
+    with simulate(after="0s") as test:
+        live(test, [100], [100])
+        for minute in minutes:
+            test.advance("10m")
+            send(test, [minute])
+        test.advance("10s")
+        assert periods(test) == [(100,), (100, 100)]
+
+
+def test_a_backlog_at_its_original_pace_between_live_readings_hides_no_alarm():
+    with simulate() as test:
+        live(test, [99])
+        for minute in range(100, 106):
+            live(test, [minute], [minute])
+            live(test, [minute - 90 + part / 4 for part in (1, 2, 3)], behind=90)
+        assert periods(test) == [(100,)]
+
+
+def test_an_upload_that_never_pauses_gets_its_alarm_meanwhile():
+    with simulate() as test:
+        go_to(test, 100)
+        send(test, [1, 0])
+        for minute in range(3, 23):
+            test.advance("2s")
+            send(test, [minute], [minute])
+        assert periods(test) == [(3,)]
+
+
 def test_an_upload_without_keys_is_sorted_and_live_readings_do_not_wait():
     with simulate(keyed, partitions=3) as test:
         go_to(test, 40)

@@ -98,6 +98,21 @@ def test_a_slow_clock_gives_no_version_for_each_reading():
     assert [row for row in counts(test) if row[0] == "k"] == [("k", 0, MINUTE, 15), ("k", MINUTE, 2 * MINUTE, 15)]
 
 
+def test_a_clock_that_is_stuck_gets_its_row_while_it_sends():
+    test = simulate()
+    send_at(test, 5 * MINUTE, key="live")
+    for _ in range(4):
+        send_at(test, 0)
+        test.advance("2s")
+    assert counts(test) == [("k", 0, MINUTE, 3)]
+
+
+def test_a_correction_before_key_is_written_at_once():
+    test = simulate(SHAPES["rollup"])
+    send_at(test, 0, 5 * MINUTE, 1)
+    assert [row["n"] for row in values(test)] == [1, 2]
+
+
 def test_a_waiting_window_is_written_after_the_program_has_got_changes():
     test = simulate()
     send_at(test, 5 * MINUTE, 0)

@@ -72,7 +72,7 @@ class AlarmRule:
         self._clear = None if clear is None else _check_clear(clear, self._limits)
         self.after = after
         self.max_gap = math.inf if hold else max_gap
-        self._hold = hold
+        self.hold = hold
         self.sorts = sorts
         self.patience = max_gap
         self.allowed = min(self._limits.values()) if self._clear is None else self._clear
@@ -112,7 +112,7 @@ class AlarmRule:
             excursion = self._begin(number, time, excursion)
         else:
             self._undo_stray_time(excursion, time)
-            if self._hold and self._follows(excursion["last"], time):
+            if self.hold and self._follows(excursion["last"], time):
                 # The earlier value has lasted until now, whether or not its timer has fired.
                 values += self._raise_if_due(excursion, time)
             if self._goes_on(excursion, number, time):

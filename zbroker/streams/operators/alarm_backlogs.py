@@ -7,7 +7,8 @@ that overlap no written alarm. A backlog can move the start of the live excursio
 The newer readings of an upload wait in the backlog too, if the upload is out of order or in several partitions.
 
 Old readings may also come from a clock that was set back. So they also go to a *trial*, a copy of the live excursion. A
-reading in order drops the trial. If old readings keep pace with the broker's time instead, the trial becomes live.
+reading in order drops the trial. If that reading fails to come, and the old readings are too slow ever to catch up,
+the trial becomes live.
 
 ======================= ==========================================================================================
 key in the store        value
@@ -33,7 +34,7 @@ from zbroker.streams.events import Events
 from zbroker.streams.functions import State
 from zbroker.streams.operators import alarm_spans
 from zbroker.streams.operators.alarm import AlarmRule, Excursion, Notice, Reading, all_clear, is_counting, is_raised
-from zbroker.streams.operators.alarm_spans import FIRST, LAST, WORST, ZONE, Span, is_same_pace, span_of
+from zbroker.streams.operators.alarm_spans import FIRST, LAST, UNEVENNESS, WORST, ZONE, Span, span_of
 from zbroker.streams.operators.base import Context
 from zbroker.streams.operators.key_clocks import is_unset
 from zbroker.streams.state_store import TimeIndex
@@ -43,17 +44,23 @@ REMEMBERED = 64
 SORTED_MAX = 5000
 """A longer backlog is sorted in parts, so that the alarms of a part fit into one commit."""
 READINGS_IN_ROW = 50
+IDLES_MAX = 6
+"""Newer readings wait for at most so many times `idle`, even if their upload never pauses."""
 
 Moment = list[int]
 """A time of the key's clock, and the broker's time then."""
 
 
 class Trial(TypedDict):
-    """The key's alarm as it would be if its clock was set back. `paused` is where the old readings last paused."""
+    """The key's alarm as it would be if its clock was set back.
+
+    `paused` is where the old readings last paused. By the broker's time `overdue`, a reading in order should have come.
+    """
 
     excursion: Excursion | None
     notices: list[Notice]
     paused: Moment | None
+    overdue: int
 
 
 class Newest(TypedDict):
@@ -74,10 +81,11 @@ class Backlog(TypedDict):
 
     `count` of them wait to be sorted, and all have times from `earliest` to `latest`. `last` is the moment of the last
     arrival, and `checked` that from which their pace is measured. They wait for `patience` ms after the last arrival,
-    which is from `listened` to `wake` on the task's clock `listened`.
+    which is from `listened` to `wake` on the task's clock `listened`. The first of them arrived at `began`.
     """
 
     count: int
+    began: int
     earliest: int
     latest: int
     last: Moment
@@ -191,13 +199,14 @@ class KeyAlarm:
         """Takes a reading that is old, or that older readings may follow."""
         time, number = reading.timestamp, reading.value
         is_overtaken = arrival < self.heard  # by a retry, or in another partition: its arrival says nothing of clocks
+        previous = self.heard
         self._pass_time(arrival)
-        if self._is_old(time) and not is_overtaken and self._is_present(time, arrival):
+        if self._is_old(time) and not is_overtaken and self._is_present(time, previous, arrival):
             self._set_back(time)
         is_scattered = self._backlogs.context.mixes_partitions and self._note_source(reading)
         if self._is_old(time):
             if not is_overtaken:
-                self._try(time, number)
+                self._try(time, number, previous)
         else:
             self._newest.pop("trial", None)
             if not self._must_wait(time, arrival, is_scattered=is_scattered):
@@ -270,18 +279,25 @@ class KeyAlarm:
 
     # A clock that was set back ---
 
-    def _is_present(self, time: int, arrival: int) -> bool:
+    def _is_present(self, time: int, previous: int, arrival: int) -> bool:
         """Returns whether an old reading has the broker's time, which shows that a fast clock has been set."""
         idle = self._timing.idle
-        return abs(time - arrival) < idle and self._is_old(arrival + idle) and self._backlog is None
+        was_far_ahead = abs(time - arrival) < idle and self._is_old(arrival + idle)
+        return (was_far_ahead or 0 < previous < time <= arrival) and self._backlog is None
 
-    def _keeps_pace(self, earlier: Moment, later: Moment) -> bool:
+    def _is_slow(self, earlier: Moment, later: Moment) -> bool:
+        """Returns whether a key's times move no faster than the broker's time, as a clock does and no upload."""
         elapsed = later[1] - earlier[1]
-        return elapsed >= self._timing.idle and is_same_pace(later[0] - earlier[0], elapsed)
+        return elapsed >= self._timing.idle and abs(later[0] - earlier[0]) <= elapsed * (1 + UNEVENNESS)
 
-    def _try(self, time: int, number: float) -> None:
+    def _try(self, time: int, number: float, previous: int) -> None:
+        """Gives an old reading to the trial. `previous` is the arrival of the reading before it."""
         if "trial" not in self._newest:
-            self._newest["trial"] = {"excursion": copy.deepcopy(self._live.value), "notices": [], "paused": None}
+            # A value that holds is sent only when it changes, so its next reading is never due.
+            interval = 0 if self._rule.hold else min(self._rule.patience, alarm_spans.last_interval(self._spans()))
+            overdue = previous + round(interval * (1 + UNEVENNESS))
+            excursion = copy.deepcopy(self._live.value)
+            self._newest["trial"] = Trial(excursion=excursion, notices=[], paused=None, overdue=overdue)
         trial = self._newest["trial"]
         trial["excursion"], notices = self._rule.step(trial["excursion"], time, number, self.heard)
         trial["notices"] += notices
@@ -334,6 +350,8 @@ class KeyAlarm:
         backlog = self._backlog or self._new_backlog(now)
         row = _row_name(backlog["count"])
         self._put(row, [*(self._get(row) or ()), [time, number]])
+        if not backlog["count"]:
+            backlog["began"] = self.heard
         backlog["count"] += 1
         backlog["earliest"] = min(backlog["earliest"], time)
         backlog["latest"] = max(backlog["latest"], time)
@@ -346,15 +364,16 @@ class KeyAlarm:
         checked = backlog["checked"]
         if backlog["count"] == 1 or now[1] >= checked[1] + self._timing.idle:
             backlog["checked"] = now
-        may_never_pause = backlog["count"] > 1 and self._keeps_pace(checked, now)
-        if may_never_pause or backlog["count"] >= SORTED_MAX:
+        may_never_pause = backlog["count"] > 1 and self._is_slow(checked, now)
+        has_waited = self.holds_newer_readings and self.heard >= backlog["began"] + IDLES_MAX * self._timing.idle
+        if may_never_pause or has_waited or backlog["count"] >= SORTED_MAX:
             self._pause(backlog, is_complete=False)
         else:
             self._wait(backlog, self._timing.idle)
 
     def _new_backlog(self, now: Moment) -> Backlog:
         backlog = Backlog(
-            count=0, earliest=now[0], latest=now[0], last=now, checked=now, patience=0, listened=0, wake=None
+            count=0, began=0, earliest=now[0], latest=now[0], last=now, checked=now, patience=0, listened=0, wake=None
         )
         self._put(b"b", backlog)
         self._newest["has_backlog"] = True
@@ -391,7 +410,8 @@ class KeyAlarm:
     def _pause(self, backlog: Backlog, *, is_complete: bool) -> None:
         """Writes the alarms of a backlog. Unless it is complete, an excursion at its end waits for further readings."""
         if backlog["count"] and (trial := self._newest.get("trial")):
-            if trial["paused"] and self._keeps_pace(trial["paused"], backlog["last"]):
+            is_overdue = backlog["last"][1] > trial["overdue"]
+            if is_overdue and trial["paused"] and self._is_slow(trial["paused"], backlog["last"]):
                 self._adopt(trial, backlog)
                 return
             trial["paused"] = backlog["last"]

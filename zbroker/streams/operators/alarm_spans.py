@@ -33,6 +33,15 @@ def is_next(span: Span, time: int) -> bool:
     return is_same_pace(time - span[LAST], _interval(span))
 
 
+def last_interval(spans: Sequence[Span]) -> float:
+    """Returns the ms between the last two readings of some spans, whose last span is the newest; 0 for one reading."""
+    *earlier, newest = spans
+    if newest[COUNT] > 1 or not earlier:
+        return _interval(newest)
+    interval: int = newest[FIRST] - max(span[LAST] for span in earlier)
+    return interval
+
+
 def span_of(rule: AlarmRule, time: int, number: float) -> Span:
     """Returns the span of one reading."""
     return [time, time, 1, number, rule.zone(number)]

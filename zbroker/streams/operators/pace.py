@@ -6,16 +6,17 @@ a window                                         emits
 usually                                          when the capped clock reaches its closing time
 that its key and the uncapped watermark passed   at once, since the key's clock is fast
 that is over, when its key's upload has ended    at once (`uploads`)
-that a key behind the watermark is filling       when the key leaves the window, or is silent for `idle`
+that a key behind the watermark is filling       when the key leaves the window, or stands still for `idle`
 ================================================ =========================================================
 
-Behind `.key()`, a task cannot tell silence from a backlog, so only the first row applies there.
+Around `.key()`, the last stage cannot tell how far a device has got, so only the first row applies there.
 """
 
 from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Iterable
+from typing import NamedTuple
 
 from zbroker.streams.events import END_OF_TIME, NO_TIME, Events
 from zbroker.streams.operators.base import Context
@@ -86,6 +87,14 @@ class Pace:
         return [stored for stored in candidates if self._store.values[stored] is not None]
 
 
+class _Wait(NamedTuple):
+    """A key's waiting windows. They wait until `listened` reaches `wake`, unless the key moves on from `time`."""
+
+    time: int
+    wake: int
+    windows: dict[bytes, None]
+
+
 class WaitingWindows:
     """The windows of one operator that are due, and that their keys are still filling.
 
@@ -96,30 +105,30 @@ class WaitingWindows:
         self._store = context.store
         self._timing = context.timing
         self._prefix = prefix
-        self._by_key: OrderedDict[bytes, tuple[int, list[bytes]]] = OrderedDict()
-        """For each key, the time of `listened` at which its silence is long enough, and its windows."""
+        self._by_key: OrderedDict[bytes, _Wait] = OrderedDict()
         for stored in self._store.local.scan(prefix + b"w", prefix + b"x"):
-            self._list(stored[len(prefix) + 1 :])
+            self._list(stored[len(prefix) + 1 :], NO_TIME)
 
     def __bool__(self) -> bool:
         return bool(self._by_key)
 
-    def _list(self, window: bytes) -> None:
+    def _list(self, window: bytes, time: int) -> None:
         wake = self._timing.listened + self._timing.idle
-        self._by_key.setdefault(window[KEY_AT:], (wake, []))[1].append(window)
+        self._by_key.setdefault(window[KEY_AT:], _Wait(time, wake, {})).windows[window] = None
 
     @property
     def next_wake(self) -> int:
         """The earliest time of `listened` at which a window stops waiting."""
         if len(self._by_key) > self._timing.keys_kept:
             return NO_TIME
-        return next(iter(self._by_key.values()))[0] if self._by_key else END_OF_TIME
+        return next(iter(self._by_key.values())).wake if self._by_key else END_OF_TIME
 
     def follow(self, index: TimeIndex, filled: Iterable[bytes], last_times: dict[bytes, int], lag: int) -> None:
         """Lets those windows wait that have their keys' last records. `filled` are due, and have just got records."""
         windows = dict.fromkeys(filled)
         for key in sorted(last_times.keys() & self._by_key.keys()):
-            windows.update(dict.fromkeys(self._release(index, key)))
+            if last_times[key] != self._by_key[key].time:  # a clock that is stuck must not hold its row back
+                windows.update(dict.fromkeys(self._release(index, key)))
         staying = [
             window
             for window in windows
@@ -128,7 +137,7 @@ class WaitingWindows:
         self._store.load(self._prefix + b"w" + window for window in staying)
         for window in staying:
             if self._move(self._prefix + b"t" + window, self._prefix + b"w" + window):
-                self._list(window)
+                self._list(window, last_times[window[KEY_AT:]])
 
     def wake(self, index: TimeIndex, listened: int, limit: int) -> list[bytes]:
         """Makes about `limit` windows of silent keys due. Returns their keys in the index."""
@@ -139,15 +148,16 @@ class WaitingWindows:
         return [stored for stored in keys if self._store.get(stored) is not None]
 
     def _release(self, index: TimeIndex, key: bytes) -> list[bytes]:
-        _, windows = self._by_key.pop(key)
+        windows = list(self._by_key.pop(key).windows)
         for window in windows:
             self._move(self._prefix + b"w" + window, index.key(time_at(window, 0), window[8:]))
         return windows
 
     def resume(self, window: bytes) -> bool:
         """Moves a window back to `t` for a record, if it waits. Returns whether it did."""
-        _, windows = self._by_key.get(window[KEY_AT:], (0, ()))
-        return window in windows and self._move(self._prefix + b"w" + window, self._prefix + b"t" + window)
+        wait = self._by_key.get(window[KEY_AT:])
+        is_listed = wait is not None and window in wait.windows
+        return is_listed and self._move(self._prefix + b"w" + window, self._prefix + b"t" + window)
 
     def _move(self, source: bytes, target: bytes) -> bool:
         kept = self._store.get(source)

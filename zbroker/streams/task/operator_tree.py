@@ -55,7 +55,7 @@ class OperatorTree:
         self._placement = placement
         self.rules = window_rules.choose(stage, settings, former_rules(stage, progress, context.store), context.warn)
         self._is_capped = window_rules.closes_by_capped_clock(stage, settings, self.rules)
-        has_pace = context.timing.reads_sources and any(rule != "shared" for rule in self.rules.values())
+        has_pace = len(stage.pipeline.stages) == 1 and any(rule != "shared" for rule in self.rules.values())
         self._pace = Pace(context, progress.capped) if has_pace else None
         self._operators = [self._make(index, settings) for index in range(len(stage.steps))]
         self._timers = [operator for operator in self._operators if isinstance(operator, KeyTimers)]
