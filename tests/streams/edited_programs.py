@@ -315,7 +315,7 @@ CHANGES = [
     ),
     Change(
         "adding or removing `.changes()`",
-        "The state is kept. If added, each open window immediately emits its current result",
+        "The state is kept. If you add `.changes()`, each open window immediately emits its current result",
         "goes on",
         [setting(f"changes of {core}", (core,), changes=(False, True)) for core in (*WINDOWS, CHAINS[0])],
     ),
@@ -333,7 +333,7 @@ CHANGES = [
     ),
     Change(
         "changing `allowed_lateness`, or the `ttl` of state",
-        "The state is kept. Expired windows are not restored. If you add `ttl`, it is measured from the next record",
+        "The state is kept. Deleted windows are not restored. If you add `ttl`, it is measured from the next record",
         "goes on",
         [
             setting("lateness", WINDOWS[:2], lateness=("0", "1h")),
@@ -350,7 +350,8 @@ CHANGES = [
     ),
     Change(
         "adding or removing a pipeline",
-        "The other pipelines continue. The app keeps the state of a removed pipeline, and reports this",
+        "The other pipelines continue. A new pipeline begins at the app's `start`. "
+        "The app keeps the state of a removed pipeline, and reports this",
         "goes on",
         [setting("other pipeline", ANY, has_copy=(False, True))],
     ),
@@ -362,7 +363,7 @@ CHANGES = [
     ),
     Change(
         "renaming a pipeline's function or topic, without `name=`",
-        "The pipeline counts as new",
+        "The pipeline counts as a new pipeline",
         "begins again",
         [setting("name", ANY, given={"name": None}, output=("out", "renamed"))],
     ),
