@@ -122,6 +122,16 @@ def test_a_waiting_window_is_written_after_the_program_has_got_changes():
     assert ("k", 0, MINUTE, 1) in counts(test)
 
 
+def test_a_result_that_a_total_took_while_it_had_a_ttl_does_not_count_twice():
+    test = simulate(running_total)
+    for ttl, times in (None, [0]), ("1d", [2 * MINUTE]), (None, [1]):
+        test.pipelines = simulate(lambda rows, ttl=ttl: minutes(rows).aggregate(n=total("n"), ttl=ttl)).pipelines
+        test.crash()
+        send_at(test, *times)
+    test.finish()
+    assert (values(test)[-1], late_count(test)) == ({"n": 2}, 1)
+
+
 def test_usual_corrections_of_a_total_read_no_other_result(monkeypatch):
     test = simulate(lambda rows: minutes(rows).aggregate(n=total("n"), high=greatest("n"), best=top(1, by="n")))
     send_at(test, 0, 1, MINUTE, 5 * MINUTE)

@@ -127,12 +127,15 @@ class RunningAggregation(Aggregation):
     @property
     def takes_any_since(self) -> int | None:
         horizon = self.members.log.history.horizon
-        return horizon if horizon > NO_TIME else None
+        return horizon if horizon > NO_TIME and self._ttl is None else None
 
     def process(self, events: Events, _side: int) -> None:
         if self.follows_window and self._ttl is None:
             events, named = split_by_names(events)
             self._take_members(named)
+        elif self.follows_window and any(origin.result for origin in events.origins):
+            history = self.members.log.history  # if the program loses its `ttl`, these results cannot be withdrawn
+            history.begin_after(max(history.horizon, *events.times))
         self._take(*self._waiting.enter(events))
 
     def _take_members(self, events: Events) -> None:
