@@ -31,10 +31,11 @@ def load(deployment, logger, times):
 
 def test_the_advice_about_late_records_works(deployment):
     deployment.create("in", "out")
-    deployment.write_program(PROGRAM % "1d")
+    deployment.write_program(PROGRAM.replace("memory=", "history=0, memory=") % "1d")
     for start in (5 * DAY, 0):  # one logger's files, with the newer file first
         load(deployment, b"a", range(start, start + 5 * DAY, DAY // 2))
-    assert "is 10d behind event time" in deployment.command("run", "program", "--until-end")
+        said = deployment.command("run", "program", "--until-end")
+    assert "is 10d behind event time" in said
     assert "`zbroker app reset app`" in deployment.command("run", "program", "--backfill", status=1)
     deployment.admin.reset_app("app")
     before = deployment.size()

@@ -156,7 +156,7 @@ def test_an_app_reports_the_late_records_that_no_topic_keeps(deployment, monkeyp
         for timestamp in (1_700_000_600_000, 1_700_000_000_000):
             producer.send("in", b"1", b"oven", timestamp=timestamp)
     app = App("app", late=late)
-    app.stream("in").window(tumbling("1m")).aggregate(n=count()).to("out")
+    app.stream("in").window(tumbling("1m"), allowed_lateness="0").aggregate(n=count()).to("out")
     app.run(until_end=True)
     assert any(getattr(message, "dropped_late", False) for message in sent) == is_reported
 
@@ -166,17 +166,18 @@ def test_the_first_dropped_record_is_a_finding_that_names_its_key_and_the_settin
         return [one for one in deployment.admin.cluster().findings if one.subject == "first-drop"]
 
     deployment.create("in", "out")
-    with Producer(deployment.servers) as producer:
-        for timestamp in (1_700_000_600_000, 1_700_000_000_000):
-            producer.send("in", b"1", b"oven", timestamp=timestamp)
-    app = App("first-drop")
+    app = App("first-drop", history=0)
     app.stream("in").window(tumbling("1m")).aggregate(n=count()).to("out")
-    app.run(until_end=True)
+    for minutes in (0, 5, 10), (0,):
+        with Producer(deployment.servers) as producer:
+            for minute in minutes:
+                producer.send("in", b"1", b"oven", timestamp=1_700_000_000_000 + minute * 60_000)
+        app.run(until_end=True)
     wait_for(findings, 60)
     (finding,) = findings()
     assert (finding.code, finding.unhealthy) == ("app_drops_late", False)
-    assert "offset 1, key 'oven', whose time 2023-11-14 22:13:20 UTC is 10m behind" in finding.sentence
-    assert "grace=" in finding.sentence
+    assert "offset 3, key 'oven', whose time 2023-11-14 22:13:20 UTC is 10m behind" in finding.sentence
+    assert "raise App(history=" in finding.sentence
 
 
 def test_another_workers_task_is_found_in_a_commit_log_with_a_new_id(deployment):
