@@ -70,7 +70,7 @@ def test_schemas_keep_their_encodings_and_modes(servers):
 
 
 @pytest.mark.long_cases("*backup*")
-def test_an_archive_is_queried_and_continued(servers, tmp_path):
+def test_an_archive_is_queried_and_continued(servers, tmp_path, request):
     def rows():
         statement = "select n, typeof(n), celsius, epoch_ms(_timestamp), _offset, _generation from ovens order by n"
         return zbroker.query(statement, servers=servers, archive=tmp_path / "archive", verify=True).fetchall()
@@ -87,8 +87,9 @@ def test_an_archive_is_queried_and_continued(servers, tmp_path):
     assert rows() == expected
     after = snapshot_of(tmp_path / "archive/ovens")
     assert after.items() >= before.items()
-    layout, *files = sorted(path.name for path in after.keys() - before.keys())
-    assert layout.startswith("0_columns_")  # it adds `_arrival`
+    files = sorted(path.name for path in after.keys() - before.keys())
+    if request.node.callspec.params["kept"] != SEVENTH:
+        assert files.pop(0).startswith("0_columns_")  # it adds `_arrival`
     assert files == ["2026-01-01_p0_000002_g1_2-2.parquet", "2026-01-01_p1_000002_g1_2-2.parquet"]
 
 

@@ -47,7 +47,7 @@ def make_app(servers, state_dir, name, grace):
     neighbours = tens.join(tens, after="10s", grace=grace).window(tumbling("30s", grace=grace))
     neighbours.aggregate(pairs=count(), n=total(lambda pair: pair.right["n"])).to(f"{name}-chained")
 
-    if not name.startswith("0_1"):
+    if not name.startswith("0_1-"):
         corrected = readings.window(tumbling("10s", grace=grace), allowed_lateness="1h").aggregate(**plain)
         corrected.to(f"{name}-corrected")
         corrected.window(tumbling("30s", grace=grace)).aggregate(n=last("n")).to(f"{name}-newest")

@@ -132,6 +132,16 @@ def test_a_result_that_a_total_took_while_it_had_a_ttl_does_not_count_twice():
     assert (values(test)[-1], late_count(test)) == ({"n": 2}, 1)
 
 
+def test_hopping_windows_keep_their_bounds_after_their_grace_is_raised():
+    test = simulate(SHAPES["hopping"])
+    send_at(test, 0)
+    test.pipelines = simulate(lambda rows: rows.window(hopping("3m", "1m", grace="9s")).aggregate(n=count())).pipelines
+    test.crash()
+    send_at(test, MINUTE)
+    test.finish()
+    assert counts(test) == [("k", at * MINUTE, (at + 3) * MINUTE, n) for at, n in enumerate([1, 2, 2, 1], -2)]
+
+
 def test_usual_corrections_of_a_total_read_no_other_result(monkeypatch):
     test = simulate(lambda rows: minutes(rows).aggregate(n=total("n"), high=greatest("n"), best=top(1, by="n")))
     send_at(test, 0, 1, MINUTE, 5 * MINUTE)

@@ -32,9 +32,12 @@ class Panes(Series):
         self._aggregates = aggregates
 
     def begin(
-        self, index: TimeIndex, panes: dict[bytes, tuple[int, Pane]], events: Events, columns: list[Column]
+        self, index: TimeIndex, grace: int, panes: dict[bytes, tuple[int, Pane]], events: Events, columns: list[Column]
     ) -> None:
-        """Makes the panes that are new, and schedules their windows. `panes` has the first event of each."""
+        """Makes the panes that are new, and schedules their windows. `panes` has the first event of each.
+
+        `grace` is that of the index, which an edit of the program does not change (`task.grace`).
+        """
         self.exist = True
         store = self._store
         new = sorted((pane.start, at, pane) for stored, (at, pane) in panes.items() if store.values[stored] is None)
@@ -48,7 +51,7 @@ class Panes(Series):
             if store.values[self.key(key, before[start].start)] is not None:
                 known = bisect_right(pane.starts, before[start].starts[-1])
             windows = zip(pane.starts[known:], pane.ends[known:], strict=True)
-            scheduled += [index.key(end + self._windows.grace, time_bytes(begin) + key) for begin, end in windows]
+            scheduled += [index.key(end + grace, time_bytes(begin) + key) for begin, end in windows]
             self.put(key, start, self._aggregates.initial())
         store.load(scheduled)
         store.values.update({stored: [] for stored in scheduled if store.values[stored] is None})

@@ -165,7 +165,8 @@ class TimeWindowAggregation(WindowAggregation):
         columns = (self._aggregates.partial_columns if are_partial else self._aggregates.columns)(events)
         if panes:
             first = dict(zip(reversed(keys), reversed(range(len(keys))), strict=True))
-            self._panes.begin(self.index, {key: (first[key], pane) for key, pane in panes.items()}, events, columns)
+            begun = {key: (first[key], pane) for key, pane in panes.items()}
+            self._panes.begin(self.index, self.grace, begun, events, columns)
         targets = self._add(keys, columns, events.origins)
         if self.follows_window:
             self.members.add_to_bases(targets, columns, events.origins)
