@@ -38,6 +38,8 @@ RESERVED_PRODUCER_LEVEL = 11
 """From this level on, the MQTT server reserves its producer id."""
 FLEET_USERS_LEVEL = 11
 """From this level on, a user's name may have `@`, and its rights for MQTT `%u` and `%c`."""
+LINKS_LEVEL = 12
+"""From this level on, nodes tell each other about slow links and disks, and more replicas are eligible as leaders."""
 
 ADDED: dict[str, int] = {
     "User.rate": 3,
