@@ -22,6 +22,18 @@ REPLACES_HEADER = "zbroker.replaces"
 Every version of a row that may be removed later has this header, if only with an empty value. Readers need more work
 to follow such rows, and spare it for all other rows.
 """
+TABLE_HEADER = "zbroker.table"
+"""Marks each record that `.to_table()` has written. Its value is one of the three kinds of table below."""
+KEYS = b"keys"
+"""Each key has one row, so the topic may be compacted."""
+TOTALS = b"totals"
+"""The rows are running totals, and a key may have several rows."""
+WINDOWS = b"windows"
+"""The rows are results of windows."""
+UPDATE_HEADER = "zbroker.update"
+"""Marks an update of a total that `.to()` has written. Readers show each update, since it has no row id."""
+NULL_KEY = "\uffffnull".encode()
+"""The key of the group that nulls form. A compacted topic needs a key, and Unicode keeps U+FFFF out of texts."""
 FAILED_HEADER = "zbroker.error"
 """A record that was set aside keeps its headers, and is no row: a later failure must not hide it."""
 HELD_MEMORY_BYTES = 4 << 20
@@ -68,7 +80,9 @@ def is_withdrawal(headers: Headers) -> bool:
 
 def without_row(headers: Headers) -> Headers:
     """Returns headers without those that identify rows."""
-    return tuple(header for header in headers if header[0] not in (ROW_HEADER, REPLACES_HEADER))
+    return tuple(
+        header for header in headers if header[0] not in (ROW_HEADER, REPLACES_HEADER, TABLE_HEADER, UPDATE_HEADER)
+    )
 
 
 def has_rows(records: Iterable[Record]) -> bool:
