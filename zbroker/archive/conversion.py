@@ -32,7 +32,7 @@ from zbroker.client.records import Record
 from zbroker.formats.message_parts import further_parts
 from zbroker.formats.record_json import VALUE
 from zbroker.formats.record_table import EXACT_IN_FLOAT, OWN_COLUMNS, as_text, fields_of
-from zbroker.formats.row_versions import has_removable_rows, has_rows
+from zbroker.formats.row_versions import has_removable_rows, has_rows, has_updates, table_kinds
 from zbroker.formats.values import UNREADABLE, as_json, is_protobuf, plain_text
 from zbroker.protocol.messages import TopicSchema
 from zbroker.schemas.foreign_values import ForeignFormat, format_of
@@ -75,6 +75,7 @@ class Converter:
         part_bytes: the largest size of a record's further parts. None if no record has had such parts.
         has_rows: whether a record was a window's result.
         has_removable_rows: whether a record was a row that a later record may remove.
+        is_table, has_updates: whether a record was from `.to_table()`, and whether a record was an update from `.to()`.
         foreign_format: the format that the first values seem to have, if readers do not take it apart.
     """
 
@@ -93,6 +94,8 @@ class Converter:
         self.part_bytes: int | None = None
         self.has_rows = False
         self.has_removable_rows = False
+        self.is_table = False
+        self.has_updates = False
         self.foreign_format: ForeignFormat | None = None
         self._has_sample = False
         self._add_columns = add_columns
@@ -245,6 +248,8 @@ class Converter:
         if any(map(attrgetter("headers"), records)):
             self.has_rows = self.has_rows or has_rows(records)
             self.has_removable_rows = self.has_removable_rows or (self.has_rows and has_removable_rows(records))
+            self.is_table = self.is_table or (self.has_removable_rows and bool(table_kinds(records)))
+            self.has_updates = self.has_updates or has_updates(records)
             headers = [list(record.headers) or None for record in records]
             columns["_headers"] = pa.array(headers, LAST_COLUMNS["_headers"])
             for record in records:

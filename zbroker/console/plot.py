@@ -22,7 +22,16 @@ from zbroker.console.plot_fields import offered, read_line
 from zbroker.console.plot_line import Line
 from zbroker.errors import InvalidRequest
 from zbroker.formats import fields
-from zbroker.formats.row_versions import has_rows, is_newer, newest_versions, replaced_in, row_in
+from zbroker.formats.row_versions import (
+    has_rows,
+    in_table,
+    is_newer,
+    newest_versions,
+    replaced_in,
+    row_in,
+    shown_key,
+    table_kinds,
+)
 from zbroker.protocol.messages import TopicSchema
 from zbroker.serving.parameters import parse_number
 
@@ -115,8 +124,9 @@ class Plot:
         start, end: the period so far. `is_live`: whether records that come later can belong to it.
     """
 
-    def __init__(self, query: PlotQuery, now: float) -> None:
-        """Raises `InvalidRequest` if the period is malformed."""
+    def __init__(self, query: PlotQuery, now: float, newest: Iterable[Record] = ()) -> None:
+        """Raises `InvalidRequest` if the period is malformed. The topic's `newest` records show if it is a table."""
+        self._tables = table_kinds(newest)
         self._query, self._span, self._is_open = query, 0, query.period == "all"
         self._reader = fields.FieldReader(filter(None, (query.field, query.by, query.time)))
         self._lines: dict[Any, Line] = {}
@@ -150,6 +160,8 @@ class Plot:
         """No record with another timestamp is needed. A period that ends now also counts the records ahead of it."""
         if (first := self.first_timestamp) is None:
             return ALWAYS
+        if self._tables:  # a record with any timestamp may replace a row of the period
+            return ALWAYS
         return Period(first) if self._span else Period(first, int(self.end))
 
     def move_to(self, now: float) -> None:
@@ -172,13 +184,17 @@ class Plot:
         matching: Callable[[list[Record]], list[Record]] = list,
     ) -> None:
         """Takes records, in any order. A correction replaces its earlier version even if `matching` leaves it out."""
+        self._tables |= table_kinds(records)
+        if self._tables:
+            records = [in_table(record, self._tables.get(record.topic)) for record in records]
         if has_rows(records):
             for record in records:  # a record that is itself replaced still removes rows
                 for removed in replaced_in(record.headers):
                     self._take_version(record, removed)
             records = [one for one in newest_versions(records) if self._take_version(one, row_in(one.headers))]
         self._add_points(matching(records), schema)
-        while len(self._versions) > ROWS_MAX:
+        ids_max = 2 * ROWS_MAX if self._tables else ROWS_MAX  # a table's row also has an implied id
+        while len(self._versions) > ids_max:
             row, version = self._versions.popitem(last=False)
             if version.line is not None:
                 time, value = version.line.rows.pop(row)
@@ -256,7 +272,7 @@ class Plot:
         if kept not in self._lines and len(self._lines) >= lines_max:
             kept = _OTHERS
         if kept not in self._lines:
-            shown = None if kept is _OTHERS else preview(key, LABEL_BYTES)
+            shown = None if kept is _OTHERS else preview(shown_key(key), LABEL_BYTES)
             self._lines[kept] = Line(self._lines_made, shown.text + "…" * shown.cut if shown else None)
             self._lines_made += 1
         return self._lines[kept]

@@ -36,7 +36,8 @@ class PlotReader:
 
     async def run(self, wanted: PlotQuery) -> None:
         """Returns when a period that is over has been sent."""
-        plot = Plot(await self._choose(wanted), _now())
+        chosen, newest = await self._choose(wanted)
+        plot = Plot(chosen, _now(), newest)
         for number, ends in zip(
             self._partitions,
             await together(self._client.ends(self._topic, one, plot.first_timestamp) for one in self._partitions),
@@ -49,8 +50,8 @@ class PlotReader:
             await self._emit("note", f"a plot follows {TAIL_PARTITIONS_MAX} partitions at most; load the page again")
         await together([self._send_updates(plot), self._read_all(plot)])
 
-    async def _choose(self, wanted: PlotQuery) -> PlotQuery:
-        """Waits until there is a field to plot."""
+    async def _choose(self, wanted: PlotQuery) -> tuple[PlotQuery, list[Record]]:
+        """Waits until there is a field to plot. Returns the completed query, and some of the newest records."""
         while True:
             ends = await together(self._client.ends(self._topic, number) for number in self._partitions)
             filled = [
@@ -64,7 +65,7 @@ class PlotReader:
             chosen = with_defaults(wanted, choices, max((one.timestamp for one in sample), default=int(now)), now)
             await self._emit("choices", {"choices": choices, "chosen": chosen})
             if chosen.field:
-                return chosen
+                return chosen, sample
             await asyncio.sleep(SAMPLE_AGAIN_S + len(self._partitions) / 100)
 
     async def _sample(self, number: int, start: int, end: int) -> list[Record]:

@@ -7,7 +7,7 @@ modules                             own
 `page_values`                       a value in a page's JSON, and back
 `record_json`, `record_table`       a record as JSON, and as a row with a column for each field
 `message_parts`                     the parts of a ZeroMQ message after the second
-`row_versions`                      which version of a window's result is the newest
+`row_versions`                      which version of a table's row or a window's result is the newest
 `fields`, `filters`                 the fields of a value, and the filter language
 `record_format`, `text_input`       records as lines and as JSON Lines, in and out
 `times`, `zones`, `escapes`         times, zones and escapes as people write them

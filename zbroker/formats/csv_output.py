@@ -13,6 +13,7 @@ from zbroker.client.records import Record
 from zbroker.formats.cells import FORMULA
 from zbroker.formats.record_json import VALUE, RawFields
 from zbroker.formats.record_table import OWN_COLUMNS, SchemaOf, as_text, fields_of, no_schema, text_of
+from zbroker.formats.row_versions import shown_key
 from zbroker.formats.rows import Note, shown
 from zbroker.formats.values import is_protobuf, plain_text
 
@@ -76,7 +77,7 @@ class CsvWriter:
         self._warn_of(names)
         lines = []
         for record, fields in rows:
-            key = as_text(record.key)
+            key = as_text(shown_key(record.key))
             cells = [record.topic] if self._with_topic else []
             cells += (
                 "" if key is None else self._text(key),

@@ -29,6 +29,7 @@ from zbroker.formats.record_table import (
     schema_types,
     text_of,
 )
+from zbroker.formats.row_versions import shown_key
 from zbroker.protocol.messages import TopicSchema
 
 GROUP_CELLS, GROUP_BYTES = 250_000, 16 << 20
@@ -112,7 +113,7 @@ class ParquetWriter:
             if record.headers and self.takes_parts:
                 parts = further_parts(record.headers) or None
                 self._has_parts |= parts is not None
-            own = record.topic, as_text(record.key), record.timestamp, record.partition, record.offset
+            own = record.topic, as_text(shown_key(record.key)), record.timestamp, record.partition, record.offset
             rows.append((own, fields, parts))
         if len(self._kinds) > COLUMNS_MAX:
             raise TooManyColumns(

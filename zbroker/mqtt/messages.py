@@ -7,6 +7,7 @@ from collections.abc import Iterable
 import msgspec
 
 from zbroker.client.records import Record
+from zbroker.formats.row_versions import UPDATE_HEADER
 from zbroker.mqtt.wire.decoding import Publish
 from zbroker.mqtt.wire.fields import is_text, is_topic
 from zbroker.mqtt.wire.properties import Property, encode_property
@@ -145,6 +146,8 @@ def properties_of(message: Message, identifiers: Iterable[int], now: int) -> byt
     for name, value in message.headers:
         if name.startswith(PREFIX):
             own[name] = value
+        elif name == UPDATE_HEADER:
+            continue  # it is meant for queries, and a small device has little room for a message
         elif is_text(name.encode()) and is_text(value or b"") and not (message.is_stray and name == ERROR):
             parts.append(encode_property(Property.USER_PROPERTY, (name.encode(), value or b"")))
     if own.get(UTF8) == TRUE:

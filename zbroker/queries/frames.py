@@ -18,7 +18,7 @@ from zbroker.errors import InvalidRequest
 from zbroker.formats.message_parts import frames_column, further_parts
 from zbroker.formats.record_json import VALUE, rename_reserved
 from zbroker.formats.record_table import EXACT_IN_FLOAT, OWN_COLUMNS, SchemaOf, as_text, no_schema
-from zbroker.formats.row_versions import newest_versions
+from zbroker.formats.row_versions import NULL_KEY, newest_versions
 from zbroker.formats.values import MESSAGEPACK_MAPS, decode, decode_leniently, escaped_text, is_protobuf
 from zbroker.protocol.messages import TopicSchema
 
@@ -37,8 +37,8 @@ def to_pandas(records: Iterable[Record]) -> Any:
     value without fields is in `_value`. If the records come from several topics, `_topic` comes first. Values that no
     deserializer has decoded are read as JSON or MessagePack, or else as text. Binary values stay bytes. A topic's
     Protobuf schema applies if `records` is the consumer itself. If records have the further parts of a ZeroMQ message,
-    the last column is `_frames`, with a list of bytes or None. If a window's result was corrected, only its newest
-    version gets a row.
+    the last column is `_frames`, with a list of bytes or None. Of a window's result or a table's row, only the newest
+    version is included.
 
     Args:
         records: a `Consumer` with `until_end` or `until`, or records such as the result of `poll`.
@@ -58,7 +58,7 @@ def to_pandas(records: Iterable[Record]) -> Any:
     own = pandas.DataFrame(
         {
             "_topic": [record.topic for record in listed],
-            "_key": [as_text(record.key) if isinstance(record.key, bytes) else record.key for record in listed],
+            "_key": [_key_of(record) for record in listed],
             "_timestamp": pandas.Series([record.timestamp for record in listed], dtype="datetime64[ms, UTC]"),
             "_partition": pandas.Series([record.partition for record in listed], dtype="int32"),
             "_offset": pandas.Series([record.offset for record in listed], dtype="int64"),
@@ -81,6 +81,11 @@ def _check_consumer(consumer: BaseConsumer) -> None:
         raise InvalidRequest("this consumer never ends; give it until_end=True, or pass the records of a poll()")
     if not isinstance(consumer, Consumer):
         raise InvalidRequest("to_pandas cannot wait for an AsyncConsumer; pass [record async for record in consumer]")
+
+
+def _key_of(record: Record) -> Any:
+    key = as_text(record.key) if isinstance(record.key, bytes) else record.key
+    return None if key == NULL_KEY.decode() else key
 
 
 def _fields(record: Record, schema_of: SchemaOf) -> dict[str, Any]:

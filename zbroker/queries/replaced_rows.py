@@ -1,4 +1,4 @@
-"""Leaves the replaced versions of windows' results out of a query, by the rule of `formats.row_versions`."""
+"""Leaves the replaced versions of rows out of a query, by the rule of `formats.row_versions`."""
 
 from __future__ import annotations
 
@@ -11,8 +11,17 @@ from zbroker.archive.columns import Layout
 from zbroker.archive.files import DataFile
 from zbroker.archive.folders import TopicFiles
 from zbroker.archive.store import ArchiveError
-from zbroker.formats.row_versions import FAILED_HEADER, REPLACES_HEADER, ROW_HEADER
+from zbroker.formats.row_versions import (
+    FAILED_HEADER,
+    IMPLIED,
+    REPLACES_HEADER,
+    ROW_HEADER,
+    TABLE_HEADER,
+    UPDATE_HEADER,
+    WINDOWS,
+)
 from zbroker.queries.parts_column import has_header
+from zbroker.queries.scope import Rows
 from zbroker.queries.statement import identifier, literal
 
 _PLACE = "concat_ws(' ', _partition, _generation, _offset)"
@@ -20,12 +29,14 @@ _VALUE = "list_filter(_headers, lambda header: header.name = {})[-1].value::varc
 """A header's value. The cast keeps spaces, and escapes the bytes that are no text."""
 _ROW = _VALUE.format(literal(ROW_HEADER))
 _REMOVED = f"string_split({_VALUE.format(literal(REPLACES_HEADER))}, ' ')"
-_HAS_FAILED = f"list_contains(list_transform(_headers, lambda header: header.name), {literal(FAILED_HEADER)})"
+_KIND = _VALUE.format(literal(TABLE_HEADER))
+_HAS = "coalesce(list_contains(list_transform(_headers, lambda header: header.name), {}), false)"
+_HAS_FAILED = _HAS.format(literal(FAILED_HEADER))
 
 
-def newest_files_have_rows(archive: TopicFiles, files: Sequence[DataFile]) -> bool:
-    """Returns whether the last of some files of any partition has rows. Older bridges do not set `Layout.has_rows`."""
-    return _have_header(archive, {file.partition: file for file in files}.values(), ROW_HEADER)
+def newest_files_have(archive: TopicFiles, files: Sequence[DataFile], header: str) -> bool:
+    """Returns whether the last of some files of any partition has a record with a header."""
+    return _have_header(archive, {file.partition: file for file in files}.values(), header)
 
 
 def have_removable_rows(archive: TopicFiles, files: Sequence[DataFile]) -> bool:
@@ -42,6 +53,24 @@ def _have_header(archive: TopicFiles, files: Iterable[DataFile], name: str) -> b
     return False
 
 
+def has_repeated_updates(connection: duckdb.DuckDBPyConnection, rows: Rows) -> bool:
+    """Returns whether some rows have several updates from `.to()` with the same key."""
+    is_update = f"{_HAS.format(literal(UPDATE_HEADER))} and not {_HAS_FAILED}"
+    own_columns = f"select _key, _headers from ({rows.sql})"
+    sql = f"select 1 from ({own_columns}) where {is_update} group by _key having count(*) > 1 limit 1"
+    return bool(connection.execute(sql, rows.parameters).fetchall())
+
+
+def _implied_id(connection: duckdb.DuckDBPyConnection, records: str) -> str:
+    """Returns an expression for the id of a record without an id. It is null unless the records are a table's."""
+    sql = f"select max({_KIND}) from (select _headers from ({records})) where not {_HAS_FAILED}"
+    [(kind,)] = connection.execute(sql).fetchall()
+    if kind is None:
+        return "null::varchar"
+    time = "epoch_ms(_timestamp)" if kind == WINDOWS.decode() else "''"
+    return f"{literal(IMPLIED)} || {time} || ' ' || _key"
+
+
 def without_replaced(connection: duckdb.DuckDBPyConnection, records: str, candidates: str, layout: Layout) -> str:
     """Returns the query for records without those `candidates` that another candidate replaces or removes.
 
@@ -52,10 +81,17 @@ def without_replaced(connection: duckdb.DuckDBPyConnection, records: str, candid
     connection.execute(f"""
         create or replace temp table {replaced} as
         with own_columns as (  -- without the fields, whose names could hide the names below
-            select _headers, _partition, _generation, _offset, {arrival} as arrival from ({candidates})
+            select _headers, _key, _timestamp, _tombstone, _partition, _generation, _offset, {arrival} as arrival
+            from ({candidates})
+        ), named as (
+            select *, nullif({_ROW}, '') as own_id, {_implied_id(connection, candidates)} as implied_id
+            from own_columns where not {_HAS_FAILED}
         ), results as (
-            select {_ROW} as id, {_REMOVED} as removed, * exclude (_headers)
-            from own_columns where id != '' and not {_HAS_FAILED}
+            select
+                coalesce(own_id, implied_id) as id,
+                if(own_id is null, [if(_tombstone, implied_id, null)], list_append({_REMOVED}, implied_id)) as removed,
+                _partition, _generation, _offset, arrival
+            from named where id is not null
         ), versions as (
             from (
                 select id, true as is_present, * exclude (id, removed) from results

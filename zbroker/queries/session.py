@@ -24,6 +24,7 @@ from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.periods import ALWAYS
 from zbroker.errors import InvalidRequest, UnknownTopic, ZBrokerError
 from zbroker.formats.record_json import VALUE
+from zbroker.formats.row_versions import UPDATE_HEADER
 from zbroker.formats.zones import parse_zone
 from zbroker.queries import basis, parts_column
 from zbroker.queries.catalog import Catalog, View
@@ -31,6 +32,7 @@ from zbroker.queries.checked_files import CheckedFiles
 from zbroker.queries.corrections import has_column
 from zbroker.queries.expressions import CLOCK_NAMES, Expressions
 from zbroker.queries.joins import join_notes, names_of_others
+from zbroker.queries.replaced_rows import has_repeated_updates, newest_files_have
 from zbroker.queries.scope import Rows, Scope
 from zbroker.queries.sql_errors import TypeMismatch, first_line, message_of, quoting_hints
 from zbroker.queries.statement import (
@@ -307,6 +309,7 @@ class QuerySession:
                 "created again; for the topic's own values, query without the archive"
             )
         self._report_deleted(table)
+        self._report_updates(table)
         self._report_window_ends(layout.topic, sql)
         is_by_position = uses_positions(self._nodes)
         uses_fields = is_by_position or any(may_use(sql, name) for name in basis.field_columns(layout))
@@ -322,6 +325,20 @@ class QuerySession:
         for column in layout.columns:
             if column.name != column.field and may_use(sql, column.field):
                 self._note(f"the field {column.field!r} of {layout.topic} is in the column {column.name!r}")
+
+    def _report_updates(self, table: TopicTable) -> None:
+        if self._selection.all_versions or table.is_newest_only or table.is_table:
+            return
+        topic = table.layout.topic
+        has_updates = table.has_updates
+        if not has_updates and (files := self._files_of(topic)) is not None:
+            needed = needed_files(table, files, self._selection, self._scopes[topic].file_period)
+            has_updates = newest_files_have(files, needed, UPDATE_HEADER)
+        if has_updates and has_repeated_updates(self.connection, self._queried_rows(topic)):
+            self._note(
+                f"each update of a total in {topic} is a row, so sums and rankings include outdated values; for the "
+                "present values, change .to() to .to_table() in the app, or for the history, add --all-versions"
+            )
 
     def _report_window_ends(self, topic: str, sql: str) -> None:
         is_by_time = self._selection.period != ALWAYS or _NAMES_TIMESTAMP.search(sql)

@@ -31,10 +31,11 @@ from zbroker.client.admin.partition_history import PartitionHistory, find_topic
 from zbroker.client.periods import ALWAYS, Period
 from zbroker.client.records import Record, TopicPartition
 from zbroker.errors import Diverged, OffsetOutOfRange, TopicChanged, ZBrokerError
+from zbroker.formats.row_versions import TABLE_HEADER
 from zbroker.protocol import messages
 from zbroker.queries.corrections import corrected_layout
 from zbroker.queries.live_files import LiveFiles
-from zbroker.queries.replaced_rows import have_removable_rows
+from zbroker.queries.replaced_rows import have_removable_rows, newest_files_have
 from zbroker.queries.scope import Scope
 from zbroker.schemas.foreign_values import ForeignFormat
 
@@ -56,7 +57,7 @@ class Selection:
 
     Attributes:
         since, until: timestamps in ms; `until` is not included.
-        all_versions: whether a query also sees replaced records: a compacted key's, and a window's results.
+        all_versions: whether a query also sees replaced records: a compacted key's, and a row's.
         verify: whether all of the archive's files are checked first, and not only the parts that the query reads.
     """
 
@@ -83,6 +84,8 @@ class TopicTable:
         part_bytes: the largest size of a record's further parts in the temporary files. None without such parts.
         has_rows: whether the temporary files have a window's result.
         has_removable_rows: whether the query sees rows that a record from outside its period may remove.
+        is_table: whether the topic has records from `.to_table()`.
+        has_updates: whether the temporary files have an update from `.to()`.
         foreign_format: the format that their values seem to have, if readers do not take it apart.
         declared: the types in the topic's present schema.
         retyped: those of the declared types that differ from their columns' types.
@@ -106,6 +109,8 @@ class TopicTable:
     part_bytes: int | None = None
     has_rows: bool = False
     has_removable_rows: bool = False
+    is_table: bool = False
+    has_updates: bool = False
     foreign_format: ForeignFormat | None = None
     declared: dict[str, ColumnType] = field(default_factory=dict)
     retyped: dict[str, ColumnType] = field(default_factory=dict)
@@ -251,6 +256,8 @@ class TableLoader:
                 self._on_progress(f"verifying {self._name}", done, len(stored))
                 self._archive.verify(file.name)
         self._convert_archived_misfits(table)
+        if self._archive is not None and table.layout.has_rows and not table.is_table:
+            table.is_table = newest_files_have(self._archive, table.archived, TABLE_HEADER)
         table.has_removable_rows = self._sees_removable_rows(table)
         return table
 
@@ -258,6 +265,8 @@ class TableLoader:
         period = self._selection.period & self._scope.file_period
         if self._selection.all_versions or table.is_newest_only or period == ALWAYS:
             return False
+        if table.is_table:
+            return True
         if table.has_removable_rows or self._archive is None or not table.layout.has_rows:
             return table.has_removable_rows
         files = [file for file in table.archived if self._archive.may_have(file, range(period.since, period.until))]
@@ -380,12 +389,15 @@ class TableLoader:
         table.part_bytes = converter.part_bytes
         table.has_rows = converter.has_rows
         table.has_removable_rows = converter.has_removable_rows
+        table.is_table = converter.is_table
+        table.has_updates = converter.has_updates
         table.foreign_format = converter.foreign_format
         with_misfits = set(converter.misfits)
         if self._selection.since is not None or self._selection.until is not None:
             learner = Converter(table.layout, add_columns, declared, raw=False, schema=topic.schema)
             self._learn_newest_fields(histories, learner)
             with_misfits.update(learner.misfits)
+            table.is_table |= learner.is_table
         add_columns(declared)  # so that a field without values is no error
         # A column into which all values fit gives right answers, and programs rely on its type.
         for column in corrected_layout(table.layout, declared).columns:

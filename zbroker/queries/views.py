@@ -15,10 +15,11 @@ from zbroker.archive.locations import is_s3
 from zbroker.client.newest_value import newest_partition
 from zbroker.client.periods import ALWAYS, EARLIEST, LATEST, Period
 from zbroker.formats.message_parts import own_column
+from zbroker.formats.row_versions import NULL_KEY, ROW_HEADER
 from zbroker.formats.times import now_ms
 from zbroker.protocol.timestamps import believable_times
 from zbroker.queries.checked_files import CheckedFiles
-from zbroker.queries.replaced_rows import newest_files_have_rows, without_replaced
+from zbroker.queries.replaced_rows import newest_files_have, without_replaced
 from zbroker.queries.statement import TablePath, identifier, literal
 from zbroker.queries.topic_table import Selection, TopicTable
 
@@ -70,16 +71,21 @@ def select_records(
         rows = _newest_of_each_key(connection, rows, table)
     if selection.since is not None:
         rows = f"select * from ({rows}) where _timestamp >= {_time(selection.since)}"
+    if table.is_table:
+        rows = f"select * replace (nullif(_key, {literal(NULL_KEY.decode())}) as _key) from ({rows})"
     return rows
 
 
 def _hides_versions(table: TopicTable, archive: TopicFiles | None, selection: Selection, period: Period) -> bool:
-    """Returns whether the records may have replaced results of windows, which the query is not to see."""
+    """Returns whether the records may have replaced versions of rows, which the query is not to see."""
     if selection.all_versions or table.is_newest_only:
         return False
     if table.has_rows or table.layout.has_rows:
         return True
-    return archive is not None and newest_files_have_rows(archive, needed_files(table, archive, selection, period))
+    if archive is None:
+        return False
+    files = needed_files(table, archive, selection, period)
+    return newest_files_have(archive, files, ROW_HEADER)  # older bridges do not set `Layout.has_rows`
 
 
 def _of_period(rows: str, period: Period) -> str:
@@ -164,6 +170,8 @@ def _newest_of_each_key(connection: duckdb.DuckDBPyConnection, rows: str, table:
     if has_several and (keys := connection.execute(doubtful).fetchall()):
         places = [f"{newest_partition(key, found, table.partitions, now)} {key.hex().upper()}" for key, found in keys]
         order = f"concat(_partition, ' ', hex({_KEY_BYTES})) in ({', '.join(map(literal, places))}) desc, {order}"
+    if table.is_table:  # a newer total may have an earlier timestamp
+        order = f"{identifier(table.layout.arrival)} desc nulls last, {order}"
     in_topic = f"partition by {_KEY} order by {order}"
     return f"select * from ({rows}) qualify row_number() over ({in_topic}) = 1 and not _tombstone"
 

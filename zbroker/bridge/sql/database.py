@@ -22,6 +22,7 @@ PREPARE_THRESHOLD = 5
 """psycopg's default: the number of runs after which it prepares a statement."""
 
 _LOGIN_REFUSED = ("authentication failed", "no password supplied", "does not exist", "pg_hba.conf", "no such database")
+_DUPLICATE = ("23505", "SQLITE_CONSTRAINT_PRIMARYKEY", "SQLITE_CONSTRAINT_UNIQUE")
 _SQLITE_PASSING = ("SQLITE_BUSY", "SQLITE_LOCKED", "SQLITE_FULL")
 _SQLITE_OF_A_ROW = ("SQLITE_CONSTRAINT", "SQLITE_TOOBIG", "SQLITE_MISMATCH")
 _SQLITE_OF_THE_SETUP = ("no such ", "has no column named", "because it is a view", "to a view", "already exists")
@@ -42,6 +43,10 @@ _ROW_CHECKS = ("exec_stmt_raise", "ExecWithCheckOptions")
 
 class Refused(Exception):
     """The database refuses one of a transaction's records, and does not say which."""
+
+
+class Duplicate(Refused):
+    """A record's row has the primary key or the unique value of another row."""
 
 
 class Unsuitable(Exception):
@@ -117,7 +122,8 @@ class Database:
         if may_pass(error):
             return Away(message)
         if of_records and _is_caused_by_a_record(error):
-            return Refused(reason_of(error))
+            is_duplicate = (_state_of(error) or _sqlite_name_of(error)) in _DUPLICATE
+            return Duplicate(reason_of(error)) if is_duplicate else Refused(reason_of(error))
         return self._count_failure(message)
 
     def _count_failure(self, message: str) -> Exception:

@@ -1,4 +1,4 @@
-"""Remembers which columns of a table the records fill, for `--upsert` and for windows' results.
+"""Remembers which columns of a table the records fill, for `--upsert` and for rows that have versions.
 
 An update resets such a column if a record lacks its field. All other columns belong to the table's owner. A table
 itself does not show the difference, so the names are stored next to it, in the same transaction as the rows.
@@ -27,7 +27,7 @@ class FilledColumns:
         self._job = job
         self._table = table
         self._is_stored = True
-        self._updater = "--upsert" if job.settings.upsert_key else "a window's corrected result"
+        self._updater = "--upsert" if job.settings.upsert_key else "a row's new version"
 
     def prepare(self, connection: sa.Connection) -> None:
         """Creates the list, and begins it for a table that has been filled without one."""

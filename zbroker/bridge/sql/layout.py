@@ -45,7 +45,8 @@ _POSTGRES_TABLE = sa.text("""
     SELECT
         oid,
         EXISTS (SELECT FROM pg_trigger WHERE tgrelid = pg_class.oid AND NOT tgisinternal) AS has_triggers,
-        row_security_active(oid) AS has_policies
+        row_security_active(oid) AS has_policies,
+        has_any_column_privilege(oid, 'SELECT') AND has_any_column_privilege(oid, 'UPDATE') AS may_update
     FROM pg_class
     WHERE oid = CAST(concat_ws('.', quote_ident(:schema), quote_ident(:name)) AS regclass)
 """)
@@ -91,12 +92,14 @@ class Layout:
         defaults: the SQL for the default of each column that an update can reset.
         has_triggers: whether the table has triggers, which see the order in which rows arrive.
         has_policies: whether row-level security applies, which skips the rows that the user may not change.
+        may_update: whether the user has the rights to find and update rows.
     """
 
     columns: dict[str, Column] = field(default_factory=dict)
     defaults: dict[str, str] = field(default_factory=dict)
     has_triggers: bool = False
     has_policies: bool = False
+    may_update: bool = True
 
 
 def rules_of(dialect: sa.Dialect) -> Rules:
@@ -140,7 +143,9 @@ def _read_postgres(connection: sa.Connection, name: str, schema: str | None, rig
     if OFFSET not in columns or not columns[OFFSET].is_writable:
         # Then either a trigger writes the view's rows, or no record can be written, which is no record's fault.
         columns = {name: replace(column, is_writable=True) for name, column in columns.items()}
-    return Layout(columns, has_triggers=table.has_triggers, has_policies=table.has_policies)
+    return Layout(
+        columns, has_triggers=table.has_triggers, has_policies=table.has_policies, may_update=table.may_update
+    )
 
 
 def _describe_postgres(found: Any) -> Column:

@@ -20,6 +20,7 @@ from sqlalchemy import exc
 from zbroker import Record, TopicPartition
 from zbroker.bridge.endpoint import BridgeRun, PositionsMoved
 from zbroker.bridge.outbound.resuming import find_open_topic, resume
+from zbroker.bridge.set_aside.own_topic import own_topic
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.admin.partition_history import PartitionHistory
 from zbroker.client.lineage import Lineage
@@ -135,6 +136,12 @@ class Positions:
         """Returns whether the loaded positions under a topic's name all belong to unrelated, earlier topics."""
         topic_ids = {topic_id for topic_id, name in self._topic_names.items() if name == tp.topic}
         return bool(topic_ids) and topic_ids.isdisjoint(self._lineages[tp].shared_ends)
+
+    def has_other_topic(self, topic: str) -> bool:
+        """Returns whether the loaded positions show that a topic with another name has filled the table too."""
+        settings = self._job.settings
+        own = (topic, settings.errors_to, own_topic(settings))  # a retry has its position in the topic for errors
+        return any(name not in own for name in self._topic_names.values())
 
     def move(self, connection: sa.Connection, records: Sequence[Record]) -> None:
         """Moves the positions past the records, or raises `PositionsMoved` if another bridge was faster."""

@@ -1,8 +1,8 @@
 """Deletes the rows that later records remove, by the rule of `formats.row_versions`.
 
-A table with `--upsert` has no column for a row's id. So a list next to it has the last record of each id that can be
-removed, and is written in the same transaction as the rows. An id stays there after its removal, since a retry or
-another partition may yet bring an older version.
+Not every table has a column for a row's id. So a list next to it has the last record of each id that can be removed,
+and is written in the same transaction as the rows. The latest removed ids stay there, since a retry or another
+partition may yet bring an older version.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from zbroker.bridge.endpoint import BridgeRun
 from zbroker.bridge.sql.database import lacks_right
 from zbroker.bridge.sql.rows import Columns, Row, key_text
 from zbroker.bridge.sql.table import KEYS_AT_ONCE, VERSIONS_NAME, Table
-from zbroker.formats.row_versions import is_newer, is_removable, replaced_in, row_in
+from zbroker.formats.row_versions import IMPLIED, is_newer, is_removable, kind_in, replaced_in, row_in
 
 VERSIONS = sa.Table(
     VERSIONS_NAME,
@@ -28,6 +28,9 @@ VERSIONS = sa.Table(
     sa.Column("_key", sa.Text),
     sa.Column("is_present", sa.Boolean),
 )
+
+REMOVED_MAX = 100_000
+"""How many removed ids the list keeps for a table. It is trimmed whenever a tenth as many have been added."""
 
 RowId = tuple[str, str]
 """A topic, and the id of a row."""
@@ -56,11 +59,13 @@ class Plan(NamedTuple):
         rows: the rows to write.
         removed: the rows to delete, each with its version in the list.
         versions: the list's new entries.
+        updated: those of the rows to write that update a row from `.to_table()`, each with the earlier record.
     """
 
     rows: list[Row]
     removed: dict[RowId, Version | None]
     versions: dict[RowId, Version]
+    updated: list[tuple[Row, Record]]
 
     def removed_by_id(self, names: Sequence[str]) -> list[Row]:
         """Returns the values that find the removed rows, given the columns for the id and for any topic."""
@@ -68,6 +73,12 @@ class Plan(NamedTuple):
             Row(self.versions[topic, row].record(topic), dict(zip(names, (row, topic), strict=False)), {})
             for topic, row in self.removed
         ]
+
+    def earlier_updates(self, columns: Columns) -> list[Row]:
+        """Returns the values that find the replaced rows whose ids are implied, and so may be in no column."""
+        removed = {row_id: stored for row_id, stored in self.removed.items() if row_id[1].startswith(IMPLIED)}
+        updated = [earlier for row, earlier in self.updated if _id_of(row.record)[1].startswith(IMPLIED)]
+        return [*self._replace(removed=removed).removed_by_place(columns), *map(columns.place, updated)]
 
     def removed_by_place(self, columns: Columns) -> list[Row]:
         """Returns the values that find the removed rows, unless other records have updated those rows."""
@@ -80,7 +91,7 @@ class Plan(NamedTuple):
 
 def plan(rows: Sequence[Row], stored: Mapping[RowId, Version], *, is_retry: bool) -> Plan:
     """Returns what some rows change."""
-    found = Plan([], {}, {})
+    found = Plan([], {}, {}, [])
     writers: dict[RowId, int | None] = {}
     for index, row in enumerate(rows):
         record = row.record
@@ -95,7 +106,15 @@ def plan(rows: Sequence[Row], stored: Mapping[RowId, Version], *, is_retry: bool
                 found.removed[row_id] = stored.get(row_id)
     written = set(writers.values())
     found.rows.extend(row for index, row in enumerate(rows) if index in written or not is_removable(row.record.headers))
+    for row_id, writer in writers.items():
+        earlier = stored.get(row_id)
+        if writer is not None and earlier and earlier.is_present and kind_in(rows[writer].record.headers):
+            found.updated.append((rows[writer], earlier.record(row_id[0])))
     return found
+
+
+def _id_of(record: Record) -> RowId:
+    return record.topic, str(key_text(row_in(record.headers)))
 
 
 def _is_older(record: Record, known: Version, *, is_retry: bool) -> bool:
@@ -125,6 +144,8 @@ class Removals:
         self._job = job
         self._table = table
         self._is_retry = is_retry
+        self._untrimmed = REMOVED_MAX
+        """How many removed ids were added since the list was trimmed. An earlier process may have added any number."""
 
     def prepare(self, connection: sa.Connection) -> bool:
         """Creates the list, and returns whether the bridge may use it."""
@@ -140,9 +161,9 @@ class Removals:
             create = sa.schema.CreateTable(VERSIONS, if_not_exists=True).compile(connection)
             self._job.warn_seldom(
                 VERSIONS.name,
-                f"table {self._table.name!r} may keep the rows of sessions that a longer session has replaced; run "
-                f"`{' '.join(str(create).split())}`, grant the bridge's user SELECT, INSERT and DELETE on it, and "
-                "restart the bridge",
+                f"table {self._table.name!r} may keep outdated totals, and sessions that a longer session has "
+                f"replaced; run `{' '.join(str(create).split())}`, grant the bridge's user SELECT, INSERT and DELETE "
+                "on it, and restart the bridge",
             )
             return False
         return True
@@ -150,16 +171,41 @@ class Removals:
     def note(self, connection: sa.Connection, rows: list[Row]) -> Plan:
         """Enters some rows into the list, and returns what they change in the table."""
         if self.is_stored is None:
-            return Plan(rows, {}, {})
+            return Plan(rows, {}, {}, [])
         if not self.is_stored:
             return plan(rows, {}, is_retry=self._is_retry)
         stored = self._take(connection, sorted({row_id for row in rows for row_id in _changes(row.record)}))
         found = plan(rows, stored, is_retry=self._is_retry)
-        entries = [(self._table.full_name, *row_id, *one) for row_id, one in (stored | found.versions).items()]
-        if entries:
-            names = VERSIONS.c.keys()
-            connection.execute(VERSIONS.insert(), [dict(zip(names, entry, strict=True)) for entry in entries])
+        self._insert(connection, stored | found.versions)
+        self._untrimmed += sum(earlier is None or earlier.is_present for earlier in found.removed.values())
+        if self._untrimmed > REMOVED_MAX // 10:
+            self._trim(connection)
         return found
+
+    def enter(self, connection: sa.Connection, topic: str, versions: Mapping[str, Version]) -> None:
+        """Lists rows that the table has already, by their ids, unless the list knows of later records."""
+        entries = self._take(connection, [(topic, row) for row in sorted(versions)])
+        for row, version in versions.items():
+            known = entries.get((topic, row))
+            if known is None or is_newer(version.record(topic), known.partition, known.offset, known.arrival):
+                entries[topic, row] = version
+        self._insert(connection, entries)
+
+    def _insert(self, connection: sa.Connection, versions: Mapping[RowId, Version]) -> None:
+        names = VERSIONS.c.keys()
+        table = self._table.full_name
+        if entries := [dict(zip(names, (table, *row_id, *one), strict=True)) for row_id, one in versions.items()]:
+            connection.execute(VERSIONS.insert(), entries)
+
+    def _trim(self, connection: sa.Connection) -> None:
+        """Forgets the oldest removed ids. Each update of an open session removes an id."""
+        arrival = sa.func.coalesce(VERSIONS.c["_arrival"], 0)
+        is_removed = sa.and_(VERSIONS.c.table_name == self._table.full_name, sa.not_(VERSIONS.c.is_present))
+        newest_first = sa.select(arrival).where(is_removed).order_by(arrival.desc())
+        oldest_kept = connection.scalar(newest_first.offset(REMOVED_MAX - 1).limit(1))
+        if oldest_kept is not None:
+            connection.execute(VERSIONS.delete().where(is_removed, arrival < oldest_kept))
+        self._untrimmed = 0
 
     def _take(self, connection: sa.Connection, row_ids: Sequence[RowId]) -> dict[RowId, Version]:
         """Deletes the entries of some rows from the list, and returns them."""

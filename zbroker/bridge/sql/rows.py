@@ -21,7 +21,7 @@ import msgspec
 from zbroker.formats.datetimes import parse_datetime
 from zbroker.formats.record_json import NAME_MAX, VALUE, fields_of, flatten, rename_reserved
 from zbroker.formats.record_table import SchemaOf, no_schema
-from zbroker.formats.row_versions import is_withdrawal, row_in
+from zbroker.formats.row_versions import is_withdrawal, row_in, shown_key
 from zbroker.formats.values import why_no_message
 
 if TYPE_CHECKING:
@@ -125,6 +125,7 @@ class Columns:
         flattens: whether the fields of nested objects get columns of their own.
         key: the fields that identify a row, for `--upsert`.
         with_row: whether a window's result gets its id, in the column `ROW`.
+        primary_key: the columns of the table's primary key, if the source has rows.
         types_of: returns the types that a topic's schema has for its fields. It is asked only for a new column.
         schema_of: returns a topic's schema, which says how its values are encoded.
 
@@ -142,6 +143,7 @@ class Columns:
         flattens: bool = False,
         key: Sequence[str] = (),
         with_row: bool = False,
+        primary_key: Sequence[str] = (),
         types_of: Callable[[str], Mapping[str, ColumnType]] = lambda _topic: {},
         schema_of: SchemaOf = no_schema,
     ) -> None:
@@ -157,6 +159,7 @@ class Columns:
         if with_topic:
             own[TOPIC] = "text"
         self._with_row = with_row
+        self._needs_key = KEY in map(fold, (*key, *primary_key))
         self.missing = {name: Column(kind) for name, kind in own.items() if name not in self._by_folded_name}
         self._columns |= self.missing
         self._by_folded_name |= {name: name for name in self.missing}
@@ -181,6 +184,13 @@ class Columns:
         names = [name for name in self._own_names if fold(name) in _ORIGIN_KINDS]
         return names if all(self._columns[name].kind in _ORIGIN_KINDS[fold(name)] for name in names) else []
 
+    def shows_places(self, *, with_time: bool) -> bool:
+        """Returns whether stored rows show their records' keys, partitions and offsets, and any exact timestamps."""
+        key, time, _, offset, *_ = (self._columns[name] for name in self._own_names)
+        if self.missing or (with_time and time.kind == "time" and time.decimals in range(3)):
+            return False
+        return bool(self.origin()) and key.kind == "text" and offset.kind in ("integer", "number")
+
     def place(self, record: Record) -> Row:
         """Returns the values by which the row of a record is found. Its key and time let the database use an index."""
         row = self._own_values(record)
@@ -188,7 +198,7 @@ class Columns:
         time = self._columns[time_name]
         if time.kind != "time" or time.decimals in range(3):  # the stored time may be rounded
             del row.values[time_name]
-        if record.key is None:
+        if row.values[key_name] is None:
             del row.values[key_name]
         for name in self._own_names[2:]:
             row.values[name] = self._cell(record, name, row.values[name], self._columns[name])
@@ -197,12 +207,13 @@ class Columns:
     def _own_values(self, record: Record) -> Row:
         time_name = self._own_names[1]
         time = self._cell(record, TIMESTAMP, record.timestamp, self._columns[time_name])
-        own_values = (key_text(record.key), time, record.partition, record.offset, record.topic)
+        key = record.key if self._needs_key else shown_key(record.key)
+        own_values = (key_text(key), time, record.partition, record.offset, record.topic)
         return Row(record, dict(zip(self._own_names, own_values, strict=False)), {})
 
     def row(self, record: Record) -> Row:
         """Converts a record. Raises `Misfit`."""
-        if record.headers and (self._key or self._with_row) and is_withdrawal(record.headers):
+        if record.headers and is_withdrawal(record.headers):
             record = msgspec.structs.replace(record, value=None)  # its value is never written, so it need not fit
         row = self._own_values(record)
         row_id = row_in(record.headers) if self._with_row else None
@@ -225,7 +236,7 @@ class Columns:
             row.values[name] = self._cell(record, field, value, column)
         if self._key:
             self._check_key(row)
-        elif row_id is None:
+        elif not (record.headers and row_in(record.headers)):
             return row
         if None not in fields.values():
             return row

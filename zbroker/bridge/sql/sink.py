@@ -14,7 +14,6 @@ from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cache, lru_cache
-from itertools import groupby
 from math import inf
 from time import monotonic
 from typing import Literal
@@ -24,10 +23,11 @@ from sqlalchemy import exc
 
 from zbroker import Record, TopicPartition
 from zbroker.bridge.endpoint import TICK_S, Away, BridgeRun, PositionsMoved, Sink
-from zbroker.bridge.outbound.newest import CONFLICT_WARNING_S, Ages, describe_conflict
+from zbroker.bridge.outbound.newest import Ages
 from zbroker.bridge.set_aside.own_topic import use_own_topic
 from zbroker.bridge.sql.added import AddedColumns
-from zbroker.bridge.sql.database import Database, Locked, Refused, Unsuitable, may_pass, reason_of
+from zbroker.bridge.sql.database import Database, Duplicate, Locked, Refused, Unsuitable, may_pass, reason_of
+from zbroker.bridge.sql.earlier_updates import EarlierUpdates
 from zbroker.bridge.sql.errors import Place, SqlMisfits, describe, place_of
 from zbroker.bridge.sql.filled import FilledColumns
 from zbroker.bridge.sql.layout import rules_of
@@ -35,12 +35,8 @@ from zbroker.bridge.sql.positions import POSITIONS, Positions
 from zbroker.bridge.sql.removals import Removals
 from zbroker.bridge.sql.row_versions import RowVersions
 from zbroker.bridge.sql.rows import (
-    KEY,
-    OFFSET,
-    PARTITION,
     ROW,
     TIMESTAMP,
-    TOPIC,
     Column,
     Columns,
     Misfit,
@@ -50,12 +46,13 @@ from zbroker.bridge.sql.rows import (
 from zbroker.bridge.sql.shares import Shares
 from zbroker.bridge.sql.stale_rows import StaleRows
 from zbroker.bridge.sql.table import Table
+from zbroker.bridge.sql.writer import RowWriter
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.admin.partition_history import find_topic
 from zbroker.client.topic_patterns import is_pattern
 from zbroker.errors import UnknownTopic
 from zbroker.formats.message_parts import USE_ARCHIVE, OmittedParts
-from zbroker.formats.row_versions import has_removable_rows, has_rows, row_in
+from zbroker.formats.row_versions import has_rows, is_removable
 from zbroker.formats.values import are_json, escaped_text
 from zbroker.protocol.messages import ProtobufSchema, TopicSchema
 from zbroker.schemas.fields import ColumnType, column_types, schema_fields
@@ -116,6 +113,10 @@ class SqlSink(Sink):
         """None until a record needs a column, and again whenever the columns are read."""
         self._versions = RowVersions(job, self._table)
         self._removals = Removals(job, self._table, is_retry=self._is_retry)
+        self._earlier = EarlierUpdates(job, admin, self._table, self._positions, self._removals)
+        self._writer = RowWriter(
+            job, self._table, self._versions, self._removals, self._filled, is_retry=self._is_retry
+        )
         self._can_update = False
         self._errors: SqlMisfits | None = None
         self._columns: Columns | None = None
@@ -150,6 +151,7 @@ class SqlSink(Sink):
     def starts(self, partitions: Sequence[TopicPartition]) -> dict[TopicPartition, int | Literal["earliest"]]:
         self._refused.clear()
         self._removals.is_stored = None
+        self._earlier.forget()
         self._can_update = False
         if self._errors is not None:
             self._errors.forget_all()
@@ -179,7 +181,8 @@ class SqlSink(Sink):
             return 0
         if self._key and not self._is_retry:
             self._stale_rows.check_progress(records)
-        if not (self._key or self._versions.is_needed) and has_rows(records):
+        self._earlier.learn(records)
+        if not (self._key or self._versions.is_needed) and (self._earlier.kinds or has_rows(records)):
             self._versions.is_needed = True
             self._columns = None
         if monotonic() >= self._read_at + COLUMNS_KEPT_S:
@@ -188,7 +191,7 @@ class SqlSink(Sink):
             self._schema_of.cache_clear()
         columns = self._columns or self._read_columns()
         batch = self._convert(records, columns)
-        if batch.misfits and self._columns_are_old():
+        if self._begins_to_use_primary_key(batch, columns) or (batch.misfits and self._columns_are_old()):
             columns = self._read_columns()
             batch = self._convert(records, columns)
         if batch.misfits and self._errors is None:
@@ -196,7 +199,8 @@ class SqlSink(Sink):
             misfit = f"{describe(place_of(record))} does not fit table {self._table.name!r}: {reason}"
             use_own_topic(self._job, self._admin, misfit)
             self._open_error_topic()
-        self._prepare_removals(records)
+        self._versions.advise(batch.rows, columns)
+        self._prepare_removals(batch.rows, columns)
         done = records[: len(batch.rows) + len(batch.misfits)]
         if not self._try_to_commit(batch, done, columns):
             return 0
@@ -220,7 +224,7 @@ class SqlSink(Sink):
         with self._database.transaction() as connection:
             self._table.read(connection, for_updates=bool(self._key))
             self._versions.read(connection)
-        if self._versions.keeps_newest:
+        if self._versions.has_ids or self._versions.uses_primary_key:
             self._prepare_updates()
         if self._table.name != name:  # it has been created under its folded name, which has positions of its own
             raise PositionsMoved
@@ -232,7 +236,8 @@ class SqlSink(Sink):
             with_topic=is_pattern(settings.source.address),
             flattens=settings.flatten,
             key=self._key,
-            with_row=self._versions.keeps_newest,
+            with_row=self._versions.has_ids,
+            primary_key=self._versions.primary_key,
             types_of=cache(self._schema_types),
             schema_of=self._schema_of,
         )
@@ -247,13 +252,28 @@ class SqlSink(Sink):
         with self._database.transaction() as connection:
             self._table.read(connection, for_updates=True)
 
-    def _prepare_removals(self, records: Sequence[Record]) -> None:
-        """Creates the list of removable rows at the first such row, unless the table keeps all versions."""
-        replaces_rows = bool(self._key) or self._versions.keeps_newest
-        if replaces_rows and self._removals.is_stored is None and has_removable_rows(records):
+    def _begins_to_use_primary_key(self, batch: Batch, columns: Columns) -> bool:
+        """Returns whether a batch has the first row that may be an update by the table's primary key."""
+        versions = self._versions
+        if versions.uses_primary_key or not versions.primary_key:
+            return False
+        versions.uses_primary_key = any(versions.key_of(row, columns) for row in batch.rows)
+        return versions.uses_primary_key
+
+    def _prepare_removals(self, rows: Sequence[Row], columns: Columns) -> None:
+        """Creates the list of removable rows at the first such row, and enters the earlier updates of tables."""
+        if self._removals.is_stored is None and (self._earlier.kinds or self._may_remove(rows, columns)):
             with self._database.transaction(changes_table=True) as connection:
                 is_stored = self._removals.prepare(connection)
             self._removals.is_stored = is_stored
+        for topic in sorted(self._earlier.kinds.keys() - self._earlier.adopted):
+            with self._database.transaction() as connection:
+                self._earlier.adopt(connection, topic, columns)
+            self._earlier.adopted.add(topic)
+
+    def _may_remove(self, rows: Sequence[Row], columns: Columns) -> bool:
+        removable = (row for row in rows if row.record.headers and is_removable(row.record.headers))
+        return any(self._key or self._versions.has_ids or self._versions.replaces(row, columns) for row in removable)
 
     def _schema_types(self, topic: str) -> dict[str, ColumnType]:
         schema = self._schema_of(topic)
@@ -296,7 +316,7 @@ class SqlSink(Sink):
             try:
                 if self._refused and (reason := self._refused.get(place_of(record))):
                     raise Misfit(reason)
-                row = columns.row(record)
+                row = columns.row(self._earlier.identified(record) if self._earlier.kinds else record)
                 if row.new_columns:
                     self._check_share(row, columns)
             except Misfit as misfit:
@@ -355,7 +375,7 @@ class SqlSink(Sink):
             if batch.added or self._columns_are_old():
                 self._read_columns()
             if self._table.columns == before:  # else another session has changed the table, which may be the cause
-                self._narrow(batch, str(refusal))
+                self._narrow(batch, self._explain_refusal(refusal))
             return False
         except ErrorTopicIsSlow:
             self._refused |= {place_of(record): reason for record, reason in batch.misfits}
@@ -369,6 +389,11 @@ class SqlSink(Sink):
         if batch.added and before:
             self._job.say(f"added {_listed(batch.added)} to table {self._table.name!r}")
         return True
+
+    def _explain_refusal(self, refusal: Refused) -> str:
+        if isinstance(refusal, Duplicate) and not self._key:
+            return f"{refusal}; if the record is to replace the stored row, name the unique fields with --upsert"
+        return str(refusal)
 
     def _waiting_for_lock(self, batch: Batch) -> Away:
         return Away(
@@ -385,14 +410,14 @@ class SqlSink(Sink):
                 self._change_table(connection, batch.rows[0], columns)
                 if in_share:
                     self._added.add(connection, in_share, _key_of(batch.rows[0]))
-                if ROW in batch.added and self._versions.keeps_newest:
+                if ROW in batch.added and self._versions.has_ids:
                     self._table.index_rows(connection)
             # Positions come first if a row can collide with that of another bridge, or would be blamed for it. Else
             # they come last, and a bridge that freezes while it sends rows has locked nothing.
-            positions_first = bool(self._key) or self._versions.keeps_newest or self._is_on_trial(batch)
+            positions_first = bool(self._key) or self._versions.is_needed or self._is_on_trial(batch)
             if positions_first:
                 self._positions.move(connection, records)
-            self._write_rows(connection, batch.rows, columns)
+            self._writer.write(connection, batch.rows, columns)
             if not positions_first:
                 self._positions.move(connection, records)
             if self._errors is not None and not self._errors.store(batch.misfits, ERROR_TOPIC_WAIT_S):
@@ -415,56 +440,6 @@ class SqlSink(Sink):
             if may_pass(error):
                 raise
             raise Refused(f"the table cannot get {_listed(columns)}: {reason_of(error)}") from None
-
-    def _write_rows(self, connection: sa.Connection, rows: list[Row], columns: Columns) -> None:
-        if self._key:
-            # A tombstone has no fields, so it deletes all rows of its key.
-            tombstone_key = [KEY, *(name for name in self._key if name in (TOPIC, PARTITION))]
-            plan = self._removals.note(connection, rows)
-            self._upsert(connection, plan.rows, columns, self._key, tombstone_key)
-            # This comes last, so that a successor with the same key updates its row, and keeps the owner's columns.
-            if self._table.exists:
-                self._table.delete_matching(connection, plan.removed_by_place(columns))
-        elif self._versions.keeps_newest:
-            key = [ROW, TOPIC] if is_pattern(self._job.settings.source.address) else [ROW]
-            plan = self._removals.note(connection, rows)
-            self._table.delete_matching(connection, plan.removed_by_id(columns.names_of(key)))
-            for are_results, run in groupby(plan.rows, lambda row: row_in(row.record.headers) is not None):
-                if are_results:
-                    self._upsert(connection, list(run), columns, key, key)
-                else:
-                    self._table.insert(connection, list(run))
-        else:
-            self._table.insert(connection, rows)
-
-    def _upsert(
-        self,
-        connection: sa.Connection,
-        rows: list[Row],
-        columns: Columns,
-        key: Sequence[str],
-        tombstone_key: Sequence[str],
-    ) -> None:
-        if not self._table.exists:
-            return  # only tombstones, which have nothing to delete
-        if self._is_retry:  # an upsert takes the record that it reads last for the newest of its partition
-            rows = [row for row in rows if not self._is_replaced(connection, row, columns, key, tombstone_key)]
-        filled = self._filled.add(connection, rows)
-        conflicts = self._table.upsert(
-            connection, rows, columns.names_of(key), columns.names_of(tombstone_key), filled, columns.origin()
-        )
-        if not self._key:
-            return  # a result's versions have one timestamp, so no clock is to blame
-        for age, row in conflicts.items():
-            self._job.warn_seldom(age.name, describe_conflict(row.record, age, "row"), CONFLICT_WARNING_S)
-
-    def _is_replaced(
-        self, connection: sa.Connection, row: Row, columns: Columns, key: Sequence[str], tombstone_key: Sequence[str]
-    ) -> bool:
-        """Returns whether the table has a row's key from a later record of the same partition."""
-        names = tombstone_key if row.record.value is None else key
-        (offset,) = columns.names_of([OFFSET])
-        return self._table.has_later(connection, row, columns.names_of([*names, PARTITION]), offset)
 
     def _is_on_trial(self, batch: Batch) -> bool:
         """Returns whether a refusal of this transaction would be blamed on its only row."""

@@ -24,7 +24,7 @@ from zbroker.bridge.outbound.newest import Age, Ages, older_and_newer_times
 from zbroker.bridge.sql.database import Refused
 from zbroker.bridge.sql.layout import Layout, read_layout
 from zbroker.bridge.sql.positions import POSITIONS
-from zbroker.bridge.sql.rows import EPOCH, OFFSET, ROW, Column, Kind, Row, fold
+from zbroker.bridge.sql.rows import EPOCH, KEY, OFFSET, PARTITION, ROW, TIMESTAMP, TOPIC, Column, Kind, Row, fold
 
 TYPES: dict[Kind, sa.types.TypeEngine[Any]] = {
     "boolean": sa.Boolean(),
@@ -114,6 +114,55 @@ class Table:
             warnings.simplefilter("ignore", exc.SAWarning)  # about indexes that only the database knows
             indexes = sa.inspect(connection).get_indexes(name, schema)
         return any(str(index["name"]).startswith(TIME_INDEX) for index in indexes)
+
+    def primary_key(self, connection: sa.Connection) -> list[str]:
+        """Returns the columns of the primary key; none if the bridge could not update a row by them."""
+        if not (self.exists and self._layout.may_update):
+            return []
+        schema, name = _split(self.name)
+        return sa.inspect(connection).get_pk_constraint(name, schema)["constrained_columns"]
+
+    def has_each(self, connection: sa.Connection, rows: Sequence[Row], key: Sequence[str]) -> list[bool]:
+        """Returns for each row whether a stored row has the same values in the columns `key`."""
+        return [age is not None for age in self._stored_ages(connection, rows, key, ())]
+
+    # Rows without an id, neither in the column `ROW` nor in the list of versions ---
+
+    def last_unlisted(
+        self, connection: sa.Connection, topic: str, *, with_topic: bool, by_time: bool
+    ) -> list[tuple[Record, int]]:
+        """Returns the last such row of each key in each partition, or of each key and time, and the number of rows."""
+        rows, parameters = self._unlisted(topic, with_topic=with_topic)
+        group = f"PARTITION BY {PARTITION}, {KEY}" + (f", {TIMESTAMP}" if by_time else "")
+        place = f"{PARTITION}, {OFFSET}, {TIMESTAMP}, {KEY}"
+        grouped = f"SELECT {place}, count(*) OVER ({group}) AS total, max({OFFSET}) OVER ({group}) AS newest {rows}"
+        query = f"SELECT {place}, total FROM ({grouped}) AS grouped WHERE {OFFSET} = newest"
+        return [
+            (Record(topic, int(partition), int(offset), _milliseconds(time), key.encode(), None, ()), total)
+            for partition, offset, time, key, total in connection.exec_driver_sql(query, parameters)
+        ]
+
+    def delete_unlisted(
+        self, connection: sa.Connection, topic: str, ends: Mapping[int, int], *, with_topic: bool
+    ) -> None:
+        """Deletes such rows before an offset in each partition. Another bridge may just have added later rows."""
+        rows, parameters = self._unlisted(topic, with_topic=with_topic)
+        cases = " ".join(f"WHEN {partition} THEN {end}" for partition, end in ends.items())
+        connection.exec_driver_sql(f"DELETE {rows} AND {OFFSET} < CASE {PARTITION} {cases} END", parameters)
+
+    def _unlisted(self, topic: str, *, with_topic: bool) -> tuple[str, tuple[str, ...]]:
+        """Returns the FROM and WHERE clauses for a topic's rows with a key and without an id, and their parameters."""
+        marks = self._placeholders()
+        place = f"{PARTITION}, {OFFSET}, {KEY}"
+        rows = f"FROM {self._sql_name} WHERE {KEY} IS NOT NULL"
+        if ROW in map(fold, self.columns):
+            rows += f" AND {ROW} IS NULL"
+        listed = f"FROM {VERSIONS_NAME} WHERE is_present AND table_name = {next(marks)} AND topic = {next(marks)}"
+        # The list has no index on places, so SQLite would scan it for each row in a NOT EXISTS.
+        unlisted = f"{rows} AND ({place}) IN (SELECT {place} {rows} EXCEPT SELECT {place} {listed})"
+        if with_topic:
+            return f"{unlisted} AND {TOPIC} = {next(marks)}", (self.full_name, topic, topic)
+        return unlisted, (self.full_name, topic)
 
     # Changing ---
 
@@ -223,6 +272,13 @@ class Table:
             connection.exec_driver_sql(f"DELETE {matching}", self._parameters(alike, names))
             if self._layout.has_policies and set(self._stored_ages(connection, alike, names, ())) - {None}:
                 raise Refused("a row-level security policy keeps the bridge from deleting its row")
+
+    def give_ids(self, connection: sa.Connection, rows: Sequence[Row], key: Sequence[str], column: str) -> None:
+        """Writes the ids of some rows into the stored rows that have the same `key`, and no id in `column`."""
+        marks = self._placeholders()
+        change = f"UPDATE {self._sql_name} SET {self._quote(column)} = {next(marks)}"
+        statement = f"{change} WHERE {self._match(key, marks)} AND {self._quote(column)} IS NULL"
+        connection.exec_driver_sql(statement, self._parameters(rows, [column, *key]))
 
     def has_later(self, connection: sa.Connection, row: Row, key: Sequence[str], offset: str) -> bool:
         """Returns whether a stored row with a row's `key` has a higher value in the column `offset`."""
