@@ -32,9 +32,10 @@ def is_named(sql: str, layout: Layout) -> bool:
 
 def with_parts(rows: str, layout: Layout) -> str:
     """Returns rows with the column, which is null for a record without further parts."""
-    headers = f"list_filter(_headers, lambda header: header.name = {literal(FRAME_HEADER)})"
-    parts = f"list_transform({headers}, lambda header: coalesce(header.value, ''::blob))"
-    has_parts = f"list_contains(list_transform(_headers, lambda header: header.name), {literal(FRAME_HEADER)})"
+    # In `header.name`, DuckDB would prefer a field that is called `header` to the parameter.
+    headers = f"list_filter(_headers, lambda header: header['name'] = {literal(FRAME_HEADER)})"
+    parts = f"list_transform({headers}, lambda header: coalesce(header['value'], ''::blob))"
+    has_parts = f"list_contains(list_transform(_headers, lambda header: header['name']), {literal(FRAME_HEADER)})"
     return f"select *, if({has_parts}, {parts}, null) as {identifier(column_name(layout))} from ({rows})"
 
 

@@ -25,12 +25,12 @@ from zbroker.queries.scope import Rows
 from zbroker.queries.statement import identifier, literal
 
 _PLACE = "concat_ws(' ', _partition, _generation, _offset)"
-_VALUE = "list_filter(_headers, lambda header: header.name = {})[-1].value::varchar"
+_VALUE = "list_filter(_headers, lambda header: header['name'] = {})[-1].value::varchar"
 """A header's value. The cast keeps spaces, and escapes the bytes that are no text."""
 _ROW = _VALUE.format(literal(ROW_HEADER))
 _REMOVED = f"string_split({_VALUE.format(literal(REPLACES_HEADER))}, ' ')"
 _KIND = _VALUE.format(literal(TABLE_HEADER))
-_HAS = "coalesce(list_contains(list_transform(_headers, lambda header: header.name), {}), false)"
+_HAS = "coalesce(list_contains(list_transform(_headers, lambda header: header['name']), {}), false)"
 _HAS_FAILED = _HAS.format(literal(FAILED_HEADER))
 
 
