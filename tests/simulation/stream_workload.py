@@ -117,6 +117,9 @@ class SimulatedWorker(SimulatedClient):
     def clock(self) -> float:
         return self.now
 
+    def wall_time(self) -> int:
+        return round(self.now * 1000)
+
     def submit(self, message: messages.Request, body: Buffer | None, on_reply: OnReply) -> None:
         submit(self._requests, message, body, on_reply, 6.0, self.now)
 

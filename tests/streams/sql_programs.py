@@ -52,12 +52,14 @@ class Program:
         steps: what the app does, for a failure's message.
     """
 
+    keys = KEYS
+    _has_ties = False
+
     def __init__(self, rng, *, keys=tuple(KEYS), depth=None, overlaps=True, **options):
         self.app = App("app", **options)
         self.query = "from input"
         self.steps = []
         self._rng = rng
-        self._has_ties = False
         self._stream = self.app.stream("in")
         self.topics = rng.choice([["in"], ["in", "more"]])
         if "more" in self.topics:
@@ -88,12 +90,15 @@ class Program:
         self._add("flat_map", self._stream.flat_map(lambda row: [row, row]), "select i.* from INPUT i, range(2)")
 
     def _key(self, name):
-        build, column = KEYS[name]
+        build, column = self.keys[name]
         self._has_ties |= name != "own" and any("window" in step for step in self.steps)
         self._add(f"key {name}", build(self._stream), f"select * replace ({column} as key) from INPUT")
 
+    def _choices(self):
+        return AGGREGATES if self._has_ties else AGGREGATES | BY_TIME
+
     def _aggregates(self):
-        choices = AGGREGATES if self._has_ties else AGGREGATES | BY_TIME
+        choices = self._choices()
         self._has_ties = False
         chosen = dict(self._rng.sample(list(choices.items()), self._rng.choice([1, 3, len(choices)])))
         chosen |= {"n": (streams.total("n"), "sum(n)::bigint"), "v": (streams.total("v"), "sum(v)::bigint")}
@@ -119,23 +124,26 @@ class Program:
 
     def expected(self, records):
         """Returns DuckDB's rows over records, by key and start."""
+        return dict(self.sql_rows(records))
+
+    def sql_rows(self, records):
         rows = ", ".join(f"('{key}', {time}, 1, {value}::bigint)" for key, time, value in records)
         with duckdb.connect(config={"threads": 1}) as database:
             database.execute(f"create table input as from (values {rows}) r(key, t, n, v)")
             found = database.execute(f"select to_json(r) from ({self.query}) r").fetchall()
-        return dict(_comparable(row.pop("key"), row) for row in (json.loads(text) for (text,) in found))
+        return [comparable(row.pop("key"), row) for row in (json.loads(text) for (text,) in found)]
 
     def found(self, test):
         """Returns the app's rows as `expected` does. A group that has lost all its input has an empty row."""
         records = test.rows("out")
         for row in (record.value for record in records if "best" in record.value):
             row["best"] = [one["v"] for one in row["best"]]
-        rows = [_comparable(record.key, record.value) for record in records]
+        rows = [comparable(record.key, record.value) for record in records]
         assert all(count == 1 for (_, start), count in Counter(place for place, _ in rows).items() if start)
         return {place: row for place, row in dict(rows).items() if row["n"]}
 
 
-def _comparable(key, row):
+def comparable(key, row):
     # The offset keeps halves, which means often have, away from where rounding decides.
     rounded = {name: round(value + 1e-7, 4) if isinstance(value, float) else value for name, value in row.items()}
     rounded.pop("t", None)

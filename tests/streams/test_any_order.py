@@ -1,23 +1,27 @@
-"""A window's final row equals SQL's GROUP BY over its input, in any order of arrival."""
+"""A window's final row, and each row of a table, equals SQL's GROUP BY over its input, in any order of arrival."""
 
 import random
 
 import pytest
 from streams.apps import late_count
 from streams.sql_programs import Program, play, random_records
+from streams.table_programs import TableProgram
 
 pytestmark = pytest.mark.slow
 
 
 @pytest.fixture(autouse=True)
 def small_parts(monkeypatch):
-    """Lets a few records fill several blocks, and make sets large."""
+    """Lets a few records fill several blocks and leaves, and make sets large."""
     monkeypatch.setattr("zbroker.streams.operators.blocks.BLOCK_BYTES", 600)
     monkeypatch.setattr("zbroker.streams.aggregates.SMALL_SET_MAX", 2)
+    monkeypatch.setattr("zbroker.streams.operators.present_rows.LEAF_ROWS_MAX", 1)
 
 
 def run(program, records, rng):
     test = program.app.simulate(partitions=rng.choice([1, 2]))
+    if isinstance(program, TableProgram):
+        program.fill_table(test)
     play(test, program, records, rng)
     if rng.random() < 0.5:
         test.finish()
@@ -34,6 +38,15 @@ def test_rows_equal_sql_in_any_order(seed):
     with run(program, records, rng) as test:
         assert program.found(test) == program.expected(records), program.steps
         assert test.warnings == []
+
+
+@pytest.mark.parametrize("seed", range(120))
+def test_a_table_equals_sql_in_any_order(seed):
+    rng = random.Random(seed)
+    program, records = TableProgram(rng), random_records(rng, count=80, minutes=50)
+    with run(program, records, rng) as test:
+        assert program.found(test) == program.expected(records), program.steps
+        assert [line for line in test.warnings if "match" not in line] == []
 
 
 @pytest.mark.parametrize("seed", range(80))

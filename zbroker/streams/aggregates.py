@@ -45,7 +45,8 @@ class Aggregate(msgspec.Struct, frozen=True):
         splits: whether merging the accumulators of parts gives that of the whole, and leaves them as they are.
         of_all: the accumulator of a list of finite numbers, if that is quicker than to add each.
         is_sum, is_set, is_fold: whether this is `total` or `count`, `distinct`, and `fold`.
-        of_updates: what the result is if later records replace earlier ones.
+        of_updates: what the result is if each update counts as a record. Only `fold` and `last` are meant for that.
+        takes_each_update: whether a withdrawn item stays in the accumulator, and its correction is added.
         replace: puts a correction in the place of an item (`replacements`).
     """
 
@@ -63,6 +64,7 @@ class Aggregate(msgspec.Struct, frozen=True):
     is_set: bool = False
     is_fold: bool = False
     of_updates: Literal["wrong", "a matter of chance", "right"] = "wrong"
+    takes_each_update: bool = False
     replace: Callable[[Any, Any, Any], Any] = replacements.never
 
     def explain(self, item: Any, error: Exception) -> Exception:

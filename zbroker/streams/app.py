@@ -8,7 +8,7 @@ import signal
 import threading
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from datetime import datetime
+from datetime import datetime, tzinfo
 from functools import cache, partial
 from pathlib import Path
 from typing import Any, Literal, TypeVar, get_args, get_origin
@@ -20,8 +20,9 @@ from zbroker.client.admin.admin import parse_offset_spec
 from zbroker.client.base_client import parse_server_argument
 from zbroker.client.serializers import Deserializer, Serializer
 from zbroker.errors import InvalidApp
+from zbroker.formats.zones import parse_zone
 from zbroker.streams.aggregates import Field, field_name, getter
-from zbroker.streams.functions import Function
+from zbroker.streams.functions import Function, in_zone
 from zbroker.streams.operators.batches import Batches, FrameFormat, load_library
 from zbroker.streams.simulation import AppSimulation
 from zbroker.streams.state_view import StateReader, StateView
@@ -168,7 +169,13 @@ class App:
     # Describing ---
 
     def stream(
-        self, topic: str, value_type: Any = Any, *, time: Field = None, deserializer: Deserializer = "json"
+        self,
+        topic: str,
+        value_type: Any = Any,
+        *,
+        time: Field = None,
+        time_zone: str | None = None,
+        deserializer: Deserializer = "json",
     ) -> Stream:
         """Returns a stream of a topic's records: `app.stream("orders", Order, time="created")`.
 
@@ -178,11 +185,18 @@ class App:
                 `… | None`.
             time: a field name or a function that gives a record's event time. The time can be in ms since the epoch, an
                 ISO 8601 string or a `datetime`. Defaults to the record's timestamp.
+            time_zone: the zone of the times that have none, such as `"Europe/Berlin"`, `"UTC"` or `"+01:00"`.
             deserializer: `"json"`, `"msgpack"`, or a function that decodes the bytes. `"json"` also reads a topic with
                 a Protobuf schema.
         """
         nullable = type(None) in get_args(value_type)
         read_time = None if time is None else Function(getter(time, way_out="")).check(1)
+        if time_zone is not None:
+            if read_time is None:
+                raise InvalidApp(
+                    "time_zone= is the zone of the field that time= names; for local days, give a window tz="
+                )
+            read_time.call = partial(in_zone, read_time.call, _zone(time_zone))
         decode = self._decoder(value_type, deserializer)
         return Stream(
             self._builder,
@@ -427,6 +441,13 @@ class App:
 def _name_of(given: Any) -> str:
     """Returns a name for a type or a function that is the same in each process."""
     return given if isinstance(given, str) else getattr(given, "__name__", type(given).__name__)
+
+
+def _zone(name: str) -> tzinfo:
+    zone: tzinfo | None = _parse("time_zone", parse_zone, str(name))
+    if zone is None:
+        raise InvalidApp("time_zone: workers may run in different zones, so name the zone, such as 'Europe/Berlin'")
+    return zone
 
 
 def _servers(servers: str | Iterable[str] | None) -> str | None:

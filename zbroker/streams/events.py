@@ -11,6 +11,7 @@ from typing import Any
 import msgspec
 
 from zbroker.client.records import Headers, Record
+from zbroker.formats.row_versions import NULL_KEY
 from zbroker.streams.values import key_bytes as key_bytes
 
 NO_TIME = -(1 << 62)
@@ -36,6 +37,7 @@ class Origin(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, g
         withdraws: whether the event has no value, and takes back all earlier events with that name.
         stamp: the timestamp that topics and functions see, if that is not the event's time: the start of its window.
         corrects: whether the result follows a withdrawal. A step that can no longer withdraw must refuse it too.
+        row: the id of the row that the event is a version of, on its way to a table or to an aggregate of rows.
     """
 
     topic: str
@@ -54,6 +56,12 @@ class Origin(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, g
     withdraws: bool = False
     stamp: int | None = None
     corrects: bool = False
+    row: bytes = b""
+
+    @property
+    def is_update(self) -> bool:
+        """Whether the event belongs to a row that has no fixed time, as a running total (`operators.corrections`)."""
+        return bool(self.row) and not self.result
 
     def __str__(self) -> str:
         if self.offset < 0:
@@ -114,6 +122,11 @@ class Events(msgspec.Struct):
         """The same events with other values."""
         return Events(self.keys, values, self.times, self.origins, self.watermarks, isolated=self.isolated)
 
+    def where(self, test: Callable[[Origin], object]) -> Events:
+        """Returns the events whose origins pass a test."""
+        indexes = [index for index, origin in enumerate(self.origins) if test(origin)]
+        return self if len(indexes) == len(self) else self.take(indexes)
+
     def timestamps(self) -> list[int]:
         """Returns the timestamps that the events have for topics and functions."""
         rows = zip(self.times, self.origins, strict=True)
@@ -127,7 +140,7 @@ class Events(msgspec.Struct):
                 origin.partition,
                 origin.offset,
                 time,
-                key,
+                None if key == NULL_KEY else key,
                 value,
                 origin.headers,
                 origin.append_time or None,

@@ -6,7 +6,7 @@ import contextlib
 import inspect
 import re
 from collections.abc import Callable
-from datetime import datetime
+from datetime import datetime, tzinfo
 from operator import attrgetter, itemgetter
 from typing import Any, Generic, TypeVar, get_origin
 
@@ -91,12 +91,24 @@ def event_time(time: Any) -> int:
             time = parse_datetime(time)
     if isinstance(time, datetime):
         if time.tzinfo is None:  # workers in different zones would disagree
-            raise InvalidTimestamp(f"the time {time} has no time zone; add one, as with .replace(tzinfo=datetime.UTC)")
+            raise InvalidTimestamp(
+                f"the time {time} has no time zone; give app.stream() a time_zone=, or add a zone, as with "
+                ".replace(tzinfo=datetime.UTC)"
+            )
         time = to_milliseconds(time)
     if isinstance(time, bool) or not isinstance(time, int | float) or not time >= 0:
         raise InvalidTimestamp(f"found the time {time!r}, expected a datetime, ISO 8601 or ms since the epoch")
     check_timestamp(int(time), now=0)
     return int(time)
+
+
+def in_zone(read: Callable[[Any], Any], zone: tzinfo, value: Any) -> Any:
+    """Returns a value's time, with a zone if it has none. A time that the clocks show twice is the earlier moment."""
+    time = from_numpy(read(value))
+    if isinstance(time, str):
+        with contextlib.suppress(ValueError):
+            time = parse_datetime(time)
+    return time.replace(tzinfo=zone) if isinstance(time, datetime) and time.tzinfo is None else time
 
 
 class Function:

@@ -66,7 +66,12 @@ def later_steps(stage: Stage, target: int) -> Iterator[tuple[Stage, PlannedStep]
 
 
 def shows_results(stage: Stage, target: int, side: int) -> bool:
-    """Returns whether the events for a step reach a topic one by one, and not in an aggregate or as a join's match."""
+    """Returns whether the events for a step reach a topic one by one, and not in an aggregate or as a join's match.
+
+    A table does not count, since it takes withdrawals.
+    """
+    if stage.pipeline.table:
+        return False
     if target == SINK:
         inputs = [(other, planned) for other in stage.pipeline.stages for planned in other.inputs]
         return all(shows_results(other, one.target, one.side) for other, one in inputs if one.sender is stage)
@@ -97,7 +102,7 @@ def output_cautions(root: Node, topic: str | None) -> Iterator[str]:
     if topic is not None and _drops_corrections(root):
         yield (
             f"a filter or flat_map gets the corrections of allowed_lateness=, and topic {topic} keeps a result whose "
-            f"correction does not pass; write all results, with the condition as a field, or {_WAIT}"
+            f"correction does not pass; write the results with .to_table(), or {_WAIT}"
         )
 
 
@@ -135,17 +140,60 @@ def join_cautions(node: Node, topics: Collection[str]) -> Iterator[str]:
         )
 
 
-def update_cautions(node: Node, aggregates: dict[str, Aggregate], topics: Collection[str]) -> Iterator[str]:
-    """Yields the warning for aggregates of results that replace each other. Raises `InvalidApp` for a wrong sum."""
-    doubtful = {name: one for name, one in aggregates.items() if one.of_updates != "right"}
-    if not doubtful or not has_updates(node, topics):
+def origins_of(node: Node) -> Iterator[Source | Step]:
+    """Yields the topics and the steps with state whose records reach a stream through no other step with state."""
+    if isinstance(node, Source) or (isinstance(node, Step) and node.state not in ("", "table join")):
+        yield node
         return
-    name = min(doubtful, key=lambda name: doubtful[name].of_updates != "wrong")
-    sentence = (
-        f"{name}={doubtful[name].description} gets results that replace each other (of an aggregate without a window, "
-        "of .changes(), or corrections that come through a topic), and treats each as a separate record"
-    )
-    advice = "aggregate the original records by this key, or the results of windows without a topic in between"
-    if doubtful[name].of_updates == "wrong" and has_updates(node):  # a topic may have other writers
-        raise InvalidApp(f"aggregate: {sentence}, so 1, 2, 3 would add up to 6; {advice}")
-    yield f"{sentence}; how many there are depends on the commits, so a replay may differ; {advice}"
+    is_join = isinstance(node, Step) and node.is_join
+    for earlier in _inputs(node)[: 1 if is_join else None]:
+        yield from origins_of(earlier)
+
+
+def has_replaced_updates(node: Node) -> bool:
+    """Returns whether a stream has updates that their aggregate can withdraw."""
+    return any(isinstance(one, Step) and one.updates and not one.is_join for one in origins_of(node))
+
+
+def has_key_parts(node: Node) -> bool:
+    """Returns whether a stream's keys are from `.key()` with several fields."""
+    if isinstance(node, Step) and node.selects_key:
+        return node.has_key_parts
+    return any(map(has_key_parts, _inputs(node)))
+
+
+def update_cautions(
+    step: Step, aggregates: dict[str, Aggregate], topics: Collection[str], tables: Collection[str]
+) -> Iterator[str]:
+    """Yields the warning for an aggregate that cannot tell the rows of updates. Raises `InvalidApp` for a wrong sum.
+
+    Args:
+        topics: the topics that get updates. `tables`: the topics that `.to_table()` writes.
+    """
+    doubtful = {name: one for name, one in aggregates.items() if one.of_updates != "right"}
+    for origin in origins_of(step.inputs[0]) if doubtful else ():
+        if not has_updates(origin, topics) or not (advice := _way_to_rows(origin, step, tables)):
+            continue
+        name = min(doubtful, key=lambda name: doubtful[name].of_updates != "wrong")
+        sentence = (
+            f"{name}={doubtful[name].description} gets results that replace each other, and treats each as a separate "
+            "record"
+        )
+        if step.adds_up and has_updates(origin):  # a topic may have other writers
+            raise InvalidApp(f"aggregate: {sentence}, so 1, 2, 3 would add up to 6; {advice}")
+        yield f"{sentence}; how many there are depends on the commits, so a replay may differ; {advice}"
+
+
+def _way_to_rows(origin: Source | Step, step: Step, tables: Collection[str]) -> str:
+    """Returns how an aggregate could use only the newest of some updates; empty if it does so."""
+    if step.is_running and not step.takes_rows:
+        return "leave ttl= out here, since a key goes with its last row"
+    if isinstance(origin, Source):
+        if step.is_window:
+            return "aggregate the results of windows without a topic in between"
+        return "" if origin.topic in tables else f"write {origin.topic} with .to_table()"
+    if origin.is_running and step.is_window:
+        return "a running total belongs to no window, so give the first aggregate a window too"
+    if step.takes_rows and (origin.is_running or origin.is_window):
+        return ""
+    return "aggregate the original records, or the final results of windows"

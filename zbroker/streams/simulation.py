@@ -27,6 +27,7 @@ from zbroker.streams.memory_broker import MemoryBroker, MemoryLog
 from zbroker.streams.operators.base import Job
 from zbroker.streams.state_store import LocalStore
 from zbroker.streams.state_view import StateView, key_text
+from zbroker.streams.tables import table_topics
 from zbroker.streams.task.edits import check_borders, check_state, is_unused
 from zbroker.streams.task.progress import TaskSettings, failure
 from zbroker.streams.task.scheduler import OnReply, Scheduler
@@ -65,6 +66,9 @@ class MemoryHost:
 
     def clock(self) -> float:
         return self.seconds
+
+    def wall_time(self) -> int:
+        return START + self.elapsed_ms()
 
     def submit(self, message: messages.Request, body: Buffer | None, on_reply: OnReply) -> None:
         self.requests.append((message, body, on_reply))
@@ -140,7 +144,7 @@ class AppSimulation:
     @property
     def now(self) -> int:
         """The simulated time, in ms since the epoch. It begins at 2026-01-01 00:00 UTC."""
-        return START + self.host.elapsed_ms()
+        return self.host.wall_time()
 
     def send(
         self, topic: str, value: Any, key: Any = None, *, timestamp: int | datetime | None = None,
@@ -297,10 +301,11 @@ class AppSimulation:
         for pipeline in self.pipelines:
             if (known := self._registry.get(pipeline.name)) is not None:
                 self._check_edit(pipeline, known)
+        tables = table_topics(self.pipelines)
         for name in sorted({name for pipeline in self.pipelines for name in pipeline.topics} - self._used):
             self._used.add(name)
             count = self._partitions if isinstance(self._partitions, int) else self._partitions.get(name, 1)
-            self.broker.create_topic(name, partitions=count)
+            self.broker.create_topic(name, partitions=count, **tables.get(name, {}))
         for pipeline in self.pipelines:
             entry = self._registry.get(pipeline.name) or self._create(pipeline)
             self._registry[pipeline.name] = started(entry, pipeline)

@@ -93,6 +93,10 @@ class StateStore:
             self.load((key,))
         self.values[key] = value
 
+    def was_stored(self, key: bytes) -> bool:
+        """Returns whether a loaded key had a value when the transaction began."""
+        return key in self._committed
+
     def insert(self, key: bytes, value: Any) -> None:
         """Sets the value of a key that has none. This saves looking for the key."""
         self.values[key] = value

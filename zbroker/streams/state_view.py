@@ -13,6 +13,7 @@ import msgspec
 
 from zbroker.client.admin.batch_client import StreamsClient
 from zbroker.errors import InvalidApp
+from zbroker.formats.row_versions import NULL_KEY
 from zbroker.security.keys import KeyOption
 from zbroker.streams.operators.base import KeyedOperator
 from zbroker.streams.state_store import LocalStore
@@ -57,7 +58,8 @@ class StateView(Mapping[Any, Any]):
         return operator.entries(store, prefix, key)
 
     def __getitem__(self, key: Any) -> Any:
-        found = {} if key_bytes(key) is None else self._read(key_bytes(key)) or self._read_former(key)
+        encoded = key_bytes(key)
+        found = self._read(NULL_KEY if encoded is None else encoded) or self._read_former(key)
         if not found:
             raise KeyError(key)
         return found.popitem()[1]
@@ -84,9 +86,9 @@ class StateView(Mapping[Any, Any]):
 
 
 def key_text(key: bytes | None) -> str | bytes | None:
-    """A key as text, if it is UTF-8."""
+    """Returns a key as text, if it is UTF-8. The key of the nulls is None."""
     try:
-        return None if key is None else key.decode()
+        return None if key is None or key == NULL_KEY else key.decode()
     except UnicodeDecodeError:
         return key
 

@@ -18,7 +18,6 @@ from zbroker.streams.aggregates import FILTER_OUT, Aggregate, Field, field_name,
 from zbroker.streams.codec import forget_classes
 from zbroker.streams.functions import Function
 from zbroker.streams.notebook import CellRun, current_run
-from zbroker.streams.operators.aggregation import RunningAggregation
 from zbroker.streams.operators.alarm import AlarmRule
 from zbroker.streams.operators.alarm_operators import Alarm, HeldAlarm, StampHeldAlarms
 from zbroker.streams.operators.asof_join import AsOfJoin
@@ -26,9 +25,11 @@ from zbroker.streams.operators.base import Operator
 from zbroker.streams.operators.combine import Combine
 from zbroker.streams.operators.join import RIGHT, JoinWindow, StreamJoin, TableJoin
 from zbroker.streams.operators.process import ProcessFunction, ProcessWithTimer
+from zbroker.streams.operators.running import RunningAggregation
 from zbroker.streams.operators.sessions import SessionAggregation
-from zbroker.streams.operators.stateless import Filter, FlatMap, FunctionOperator, Map, SelectKey
+from zbroker.streams.operators.stateless import Filter, FlatMap, FunctionOperator, Map, Print, SelectKey
 from zbroker.streams.operators.time_windows import TimeWindowAggregation
+from zbroker.streams.tables import table_kind
 from zbroker.streams.topology import Node, Pipeline, Repartition, Source, Step, has_running_totals, has_updates, plan
 from zbroker.streams.values import result_serializer
 from zbroker.streams.windows import GRACE, Duration, SessionWindows, Windows, describe, describe_windows, milliseconds
@@ -66,6 +67,8 @@ class Builder:
         """Streams that nothing uses so far, each with the place in the program where it was made."""
         self.updated_topics: set[str] = set()
         """The topics that get results which replace each other."""
+        self.tables: set[str] = set()
+        """The topics that `.to_table()` writes."""
         self.warnings: list[str] = []
         """What was logged of chains that cannot be made correct."""
         self._cautions: list[tuple[Callable[[], Iterable[str]], CellRun | None]] = []
@@ -103,13 +106,16 @@ class Builder:
         self.unfinished.pop(stream, None)
         return Repartition(stream._node) if by_key and stream._rekeyed else stream._node
 
-    def finish(self, root: Node, name: str, topic: str | None, serializer: Serializer, on_error: str | None) -> None:
-        """Adds a pipeline."""
+    def finish(
+        self, root: Node, name: str, topic: str | None, serializer: Serializer, on_error: str | None, table: bytes = b""
+    ) -> None:
+        """Adds a pipeline. `table` is `Pipeline.table`."""
         serialize = result_serializer(serializer)
         pipeline = Pipeline(
             self._app, name, optional_topic(topic), serialize, optional_topic(on_error) or self._on_error, self._late
         )
         pipeline.encoding = serializer if isinstance(serializer, str) else None
+        pipeline.table = table
         plan(pipeline, root)
         for source in pipeline.sources:
             if source.topic in (pipeline.on_error, pipeline.late):
@@ -119,7 +125,7 @@ class Builder:
         self._definitions.append(added)
         self._find_updated_topics()
         self._find_read_outputs()
-        self.caution(lineage.output_cautions, root, topic)
+        self.caution(lineage.output_cautions, root, None if table else topic)
         self._warn()
         forget_classes()
 
@@ -141,21 +147,31 @@ class Builder:
         roots = [(one.pipeline.output, one.root) for one in self._definitions if one.pipeline.output is not None]
         updated = self.updated_topics  # a topic's reader may be defined before its writer
         updated.clear()
+        self.tables.clear()
+        self.tables.update(str(one.pipeline.output) for one in self._definitions if one.pipeline.table)
         updated.update(topic for topic, root in roots if lineage.has_corrections(root))
         while found := {topic for topic, root in roots if topic not in updated and has_updates(root, updated)}:
             updated |= found
 
     def check(self) -> list[Pipeline]:
-        """The pipelines of an app that can run. Raises `InvalidApp` otherwise."""
-        for place, _ in self.unfinished.values():
+        """Returns the pipelines of an app that can run. Raises `InvalidApp` otherwise."""
+        printing = [stream for stream in self.unfinished if isinstance(stream, PrintedStream)]
+        for place in (place for stream, (place, _) in self.unfinished.items() if stream not in printing):
             raise InvalidApp(
                 f"the stream from {place} leads nowhere; each method returns a new "
-                "stream, and a chain ends with .to(topic) or in a function under @app.each"
+                "stream, and a chain ends with .to(topic), .to_table(topic), .print() or in a function under @app.each"
             )
-        if not self._definitions:
+        if not self._definitions and not printing:
             raise InvalidApp(f"app {self._app} does nothing; begin with app.stream(topic), and end with .to(topic)")
         forget_classes(only_replaced=True)
-        return [definition.pipeline for definition in self._definitions]
+        temporary = [self._temporary(f"_print{number}", one._node) for number, one in enumerate(printing, 1)]
+        return [definition.pipeline for definition in self._definitions] + temporary
+
+    def _temporary(self, name: str, root: Node) -> Pipeline:
+        """Returns the pipeline for a chain that ends with `.print()`. It writes to none of the app's topics."""
+        pipeline = Pipeline(self._app, name, None, result_serializer("json"), None, None, is_temporary=True)
+        plan(pipeline, Step((root,), partial(Filter, Function(lambda _: False))))
+        return pipeline
 
 
 def optional_topic(name: str | None) -> str | None:
@@ -209,20 +225,33 @@ class Stream:
         """Emits a record for each value that the function yields or returns in a list: `lines.flat_map(str.split)`."""
         return Stream(self._builder, self._step(FlatMap, function), rekeyed=self._rekeyed)
 
-    def key(self, field: Field | msgspec.UnsetType = msgspec.UNSET) -> Stream:
-        """Gives each record a new key: `.key("user")`, or `.key(lambda order: order.user)`.
+    def key(self, field: Field | msgspec.UnsetType = msgspec.UNSET, *fields: str) -> Stream:
+        """Gives each record a new key: `.key("user")`, `.key("shop", "item")`, or `.key(lambda order: order.user)`.
 
-        A string key is encoded as UTF-8. A number or a tuple is encoded as JSON. Each record is sent through an
-        internal topic to the task that handles its key. If the producer already sets the right key, omit `.key()`: the
-        app is then about twice as fast.
+        A string key is encoded as UTF-8. A number, a tuple or several fields are encoded as JSON. As in SQL, all nulls
+        form one group, and match nothing in a join. Each record is sent through an internal topic to the task that
+        handles its key. If the producer already sets the right key, omit `.key()`: the app is then about twice as fast.
 
         Without an argument, records are repartitioned by their existing keys. Use this form if the same key occurs in
         several partitions of a topic.
         """
         if field is msgspec.UNSET:
             return Stream(self._builder, Repartition(self._builder.use(self), "its own key"))
-        step = self._step(SelectKey, getter(field, FILTER_OUT))
-        return Stream(self._builder, Repartition(step, field_name(field)))
+        parts = (field, *fields)
+        if fields and not all(isinstance(part, str) for part in parts):
+            raise InvalidApp(f"key: found {parts!r}, expected the names of fields, or one function")
+        readers = [getter(part, FILTER_OUT) for part in parts]
+        step = self._step(SelectKey, partial(_read_all, readers) if fields else readers[0])
+        step = msgspec.structs.replace(step, selects_key=True, has_key_parts=bool(fields))
+        return Stream(self._builder, Repartition(step, " and ".join(map(field_name, parts))))
+
+    def print(self, label: str = "") -> Stream:
+        """Prints each record's key and value, after an optional label, and passes the record on.
+
+        A chain may also end here. Such a chain keeps no state between runs, so it reads its input again at each start.
+        """
+        step = Step((self._builder.use(self),), partial(Print, label))
+        return PrintedStream(self._builder, step, rekeyed=self._rekeyed)
 
     def merge(self, *others: Stream) -> Stream:
         """Combines the records of this stream and of other streams into one stream."""
@@ -266,14 +295,15 @@ class Stream:
         """Aggregates all records of each key: `.aggregate(orders=count(), spent=total("amount"))`.
 
         A result is a dict of the aggregates by name. Each commit emits one result for each key whose aggregates have
-        changed.
+        changed. Over the results of another aggregate, each row counts once, with its newest value. Only `fold` and
+        `last` get every update.
 
         With `ttl="30d"`, a key's aggregates are deleted after 30 days of event time without a record.
         """
         named: dict[str, Any] = aggregates
         ttl = None if isinstance(named.get("ttl"), Aggregate) else _optional_duration("ttl", named.pop("ttl", None))
         node, state = self._builder.use(self, by_key=True), _describe(named)
-        self._builder.caution(lineage.update_cautions, node, named, self._builder.updated_topics)
+        named = _for_input(node, named)
         lateness = 0
         if ttl is not None:
             self._builder.caution(lineage.correction_cautions, node, "an aggregate with ttl=", "leave ttl= out")
@@ -291,7 +321,10 @@ class Stream:
             takes_withdrawals=ttl is None,
             updates=True,
             functions=_functions_of(named),
+            takes_rows=ttl is None and _needs_rows(named),
+            adds_up=_adds_up(named),
         )
+        self._builder.caution(lineage.update_cautions, step, named, self._builder.updated_topics, self._builder.tables)
         return Stream(self._builder, step, changes=step)
 
     def changes(self) -> Stream:
@@ -354,7 +387,14 @@ class Stream:
             if source.broadcast and isinstance(left, Repartition):  # each task has all keys
                 left, rekeyed = left.input, True
             make = partial(TableJoin, source.decode, how == "left")
-            step = Step((left, source), make, state="table join", state_name=source.topic, is_join=True)
+            step = Step(
+                (left, source),
+                make,
+                state="table join",
+                state_name=source.topic,
+                is_join=True,
+                has_key_parts=lineage.has_key_parts(left),
+            )
             return Stream(self._builder, step, rekeyed=rekeyed)
         both = milliseconds("within", within or "0")
         window = JoinWindow(
@@ -371,6 +411,7 @@ class Stream:
             state=describe(f"{how} join", **window._asdict()),
             timed=True,
             is_join=True,
+            has_key_parts=any(map(lineage.has_key_parts, inputs)),
             late=optional_topic(late),
         )
         return Stream(self._builder, step)
@@ -399,6 +440,7 @@ class Stream:
                 timed=True,
                 late=optional_topic(late),
                 is_join=True,
+                has_key_parts=any(map(lineage.has_key_parts, inputs)),
                 whole_side=RIGHT,
                 updates=has_updates(inputs[0]),
             )
@@ -492,6 +534,23 @@ class Stream:
         """
         self._builder.finish(self._builder.use(self), name or topic, topic, serializer, on_error)
 
+    def to_table(
+        self, topic: str, *, name: str | None = None, serializer: Serializer = "json", on_error: str | None = None
+    ) -> None:
+        """Ends the chain: writes an aggregate's results as the rows of a table. The arguments are those of `to`.
+
+            app.stream("trips").aggregate(n=count()).to_table("zones")
+
+        Queries, exports, SQL bridges and the console show each present row once. A row that is filtered out, merged,
+        expired or given another key is withdrawn. A missing topic is created with settings that keep every row.
+        """
+        kind = table_kind(self._node)
+        self._builder.finish(self._builder.use(self), name or topic, topic, serializer, on_error, kind)
+
+
+class PrintedStream(Stream):
+    """A stream after `.print()`, which needs no further step."""
+
 
 class WindowedStream:
     """A stream after `.window(…)`."""
@@ -521,12 +580,13 @@ class WindowedStream:
                 raise InvalidApp(f"aggregate: every result has the window's {name}; choose another name")
             if sessions and aggregate.merge is None:
                 raise InvalidApp(f"aggregate: {name} needs merge=, because a record may join two sessions")
-        self._builder.caution(lineage.update_cautions, self._node, aggregates, self._builder.updated_topics)
+        step = partial(self._step, _for_input(self._node, aggregates), described)
+        final = step(False, self._windows.grace)
+        self._builder.caution(lineage.update_cautions, final, aggregates, self._builder.updated_topics, ())
         self._builder.caution(lineage.nesting_cautions, self._node, self._windows)
         if sessions:
             self._builder.caution(lineage.correction_cautions, self._node, "a session window", "use tumbling windows")
-        step = partial(self._step, aggregates, described)
-        return Stream(self._builder, step(False, self._windows.grace), changes=step(True, self._windows.grace))
+        return Stream(self._builder, final, changes=step(True, self._windows.grace))
 
     def _step(self, aggregates: dict[str, Aggregate], described: str, changes: bool, grace: int) -> Step:
         windows = msgspec.structs.replace(self._windows, grace=grace)
@@ -555,6 +615,8 @@ class WindowedStream:
             windows=windows,
             is_bounded=all(aggregate.splits for aggregate in aggregates.values()),
             takes_withdrawals=not isinstance(windows, SessionWindows),
+            takes_rows=not isinstance(windows, SessionWindows) and _needs_rows(aggregates),
+            adds_up=_adds_up(aggregates),
             sets_lateness=self._lateness is not None,
             late=self._late,
             combine=combine,
@@ -566,6 +628,26 @@ class WindowedStream:
 
 def _optional_duration(name: str, duration: Duration | None) -> int | None:
     return None if duration is None else milliseconds(name, duration, least=1)
+
+
+def _read_all(readers: list[Callable[[Any], Any]], value: Any) -> tuple[Any, ...]:
+    return tuple([read(value) for read in readers])
+
+
+def _needs_rows(aggregates: dict[str, Aggregate]) -> bool:
+    return any(aggregate.of_updates != "right" for aggregate in aggregates.values())
+
+
+def _adds_up(aggregates: dict[str, Aggregate]) -> bool:
+    return any(aggregate.of_updates == "wrong" for aggregate in aggregates.values())
+
+
+def _for_input(node: Node, aggregates: dict[str, Aggregate]) -> dict[str, Aggregate]:
+    """Returns aggregates as they apply to a stream. If the stream has updates, `fold` and `last` take each of them."""
+    if not has_updates(node):
+        return aggregates
+    replace = msgspec.structs.replace
+    return {name: replace(one, takes_each_update=one.of_updates == "right") for name, one in aggregates.items()}
 
 
 def _functions_of(aggregates: dict[str, Aggregate]) -> tuple[Callable[..., Any] | None, ...]:

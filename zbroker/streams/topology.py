@@ -72,6 +72,10 @@ class Step(msgspec.Struct, frozen=True, eq=False):
         is_bounded: whether its accumulators have a bounded size.
         takes_withdrawals: whether it is an aggregate in which a corrected result replaces the earlier result.
         sets_lateness: whether the program has given the window an `allowed_lateness`, even one of 0.
+        takes_rows: whether it is an aggregate in which an update replaces its row's earlier update.
+        adds_up: whether it has an aggregate such as a sum, which is wrong if it takes each update as a record.
+        selects_key: whether it gives records new keys.
+        has_key_parts: whether the keys that it selects or joins are from `.key()` with several fields.
     """
 
     inputs: tuple[Node, ...]
@@ -97,6 +101,10 @@ class Step(msgspec.Struct, frozen=True, eq=False):
     is_bounded: bool = False
     takes_withdrawals: bool = False
     sets_lateness: bool = False
+    takes_rows: bool = False
+    adds_up: bool = False
+    selects_key: bool = False
+    has_key_parts: bool = False
 
     @property
     def is_keyed(self) -> bool:
@@ -179,6 +187,10 @@ class Pipeline(msgspec.Struct, eq=False):
     """`"json"` or `"msgpack"`, if `serialize` writes that encoding."""
     is_read_by_app: bool = False
     """Whether a pipeline of the same app reads the output as a stream."""
+    table: bytes = b""
+    """The kind of table that `.to_table()` writes (`formats.row_versions`); empty for any other end."""
+    is_temporary: bool = False
+    """Whether the chain ends with `.print()`, and so begins again at each start."""
 
     @property
     def sources(self) -> list[Source]:

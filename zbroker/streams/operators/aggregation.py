@@ -1,25 +1,23 @@
-"""Aggregation by key: what all kinds share, and the one without a window, whose `k` keys have the accumulators."""
+"""Aggregation by key: what all kinds share, and what all windows share."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
-from itertools import pairwise, repeat
-from typing import Any
+from collections.abc import Callable, Iterable
+from itertools import repeat
 
 from zbroker.streams.aggregates import Aggregate
 from zbroker.streams.codec import unpack
-from zbroker.streams.events import END_OF_TIME, NO_TIME, Events, EventsFailed, Origin
-from zbroker.streams.operators.base import Context, KeyedOperator, require_keys
+from zbroker.streams.events import END_OF_TIME, Events, EventsFailed, Origin
+from zbroker.streams.operators.base import Context, KeyedOperator
 from zbroker.streams.operators.blocks import ROW_BYTES
 from zbroker.streams.operators.columns import Accumulators, Aggregates, Column
+from zbroker.streams.operators.corrections import append_withdrawal
 from zbroker.streams.operators.distinct_sets import DistinctSets
-from zbroker.streams.operators.former_members import FormerMembers
-from zbroker.streams.operators.history import NO_BUDGET, Budget, Entry, key_of
-from zbroker.streams.operators.lifetimes import Lifetimes
-from zbroker.streams.operators.members import BASE, Members, split_by_names
-from zbroker.streams.operators.result_log import ResultLog, log_names
-from zbroker.streams.operators.waiting_room import WaitingRoom
-from zbroker.streams.state_store import LocalStore, StateStore, time_bytes
+from zbroker.streams.operators.history import Budget
+from zbroker.streams.operators.members import BASE, Members
+from zbroker.streams.operators.result_log import ResultLog
+from zbroker.streams.operators.row_ids import key_name, window_name
+from zbroker.streams.state_store import time_bytes
 
 
 class Aggregation(KeyedOperator):
@@ -91,140 +89,6 @@ class Aggregation(KeyedOperator):
                 raise EventsFailed({origin: error}) from error
 
 
-class RunningAggregation(Aggregation):
-    """Aggregates all records of a key, and emits the result once for each commit that changes it.
-
-    Without a `ttl`, a window's corrected result takes the place of the earlier result (`members`).
-    """
-
-    def __init__(
-        self, aggregates: dict[str, Aggregate], ttl: int | None, lateness: int, budget: Budget = NO_BUDGET
-    ) -> None:
-        super().__init__(aggregates)
-        self._ttl = ttl
-        self._budget = budget
-        self.lateness = lateness
-        self._changed: dict[bytes, int] = {}
-        """The time of each key's last record in this transaction."""
-        self._origins: dict[bytes, Origin] = {}
-        """The origins of the same records, if they may be results of windows."""
-        self._results = Events(isolated=True)
-
-    def open(self, context: Context, prefix: bytes, emit: Callable[[Events], None]) -> None:
-        super().open(context, prefix, emit)
-        self._lifetimes = Lifetimes(self.store, prefix, self._ttl)
-        self._waiting = WaitingRoom(self, self._lifetimes)
-        self.members = self._open_members(self._budget)
-
-    def is_behind(self, until: int) -> bool:
-        return (
-            super().is_behind(until)
-            or self._lifetimes.is_behind(self.watermark)
-            or self._waiting.is_behind(until)
-            or self.members.log.history.is_full(self.final_until)
-        )
-
-    @property
-    def takes_any_since(self) -> int | None:
-        horizon = self.members.log.history.horizon
-        return horizon if horizon > NO_TIME and self._ttl is None else None
-
-    def process(self, events: Events, _side: int) -> None:
-        if self.follows_window and self._ttl is None:
-            events, named = split_by_names(events)
-            self._take_members(named)
-        elif self.follows_window and any(origin.result for origin in events.origins):
-            history = self.members.log.history  # if the program loses its `ttl`, these results cannot be withdrawn
-            history.begin_after(max(history.horizon, *events.times))
-        self._take(*self._waiting.enter(events))
-
-    def _take_members(self, events: Events) -> None:
-        if not events.values:
-            return
-        require_keys(events)
-        events, names = self.members.log.admit(events, log_names(events, events.keys))
-        if names:
-            self.members.add(events, names, self._load(events), range(len(names)))
-            self._note_changes(events)
-
-    def withdraw(self, events: Events, _side: int) -> None:
-        names = log_names(events, events.keys)
-        keys = self._load(events)
-        changed = []
-        for index, members in self.members.log.withdraw(events, names).items():
-            if self._ttl is None and self.members.withdraw(keys[index], names[index], members):
-                changed.append(index)
-        self._note_changes(events.take(changed))
-
-    def _note_changes(self, events: Events) -> None:
-        self._changed.update(zip(events.keys, events.times, strict=True))
-        if self.follows_window:
-            self._origins.update(zip(events.keys, events.origins, strict=True))
-
-    def _take(self, events: Events, moments: list[int]) -> None:
-        if not events.values:
-            return
-        keys = self._load(events)
-        expired = self._lifetimes.renew(events.keys, moments)
-        for number, (first, end) in enumerate(pairwise([0, *expired, len(events)])):
-            if number:
-                self._start_anew(events.keys[first], keys[first])
-            part = events.slice(first, end)
-            columns = self._aggregates.columns(part)
-            targets = self._add(keys[first:end], columns, part.origins)
-            if self.follows_window:
-                self.members.add_to_bases(targets, columns, part.origins)
-            self._note_changes(part)
-
-    def _start_anew(self, key: bytes, stored: bytes) -> None:
-        if (kept := self.store.values[stored]) is None:
-            return
-        if key in self._changed:
-            self._settle([kept])
-            self._append_result(self._results, self._origin(key, self._changed.pop(key)), kept, {})
-        self._forget(kept)
-        self.store.values[stored] = None
-
-    def _origin(self, key: bytes, time: int) -> Origin:
-        if self.follows_window:
-            last = self._origins[key]
-            return Origin("aggregate", -1, -1, time, key, ends_window=last.ends_window, stamp=last.stamp)
-        return Origin("aggregate", -1, -1, time, key)
-
-    def edit_groups(self, entries: list[Entry], edit: Callable[[Accumulators, list[Entry]], None]) -> None:
-        """Calls a function with each key's accumulators and its entries of the members' log. No result gets due."""
-        groups: dict[bytes, list[Entry]] = {}
-        for entry in entries:
-            groups.setdefault(self.prefix + b"k" + key_of(entry[0]), []).append(entry)
-        self.store.load(groups)
-        for stored, own in groups.items():
-            if (kept := self.store.values[stored]) is not None:
-                edit(kept, own)
-        self._settle()
-
-    def advance(self, until: int, limit: int) -> int:
-        events, moments, done = self._waiting.release(until, limit)
-        self._take(events, moments)
-        self.members.settle(lambda stored: (stored[len(self.prefix) + 1 :], NO_TIME, END_OF_TIME))
-        done += self.members.discard(self.final_until, limit - done, self.edit_groups)
-        self._settle()
-        results, self._results = self._results, Events(isolated=True)
-        for key, time in self._changed.items():
-            kept = self.store.values[self.prefix + b"k" + key]
-            self._append_result(results, self._origin(key, time), kept, {})
-        self._changed.clear()
-        self._origins.clear()
-        self.emit(results)
-        if not self._waiting.is_behind(until):  # records that still wait may renew their keys
-            done += self._lifetimes.clean_up(self.watermark, limit - done, self._forget)
-        return done + self._sets.clean_up(limit - done)
-
-    def entries(self, local: LocalStore, prefix: bytes, key: bytes | None) -> Iterator[tuple[bytes, Any]]:
-        former = FormerMembers(StateStore(local, 0), prefix, self._aggregates)
-        for owner, kept in super().entries(local, prefix, key):
-            yield owner, self._aggregates.result(former.on_top_of(kept, owner, NO_TIME, END_OF_TIME))
-
-
 Window = tuple[bytes, int, int, Accumulators | Exception]
 """Key, start, end and accumulators; or the error with which its parts could not be merged."""
 
@@ -233,7 +97,8 @@ class WindowAggregation(Aggregation):
     """What time windows and sessions share. With `changes`, every change is emitted in place of the final result.
 
     The store has the key `r` while windows are open with `changes`. Its value is the first key of the index whose
-    window is from before the program had `changes` and is still to be emitted, or b"" if there is none.
+    window is from before the program had `changes` and is still to be emitted, or b"" if there is none. Once
+    `W` is True, a table or a later aggregate has all these changes as rows.
     """
 
     def __init__(
@@ -254,7 +119,8 @@ class WindowAggregation(Aggregation):
         self._unreported = b""
         if self._reports_open_windows:
             stored = self.store.get(prefix + b"r")
-            self._unreported = prefix + b"t" if stored is None else stored
+            lacks_rows = self.replaces_updates and not self.store.get(prefix + b"W")
+            self._unreported = prefix + b"t" if stored is None or lacks_rows else stored
 
     @property
     def _reports_open_windows(self) -> bool:
@@ -283,6 +149,8 @@ class WindowAggregation(Aggregation):
         self.store.values.update(dict.fromkeys(due))
         self._close(closing)
         self.store.put(self.prefix + b"r", self._unreported if self._reports_open_windows else None)
+        if self._changes:
+            self.store.put(self.prefix + b"W", (self.replaces_updates and self._reports_open_windows) or None)
         self.emit(results)
         done = reported + len(due)
         done += self._clean_up(limit - done)
@@ -310,6 +178,7 @@ class WindowAggregation(Aggregation):
                 result=name,
                 stamp=stamp,
                 corrects=name in corrected,
+                row=self._row(key, start, end) if self.table else b"",
             )
             self._append_result(results, origin, kept, {"start": start, "end": end})
         return results
@@ -324,11 +193,26 @@ class WindowAggregation(Aggregation):
         """Whether a later step may get a second version of a result."""
         return self.lateness > 0
 
+    @property
+    def _names_results(self) -> bool:
+        """Whether each result has a name, under which it is withdrawn before its next version."""
+        return bool(self.table) or (self.replaces_updates if self._changes else self._may_correct)
+
+    def _row(self, key: bytes, start: int, end: int) -> bytes:
+        return window_name(self.name, start, end) + key_name(key)
+
+    def _append_withdrawal(self, withdrawals: Events, key: bytes, start: int, end: int) -> None:
+        row = self._row(key, start, end) if self.table else b""
+        append_withdrawal(withdrawals, key, end - self._lead, self._name(key, start), not self._lead, row)
+
+    def _name(self, key: bytes, start: int) -> bytes:
+        return key + time_bytes(start) + self.place
+
     def _names(self, windows: list[Window]) -> Iterable[bytes]:
-        """`Origin.result` for each window's result."""
-        if self._changes or not self._may_correct:
+        """Returns `Origin.result` for each window's result."""
+        if not self._names_results:
             return repeat(b"")
-        return [key + time_bytes(start) + self.place for key, start, _, _ in windows]
+        return [self._name(key, start) for key, start, _, _ in windows]
 
     def _windows_at(self, scheduled: list[bytes]) -> list[Window]:
         """The windows of loaded keys of the index."""

@@ -10,6 +10,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequen
 from typing import Any, Protocol
 
 from zbroker.errors import InvalidRecord
+from zbroker.formats.row_versions import NULL_KEY
 from zbroker.streams.codec import unpack
 from zbroker.streams.events import END_OF_TIME, NO_TIME, Events, EventsFailed, Origin
 from zbroker.streams.malformed import blame_record
@@ -80,6 +81,9 @@ class Context(Protocol):
     history: int
     """The bytes that each step may keep for records that arrive out of order."""
 
+    output_id: str
+    """The id of the pipeline's output topic, if this task writes it."""
+
     halt: Halt
 
     @property
@@ -88,6 +92,9 @@ class Context(Protocol):
 
     def clock(self) -> float:
         """Monotonic seconds."""
+
+    def wall_time(self) -> int:
+        """Returns the time in ms since the epoch."""
 
     def cut(self, origin: Origin, error: Exception | None = None) -> bool:
         """Ends the slice before a record, which may have failed. False if work for later records cannot be dropped."""
@@ -120,6 +127,9 @@ class Operator:
         feeds_window: whether a window follows, in this stage or a later one.
         follows_window: whether a window comes before, in this stage or an earlier one.
         is_shown: whether its results reach a topic one by one, so that a withdrawal alone would have no effect.
+        replaces_updates: whether a later step or the table takes each update in place of the previous update.
+        table: the topic whose rows its results are, with the topic's id if the task knows it; else empty.
+        name: its name in the ids of its rows (`row_ids`).
         place: 8 bytes that differ for all operators and tasks of a pipeline, for the names of results.
         lateness: ms for which the operator keeps its state longer, for corrections.
         watermark: the event time up to which the operator's input is complete.
@@ -135,7 +145,9 @@ class Operator:
     prefix: bytes
     emit: Callable[[Events], None]
     feeds_window = follows_window = is_shown = is_input_idle = may_cut = is_waiting = False
-    place = b""
+    replaces_updates = False
+    table = ""
+    name = place = b""
     lateness = 0
     lag = 0
     watermark = NO_TIME
@@ -172,6 +184,9 @@ class Operator:
 
     def withdraw(self, _events: Events, _side: int, /) -> None:
         """Takes withdrawals (`corrections`). Only operators with state get them."""
+
+    def withdraw_rows(self, _events: Events, /) -> None:
+        """Takes back the earlier updates of the events' rows (`corrections`)."""
 
     def advance(self, _until: int, _limit: int, /) -> int:
         """Does the work that is due by a time, up to a limit of pieces. Returns their number.
@@ -274,7 +289,7 @@ class Operator:
         errors: dict[Origin, Exception] = {}
         by_key: dict[bytes | int, list[int]] = {}
         for index, key in enumerate(events.keys):
-            by_key.setdefault(index if key is None else key, []).append(index)
+            by_key.setdefault(index if key in (None, NULL_KEY) else key, []).append(index)
         halt, unbegun = self.context.halt, 0
 
         def job(indexes: list[int]) -> Job:
@@ -379,7 +394,7 @@ def require_keys(events: Events) -> None:
     if not all(events.keys) and None in events.keys:  # the first test is much faster
         error = InvalidRecord(
             "the record has no key, and state, joins and tables need one; have its producer send a key, or choose "
-            "one with .key(…) after filtering out records whose field is null"
+            "one with .key(…)"
         )
         blame_record(error)
         raise EventsFailed(

@@ -11,8 +11,13 @@ without state      passes it on; so does a join with a table
 `.key()`           sends it to the keys that the earlier result went to (`task.routes`)
 an aggregate       removes the result from its `Members`, and gives its own result again
 a join of streams  removes the result, and withdraws its pairs, which have names of their own
+`.to_table()`      writes it, unless the correction follows (`task.table_rows`)
 any other          drops it. The app has warned of such a chain (`lineage`)
 ================== ==============================================================================================
+
+A running total has no fixed time, and can change however old it is. So its results, the *updates*, have only a row's
+id, `Origin.row`, and what later steps keep of them has no budget (`present_rows`). An update with `Origin.corrects` is
+its own withdrawal, so that no transaction can end between the two.
 """
 
 from __future__ import annotations
@@ -29,9 +34,11 @@ TOO_LATE = (
 )
 
 
-def append_withdrawal(events: Events, key: bytes | None, time: int, result: bytes, ends_window: bool) -> None:
+def append_withdrawal(
+    events: Events, key: bytes | None, time: int, result: bytes, ends_window: bool, row: bytes = b""
+) -> None:
     """Adds the withdrawal of a named result to events."""
-    origin = Origin("aggregate", -1, -1, time, key, ends_window=ends_window, result=result, withdraws=True)
+    origin = Origin("aggregate", -1, -1, time, key, ends_window=ends_window, result=result, withdraws=True, row=row)
     events.append(key, None, time, origin)
 
 

@@ -15,7 +15,6 @@ key in the store   value
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Any
 
 from zbroker.streams.events import NO_TIME
 from zbroker.streams.state_store import StateStore, TimeIndex
@@ -85,8 +84,8 @@ class Lifetimes:
             return False
         return self._unseen is not None or self._index.earliest + self.ttl <= watermark
 
-    def clean_up(self, watermark: int, limit: int, forget: Callable[[Any], None] = lambda _state: None) -> int:
-        """Looks at up to so many keys, and returns at how many. `forget` gets each state that is deleted."""
+    def clean_up(self, watermark: int, limit: int, forget: Callable[[bytes, int], None] = lambda *_: None) -> int:
+        """Looks at up to so many keys, and returns at how many. `forget` gets each key that expires, and the time."""
         store, since = self._store, self._since
         if self.ttl is None or since is None:  # only a record tells the time: without `ttl`, the watermark stood still
             return 0
@@ -96,18 +95,18 @@ class Lifetimes:
         store.values.update(dict.fromkeys(due))
         keys = [self._index.split(stored)[1] for stored in due]
         self.load(keys)
-        expired = []
+        expired = {}
         for key in keys:
             seen = max(store.values[self._prefix + b"l" + key], since)
             if seen + self.ttl > watermark:
                 store.put(self._index.key(seen, key), True)
             else:
                 store.values[self._prefix + b"l" + key] = None
-                expired.append(self._prefix + b"k" + key)
+                expired[self._prefix + b"k" + key] = key, seen + self.ttl
         store.load(expired)
-        for stored in expired:
+        for stored, (key, time) in expired.items():
             if store.values[stored] is not None:
-                forget(store.values[stored])
+                forget(key, time)
                 store.values[stored] = None
         return len(due)
 

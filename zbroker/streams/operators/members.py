@@ -54,7 +54,11 @@ class Members:
         self._values = context.store.values
         self._aggregates = aggregates
         self._width = len(aggregates.all)
-        self._folds = [slot for slot, aggregate in enumerate(aggregates.all) if aggregate.is_fold]
+        self._folds = [
+            slot
+            for slot, aggregate in enumerate(aggregates.all)
+            if aggregate.is_fold and not aggregate.takes_each_update
+        ]
         self._sets = sets
         self._touch = touch
         self._withdrawn: dict[tuple[bytes, bytes], list[Member]] = defaultdict(list)
@@ -128,6 +132,9 @@ class Members:
     def _replace(self, stored: bytes, former: Member, member: Member) -> None:
         kept = self._values[stored]
         for slot, (aggregate, old, new) in enumerate(zip(self._aggregates.all, former, member, strict=True)):
+            if aggregate.takes_each_update:
+                self._aggregates.add_rows(kept, [member], [slot])
+                continue
             if are_same(old, new):
                 continue
             try:

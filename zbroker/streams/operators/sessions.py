@@ -4,7 +4,8 @@ A key's newest open sessions are one value, since nearly every record belongs to
 still open have a value each, so that a record costs the same however many there are.
 
 With a history (`row_history`), a closed session stays, and can be absorbed too. Such a session has a fourth item: the
-bounds of the results that stand for its records in later steps or in the topic. Its next result replaces them.
+bounds of the results that stand for its records in later steps or in the topic. Its next result replaces them. So
+has an open session whose changes are rows.
 
 ============================ ==========================================================================
 key in the store             value
@@ -34,9 +35,8 @@ from zbroker.streams.operators.aggregation import Window, WindowAggregation
 from zbroker.streams.operators.base import Context, KeyedOperator
 from zbroker.streams.operators.blocks import ROW_BYTES
 from zbroker.streams.operators.columns import Accumulators
-from zbroker.streams.operators.corrections import append_withdrawal
 from zbroker.streams.operators.row_history import Entry, RowHistoryOperator, is_impossible
-from zbroker.streams.state_store import LocalStore, Series, StateStore, time_bytes
+from zbroker.streams.state_store import LocalStore, Series, StateStore
 from zbroker.streams.windows import SessionWindows
 
 NEWEST_MAX = 4
@@ -183,14 +183,17 @@ class SessionAggregation(RowHistoryOperator, WindowAggregation):
         for closes, key in entries:
             end = closes - self.grace
             found = [session for session in self._newest(key) if session[1] == end]
-            start, _, kept, *given = found[0] if found else self.store.get(self._older.key(key, end))
+            session = found[0] if found else self.store.get(self._older.key(key, end))
+            if self.replaces_updates and len(session) == GIVEN:
+                session.append([])
+            start, _, kept, *given = session
             self._given[key, end] = given[0] if given else []
             windows.append((key, start, end, kept))
         return windows
 
     def _results_of(self, windows: list[Window]) -> Events:
         """Returns the results of sessions. A later aggregate first gets the withdrawals of their predecessors."""
-        if self._changes:
+        if self._changes and not self.replaces_updates:
             return super()._results_of(windows)
         if not self.is_shown:
             self._withdraw_predecessors(windows)
@@ -206,17 +209,13 @@ class SessionAggregation(RowHistoryOperator, WindowAggregation):
 
     def _withdraw_predecessors(self, windows: list[Window]) -> None:
         withdrawals = Events()
-        lead = self._lead
         for key, start, end, _ in windows:
             given = self._given[key, end]
             for former_start, former_end in given:
-                append_withdrawal(withdrawals, key, former_end - lead, self._name(key, former_start), not lead)
+                self._append_withdrawal(withdrawals, key, former_start, former_end)
                 self._withdrawn.add(self._name(key, start))
             given[:] = [[start, end]]
         self.emit(withdrawals)
-
-    def _name(self, key: bytes, start: int) -> bytes:
-        return key + time_bytes(start) + self.place
 
     def _close(self, windows: list[Window]) -> None:
         if self.has_history:

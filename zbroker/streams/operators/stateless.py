@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import sys
 from itertools import chain, compress
 from types import CoroutineType, GeneratorType
 from typing import Any
 
 import msgspec
 
+from zbroker.client.records import Record
+from zbroker.formats.row_versions import NULL_KEY
 from zbroker.streams.events import Events, EventsFailed
 from zbroker.streams.functions import Function
 from zbroker.streams.malformed import blame_record
@@ -82,12 +85,31 @@ class SelectKey(FunctionOperator):
             events, keys = self._call_each(self._usable_key, results, events)
         self.emit(msgspec.structs.replace(events, keys=keys))
 
-    def _usable_key(self, key: Any) -> bytes | None:
+    def _usable_key(self, key: Any) -> bytes:
         try:
-            return self._key_bytes(key)
+            encoded = self._key_bytes(key)
         except Exception as error:
             blame_record(error)
             raise
+        return NULL_KEY if encoded is None else encoded
+
+
+class Print(Operator):
+    """Writes a line for each event to the standard output, and passes the event on."""
+
+    def __init__(self, label: str) -> None:
+        self._label = label
+
+    def process(self, events: Events, _side: int) -> None:
+        text = "".join(map(self._line, events.records()))
+        encoding = getattr(sys.stdout, "encoding", None) or "utf-8"  # a pipe on Windows lacks most characters
+        print(text.encode(encoding, "backslashreplace").decode(encoding), end="", flush=True)
+        self.emit(events)
+
+    def _line(self, record: Record) -> str:
+        key = None if record.key is None else record.key.decode(errors="backslashreplace")
+        line = f"{key!r} {record.value!r}\n"
+        return f"{self._label}: {line}" if self._label else line
 
 
 def flatten(events: Events, results: list[list[Any]]) -> Events:

@@ -45,7 +45,6 @@ from zbroker.streams.operators.aggregation import Window, WindowAggregation
 from zbroker.streams.operators.base import FLUSH, Context, require_keys
 from zbroker.streams.operators.closed_windows import ClosedWindows
 from zbroker.streams.operators.columns import Accumulators
-from zbroker.streams.operators.corrections import append_withdrawal
 from zbroker.streams.operators.former_members import FormerMembers
 from zbroker.streams.operators.gates import Gate, SharedGate
 from zbroker.streams.operators.history import BEYOND_HISTORY, NO_BUDGET, Budget, Entry, key_of
@@ -113,7 +112,7 @@ class TimeWindowAggregation(WindowAggregation):
         self._filled: list[bytes] = []
         """The windows that this transaction has opened although they were due."""
         self._closing: list[bytes] = []
-        self._reopened: set[int] = set()
+        self._given: set[int] = set()
         """The indexes of those windows of the last `_windows_at` that have given a result before."""
 
     def open(self, context: Context, prefix: bytes, emit: Callable[[Events], None]) -> None:
@@ -332,8 +331,11 @@ class TimeWindowAggregation(WindowAggregation):
         return {number: mark for number, mark in marks.items() if self.store.values[mark]}
 
     def _windows_at(self, scheduled: list[bytes]) -> list[Window]:
-        self._reopened = set(self._marks(scheduled, self.closed.history.latest))
-        return self._with_panes(scheduled, self._reopened)
+        self._given = set(self._marks(scheduled, self.closed.history.latest))
+        windows = self._with_panes(scheduled, self._given)
+        if self.replaces_updates:
+            self._given.update(number for number, stored in enumerate(scheduled) if self.store.was_stored(stored))
+        return windows
 
     def _with_panes(self, scheduled: list[bytes], reopened: set[int]) -> list[Window]:
         at, values = len(self.prefix) + 1, self.store.values
@@ -346,12 +348,11 @@ class TimeWindowAggregation(WindowAggregation):
 
     def _results_of(self, windows: list[Window]) -> Events:
         """Withdraws the results that windows have given before, and returns the new results."""
-        given = [windows[number] for number in sorted(self._reopened)]
         withdrawals = Events()
-        for (key, _, end, _), name in zip(given, self._names(given), strict=False):
-            if name:
-                append_withdrawal(withdrawals, key, end - self._lead, name, not self._lead)
-                self._withdrawn.add(name)
+        for number in sorted(self._given) if self._names_results else ():
+            key, start, end, _ = windows[number]
+            self._append_withdrawal(withdrawals, key, start, end)
+            self._withdrawn.add(self._name(key, start))
         self.emit(withdrawals)
         return super()._results_of(list(self._shown(windows)) if self.follows_window else windows)
 
@@ -360,7 +361,7 @@ class TimeWindowAggregation(WindowAggregation):
         for number, (key, start, end, kept) in enumerate(windows):
             if isinstance(kept, Exception) or not is_empty(kept, self._aggregates):
                 yield key, start, end, kept
-            elif self._changes or (self.is_shown and number in self._reopened):
+            elif (self._changes and not self.replaces_updates) or (self.is_shown and number in self._given):
                 yield key, start, end, self._aggregates.initial()
 
     def _close(self, windows: list[Window]) -> None:

@@ -21,8 +21,8 @@ import msgspec
 
 from zbroker._util.text import command_line
 from zbroker.errors import InvalidApp
-from zbroker.streams.events import Origin
-from zbroker.streams.lineage import lateness_of
+from zbroker.streams.events import END_OF_TIME, Origin
+from zbroker.streams.lineage import has_replaced_updates, lateness_of
 from zbroker.streams.task.commit_log import read_progress
 from zbroker.streams.task.grace import added_grace
 from zbroker.streams.task.partition import CATCH_UP_WAIT_MS, RemotePartition, describe, partitions_of
@@ -84,6 +84,9 @@ def _corrections(stage: Stage) -> Iterator[int]:
     for step in [planned.step for planned in stage.steps if planned.step.state]:
         takes_back = step.make().lateness > 0
         for node in step.inputs:
+            if step.takes_rows and has_replaced_updates(node):
+                yield END_OF_TIME
+                continue
             yield lateness_of(node) if takes_back and not has_updates(node) else 0
 
 

@@ -28,12 +28,12 @@ import msgspec
 from zbroker.streams.codec import pack, unpack
 from zbroker.streams.events import NO_TIME, Origin
 from zbroker.streams.lineage import has_windows
-from zbroker.streams.operators.aggregation import RunningAggregation
 from zbroker.streams.operators.base import Operator
 from zbroker.streams.operators.gates import CLOCK, KeyGate
 from zbroker.streams.operators.history import entry_name
 from zbroker.streams.operators.key_clocks import HIGHEST, SLOT
 from zbroker.streams.operators.pace import KEY_AT
+from zbroker.streams.operators.running import RunningAggregation
 from zbroker.streams.operators.time_windows import TimeWindowAggregation
 from zbroker.streams.state_store import StateStore, time_at, time_bytes
 from zbroker.streams.task.progress import Progress, Rule

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from functools import partial
 from itertools import repeat
 from math import inf
-from operator import is_
+from operator import attrgetter, is_
 from typing import Any
 
 import msgspec
@@ -61,6 +61,7 @@ class Input:
         has_gaps: whether the records of the last `peek` include `NO_VALUE`.
         known_time: an event time that the task had seen before the records behind `position` were written.
         active_at: when records last moved the partition's clock.
+        convert: is applied to each batch that has headers, before its values are decoded.
         error: why nothing can be read behind the buffered records.
     """
 
@@ -87,6 +88,7 @@ class Input:
         self._serials = dict(position.serials)
         self.active_at = -inf
         self.error: AppFailed | None = None
+        self.convert: Callable[[Events], Events] | None = None
         self.buffer_limit = FETCH_BYTES
         self._decoders = decoders
         self._batches: deque[Batch] = deque()
@@ -293,7 +295,7 @@ class Input:
                 Origin(topic, number, offset, time, record.key, record.value, record.headers, appended)
                 for offset, time, record in zip(offsets, times, records, strict=True)
             ]
-            return rows
+            return self.convert(rows) if self.convert and any(map(attrgetter("headers"), records)) else rows
         if not records or self._is_repeated(batch.header.base_offset, records[-1]):
             return Events()
         sent: list[Any] = [_decode_row(record.value or b"") for record in records]
@@ -378,7 +380,7 @@ class Input:
         for origin in rows.origins:
             try:
                 if (raw := origin.value) is None:
-                    values.append(null)
+                    values.append(None if origin.withdraws else null)
                 else:
                     values.append((decode or (unpack if origin.packed else decoders[origin.topic]))(raw))
             except Exception as error:
@@ -415,6 +417,8 @@ def _usable_time(time: Any) -> int:
 def _read_times(function: Function, field: str, events: Events, errors: dict[Origin, Exception]) -> None:
     call, times, plausible = function.call, events.times, LIKELY_SECONDS.stop
     for index, argument in enumerate(function.arguments(events)):
+        if events.origins[index].withdraws:
+            continue
         try:
             time = 0 if events.values[index] is NO_VALUE else call(argument)
             times[index] = time if type(time) is int and plausible < time < TIMESTAMP_MAX else _usable_time(time)

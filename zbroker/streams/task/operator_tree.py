@@ -5,17 +5,19 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 from hashlib import blake2b
-from operator import sub
+from operator import attrgetter, sub
 
 import msgspec
 
-from zbroker.streams.events import END_OF_TIME, NO_TIME, Events
+from zbroker.streams.events import END_OF_TIME, NO_TIME, Events, Origin
 from zbroker.streams.lineage import has_windows, last_steps, lateness_of, shows_results
 from zbroker.streams.operators.alarm_operators import HeldAlarm, KeyHeldAlarm
 from zbroker.streams.operators.base import FLUSH, Context, Operator
 from zbroker.streams.operators.corrections import TOO_LATE
+from zbroker.streams.operators.join import RIGHT
 from zbroker.streams.operators.key_clocks import KeyClocks
 from zbroker.streams.operators.key_timers import KeyTimers
+from zbroker.streams.operators.null_keys import matchable
 from zbroker.streams.operators.pace import Pace
 from zbroker.streams.operators.process import ProcessWithTimer
 from zbroker.streams.operators.row_history import RowHistoryOperator
@@ -24,8 +26,10 @@ from zbroker.streams.task.former_windows import FormerWindows, former_rules
 from zbroker.streams.task.grace import added_grace
 from zbroker.streams.task.placement import Placement
 from zbroker.streams.task.progress import Clock, Progress, TaskSettings
-from zbroker.streams.task.row_headers import RowHeaders
+from zbroker.streams.task.row_headers import RowHeaders, step_name
 from zbroker.streams.task.row_history_rules import has_row_history
+from zbroker.streams.task.table_rows import TableWriter
+from zbroker.streams.task.update_rules import replaces_updates, writes_table
 from zbroker.streams.topology import SINK, Stage, Step
 
 
@@ -62,7 +66,9 @@ class OperatorTree:
         self._awaited = 0
         """How many more withdrawals than corrections this transaction has read."""
         rows = RowHeaders(stage, self._operators, sink)
-        self._sink = rows.write
+        is_table = stage.pipeline.table and not stage.repartitions
+        self._table = TableWriter(stage.pipeline.table, sink) if is_table else None
+        self._sink = rows.write if self._table is None else self._table.write
         watermarks, added = progress.operator_watermarks, added_grace(stage, progress.fingerprint) or {}
         self._held_back = [added.get(planned.prefix, 0) for planned in stage.steps]
         for planned, operator in zip(stage.steps, self._operators, strict=True):
@@ -74,21 +80,26 @@ class OperatorTree:
             operator.follows_window = has_windows(*planned.step.inputs)
             operator.is_shown = shows_results(stage, planned.target, planned.side)
             operator.place = _place(stage, task, planned.prefix)
-            emit = rows.emitter(planned, partial(self.process, planned.target, planned.side))
-            operator.open(context, planned.prefix, emit)
+            operator.name = step_name(stage, planned.prefix)
+            operator.table = f"{stage.pipeline.output} {context.output_id}" if writes_table(stage, planned) else ""
+            operator.replaces_updates = replaces_updates(stage, planned, context)
+            gives_updates = operator.replaces_updates and planned.step.is_running
+            emit = partial(self._replace if gives_updates else self.process, planned.target, planned.side)
+            operator.open(context, planned.prefix, emit if is_table else rows.emitter(planned, emit))
         for timers in self._timers:
             timers.clocks.capped = progress.capped
         self._gets_results = any(
             planned.sender and has_windows(*last_steps(planned.sender)) for planned in stage.inputs
         )
         self._routes: routes.Routes | None = None
-        if stage.repartitions and has_windows(*last_steps(stage)):
+        if _needs_routes(stage):
             budget = window_rules.budget_for(context, *last_steps(stage))
             self._routes = routes.Routes(lateness_of(*last_steps(stage)), budget)
             self._routes.place = _place(stage, task, routes.PREFIX)
             self._routes.open(context, routes.PREFIX, self._write)
         self._former = FormerWindows(stage, self._operators, self._routes, context.store, progress)
-        self.is_behind = self._former.exist
+        fills_table = any(operator.table and operator.is_behind(NO_TIME) for operator in self._operators)
+        self.is_behind = self._former.exist or fills_table
 
     def _make(self, index: int, settings: TaskSettings) -> Operator:
         """Returns the operator of a step, with the clock and the budget that the step has in this task."""
@@ -143,22 +154,43 @@ class OperatorTree:
         return self._awaited > 0
 
     def count_alike(self, events: Events) -> int:
-        """Returns how many of an input's first events `process` can take at once: withdrawals, or other events."""
-        if not self._gets_results or not events.values:
-            return len(events)
-        first = events.origins[0].withdraws
-        return next((index for index, origin in enumerate(events.origins) if origin.withdraws != first), len(events))
+        """Returns how many of an input's first events `take_input` can take: updates, withdrawals, or other events."""
+        origins = events.origins
+        if not origins or not (self._gets_results or any(map(attrgetter("row"), origins))):
+            return len(origins)
+        if origins[0].is_update:
+            return _count_updates(origins)
+        first = origins[0].withdraws
+        others = (index for index, one in enumerate(origins) if one.withdraws != first or (one.row and one.is_update))
+        return next(others, len(origins))
 
     def take_input(self, target: int, side: int, events: Events) -> None:
         """Gives an input's events to their first step."""
+        if events.origins[0].is_update:
+            self._replace(target, side, events)
+            return
         if events.origins[0].withdraws:
             self._awaited += len(events)
         elif self._awaited:
             self._awaited = max(0, self._awaited - sum(origin.corrects for origin in events.origins))
         self.process(target, side, events)
 
+    def _replace(self, target: int, side: int, updates: Events) -> None:
+        """Gives updates to a step, once the first step that keeps rows has lost their earlier versions."""
+        withdrawals = updates.where(lambda origin: origin.corrects or origin.withdraws)
+        keeper = target
+        while keeper != SINK and self._stage.steps[keeper].step.state in ("", "table join"):
+            keeper = self._stage.steps[keeper].target
+        if (operator := self._routes if keeper == SINK else self._operators[keeper]) is not None:
+            operator.withdraw_rows(withdrawals)
+        elif self._table is not None:
+            self._table.withdraw(withdrawals)
+        self.process(target, side, updates.where(lambda origin: not origin.withdraws))
+
     def process(self, target: int, side: int, events: Events) -> None:
         """Gives events to a step."""
+        if side == RIGHT and (step := self._stage.steps[target].step).is_join:
+            events = matchable(events, has_parts=step.has_key_parts)
         if not events.values:
             return
         if events.origins[0].withdraws:
@@ -172,7 +204,12 @@ class OperatorTree:
             self._sink(events)
 
     def _write(self, events: Events) -> None:
-        if events.values:
+        """Passes on what has passed the routes."""
+        if not events.values:
+            return
+        if self._table is not None and events.origins[0].withdraws:
+            self._table.withdraw(events)
+        else:
             self._sink(events)
 
     def _withdraw(self, target: int, side: int, events: Events) -> None:
@@ -181,6 +218,8 @@ class OperatorTree:
             side = planned.side
         operator = self._routes if target == SINK else self._operators[target]
         if operator is None:
+            if self._table is not None:
+                self._table.withdraw(events)
             return
         if target != SINK and planned.step.is_window:
             operator.withdraw(_inside_windows(events), side)
@@ -238,6 +277,8 @@ class OperatorTree:
             self._routes.watermark = self.output_watermark
             done += self._routes.advance(self.output_watermark, limit - done)
             self.is_behind |= self._routes.is_behind(self.output_watermark)
+        if self._table is not None:
+            self._table.end_transaction()
         return max(done, woken)  # wakes use up none of the limit, so that their windows fit in
 
     @property
@@ -268,6 +309,23 @@ class OperatorTree:
         """The watermarks to store."""
         steps = zip(self._stage.steps, self._operators, strict=True)
         return {planned.prefix: operator.watermark for planned, operator in steps if planned.step.timed}
+
+
+def _needs_routes(stage: Stage) -> bool:
+    """Returns whether results may leave a stage under other keys than their withdrawals have."""
+    if stage.repartitions:
+        return not stage.combines
+    return bool(stage.pipeline.table) and any(planned.step.selects_key for planned in stage.steps)
+
+
+def _count_updates(origins: list[Origin]) -> int:
+    """Returns how many of the first events are updates of which none replaces another."""
+    seen = set()
+    for index, origin in enumerate(origins):
+        if not origin.is_update or (origin.row in seen and (origin.corrects or origin.withdraws)):
+            return index
+        seen.add(origin.row)
+    return len(origins)
 
 
 def _name(step: Step) -> str:

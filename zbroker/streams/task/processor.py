@@ -25,6 +25,7 @@ from typing import Any, NamedTuple
 
 from zbroker._util.log_limits import LogLimiter
 from zbroker.errors import AppFailed, MessageTooLarge, SerializationError
+from zbroker.formats.row_versions import TABLE_HEADER
 from zbroker.streams.codec import Partial
 from zbroker.streams.events import END_OF_TIME, NO_TIME, Events, EventsFailed, Origin
 from zbroker.streams.operators.base import Halt, Job
@@ -53,6 +54,8 @@ from zbroker.streams.task.progress import (
 from zbroker.streams.task.rejected_keys import Unretried
 from zbroker.streams.task.scheduler import Host
 from zbroker.streams.task.sink import Sink
+from zbroker.streams.task.table_rows import as_updates
+from zbroker.streams.task.update_rules import ROWS_FORMAT, feeds_total, former_rule
 from zbroker.streams.task.watermarks import Marker, Watermarks, spare_backfill
 from zbroker.streams.topology import SINK, Stage, StageInput
 
@@ -117,6 +120,7 @@ class Processor:
     ) -> None:  # fmt: skip
         self.store, self.first_format = store, progress.first_format
         self.history = HISTORY if settings.history is None else settings.history
+        self.output_id = sink.output_id
         self._warnings = LogLimiter()
         self.watermarks = Watermarks(progress.clocks, settings)
         self.error: AppFailed | None = None
@@ -140,6 +144,9 @@ class Processor:
         self._timed = stage.timed
         self._tables = [source for source in inputs if source.planned.is_table]
         self._streams = [source for source in inputs if not source.planned.is_table]
+        for source in self._streams:
+            if feeds_total(stage, source.planned):
+                source.convert = partial(self._as_updates, source.name.encode() + b" ")
         streams = [planned for planned in stage.inputs if not planned.is_table]
         self.mixes_partitions = len(progress.clocks) > 1 and (len(streams) > 1 or streams[0].sender is not None)
         self.mixes_partitions |= senders_mix
@@ -180,6 +187,15 @@ class Processor:
     def _new_tree(self) -> OperatorTree:
         sink, settings = self._sink.write, self._settings
         return OperatorTree(self._stage, self._task, self, sink, self._progress, self._placement, settings)
+
+    def _as_updates(self, reader: bytes, records: Events) -> Events:
+        """Returns a topic's records as a running aggregate takes them."""
+        if not any(name == TABLE_HEADER for origin in records.origins for name, _ in origin.headers):
+            return records
+        if self.first_format < ROWS_FORMAT:
+            self.warn(former_rule(self._stage))
+            return records
+        return as_updates(records, reader)
 
     def has_work(self) -> bool:
         """Whether `compute` would do something now."""
@@ -567,6 +583,9 @@ class Processor:
     def clock(self) -> float:
         return self._host.clock()
 
+    def wall_time(self) -> int:
+        return self._host.wall_time()
+
     def cut(self, origin: Origin, error: Exception | None = None) -> bool:
         origins = self._in_slice.origins
         index = next((index for index, other in enumerate(origins) if other is origin), None)
@@ -601,7 +620,7 @@ class Processor:
         source, events = self._given
         self._indexes = self._indexes or {id(one): index for index, one in enumerate(events.origins)}
         index = self._indexes.get(id(origin))
-        if index is None or source.planned.is_table or origin.result:
+        if index is None or source.planned.is_table or origin.result or origin.row:
             return None
         return InputEvent(source.name, events.keys[index], events.times[index], origin)
 

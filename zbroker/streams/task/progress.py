@@ -16,7 +16,7 @@ from zbroker.streams.operators.join_tally import JoinTally
 from zbroker.streams.task.rejected_keys import RejectedKeys, Unretried, UnretriedKeys
 from zbroker.version import written_by
 
-FORMAT = 5
+FORMAT = 6
 """The format of all that an app stores. A later one names the `software` that it needs, too."""
 
 HISTORY = 32 << 20

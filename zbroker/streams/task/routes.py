@@ -2,11 +2,13 @@
 
 A correction may get another key than the earlier result, or none. It may then reach a later task by another way than
 the withdrawal, and before it. So each task that sends a result on adds its own place to the result's name.
+The keys of a running total's row have no budget, and are stored under `r` and the row's id.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
+from operator import attrgetter
 
 import msgspec
 
@@ -15,6 +17,7 @@ from zbroker.streams.operators.base import Context, Operator
 from zbroker.streams.operators.corrections import append_withdrawal
 from zbroker.streams.operators.history import Budget
 from zbroker.streams.operators.result_log import ResultLog, log_names
+from zbroker.streams.operators.row_ids import under_key
 
 PREFIX = b"routes/"
 
@@ -29,11 +32,13 @@ def _names(events: Events) -> list[bytes]:
 
 
 class Routes(Operator):
-    """The last operator in front of a repartition topic. The items of its log are keys."""
+    """The last operator in front of a repartition topic, or of a table with new keys. The items of its log are keys."""
 
     def __init__(self, lateness: int, budget: Budget) -> None:
         self.lateness = lateness
         self._budget = budget
+        self._withdrawn: dict[tuple[bytes, bytes], int] = {}
+        """By row and key, the times of the withdrawals that wait for an update which makes them needless."""
 
     def open(self, context: Context, prefix: bytes, emit: Callable[[Events], None]) -> None:
         super().open(context, prefix, emit)
@@ -45,7 +50,10 @@ class Routes(Operator):
         return horizon if horizon > NO_TIME else None
 
     def process(self, events: Events, _side: int) -> None:
-        if not any(origin.result for origin in events.origins):
+        if any(map(attrgetter("row"), events.origins)):
+            self._send_updates(events.where(attrgetter("is_update")))
+            events = events.where(lambda origin: not origin.is_update)
+        if not any(map(attrgetter("result"), events.origins)):
             self.emit(events)
             return
         events, names = self.log.admit(events, _names(events))
@@ -53,7 +61,8 @@ class Routes(Operator):
         admitted, sent = [], []
         for index, origin in enumerate(events.origins):
             if origin.result:
-                origins[index] = msgspec.structs.replace(origin, result=origin.result + self.place)
+                row = under_key(origin.row, events.keys[index])
+                origins[index] = msgspec.structs.replace(origin, result=origin.result + self.place, row=row)
                 if not self.context.admit(origins[index], events.values[index]):
                     continue
                 if events.keys[index] is not None:
@@ -73,10 +82,45 @@ class Routes(Operator):
         for index, keys in self.log.withdraw(events, _names(events)).items():
             origin = events.origins[index]
             for key in dict.fromkeys(keys):
-                append_withdrawal(withdrawals, key, events.times[index], origin.result + self.place, origin.ends_window)
+                name, row = origin.result + self.place, under_key(origin.row, key)
+                append_withdrawal(withdrawals, key, events.times[index], name, origin.ends_window, row)
         self.emit(withdrawals)
 
+    def _load_keys(self, events: Events) -> list[bytes]:
+        """Loads the keys to which the events' rows were sent. Returns the store's key for each event."""
+        stored = [self.prefix + b"r" + origin.row for origin in events.origins]
+        self.context.store.load(stored)
+        return stored
+
+    def withdraw_rows(self, events: Events) -> None:
+        values = self.context.store.values
+        for stored, time, origin in zip(self._load_keys(events), events.times, events.origins, strict=True):
+            for key in values[stored] or ():
+                self._withdrawn[origin.row, key] = time
+            values[stored] = None
+
+    def _send_updates(self, events: Events) -> None:
+        values = self.context.store.values
+        admitted, origins = [], []
+        for index, stored in enumerate(self._load_keys(events)):
+            key, origin = events.keys[index], events.origins[index]
+            corrects = (origin.row, key) in self._withdrawn
+            sent = msgspec.structs.replace(origin, row=under_key(origin.row, key), corrects=corrects)
+            if not self.context.admit(sent, events.values[index]):
+                continue
+            self._withdrawn.pop((origin.row, key), None)
+            if key is not None:
+                values[stored] = [*(values[stored] or ()), key]
+            admitted.append(index)
+            origins.append(sent)
+        self.emit(msgspec.structs.replace(events.take(admitted), origins=origins))
+
     def advance(self, _until: int, limit: int) -> int:
+        withdrawals = Events()
+        for (row, key), time in self._withdrawn.items():
+            append_withdrawal(withdrawals, key, time, b"", False, under_key(row, key))
+        self._withdrawn.clear()
+        self.emit(withdrawals)
         done, _ = self.log.history.discard(self.final_until, limit)
         self.log.save()
         return done

@@ -12,35 +12,42 @@ The header is added at the sink. An event's `Origin` has to stay as it is, becau
 
 from __future__ import annotations
 
-from binascii import hexlify
 from collections import Counter
 from collections.abc import Callable, Sequence
 from functools import partial
-from hashlib import blake2b
 from operator import attrgetter, itemgetter
 from typing import NamedTuple
 
 import msgspec
 
 from zbroker.client.records import Headers
-from zbroker.formats.row_versions import ROW_HEADER, is_removable, replaced_in, replaces_header, row_in, without_row
+from zbroker.formats.row_versions import (
+    KEYS,
+    ROW_HEADER,
+    TABLE_HEADER,
+    TOTALS,
+    UPDATE_HEADER,
+    is_removable,
+    replaced_in,
+    replaces_header,
+    row_in,
+    without_row,
+)
 from zbroker.streams.events import Bounds, Events, Origin
+from zbroker.streams.lineage import last_steps
 from zbroker.streams.operators.base import Operator
-from zbroker.streams.operators.join import TableJoin
-from zbroker.streams.operators.stateless import Filter, Map
-from zbroker.streams.topology import SINK, PlannedStep, Stage
+from zbroker.streams.operators.row_ids import digest, key_name, window_name
+from zbroker.streams.tables import KEEP_ROWS
+from zbroker.streams.topology import SINK, PlannedStep, Stage, has_updates
 
 Emit = Callable[[Events], None]
 
-DIGEST_BYTES = 12
-KEY_BYTES_MAX = 32
-KEEP_ROWS = (Map, Filter, TableJoin, Operator)
-"""A plain `Operator` is a merge."""
+UPDATE = ((UPDATE_HEADER, b""),)
 REPLACED_MAX = 100
 """The most rows that one record names, so that it fits into a batch. A session with more is written repeatedly."""
 STALE_ROW = (
     "a session has grown, and its new result was filtered out or has failed, so topic {topic} keeps the earlier "
-    "result; write all sessions, with the filter's condition as a field"
+    "result; write the sessions with .to_table()"
 )
 
 
@@ -68,6 +75,7 @@ class RowHeaders:
         """The origins and the headers of the results that a window is emitting."""
         self._unwritten: dict[int, _Session] = {}
         """The results of a session window that have not come to the sink yet, by the ids of their origins."""
+        self._writes_updates = not stage.repartitions and any(map(has_updates, last_steps(stage)))
         reads = Counter(source.topic for source in stage.pipeline.sources)
         self._passed_topics = {one.topic for one in stage.inputs if reads[one.topic] == 1 and self._keeps(one.target)}
         """The inputs whose rows stay rows. A topic that is read twice can give two records for one."""
@@ -81,11 +89,7 @@ class RowHeaders:
     def emitter(self, planned: PlannedStep, emit: Emit) -> Emit:
         """Returns the function with which a step emits. With `.changes()`, each change is a record of its own."""
         is_row = planned.step.is_window and not planned.step.updates and self._keeps(planned.target)
-        return partial(self._emit_results, self._name_of(planned.prefix), emit) if is_row else emit
-
-    def _name_of(self, step: bytes) -> bytes:
-        """Returns a name that outlasts restarts, resets, and a change in the number of tasks."""
-        return b"%b %b %b " % (self._stage.pipeline.app.encode(), self._stage.name.encode(), step)
+        return partial(self._emit_results, step_name(self._stage, planned.prefix), emit) if is_row else emit
 
     def _emit_results(self, step: bytes, emit: Emit, events: Events) -> None:
         if events.values and not events.origins[0].withdraws:
@@ -104,6 +108,9 @@ class RowHeaders:
             events = self._replace_predecessors(events)
         elif self._origins:
             events = msgspec.structs.replace(events, headers=self._headers_of(events.origins))
+        elif self._writes_updates:
+            headers = [UPDATE if origin.offset < 0 else self._passed_on(origin) for origin in events.origins]
+            events = msgspec.structs.replace(events, headers=headers)
         elif not self._stage.repartitions and any(map(attrgetter("headers"), events.origins)):
             events = msgspec.structs.replace(events, headers=list(map(self._passed_on, events.origins)))
         self._sink(events)
@@ -133,13 +140,20 @@ class RowHeaders:
         if row is None:
             return origin.headers
         others = without_row(origin.headers)
+        if dict(origin.headers).get(TABLE_HEADER) in (KEYS, TOTALS):  # `.to()` would not pass their withdrawals on
+            return (*others, *UPDATE)
         if origin.topic not in self._passed_topics:
             return others
-        name = self._name_of(origin.topic.encode())
-        headers = (*others, (ROW_HEADER, _digest(name + row)))
+        name = step_name(self._stage, origin.topic.encode())
+        headers = (*others, (ROW_HEADER, digest(name + row)))
         if not is_removable(origin.headers):
             return headers
-        return (*headers, replaces_header(_digest(name + replaced) for replaced in replaced_in(origin.headers)))
+        return (*headers, replaces_header(digest(name + replaced) for replaced in replaced_in(origin.headers)))
+
+
+def step_name(stage: Stage, step: bytes) -> bytes:
+    """Returns a name that outlasts restarts, resets, and a change in the number of tasks."""
+    return b"%b %b %b " % (stage.pipeline.app.encode(), stage.name.encode(), step)
 
 
 def _sessions(step: bytes, results: Events) -> dict[int, _Session]:
@@ -151,7 +165,7 @@ def _sessions(step: bytes, results: Events) -> dict[int, _Session]:
         results.keys, results.values, results.origins, results.replaces, strict=True
     ):
         bounds = [value["start"], value["end"]]
-        others = [_window_name(step, *other) + _key_name(key) for other in replaces if other != bounds]
+        others = [window_name(step, *other) + key_name(key) for other in replaces if other != bounds]
         sessions[id(origin)] = _Session(bounds, replaces, others)
     return sessions
 
@@ -159,17 +173,5 @@ def _sessions(step: bytes, results: Events) -> dict[int, _Session]:
 def _result_headers(step: bytes, results: Events) -> list[Headers]:
     """Returns each result's header. Hashing is slow, so it is done once for a window, and only for long keys."""
     windows = list(map(itemgetter("start", "end"), results.values))
-    names = {window: _window_name(step, *window) for window in set(windows)}
-    return [((ROW_HEADER, names[window] + _key_name(key)),) for window, key in zip(windows, results.keys, strict=True)]
-
-
-def _window_name(step: bytes, start: int, end: int) -> bytes:
-    return _digest(b"%b%d %d" % (step, start, end)) + b"-"
-
-
-def _key_name(key: bytes) -> bytes:
-    return hexlify(key) if len(key) <= KEY_BYTES_MAX else b"-" + _digest(key)
-
-
-def _digest(name: bytes) -> bytes:
-    return blake2b(name, digest_size=DIGEST_BYTES).hexdigest().encode()
+    names = {window: window_name(step, *window) for window in set(windows)}
+    return [((ROW_HEADER, names[window] + key_name(key)),) for window, key in zip(windows, results.keys, strict=True)]

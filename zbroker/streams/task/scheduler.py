@@ -33,6 +33,9 @@ class Host(Protocol):
     def clock(self) -> float:
         """Monotonic seconds."""
 
+    def wall_time(self) -> int:
+        """Returns the time in ms since the epoch."""
+
     def submit(self, message: messages.Request, body: Buffer | None, on_reply: OnReply) -> None:
         """Sends a request to the node that can answer it, and retries for a few seconds."""
 

@@ -7,6 +7,7 @@ delivered would stop its task for good.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from functools import partial
 from itertools import repeat
 from typing import Any
 
@@ -16,6 +17,7 @@ from zbroker.client.producer.partitioner import crc32
 from zbroker.client.records import Headers
 from zbroker.client.serializers import ToBytes
 from zbroker.errors import InvalidRecord, MessageTooLarge, SerializationError
+from zbroker.formats.row_versions import NULL_KEY
 from zbroker.protocol import messages
 from zbroker.protocol.batch import HEADER_SIZE, PayloadRecord, encode_batch
 from zbroker.protocol.timestamps import TIMESTAMP_MAX
@@ -74,6 +76,7 @@ class Sink:
         self.size = self.written = 0
         self._stage = stage
         self._output = stage.output
+        self.output_id = "" if stage.repartitions or stage.output is None else topics[stage.output].topic_id
         self._task = task
         self._topics = topics
         self._limits = {name: max_batch(topic) for name, topic in topics.items()}
@@ -95,6 +98,8 @@ class Sink:
         else:
             serialize = self._serializer_for(self._output)
             values = all_to_json(events.values) if serialize is to_json else None
+            if self._stage.pipeline.table:
+                serialize = partial(_unless_withdrawn, serialize)
             values = values or apply(serialize, events.values, events.origins)
             if self._has_windows:
                 events = msgspec.structs.replace(events, times=events.timestamps())
@@ -192,6 +197,8 @@ class Sink:
         if self._topics[topic].settings["cleanup"] != "delete" and None in keys:
             error = InvalidRecord(f"topic {topic} is compacted, and the result has no key")
             raise EventsFailed({events.origins[keys.index(None)]: error})
+        if NULL_KEY in keys and not self._needs_keys(topic):
+            keys = [None if key == NULL_KEY else key for key in keys]
         self._check_schema(topic, values, events.origins)
         rows = list(map(PayloadRecord, events.times, keys, values, headers or repeat(())))
         self._origins.append((rows, events.origins))
@@ -202,6 +209,11 @@ class Sink:
             return
         for key, row in zip(keys, rows, strict=True):
             partitions[(own if key is None else crc32(key)) % count].append(row)
+
+    def _needs_keys(self, topic: str) -> bool:
+        """Returns whether the group of nulls keeps its key in a topic."""
+        is_grouped = topic == self._output and (self._stage.repartitions or bool(self._stage.pipeline.table))
+        return is_grouped or self._topics[topic].settings["cleanup"] != "delete"
 
     def _check_schema(self, topic: str, values: list[Any], origins: Sequence[Origin]) -> None:
         """Raises `EventsFailed` for the first value that the topic's schema would refuse."""
@@ -252,6 +264,10 @@ class Sink:
             raise EventsFailed({origin: InvalidRecord(f"the result has the time {base}, which no record can have")})
         sentence = f"the result has {len(batch)} bytes, and topic {topic} takes {limit} (max_batch)"
         raise EventsFailed({origin: MessageTooLarge(sentence)})
+
+
+def _unless_withdrawn(serialize: ToBytes, value: Any) -> bytes | None:
+    return None if value is None else serialize(value)
 
 
 def _unpacked(packed: bytes) -> Any:

@@ -22,8 +22,8 @@ from zbroker.streams.operators.gates import Gate, KeyGate, SharedGate
 from zbroker.streams.operators.history import Budget
 from zbroker.streams.operators.pace import Pace
 from zbroker.streams.operators.time_windows import WindowPlan
+from zbroker.streams.tables import KEEP_ROWS
 from zbroker.streams.task.progress import HISTORY, Rule, TaskSettings
-from zbroker.streams.task.row_headers import KEEP_ROWS
 from zbroker.streams.topology import Node, PlannedStep, Repartition, Stage, Step
 from zbroker.streams.windows import CalendarWindows, FixedWindows, interval_of
 
@@ -103,7 +103,7 @@ def can_take_back(stage: Stage, index: int) -> bool:
             return False
         elif type(planned.step.make()) not in KEEP_ROWS:
             is_replaced = False
-    return is_replaced
+    return is_replaced or bool(stage.pipeline.table)
 
 
 def closes_by_capped_clock(stage: Stage, settings: TaskSettings, rules: Mapping[bytes, Rule]) -> bool:

@@ -125,6 +125,9 @@ class ClusterHost:
     def metadata_version(self) -> int:
         return self.client.metadata_version
 
+    def wall_time(self) -> int:
+        return time.time_ns() // 1_000_000
+
     def new_nonce(self) -> bytes:
         return secrets.token_bytes(16)
 

@@ -27,6 +27,7 @@ from zbroker.client.records import APP_NOTES, GroupDescription
 from zbroker.errors import Forbidden, InvalidApp, InvalidRecord, TopicExists, UnknownGroup, UnknownTopic, ZBrokerError
 from zbroker.protocol import messages
 from zbroker.protocol.batch import DECODE_ERRORS, NO_PRODUCER, PayloadRecord, set_producer
+from zbroker.streams.tables import check_table, retention_warning, table_topics, topic_command
 from zbroker.streams.task.backfill import Ends, plan_backfill, present_ends
 from zbroker.streams.task.commit_log import encode_records
 from zbroker.streams.task.edits import Outline, check_borders, check_state, is_unused, outlines
@@ -57,6 +58,7 @@ class PipelineEntry(msgspec.Struct):
         format, software, outlines: these are as of the latest start. Version 0.1.0 wrote none of them.
         backfill: where the inputs have ended at the start of the last backfill.
         is_discarded: whether the pipeline was unused, and its topics are being deleted.
+        is_temporary: whether the pipeline only prints, and is discarded at the next start.
     """
 
     owner: str
@@ -68,6 +70,7 @@ class PipelineEntry(msgspec.Struct):
     outlines: dict[str, Outline] = {}
     backfill: Ends = {}
     is_discarded: bool = False
+    is_temporary: bool = False
 
 
 def started(entry: PipelineEntry, pipeline: Pipeline) -> PipelineEntry:
@@ -78,6 +81,7 @@ def started(entry: PipelineEntry, pipeline: Pipeline) -> PipelineEntry:
         format=FORMAT,
         software=__version__,
         outlines=outlines(pipeline),
+        is_temporary=pipeline.is_temporary,
     )
 
 
@@ -163,6 +167,7 @@ def register(
         with contextlib.suppress(TopicExists):
             host.client.create_topic(registry, 1, None, **COMPACTED)
     backfills = plan_backfills(host, pipelines, known) if backfill else {}
+    _create_tables(host, pipelines)
     for name, entry in known.items():
         if entry.is_discarded:
             _discard(host, app, name, entry)
@@ -180,6 +185,24 @@ def register(
             write_record(host, registry, 0, pipeline.name.encode(), msgspec.json.encode(entry))
         entries[pipeline.name] = entry
     return entries
+
+
+def _create_tables(host: ClusterHost, pipelines: list[Pipeline]) -> None:
+    """Creates the missing topics of `.to_table()`, and warns of those that lose rows."""
+    for name, settings in table_topics(pipelines).items():
+        if topic := _topics(host).get(name):
+            if warning := retention_warning(topic, settings):
+                host.warn(f"app {pipelines[0].app}: {warning}")
+            continue
+        try:
+            with contextlib.suppress(TopicExists):
+                host.client.create_topic(name, None, None, **settings)
+        except Forbidden as error:
+            command = topic_command("create", name, settings)
+            sentence = (
+                f"the table {name} does not exist, and the app may not create it; an administrator can run `{command}`"
+            )
+            raise Forbidden(sentence, **error.details) from None
 
 
 def provide_error_topic(host: ClusterHost, app: str) -> str | None:
@@ -235,13 +258,16 @@ def check_program(
     app, topics = pipelines[0].app, _topics(host)
     _check_rights(host, pipelines)
     used = {name for pipeline in pipelines for name in pipeline.topics}
-    if missing := sorted(used - topics.keys()):
+    if missing := sorted(used - topics.keys() - table_topics(pipelines).keys()):
         raise UnknownTopic(
             f"app {app} uses topics that do not exist: {', '.join(missing)}; "
             f"run `{command_line('topic create', missing[0])}`"
             + (", and the same for the others" if len(missing) > 1 else ""),
             topic=missing[0],
         )
+    for pipeline in pipelines:
+        if pipeline.table and pipeline.output in topics:
+            check_table(pipeline, topics[pipeline.output])
     if internal_topic(app, REGISTRY) not in topics and _is_first_start(host, app):
         return None
     known = read_registry(host, app)
@@ -268,7 +294,9 @@ def _check_entries(
         if entry.is_discarded:
             continue
         is_untouched = partial(host.call, partial(is_unused, app, name, entry.stages, entry.starts))
-        if name not in by_name:
+        if entry.is_temporary and may_discard:
+            discards = True
+        elif name not in by_name:
             # A pipeline that did not begin at the earliest records has a position to lose.
             discards = may_discard and not entry.starts and not _lost_topic(host, entry) and is_untouched()
             if not discards:

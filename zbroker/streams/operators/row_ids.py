@@ -1,0 +1,39 @@
+"""The ids by which readers and later steps know the versions of a row (`formats.row_versions`).
+
+An id outlasts restarts, resets, and a change in the number of tasks. Hashing is slow, so short keys are spelt out.
+"""
+
+from __future__ import annotations
+
+from binascii import hexlify
+from functools import lru_cache
+from hashlib import blake2b
+
+DIGEST_BYTES = 12
+KEY_BYTES_MAX = 32
+
+
+def digest(name: bytes) -> bytes:
+    """Returns a name's hash as text."""
+    return blake2b(name, digest_size=DIGEST_BYTES).hexdigest().encode()
+
+
+def key_name(key: bytes) -> bytes:
+    """Returns the end of the ids of a key's rows."""
+    return hexlify(key) if len(key) <= KEY_BYTES_MAX else b"-" + digest(key)
+
+
+@lru_cache(1024)
+def window_name(step: bytes, start: int, end: int) -> bytes:
+    """Returns the beginning of the ids of a window's rows."""
+    return digest(b"%b%d %d" % (step, start, end)) + b"-"
+
+
+def total_name(step: bytes) -> bytes:
+    """Returns the beginning of the ids of a running aggregate's rows."""
+    return digest(step) + b"-"
+
+
+def under_key(row: bytes, key: bytes | None) -> bytes:
+    """Returns the id of a row that has got a new key. All versions with one id then take the same way, in order."""
+    return row and b"%b.%b" % (row, key_name(key or b""))

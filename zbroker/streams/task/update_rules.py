@@ -1,0 +1,54 @@
+"""Decides whose updates reach a later step as versions of rows (`operators.corrections`), and not as records."""
+
+from __future__ import annotations
+
+from zbroker._util.text import command_line
+from zbroker.streams.lineage import later_steps
+from zbroker.streams.operators.base import Context
+from zbroker.streams.topology import PlannedStep, Stage, StageInput, Step
+
+ROWS_FORMAT = 6
+"""An aggregate whose state began in an earlier format has taken updates as records, and cannot take them back."""
+
+
+def next_with_state(stage: Stage, target: int) -> Step | None:
+    """Returns the first step from an index on that keeps something of its events."""
+    steps = (planned.step for _, planned in later_steps(stage, target))
+    return next((step for step in steps if step.state not in ("", "table join")), None)
+
+
+def writes_table(stage: Stage, planned: PlannedStep) -> bool:
+    """Returns whether a step's results are the rows of the pipeline's table."""
+    is_aggregate = planned.step.is_running or planned.step.is_window
+    return bool(stage.pipeline.table) and is_aggregate and next_with_state(stage, planned.target) is None
+
+
+def replaces_updates(stage: Stage, planned: PlannedStep, context: Context) -> bool:
+    """Returns whether each update of a step replaces the previous update, in a later aggregate or in the table."""
+    step, taker = planned.step, next_with_state(stage, planned.target)
+    if not step.updates or not (step.is_running or step.is_window):
+        return False
+    if taker is None:
+        return bool(stage.pipeline.table)
+    if not taker.takes_rows or (step.is_running and taker.is_window):
+        return False
+    if context.first_format < ROWS_FORMAT and not taker.adds_up:  # earlier versions refused a sum of updates
+        context.warn(former_rule(stage))
+        return False
+    return True
+
+
+def feeds_total(stage: Stage, planned: StageInput) -> bool:
+    """Returns whether a topic's records reach a running aggregate that can take rows."""
+    taker = next_with_state(stage, planned.target)
+    is_stream = planned.source is not None and not planned.is_table
+    return is_stream and taker is not None and taker.is_running and taker.takes_rows
+
+
+def former_rule(stage: Stage) -> str:
+    """Returns the warning for a pipeline whose state is from before `ROWS_FORMAT`."""
+    reset = command_line("app reset", stage.pipeline.app, pipeline=stage.pipeline.name)
+    return (
+        "an aggregate gets results that replace each other, and treats each as a separate record, as the version did "
+        f"that began its state, so a replay may differ; after `{reset}` it uses only each row's newest value"
+    )
