@@ -391,8 +391,9 @@ CHANGES = [
         ],
     ),
     Change(
-        "any of these, if a window sends [corrections](windows.md#corrections-in-later-steps) to a later aggregate or "
-        "join:<br>• shortening the window's `allowed_lateness`<br>• adding `.changes()` to the window"
+        "any of these, if a window sends [corrections](windows.md#corrections-in-later-steps) or updates to a later "
+        "aggregate or join:<br>• shortening the window's `allowed_lateness`"
+        "<br>• removing the window's `.changes()`, or adding it before a join"
         "<br>• adding `ttl` to the later aggregate",
         "The app refuses to start, because a correction could be counted twice. Reset or rename the pipeline",
         "refused",

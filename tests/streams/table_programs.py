@@ -27,12 +27,12 @@ class TableProgram(Program):
         self._stream = self.app.stream("in")
         is_running = False
         for level in range(rng.randint(1, 3)):
-            if level and is_running and "window" not in str(self.steps) and rng.random() < 0.3:
+            is_running = is_running or rng.random() < 0.5
+            if level and is_running and rng.random() < 0.3:
                 self._through_table(f"between{level}")
             if level and rng.random() < 0.15:
                 self._double()
             self._keep_rows()
-            is_running = is_running or rng.random() < 0.5
             if is_running:
                 self._total()
                 continue

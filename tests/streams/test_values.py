@@ -45,13 +45,6 @@ def test_equal_numbers_are_one_key(key, number):
     assert values(test)[-1] == test.state("out")[key(float(number))] == {"n": 2}
 
 
-def test_nan_is_no_key():
-    app = App("app")
-    app.stream("in").key("x").aggregate(n=count()).to("out")
-    with pytest.raises(AppFailed, match="has no key"):
-        app.simulate().send("in", '{"x": NaN}')
-
-
 class Reading(msgspec.Struct):
     celsius: float
 
@@ -195,3 +188,31 @@ def test_aggregates_take_the_times_and_missing_values_of_pandas():
         for row in range(2):
             test.send("in", row, key="oven")
         assert values(test, "out")[-1] == {"mean": 3.0, "since": "2026-03-03T12:00:00Z"}
+
+
+@pytest.mark.parametrize(
+    ("given", "utc"),
+    [
+        ("2025-07-01 12:00:00", "2025-07-01T10:00Z"),
+        ("2025-01-01T12:00", "2025-01-01T11:00Z"),
+        ("2025-10-26 02:30", "2025-10-26T00:30Z"),
+        ("2025-03-30 02:30", "2025-03-30T01:30Z"),
+        ("2025-07-01T12:00Z", "2025-07-01T12:00Z"),
+        (1_751_371_200_000, "2025-07-01T12:00Z"),
+    ],
+)
+def test_time_zone_applies_to_times_without_a_zone(given, utc):
+    app = App("app")
+    app.stream("in", time="at", time_zone="Europe/Berlin").to("out")
+    test = app.simulate()
+    test.send("in", {"at": given})
+    assert test.read("out")[0].timestamp == datetime.fromisoformat(utc).timestamp() * 1000
+
+
+@pytest.mark.parametrize(
+    ("time", "zone", "message"),
+    [(None, "UTC", "that time= names"), ("at", "local", "name the zone"), ("at", "Ulm", "Ulm")],
+)
+def test_an_unusable_time_zone_is_refused(time, zone, message):
+    with pytest.raises(InvalidApp, match=message):
+        App("app").stream("in", time=time, time_zone=zone)

@@ -444,7 +444,10 @@ def _name_of(given: Any) -> str:
 
 
 def _zone(name: str) -> tzinfo:
-    zone: tzinfo | None = _parse("time_zone", parse_zone, str(name))
+    try:
+        zone = parse_zone(str(name))
+    except ValueError as error:
+        raise InvalidApp(f"time_zone: {error}") from None
     if zone is None:
         raise InvalidApp("time_zone: workers may run in different zones, so name the zone, such as 'Europe/Berlin'")
     return zone

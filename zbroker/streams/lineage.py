@@ -6,7 +6,7 @@ from collections.abc import Collection, Iterator
 
 from zbroker.errors import InvalidApp
 from zbroker.streams.aggregates import Aggregate
-from zbroker.streams.topology import SINK, Node, PlannedStep, Repartition, Source, Stage, Step, has_updates
+from zbroker.streams.topology import SINK, Node, PlannedStep, Repartition, Source, Stage, StageInput, Step, has_updates
 from zbroker.streams.windows import Windows, describe_windows, reach_of, splits
 
 _WAIT = "have the first window wait for late records with grace= in place of allowed_lateness="
@@ -63,6 +63,19 @@ def later_steps(stage: Stage, target: int) -> Iterator[tuple[Stage, PlannedStep]
         for planned in receiver.inputs:
             if planned.sender is stage:
                 yield from later_steps(receiver, planned.target)
+
+
+def next_with_state(stage: Stage, target: int) -> Step | None:
+    """Returns the first step from an index on that keeps something of its events."""
+    steps = (planned.step for _, planned in later_steps(stage, target))
+    return next((step for step in steps if step.state not in ("", "table join")), None)
+
+
+def feeds_total(stage: Stage, planned: StageInput) -> bool:
+    """Returns whether a topic's records reach a running aggregate that can take rows."""
+    taker = next_with_state(stage, planned.target)
+    is_stream = planned.source is not None and not planned.is_table
+    return is_stream and taker is not None and taker.is_running and taker.takes_rows
 
 
 def shows_results(stage: Stage, target: int, side: int) -> bool:

@@ -116,6 +116,7 @@ class Builder:
         )
         pipeline.encoding = serializer if isinstance(serializer, str) else None
         pipeline.table = table
+        pipeline.updated_topics = self.updated_topics
         plan(pipeline, root)
         for source in pipeline.sources:
             if source.topic in (pipeline.on_error, pipeline.late):
@@ -139,9 +140,13 @@ class Builder:
 
     def _find_read_outputs(self) -> None:
         pipelines = [definition.pipeline for definition in self._definitions]
-        read = {source.topic for pipeline in pipelines for source in pipeline.sources if not source.is_table}
+        inputs = [(stage, one) for pipeline in pipelines for stage in pipeline.stages for one in stage.inputs]
         for pipeline in pipelines:
-            pipeline.is_read_by_app = pipeline.output in read
+            pipeline.is_read_by_app = any(
+                not (pipeline.table and lineage.feeds_total(stage, one))
+                for stage, one in inputs
+                if one.topic == pipeline.output and not one.is_table
+            )
 
     def _find_updated_topics(self) -> None:
         roots = [(one.pipeline.output, one.root) for one in self._definitions if one.pipeline.output is not None]

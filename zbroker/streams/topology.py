@@ -186,7 +186,9 @@ class Pipeline(msgspec.Struct, eq=False):
     encoding: str | None = None
     """`"json"` or `"msgpack"`, if `serialize` writes that encoding."""
     is_read_by_app: bool = False
-    """Whether a pipeline of the same app reads the output as a stream."""
+    """Whether a pipeline of the same app reads the output as a stream, and cannot take a row back."""
+    updated_topics: Collection[str] = ()
+    """The topics to which the same app writes updates. It has warned of their readers before it runs."""
     table: bytes = b""
     """The kind of table that `.to_table()` writes (`formats.row_versions`); empty for any other end."""
     is_temporary: bool = False

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import random
 import statistics
-from functools import reduce
+from functools import partial, reduce
 
 import pytest
 from streams.apps import commit_log, committed, values
@@ -110,19 +110,20 @@ def test_a_quantile_keeps_its_error_and_its_size(kind):
         assert quantile(rank / 10_000).result(whole) == pytest.approx(items[rank], rel=error)
 
 
-UPDATES = {
-    "running": lambda stream: stream.aggregate(n=count()),
-    "changes": lambda stream: stream.window(tumbling("1m")).aggregate(n=count()).changes(),
+WITHOUT_ROWS = {
+    "a window too": lambda stream: stream.aggregate(n=count()).window(tumbling("1h")).aggregate,
+    "leave ttl= out": lambda stream: partial(stream.aggregate(n=count()).aggregate, ttl="1d"),
+    "final results": lambda stream: (
+        stream.window(tumbling("1m")).aggregate(n=count()).changes().window(session("1h")).aggregate
+    ),
 }
 
 
-@pytest.mark.parametrize("source", UPDATES)
+@pytest.mark.parametrize("advice", WITHOUT_ROWS)
 @pytest.mark.parametrize("aggregate", [count(), total("n"), mean("n")])
-def test_results_that_replace_each_other_are_not_added_up(source, aggregate):
-    updates = UPDATES[source](App("app").stream("in")).map(dict).key(lambda _: "all")
-    for stream in (updates, updates.window(tumbling("1h"))):
-        with pytest.raises(InvalidApp, match="replace each other"):
-            stream.aggregate(newest=last("n"), sum=aggregate)
+def test_updates_are_not_added_up_where_they_cannot_replace_each_other(advice, aggregate):
+    with pytest.raises(InvalidApp, match=f"replace each other.*{advice}"):
+        WITHOUT_ROWS[advice](App("app").stream("in"))(newest=last("n"), sum=aggregate)
 
 
 def test_what_may_be_right_over_updates_runs():
@@ -138,7 +139,7 @@ def test_what_may_be_right_over_updates_runs():
     for key in "aab":
         test.send("in", 1, key)
     assert (values(test)[-1], values(test, "most")[-1]) == ({"n": 3}, {"n": 2})
-    assert ["n=greatest(n) gets results that replace" in line for line in test.warnings] == [True]
+    assert test.warnings == []
 
 
 def test_a_total_of_totals_through_a_topic_is_warned_of():

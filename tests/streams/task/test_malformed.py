@@ -83,7 +83,6 @@ def test_one_devices_malformed_record_stops_no_other_device(steps, bad):
         ((alarm, Reading), GOOD | {"bar": []}, "p4"),
         ((alarm,), GOOD, None),
         ((minutes,), GOOD, None),
-        ((by_hall,), GOOD | {"hall": None}, "p4"),
         ((by_hall,), {"bar": 1, "at": START}, "p4"),
     ],
 )

@@ -84,9 +84,15 @@ OTHER_STEPS = {
 }
 
 
-@pytest.mark.parametrize(
-    "step", [*OTHER_STEPS.values(), lambda stream: stream.changes()], ids=[*OTHER_STEPS, "changes"]
-)
+def test_changes_are_marked_as_updates_and_are_no_rows():
+    app = App("rows")
+    counts(app).changes().to("out")
+    with app.simulate() as test:
+        correct_a_result(test)
+        assert {record.headers for record in written(test)} == {(("zbroker.update", b""),)}
+
+
+@pytest.mark.parametrize("step", OTHER_STEPS.values(), ids=OTHER_STEPS)
 def test_other_steps_give_no_rows(step):
     app = App("rows")
     step(counts(app)).to("out")

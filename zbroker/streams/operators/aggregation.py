@@ -167,7 +167,6 @@ class WindowAggregation(Aggregation):
         names = self._names(windows)
         corrected = self._withdrawn
         for (key, start, end, kept), name in zip(windows, names, strict=False):
-            stamp = max(0, start) if self._stamps_start else None  # no record can be from before 1970
             origin = Origin(
                 "aggregate",
                 -1,
@@ -176,7 +175,7 @@ class WindowAggregation(Aggregation):
                 key,
                 ends_window=ends_window,
                 result=name,
-                stamp=stamp,
+                stamp=self._stamp(start),
                 corrects=name in corrected,
                 row=self._row(key, start, end) if self.table else b"",
             )
@@ -198,12 +197,17 @@ class WindowAggregation(Aggregation):
         """Whether each result has a name, under which it is withdrawn before its next version."""
         return bool(self.table) or (self.replaces_updates if self._changes else self._may_correct)
 
+    def _stamp(self, start: int) -> int | None:
+        return max(0, start) if self._stamps_start else None  # no record can be from before 1970
+
     def _row(self, key: bytes, start: int, end: int) -> bytes:
         return window_name(self.name, start, end) + key_name(key)
 
     def _append_withdrawal(self, withdrawals: Events, key: bytes, start: int, end: int) -> None:
         row = self._row(key, start, end) if self.table else b""
-        append_withdrawal(withdrawals, key, end - self._lead, self._name(key, start), not self._lead, row)
+        append_withdrawal(
+            withdrawals, key, end - self._lead, self._name(key, start), not self._lead, row, self._stamp(start)
+        )
 
     def _name(self, key: bytes, start: int) -> bytes:
         return key + time_bytes(start) + self.place

@@ -35,10 +35,18 @@ TOO_LATE = (
 
 
 def append_withdrawal(
-    events: Events, key: bytes | None, time: int, result: bytes, ends_window: bool, row: bytes = b""
+    events: Events,
+    key: bytes | None,
+    time: int,
+    result: bytes,
+    ends_window: bool,
+    row: bytes = b"",
+    stamp: int | None = None,
 ) -> None:
     """Adds the withdrawal of a named result to events."""
-    origin = Origin("aggregate", -1, -1, time, key, ends_window=ends_window, result=result, withdraws=True, row=row)
+    origin = Origin(
+        "aggregate", -1, -1, time, key, ends_window=ends_window, result=result, withdraws=True, row=row, stamp=stamp
+    )
     events.append(key, None, time, origin)
 
 

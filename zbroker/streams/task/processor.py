@@ -25,9 +25,10 @@ from typing import Any, NamedTuple
 
 from zbroker._util.log_limits import LogLimiter
 from zbroker.errors import AppFailed, MessageTooLarge, SerializationError
-from zbroker.formats.row_versions import TABLE_HEADER
+from zbroker.formats.row_versions import TABLE_HEADER, UPDATE_HEADER
 from zbroker.streams.codec import Partial
 from zbroker.streams.events import END_OF_TIME, NO_TIME, Events, EventsFailed, Origin
+from zbroker.streams.lineage import feeds_total
 from zbroker.streams.operators.base import Halt, Job
 from zbroker.streams.operators.join_tally import JoinTally
 from zbroker.streams.state_store import Changes, StateStore
@@ -55,7 +56,7 @@ from zbroker.streams.task.rejected_keys import Unretried
 from zbroker.streams.task.scheduler import Host
 from zbroker.streams.task.sink import Sink
 from zbroker.streams.task.table_rows import as_updates
-from zbroker.streams.task.update_rules import ROWS_FORMAT, feeds_total, former_rule
+from zbroker.streams.task.update_rules import PLAIN_UPDATES, ROWS_FORMAT, former_rule
 from zbroker.streams.task.watermarks import Marker, Watermarks, spare_backfill
 from zbroker.streams.topology import SINK, Stage, StageInput
 
@@ -190,7 +191,10 @@ class Processor:
 
     def _as_updates(self, reader: bytes, records: Events) -> Events:
         """Returns a topic's records as a running aggregate takes them."""
-        if not any(name == TABLE_HEADER for origin in records.origins for name, _ in origin.headers):
+        names = {name for origin in records.origins for name, _ in origin.headers}
+        if UPDATE_HEADER in names and records.origins[0].topic not in self._stage.pipeline.updated_topics:
+            self.warn(PLAIN_UPDATES.format(topic=records.origins[0].topic))
+        if TABLE_HEADER not in names:
             return records
         if self.first_format < ROWS_FORMAT:
             self.warn(former_rule(self._stage))

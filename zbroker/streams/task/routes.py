@@ -83,7 +83,7 @@ class Routes(Operator):
             origin = events.origins[index]
             for key in dict.fromkeys(keys):
                 name, row = origin.result + self.place, under_key(origin.row, key)
-                append_withdrawal(withdrawals, key, events.times[index], name, origin.ends_window, row)
+                append_withdrawal(withdrawals, key, events.times[index], name, origin.ends_window, row, origin.stamp)
         self.emit(withdrawals)
 
     def _load_keys(self, events: Events) -> list[bytes]:

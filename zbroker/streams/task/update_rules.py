@@ -3,18 +3,16 @@
 from __future__ import annotations
 
 from zbroker._util.text import command_line
-from zbroker.streams.lineage import later_steps
+from zbroker.streams.lineage import next_with_state
 from zbroker.streams.operators.base import Context
-from zbroker.streams.topology import PlannedStep, Stage, StageInput, Step
+from zbroker.streams.topology import PlannedStep, Stage
 
 ROWS_FORMAT = 6
 """An aggregate whose state began in an earlier format has taken updates as records, and cannot take them back."""
-
-
-def next_with_state(stage: Stage, target: int) -> Step | None:
-    """Returns the first step from an index on that keeps something of its events."""
-    steps = (planned.step for _, planned in later_steps(stage, target))
-    return next((step for step in steps if step.state not in ("", "table join")), None)
+PLAIN_UPDATES = (
+    "topic {topic} has updates of totals from .to(), and an aggregate treats each as a separate record; write the "
+    "totals to a new topic with .to_table(), and read that topic"
+)
 
 
 def writes_table(stage: Stage, planned: PlannedStep) -> bool:
@@ -36,13 +34,6 @@ def replaces_updates(stage: Stage, planned: PlannedStep, context: Context) -> bo
         context.warn(former_rule(stage))
         return False
     return True
-
-
-def feeds_total(stage: Stage, planned: StageInput) -> bool:
-    """Returns whether a topic's records reach a running aggregate that can take rows."""
-    taker = next_with_state(stage, planned.target)
-    is_stream = planned.source is not None and not planned.is_table
-    return is_stream and taker is not None and taker.is_running and taker.takes_rows
 
 
 def former_rule(stage: Stage) -> str:

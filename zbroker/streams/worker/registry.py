@@ -196,7 +196,7 @@ def _create_tables(host: ClusterHost, pipelines: list[Pipeline]) -> None:
             continue
         try:
             with contextlib.suppress(TopicExists):
-                host.client.create_topic(name, None, None, **settings)
+                host.client.create_topic(name, 1, None, **settings)  # `KeyValueTable` needs one partition
         except Forbidden as error:
             command = topic_command("create", name, settings)
             sentence = (

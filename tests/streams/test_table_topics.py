@@ -1,0 +1,67 @@
+"""What a worker does with the topics of `.to_table()`, and with chains that end in `.print()`."""
+
+import re
+import shlex
+import subprocess
+import sys
+
+import pytest
+
+from zbroker import Admin, KeyValueTable, Producer
+from zbroker.errors import InvalidApp
+from zbroker.streams import App, count, total, tumbling
+
+
+@pytest.fixture
+def new_app(node, tmp_path):
+    with Admin(node.servers) as admin:
+        admin.create_topic("in")
+    with Producer(node.servers) as producer:
+        producer.send("in", "5", key="a")
+    return lambda: App("app", servers=node.servers, state_dir=tmp_path)
+
+
+def follow(advice, node):
+    words = shlex.split(re.search("`zbroker (.*?)`", advice)[1])
+    subprocess.run([sys.executable, "-m", "zbroker", *words, "--servers", node.servers], check=True)
+
+
+def test_a_missing_topic_is_created_as_a_key_value_table(node, new_app, caplog):
+    app = new_app()
+    app.stream("in").aggregate(n=count()).to_table("out")
+    app.run(until_end=True)
+    with KeyValueTable(node.servers, "out") as table:
+        assert table.get("a").value == b'{"n":1}'
+    assert caplog.text == ""
+
+
+def test_a_retention_is_warned_of_and_compacted_windows_are_refused(node, new_app, caplog):
+    with Admin(node.servers) as admin:
+        admin.create_topic("totals")
+        admin.create_topic("hours", cleanup="compact")
+    app = new_app()
+    app.stream("in").aggregate(n=count()).to_table("totals")
+    app.stream("in").window(tumbling("1h")).aggregate(n=count()).to_table("hours")
+    with pytest.raises(InvalidApp, match="compaction would keep only the newest") as refusal:
+        app.run(until_end=True)
+    follow(str(refusal.value), node)
+    app.run(until_end=True)
+    (warning,) = [line for line in caplog.messages if "retention" in line]
+    follow(warning, node)
+    caplog.clear()
+    app.run(until_end=True)
+    assert "retention" not in caplog.text
+
+
+def test_a_chain_that_only_prints_begins_again_and_leaves_nothing(node, new_app, capsys, caplog):
+    for aggregate, line in [(count(), "'a' {'n': 1}\n"), (count(), "'a' {'n': 1}\n"), (total(), "'a' {'n': 5}\n")]:
+        app = new_app()
+        app.stream("in").aggregate(n=aggregate).print()
+        app.run(until_end=True)
+        assert capsys.readouterr().out == line
+    app = new_app()
+    app.stream("in").print("raw").aggregate(n=count()).print().to_table("out")
+    app.run(until_end=True)
+    assert (capsys.readouterr().out, caplog.text) == ("raw: 'a' 5\n'a' {'n': 1}\n", "")
+    with Admin(node.servers) as admin:
+        assert [topic.name for topic in admin.topics(internal=True) if "print" in topic.name] == []
