@@ -1,0 +1,45 @@
+"""Decides whose updates reach a later step as versions of rows (`operators.corrections`), and not as records."""
+
+from __future__ import annotations
+
+from zbroker._util.text import command_line
+from zbroker.streams.lineage import next_with_state
+from zbroker.streams.operators.base import Context
+from zbroker.streams.topology import PlannedStep, Stage
+
+ROWS_FORMAT = 6
+"""An aggregate whose state began in an earlier format has taken updates as records, and cannot take them back."""
+PLAIN_UPDATES = (
+    "topic {topic} has updates of totals from .to(), and an aggregate treats each as a separate record; write the "
+    "totals to a new topic with .to_table(), and read that topic"
+)
+
+
+def writes_table(stage: Stage, planned: PlannedStep) -> bool:
+    """Returns whether a step's results are the rows of the pipeline's table."""
+    is_aggregate = planned.step.is_running or planned.step.is_window
+    return bool(stage.pipeline.table) and is_aggregate and next_with_state(stage, planned.target) is None
+
+
+def replaces_updates(stage: Stage, planned: PlannedStep, context: Context) -> bool:
+    """Returns whether each update of a step replaces the previous update, in a later aggregate or in the table."""
+    step, taker = planned.step, next_with_state(stage, planned.target)
+    if not step.updates or not (step.is_running or step.is_window):
+        return False
+    if taker is None:
+        return bool(stage.pipeline.table)
+    if not taker.takes_rows or (step.is_running and taker.is_window):
+        return False
+    if context.first_format < ROWS_FORMAT and not taker.adds_up:  # earlier versions refused a sum of updates
+        context.warn(former_rule(stage))
+        return False
+    return True
+
+
+def former_rule(stage: Stage) -> str:
+    """Returns the warning for a pipeline whose state is from before `ROWS_FORMAT`."""
+    reset = command_line("app reset", stage.pipeline.app, pipeline=stage.pipeline.name)
+    return (
+        "an aggregate gets results that replace each other, and treats each as a separate record, as the version did "
+        f"that began its state, so a replay may differ; after `{reset}` it uses only each row's newest value"
+    )
