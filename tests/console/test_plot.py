@@ -113,6 +113,22 @@ def result(offset, row, time, value, *headers):
     return Record("t", 0, offset, time, b"ab"[row % 2 :], b'{"c": %r}' % value, headers)
 
 
+@pytest.mark.parametrize("pieces", [[[0, 1, 2, 3]], [[0], [1], [2], [3]], [[3], [2], [0, 1]]])
+def test_a_tables_plot_has_neither_earlier_updates_nor_withdrawn_rows(pieces):
+    def of_table(row, replaces):
+        return ("zbroker.row", row), ("zbroker.replaces", replaces), ("zbroker.table", b"keys")
+
+    contents = [(b"a", b'{"c": 1}', ()), (b"b", b'{"c": 2}', ())]
+    contents += [(b"a", b'{"c": 3}', of_table(b"1", b"")), (b"b", None, of_table(b"2", b"2"))]
+    records = [Record("t", 0, at, NOW - 9000 * at, *content) for at, content in enumerate(contents)]
+    plot = Plot(PlotQuery("c", period="1h"), NOW, records[-1:])
+    for piece in pieces:
+        plot.add([records[at] for at in piece])
+    shown = plot.take()
+    assert [(line["label"], line["mean"]) for line in shown["lines"]] == [("a", 3)]
+    assert shown["counts"] == {"plotted": 1}
+
+
 @pytest.mark.parametrize("pieces", [[[0, 1, 2, 3, 4, 5]], [[0, 1, 2], [3, 4, 5]], [[5], [4], [3], [0, 1, 2]]])
 def test_removed_rows_leave_the_plot_in_any_order_of_reading(pieces):
     rows = [(0, b""), (2, b""), (4, b""), (6, b"0"), (8, b"6"), (2, b"2")]

@@ -18,6 +18,7 @@ import msgspec
 import pytest
 import requests
 from support.patience import PATIENCE
+from support.rows import send_all, update, version
 from support.tools import need
 from web.callers import parse_events
 
@@ -277,6 +278,17 @@ def test_csv_has_the_newest_version_of_a_windows_result_and_json_has_all(caller,
     rows = caller.get(f"/topics/{topic}/records", format="csv").body.splitlines()[1:]
     assert [row.split(b",")[-1] for row in rows] == [b"2"]
     assert len(caller.get(f"/topics/{topic}/records").json["records"]) == 2
+
+
+def test_last_values_and_csv_have_a_tables_present_rows(servers, caller, topic):
+    send_all(servers, topic, update("a", 1), version("a", 2), version("b", 3), version("b", None), version("c", None))
+    path = f"/topics/{topic}/records"
+    assert [one["value"]["n"] for one in caller.get(path, last_values="true").json["records"]] == [2]
+    assert [row.split(b",")[4] for row in caller.get(path, format="csv").body.splitlines()] == [b"n", b"2"]
+    assert [(one["key"], one["value"]) for one in caller.get(path, last=2).json["records"]] == [
+        ("b", None),
+        ("c", None),
+    ]
 
 
 def test_a_slow_search_for_csv_goes_on_and_is_not_called_too_many_records(servers, producer, topic, monkeypatch):

@@ -29,13 +29,16 @@ Every version of a row that may be removed later has this header, if only with a
 to follow such rows, and spare it for all other rows.
 """
 TABLE_HEADER = "zbroker.table"
-"""Marks each record that `.to_table()` has written. Its value is one of the three kinds of table below."""
+"""Marks each record that `.to_table()` has written. Its value is one of the kinds of table below."""
 KEYS = b"keys"
 """Each key has one row, so the topic may be compacted."""
 TOTALS = b"totals"
 """The rows are running totals, and a key may have several rows."""
 WINDOWS = b"windows"
 """The rows are results of windows."""
+RESULTS = b"results"
+"""The rows are results of windows, and a key may have several rows for one window."""
+OF_WINDOWS = (WINDOWS, RESULTS)
 UPDATE_HEADER = "zbroker.update"
 """Marks an update of a total that `.to()` has written. Readers show each update, since it has no row id."""
 NULL_KEY = "\uffffnull".encode()
@@ -119,14 +122,14 @@ def kind_in(headers: Headers) -> bytes | None:
 
 
 def table_kinds(records: Iterable[Record]) -> dict[str, bytes]:
-    """Returns the kind of each topic that some records show to be a table. Among several kinds, windows win."""
+    """Returns the kind of each topic that some records show to be a table."""
     found = {(record.topic, kind) for record in records if record.headers and (kind := kind_in(record.headers))}
     return dict(sorted(found))
 
 
 def implied_row(key: bytes, timestamp: int, kind: bytes) -> bytes:
     """Returns the id of a record that has no id of its own in a table."""
-    name = b"%d %b" % (timestamp, key) if kind == WINDOWS else key
+    name = b"%d %b" % (timestamp, key) if kind in OF_WINDOWS else key
     return (IMPLIED + blake2b(name, digest_size=12).hexdigest()).encode()
 
 

@@ -14,11 +14,11 @@ from zbroker.archive.store import ArchiveError
 from zbroker.formats.row_versions import (
     FAILED_HEADER,
     IMPLIED,
+    OF_WINDOWS,
     REPLACES_HEADER,
     ROW_HEADER,
     TABLE_HEADER,
     UPDATE_HEADER,
-    WINDOWS,
 )
 from zbroker.queries.parts_column import has_header
 from zbroker.queries.scope import Rows
@@ -67,7 +67,7 @@ def _implied_id(connection: duckdb.DuckDBPyConnection, records: str) -> str:
     [(kind,)] = connection.execute(sql).fetchall()
     if kind is None:
         return "null::varchar"
-    time = "epoch_ms(_timestamp)" if kind == WINDOWS.decode() else "''"
+    time = "epoch_ms(_timestamp)" if kind.encode() in OF_WINDOWS else "''"
     return f"{literal(IMPLIED)} || {time} || ' ' || _key"
 
 

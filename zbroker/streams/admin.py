@@ -36,6 +36,7 @@ from zbroker.streams.topology import check_app_name, commit_log_topic, internal_
 from zbroker.streams.worker.host import ClusterHost
 from zbroker.streams.worker.registry import REGISTRY, PipelineEntry, find_partition, read_registry, write_record
 from zbroker.streams.worker.worker import state_folder
+from zbroker.streams.writers import find_writers, remember_writers
 
 MARKERS_MAX = 1000
 """Up to this lag in a repartition topic, watermarks are told from records."""
@@ -276,6 +277,9 @@ class AppAdmin(StreamsClient):
             return
         registry = self._registry(name)
         _check_pipeline(name, pipeline, registry)
+        with contextlib.suppress(ZBrokerError):  # a reset is also the way out of a state that cannot be read
+            host = ClusterHost(self)
+            remember_writers(host, name, find_writers(host, name, registry))
         # Registrations go last: an app does not start after a reset that was interrupted.
         for topic in topics:
             if topic in registry[pipeline].topics if pipeline else topic != internal_topic(name, REGISTRY):

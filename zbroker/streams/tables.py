@@ -4,15 +4,13 @@ from __future__ import annotations
 
 from zbroker._util.text import command_line
 from zbroker.errors import InvalidApp
-from zbroker.formats.row_versions import KEYS, TOTALS, WINDOWS
+from zbroker.formats.row_versions import KEYS, RESULTS, TOTALS, WINDOWS
 from zbroker.protocol import messages
 from zbroker.streams.operators.base import Operator
 from zbroker.streams.operators.join import TableJoin
 from zbroker.streams.operators.stateless import Filter, Map, Print
 from zbroker.streams.topology import Node, Pipeline, Repartition, Source
 
-RESULTS = b"results"
-"""The kind of table in which a key may have several rows for one window."""
 COMPACTED = {"cleanup": "compact"}
 FOREVER = {"cleanup": "delete", "retention": "forever", "retention_size": "unlimited"}
 KEEP_ROWS = (Map, Filter, Print, TableJoin, Operator)

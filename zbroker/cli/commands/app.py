@@ -32,6 +32,7 @@ from zbroker.cli.formatting import (
 from zbroker.cli.help import epilog
 from zbroker.cli.parsing import (
     WholeNumber,
+    check_exclusive,
     client_options,
     json_option,
     key_option,
@@ -40,6 +41,7 @@ from zbroker.cli.parsing import (
     yes_option,
 )
 from zbroker.cli.terminal import (
+    can_ask,
     confirm,
     log_to_stderr,
     on_terminal,
@@ -53,7 +55,7 @@ from zbroker.cli.terminal import (
     print_table,
     watch,
 )
-from zbroker.errors import AppFailed, InvalidApp, ZBrokerError
+from zbroker.errors import AppFailed, Forbidden, InvalidApp, ZBrokerError
 
 if TYPE_CHECKING:
     from zbroker.streams import App, AppAdmin
@@ -89,6 +91,8 @@ def _open_admin(servers: str, timeout: float) -> AppAdmin:
 @click.option("--workers", metavar="N", type=WholeNumber(1), default=1, help="Processes to run. Each uses one core.")
 @click.option("--until-end", is_flag=True, help="Process the existing records, close all windows, and exit.")
 @click.option("--backfill", is_flag=True, help="Take the existing records in any order, without any being late.")
+@click.option("--afresh", is_flag=True, help="First discard the app's state and empty its output topics.")
+@yes_option
 @click.option("--check", is_flag=True, help="Only check that the program fits its topics and its stored state.")
 @wait_for_cluster_option
 @click.option("--servers", metavar="HOST:PORT[,…]", help="Nodes to connect to, in place of those in the program.")
@@ -99,6 +103,8 @@ def run(
     workers: int,
     until_end: bool,
     backfill: bool,
+    afresh: bool,
+    yes: bool,
     check: bool,
     wait_for_cluster: bool,
     servers: str | None,
@@ -112,11 +118,18 @@ def run(
 
     Use --backfill after loading files with old data. Windows close only when the existing records are read, and then
     the app goes on live. An interrupted backfill continues at the next start.
+
+    Use --afresh after an edit, to compute all results again. It lists what it will discard, and asks first. It refuses
+    if a worker runs, processed input has expired, or an output may have records of another program.
     """
+    check_exclusive(afresh=afresh, check=check)
+    check_exclusive(
+        afresh=afresh, **{"wait-for-cluster": wait_for_cluster}
+    )  # a service would lose its state at each start
     log_to_stderr()
     from zbroker.streams.worker.startup import workers_refused
 
-    with workers_refused() if check else contextlib.nullcontext():
+    with workers_refused() if check or afresh else contextlib.nullcontext():
         program = load_app(target)
     pipelines = ", ".join(pipeline.name for pipeline in program.pipelines())
     if check:
@@ -125,10 +138,31 @@ def run(
         check_start(program.pipelines(), servers or program.settings.servers, program.settings.key, backfill=backfill)
         print_line(f"app {program.name} ({pipelines}) fits its topics and its stored state")
         return
+    if afresh:
+        _discard_results(program, servers, yes=yes)
     if worker_number is not None:
         _become_child(program, worker_number)
     elif not until_end:
         print_info(f"starting app {program.name} ({pipelines}) with {format_count(workers, 'worker')}; Ctrl-C stops it")
+    begins_again = afresh or any(pipeline.is_temporary for pipeline in program.pipelines())
+    with contextlib.ExitStack() as reports:
+        if until_end and worker_number is None and not (begins_again or wait_for_cluster):
+            reports.enter_context(_saying_if_nothing_is_new(program, servers))
+        _run_workers(
+            program, target, workers, servers, until_end=until_end, backfill=backfill, wait_for_cluster=wait_for_cluster
+        )
+
+
+def _run_workers(
+    program: App,
+    target: str,
+    workers: int,
+    servers: str | None,
+    *,
+    until_end: bool,
+    backfill: bool,
+    wait_for_cluster: bool,
+) -> None:
     if workers > 1:
         if backfill:  # only once, or a worker that starts late or again would find the windows closed
             with advising_to_wait(is_waiting=wait_for_cluster):
@@ -144,6 +178,59 @@ def run(
     except AppFailed as error:
         _print_traceback(error.__cause__)
         raise
+
+
+def _admin_of(program: App, servers: str | None) -> AppAdmin:
+    from zbroker.streams import AppAdmin
+
+    return AppAdmin(servers or program.settings.servers, key=program.settings.key)
+
+
+def _discard_results(program: App, servers: str | None, *, yes: bool) -> None:
+    from zbroker.streams.afresh import FreshStart
+
+    with _admin_of(program, servers) as admin:
+        plan = FreshStart(admin, program.pipelines())
+        for change in plan.changes():
+            print_info(f"--afresh discards {change}")
+        for warning in plan.warnings():
+            print_error(warning, kind="warning")
+        if not (yes or can_ask()):
+            raise click.ClickException("nothing was changed; without a terminal, --afresh needs --yes")
+        if plan.changes() and not yes:
+            confirm(lambda: "discard these for good, and compute the results again?")
+            plan = FreshStart(admin, program.pipelines())  # the answer may have taken any time
+        plan.apply()
+
+
+@contextlib.contextmanager
+def _saying_if_nothing_is_new(program: App, servers: str | None) -> Iterator[None]:
+    """Says so if no worker processes or writes a record during a block. After an edit, that looks like success."""
+    with _admin_of(program, servers) as admin:
+        with advising_to_wait(is_waiting=False):
+            before = _work_done(admin, program)
+        yield
+        with contextlib.suppress(ZBrokerError):  # the run has succeeded all the same
+            after = _work_done(admin, program)
+            if after == (0, 0):
+                print_info(f"app {program.name} has found no records to process")
+            elif after is not None and after == before:
+                print_info(f"app {program.name} has found nothing new; to compute its results again, add --afresh")
+
+
+def _work_done(admin: AppAdmin, program: App) -> tuple[int, int] | None:
+    """Returns how many records a program has read and written in all; None if that is unknown, or records wait."""
+    from zbroker.streams.topology import is_app_topic
+
+    stages = {stage.name for pipeline in program.pipelines() for stage in pipeline.stages}
+    try:
+        tasks = [task for task in admin.describe_app(program.name).tasks if task.stage in stages]
+    except (InvalidApp, Forbidden):  # the app has never run, or its worker will say what is wrong
+        return None
+    if any(task.lag for task in tasks):
+        return None
+    readers = [task for task in tasks if not all(map(is_app_topic, task.inputs))]
+    return sum(task.processed for task in readers), sum(task.written for task in tasks)
 
 
 def load_app(target: str) -> App:
@@ -401,7 +488,7 @@ def reset(servers: str, timeout: float, name: str, pipeline: str | None, yes: bo
     """Reset a stopped app, so that it starts over.
 
     Its state and its positions are discarded. Its output topics stay as they are, so they get the results a second time
-    unless you empty them. On a terminal, the command asks first.
+    unless you empty them, as `zbroker app run --afresh` does. On a terminal, the command asks first.
 
     If the app runs as a service, use `zbroker service stop` before the reset, and `zbroker service start` after it.
     """

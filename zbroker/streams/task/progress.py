@@ -86,6 +86,7 @@ class Position(msgspec.Struct, array_like=True):
 
     Attributes:
         serials: in a repartition topic, the serial number and the offset of each sender's last batch.
+        first: the offset at which the task began; 0 if that is not known.
     """
 
     topic: str
@@ -94,6 +95,7 @@ class Position(msgspec.Struct, array_like=True):
     offset: int
     epoch: int = -1
     serials: dict[int, tuple[int, int]] = {}
+    first: int = 0
 
     def is_before(self, start: Place) -> bool:
         """Returns whether the next record is gone from a partition that begins at `start`."""

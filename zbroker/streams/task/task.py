@@ -383,16 +383,22 @@ class Task:
             skip = Skip("input", name, start.offset)
         if skip is not None and (skip.kind, skip.name) == ("input", name):
             self._host.warn(f"task {self.name} skips to offset {skip.at} of {partition.name}")
-            return at(skip.at, serials=position.serials if position else {})
+            first = position.first if position and position.topic_id == topic.topic_id else skip.at
+            return at(skip.at, serials=position.serials if position else {}, first=first)
         if position is not None and position.topic_id == topic.topic_id:
             return position
         earliest = (await partition.offsets()).log_start_offset
         if position is not None:
             sentence = f"topic {topic.name} was deleted and created again, perhaps with records that were not processed"
             if not self._settings.skips_deleted:
-                raise failure(sentence, Skip("input", name, earliest))
+                advice = (
+                    "to count only the new topic, start the app with --afresh, which also empties its outputs, or run "
+                    f"`{command_line('app reset', self.stage.pipeline.app)}`. A skip keeps the old topic's totals"
+                )
+                raise failure(f"{sentence}; {advice}", Skip("input", name, earliest))
             self._host.warn(f"{sentence}; reading the new topic from its start")
-        return at(max(earliest, starts.get(topic.topic_id, {}).get(partition.number, 0)))
+        first = max(earliest, starts.get(topic.topic_id, {}).get(partition.number, 0))
+        return at(first, first=first)
 
     # Working ---
 

@@ -255,6 +255,23 @@ def check_program(
         UnknownTopic: an input or output is missing.
         InvalidApp: an internal topic is missing, or the stored state is that of another program.
     """
+    app = pipelines[0].app
+    topics = check_topics(host, pipelines)
+    if internal_topic(app, REGISTRY) not in topics and _is_first_start(host, app):
+        return None
+    known = read_registry(host, app)
+    while True:
+        try:
+            return _check_entries(host, pipelines, known, start, is_trial=is_trial)
+        except (InvalidApp, *TOPIC_GONE):
+            # Another worker of this program may have passed the check meanwhile, and have begun its work.
+            checked, known = known, read_registry(host, app)
+            if known == checked:
+                raise
+
+
+def check_topics(host: ClusterHost, pipelines: list[Pipeline]) -> dict[str, messages.Topic]:
+    """Checks that the program may use its inputs and outputs, whatever its stored state. Returns all topics."""
     app, topics = pipelines[0].app, _topics(host)
     _check_rights(host, pipelines)
     used = {name for pipeline in pipelines for name in pipeline.topics}
@@ -268,17 +285,7 @@ def check_program(
     for pipeline in pipelines:
         if pipeline.table and pipeline.output in topics:
             check_table(pipeline, topics[pipeline.output])
-    if internal_topic(app, REGISTRY) not in topics and _is_first_start(host, app):
-        return None
-    known = read_registry(host, app)
-    while True:
-        try:
-            return _check_entries(host, pipelines, known, start, is_trial=is_trial)
-        except (InvalidApp, *TOPIC_GONE):
-            # Another worker of this program may have passed the check meanwhile, and have begun its work.
-            checked, known = known, read_registry(host, app)
-            if known == checked:
-                raise
+    return topics
 
 
 def _check_entries(

@@ -1,0 +1,156 @@
+"""`zbroker app run --afresh`: discards an app's state and its results, if the app can compute those results again.
+
+The internal topics are deleted first, and their registrations are changed last. In between, the app refuses to start,
+so an interruption can neither double results nor leave them out. The same command then finishes the work.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections import Counter
+from collections.abc import Iterator
+from functools import partial
+
+import msgspec
+
+from zbroker._util.text import command_line, format_count
+from zbroker.errors import InvalidApp, UnknownTopic, ZBrokerError
+from zbroker.protocol import messages
+from zbroker.streams.admin import AppAdmin
+from zbroker.streams.emptying import VOID, Output
+from zbroker.streams.task.commit_log import read_progress
+from zbroker.streams.task.partition import partitions_of
+from zbroker.streams.task.progress import Offsets, Place, Progress
+from zbroker.streams.task.scheduler import Scheduler
+from zbroker.streams.topology import Pipeline, internal_topic, is_app_topic
+from zbroker.streams.worker.host import ClusterHost
+from zbroker.streams.worker.registry import REGISTRY, PipelineEntry, check_topics, read_registry, write_record
+from zbroker.streams.writers import commit_logs, find_writers, remember_writers
+
+
+class FreshStart:
+    """What `--afresh` would do. Making this plan changes nothing.
+
+    Raises:
+        InvalidApp: a worker runs, processed input has expired, or an output may have another program's records.
+        ZBrokerError: the program could not start afterwards, or the user lacks a right.
+    """
+
+    def __init__(self, admin: AppAdmin, pipelines: list[Pipeline]) -> None:
+        self._admin = admin
+        self._host = host = ClusterHost(admin)
+        self._pipelines = pipelines
+        self._app = pipelines[0].app
+        self._registry_topic = internal_topic(self._app, REGISTRY)
+        self._written = sorted({topic for pipeline in pipelines for topic in pipeline.outputs})
+        self._registry: dict[str, PipelineEntry] = {}
+        self._internal: list[str] = []
+        check_topics(host, pipelines)
+        with contextlib.suppress(UnknownTopic):  # the app has never run
+            self._registry = read_registry(host, self._app)
+            self._internal = admin._topics_of_stopped(self._app)
+        self._writers = find_writers(host, self._app, self._registry)
+        self._outputs = host.call(self._inspect_outputs)
+        self._counts: Counter[str] = Counter()
+        for output in self._outputs:
+            self._counts[output.topic.name] += output.count
+        if expired := host.call(self._find_expired):
+            raise self._lacks_input(min(expired))
+        for topic in sorted({output.topic.name for output in self._outputs if not output.is_empty}):
+            admin.check_manage_right(topic)
+
+    async def _inspect_outputs(self, scheduler: Scheduler) -> list[Output]:
+        tables = {pipeline.output for pipeline in self._pipelines if pipeline.table}
+        partitions = await partitions_of(scheduler, self._written)
+        outputs = [Output(one.topic, one.number, stays_table=one.topic.name in tables) for one in partitions]
+        for output in outputs:
+            await output.inspect(set(self._writers), scheduler)
+        return outputs
+
+    async def _find_expired(self, scheduler: Scheduler) -> set[str]:
+        """Returns the inputs that have lost processed records. A recreated input counts as a corrected input."""
+        needed: list[Place] = []
+        with_state: set[str] = set()
+        for entry in (entry for entry in self._registry.values() if not entry.is_temporary):
+            for log in await partitions_of(scheduler, commit_logs(self._app, [entry])):
+                progress = await read_progress(log)
+                with_state.update(output.topic for output in progress.outputs.values())
+                needed += _first_processed(progress, entry.starts)
+        for pipeline in self._pipelines:
+            # After a reset, results may stem from any record. An interrupted `apply` has been checked before.
+            has_results = any(self._counts[topic] for topic in pipeline.outputs - with_state)
+            if has_results and pipeline.name not in self._registry:
+                inputs = await partitions_of(scheduler, [source.topic for source in pipeline.sources])
+                needed += [Place(one.topic.name, one.topic.topic_id, one.number, 0) for one in inputs]
+        names = {place.topic for place in needed if not is_app_topic(place.topic)}.difference(self._written)
+        inputs = await partitions_of(scheduler, sorted(names))
+        ends = {(one.topic.topic_id, one.number): await one.offsets() for one in inputs}
+        starts = {place: one.log_start_offset for place, one in ends.items() if one.removed_until != VOID}
+        return {place.topic for place in needed if place.offset < starts.get((place.topic_id, place.partition), 0)}
+
+    def _lacks_input(self, topic: str) -> InvalidApp:
+        return InvalidApp(
+            f"records of {topic} that app {self._app} has processed are gone, so --afresh cannot compute all results "
+            "again; to keep the old results, run a copy of the app with another name and output. To give them up, run "
+            f"`{command_line('app reset', self._app)}`, and `zbroker topic delete-records TOPIC --before latest` for "
+            "each output"
+        )
+
+    def changes(self) -> list[str]:
+        """Returns a line for each thing that `apply` discards."""
+        states = [f"the state of pipeline {name}" for name in sorted(self._registry)]
+        return states + [f"{format_count(count, 'record')} in topic {name}" for name, count in (+self._counts).items()]
+
+    def warnings(self) -> Iterator[str]:
+        """Yields a warning for each topic whose readers will not learn that its results are void."""
+        topics = {output.topic.name for output in self._outputs if not output.has_only_table_rows}
+        readers: dict[str, set[str]] = {}
+        for group in self._admin.groups() if topics else ():
+            with contextlib.suppress(ZBrokerError):  # a group may be gone by now, or be hidden from this user
+                for offset in self._admin.committed(group.name):
+                    if offset.topic in topics and group.name != self._app:
+                        readers.setdefault(offset.topic, set()).add(group.name)
+        for topic, groups in sorted(readers.items()):
+            yield (
+                f"the readers of {topic} ({', '.join(sorted(groups))}) keep the results that they have read, and get "
+                "the new results too; refill their tables or reset them. Only rows from .to_table() are taken back"
+            )
+
+    def apply(self) -> None:
+        """Discards the state, and empties the outputs."""
+        if not self._internal:
+            return
+        host = self._host
+        producer_id = host.call(_new_producer_id)
+        remember_writers(host, self._app, [*self._writers, producer_id])
+        for topic in self._admin._topics_of_stopped(self._app):
+            if topic != self._registry_topic:
+                self._admin.delete_topic(topic)
+        for output in self._outputs:
+            host.call(partial(output.empty, producer_id))
+        for name, entry in self._discarded().items():
+            write_record(host, self._registry_topic, 0, name.encode(), msgspec.json.encode(entry))
+        self._admin._forget_lag(self._app)
+
+    def _discarded(self) -> dict[str, PipelineEntry]:
+        """Returns registrations from which the pipelines inherit their starts, or `start="latest"` would skip input."""
+        starts: dict[str, dict[int, int]] = {}
+        for entry in self._registry.values():
+            for topic_id, offsets in entry.starts.items():
+                earlier = starts.get(topic_id, offsets)
+                starts[topic_id] = {number: min(at, earlier.get(number, 0)) for number, at in offsets.items()}
+        renamed = {pipeline.name: PipelineEntry("", {}, {}, starts) for pipeline in self._pipelines if starts}
+        entries = renamed | self._registry
+        return {name: msgspec.structs.replace(entry, is_discarded=True) for name, entry in entries.items()}
+
+
+def _first_processed(progress: Progress, starts: Offsets) -> Iterator[Place]:
+    """Yields the first record that a task has processed of each input partition."""
+    for one in progress.positions.values():
+        first = max(one.first, starts.get(one.topic_id, {}).get(one.partition, 0))
+        if first < one.offset:
+            yield Place(one.topic, one.topic_id, one.partition, first)
+
+
+async def _new_producer_id(scheduler: Scheduler) -> int:
+    return int((await scheduler.request(messages.InitProducerId())).producer_id)
