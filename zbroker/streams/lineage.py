@@ -200,11 +200,11 @@ def update_cautions(
 def _way_to_rows(origin: Source | Step, step: Step, tables: Collection[str]) -> str:
     """Returns how an aggregate could use only the newest of some updates; empty if it does so."""
     if step.is_running and not step.takes_rows:
-        return "leave ttl= out here, since a key goes with its last row"
+        return "leave ttl= out here, since a key goes with its last row, and reset the pipeline if it has run"
     if isinstance(origin, Source):
         if step.is_window:
             return "aggregate the results of windows without a topic in between"
-        return "" if origin.topic in tables else f"write {origin.topic} with .to_table()"
+        return "" if origin.topic in tables else "write them to a new topic with .to_table()"
     if origin.is_running and step.is_window:
         return "a running total belongs to no window, so give the first aggregate a window too"
     if step.takes_rows and (origin.is_running or origin.is_window):

@@ -210,9 +210,11 @@ def test_an_aggregate_that_has_rows_cannot_get_a_ttl():
         test.run()
 
 
-def test_updates_that_another_app_has_written_with_to_are_warned_of():
+@pytest.mark.parametrize("headers", [{"zbroker.update": b""}, {"zbroker.table": b"keys", "zbroker.row": b"1"}])
+def test_updates_that_another_app_has_written_with_to_are_warned_of(headers):
     app = App("app")
     counts(app).to_table("out")
     test = app.simulate()
-    test.send("in", 1, "a", headers={"zbroker.update": b""})
+    test.send("in", 1, "a")
+    test.send("in", 2, "a", headers=headers)
     assert ["topic in has updates of totals from .to()" in line for line in test.warnings] == [True]

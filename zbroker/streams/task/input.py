@@ -9,7 +9,7 @@ from collections.abc import Callable
 from functools import partial
 from itertools import repeat
 from math import inf
-from operator import attrgetter, is_
+from operator import is_
 from typing import Any
 
 import msgspec
@@ -61,7 +61,7 @@ class Input:
         has_gaps: whether the records of the last `peek` include `NO_VALUE`.
         known_time: an event time that the task had seen before the records behind `position` were written.
         active_at: when records last moved the partition's clock.
-        convert: is applied to each batch that has headers, before its values are decoded.
+        convert: is applied to each batch, before its values are decoded.
         error: why nothing can be read behind the buffered records.
     """
 
@@ -295,7 +295,7 @@ class Input:
                 Origin(topic, number, offset, time, record.key, record.value, record.headers, appended)
                 for offset, time, record in zip(offsets, times, records, strict=True)
             ]
-            return self.convert(rows) if self.convert and any(map(attrgetter("headers"), records)) else rows
+            return self.convert(rows) if self.convert and records else rows
         if not records or self._is_repeated(batch.header.base_offset, records[-1]):
             return Events()
         sent: list[Any] = [_decode_row(record.value or b"") for record in records]

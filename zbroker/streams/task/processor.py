@@ -25,7 +25,6 @@ from typing import Any, NamedTuple
 
 from zbroker._util.log_limits import LogLimiter
 from zbroker.errors import AppFailed, MessageTooLarge, SerializationError
-from zbroker.formats.row_versions import TABLE_HEADER, UPDATE_HEADER
 from zbroker.streams.codec import Partial
 from zbroker.streams.events import END_OF_TIME, NO_TIME, Events, EventsFailed, Origin
 from zbroker.streams.lineage import feeds_total
@@ -55,8 +54,7 @@ from zbroker.streams.task.progress import (
 from zbroker.streams.task.rejected_keys import Unretried
 from zbroker.streams.task.scheduler import Host
 from zbroker.streams.task.sink import Sink
-from zbroker.streams.task.table_rows import as_updates
-from zbroker.streams.task.update_rules import PLAIN_UPDATES, ROWS_FORMAT, former_rule
+from zbroker.streams.task.table_rows import TableReader
 from zbroker.streams.task.watermarks import Marker, Watermarks, spare_backfill
 from zbroker.streams.topology import SINK, Stage, StageInput
 
@@ -147,7 +145,7 @@ class Processor:
         self._streams = [source for source in inputs if not source.planned.is_table]
         for source in self._streams:
             if feeds_total(stage, source.planned):
-                source.convert = partial(self._as_updates, source.name.encode() + b" ")
+                source.convert = TableReader(stage, source.name, self).convert
         streams = [planned for planned in stage.inputs if not planned.is_table]
         self.mixes_partitions = len(progress.clocks) > 1 and (len(streams) > 1 or streams[0].sender is not None)
         self.mixes_partitions |= senders_mix
@@ -188,18 +186,6 @@ class Processor:
     def _new_tree(self) -> OperatorTree:
         sink, settings = self._sink.write, self._settings
         return OperatorTree(self._stage, self._task, self, sink, self._progress, self._placement, settings)
-
-    def _as_updates(self, reader: bytes, records: Events) -> Events:
-        """Returns a topic's records as a running aggregate takes them."""
-        names = {name for origin in records.origins for name, _ in origin.headers}
-        if UPDATE_HEADER in names and records.origins[0].topic not in self._stage.pipeline.updated_topics:
-            self.warn(PLAIN_UPDATES.format(topic=records.origins[0].topic))
-        if TABLE_HEADER not in names:
-            return records
-        if self.first_format < ROWS_FORMAT:
-            self.warn(former_rule(self._stage))
-            return records
-        return as_updates(records, reader)
 
     def has_work(self) -> bool:
         """Whether `compute` would do something now."""

@@ -3,14 +3,31 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from operator import attrgetter
 
 import msgspec
 
 from zbroker.client.records import Headers
-from zbroker.formats.row_versions import KEYS, ROW_HEADER, TABLE_HEADER, replaced_in, replaces_header, row_in
+from zbroker.formats.row_versions import (
+    KEYS,
+    ROW_HEADER,
+    TABLE_HEADER,
+    UPDATE_HEADER,
+    replaced_in,
+    replaces_header,
+    row_in,
+)
 from zbroker.streams.events import Events, Origin
+from zbroker.streams.operators.base import Context
 from zbroker.streams.operators.row_ids import key_name
 from zbroker.streams.task.row_headers import REPLACED_MAX
+from zbroker.streams.task.update_rules import ROWS_FORMAT, former_rule
+from zbroker.streams.topology import Stage
+
+PLAIN_UPDATES = (
+    "topic {topic} has updates of totals from .to(), and an aggregate treats each as a separate record; write the "
+    "totals to a new topic with .to_table(), and read that topic"
+)
 
 
 class TableWriter:
@@ -73,7 +90,33 @@ class TableWriter:
         return (ROW_HEADER, row), replaces_header(replaced), (TABLE_HEADER, self._kind)
 
 
-def as_updates(records: Events, reader: bytes) -> Events:
+class TableReader:
+    """Prepares the records of one input partition for a running aggregate."""
+
+    def __init__(self, stage: Stage, name: str, context: Context) -> None:
+        self._stage = stage
+        self._name = name.encode() + b" "
+        self._context = context
+        self._has_plain_records = False
+
+    def convert(self, records: Events) -> Events:
+        """Returns a batch's records, with those of a table as updates. Warns of updates that have no row."""
+        topic = records.origins[0].topic
+        names = {name for headers in filter(None, map(attrgetter("headers"), records.origins)) for name, _ in headers}
+        if TABLE_HEADER not in names:
+            self._has_plain_records = True
+            if UPDATE_HEADER in names and topic not in self._stage.pipeline.updated_topics:
+                self._context.warn(PLAIN_UPDATES.format(topic=topic))
+            return records
+        if self._context.first_format < ROWS_FORMAT:
+            self._context.warn(former_rule(self._stage))
+            return records
+        if self._has_plain_records:  # versions before 0.15.0 did not mark updates
+            self._context.warn(PLAIN_UPDATES.format(topic=topic))
+        return _as_updates(records, self._name)
+
+
+def _as_updates(records: Events, reader: bytes) -> Events:
     """Returns an input's records with those of a table as updates, each behind the withdrawals that it carries.
 
     Args:

@@ -9,10 +9,6 @@ from zbroker.streams.topology import PlannedStep, Stage
 
 ROWS_FORMAT = 6
 """An aggregate whose state began in an earlier format has taken updates as records, and cannot take them back."""
-PLAIN_UPDATES = (
-    "topic {topic} has updates of totals from .to(), and an aggregate treats each as a separate record; write the "
-    "totals to a new topic with .to_table(), and read that topic"
-)
 
 
 def writes_table(stage: Stage, planned: PlannedStep) -> bool:

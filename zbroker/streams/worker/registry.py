@@ -294,7 +294,8 @@ def _check_entries(
         if entry.is_discarded:
             continue
         is_untouched = partial(host.call, partial(is_unused, app, name, entry.stages, entry.starts))
-        if entry.is_temporary and may_discard:
+        # An untouched pipeline may be that of another worker, which is starting too.
+        if entry.is_temporary and may_discard and (name not in by_name or not is_untouched()):
             discards = True
         elif name not in by_name:
             # A pipeline that did not begin at the earliest records has a position to lose.
