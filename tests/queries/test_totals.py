@@ -38,6 +38,12 @@ def test_earlier_updates_and_withdrawn_rows_are_not_shown(kind, kept, servers, a
     assert caplog.messages == []
 
 
+@pytest.mark.parametrize("kind", ["results", "unknown"])
+def test_other_kinds_of_table_keep_the_records_without_an_id(kind, servers, archive, topic, send):
+    send(update("a", 1), update("a", 2), version("a", 3, kind=kind), version("a", 4, kind=kind))
+    assert numbers(archive, archive="") == list(zbroker.to_pandas(stored(servers, topic))["n"]) == [1, 2, 4]
+
+
 def test_a_period_from_before_the_table_has_no_replaced_update(archive, topic, send):
     send(update("a", 1), update("b", 2))
     archive.catch_up()

@@ -163,8 +163,8 @@ def test_the_habits_of_small_devices(caller, topic):
 
 def test_a_body_without_its_true_length_is_not_stored(caller, topic):
     value = "21.5 °C".encode()
-    for version in ("1.0", "1.1"):
-        head = f"POST /topics/{topic} HTTP/{version}\r\nHost: localhost\r\n".encode()
+    for http_version in ("1.0", "1.1"):
+        head = f"POST /topics/{topic} HTTP/{http_version}\r\nHost: localhost\r\n".encode()
         assert caller.raw(head + b"\r\n" + value, finish=True).startswith(b"HTTP/1.1 411")
         for length, body in [(2, value), (7, value), (12, '{"unit":"°C"}'.encode())]:
             answer = caller.raw(head + b"Content-Length: %d\r\n\r\n%b" % (length, body), finish=True)
@@ -283,7 +283,7 @@ def test_csv_has_the_newest_version_of_a_windows_result_and_json_has_all(caller,
 def test_last_values_and_csv_have_a_tables_present_rows(servers, caller, topic):
     send_all(servers, topic, update("a", 1), version("a", 2), version("b", 3), version("b", None), version("c", None))
     path = f"/topics/{topic}/records"
-    assert [one["value"]["n"] for one in caller.get(path, last_values="true").json["records"]] == [2]
+    assert [one["value"]["n"] for one in caller.get(path, **{"from": "last-values"}).json["records"]] == [2]
     assert [row.split(b",")[4] for row in caller.get(path, format="csv").body.splitlines()] == [b"n", b"2"]
     assert [(one["key"], one["value"]) for one in caller.get(path, last=2).json["records"]] == [
         ("b", None),

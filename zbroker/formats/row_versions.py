@@ -38,7 +38,8 @@ WINDOWS = b"windows"
 """The rows are results of windows."""
 RESULTS = b"results"
 """The rows are results of windows, and a key may have several rows for one window."""
-OF_WINDOWS = (WINDOWS, RESULTS)
+REPLACE_UPDATES = (KEYS, TOTALS, WINDOWS)
+"""The kinds of table in which a record without an id is replaced."""
 UPDATE_HEADER = "zbroker.update"
 """Marks an update of a total that `.to()` has written. Readers show each update, since it has no row id."""
 NULL_KEY = "\uffffnull".encode()
@@ -129,7 +130,7 @@ def table_kinds(records: Iterable[Record]) -> dict[str, bytes]:
 
 def implied_row(key: bytes, timestamp: int, kind: bytes) -> bytes:
     """Returns the id of a record that has no id of its own in a table."""
-    name = b"%d %b" % (timestamp, key) if kind in OF_WINDOWS else key
+    name = b"%d %b" % (timestamp, key) if kind == WINDOWS else key
     return (IMPLIED + blake2b(name, digest_size=12).hexdigest()).encode()
 
 
@@ -140,7 +141,7 @@ def in_table(record: Record, kind: bytes | None, key: bytes | None = None) -> Re
         kind: None if the topic is no table.
         key: stands in for the record's key.
     """
-    if kind is None or record.key is None or FAILED_HEADER in dict(record.headers):
+    if kind is None or kind not in REPLACE_UPDATES or record.key is None or FAILED_HEADER in dict(record.headers):
         return record
     if key is None:  # a deserializer may have decoded the key
         key = record.key if isinstance(record.key, bytes) else ascii(record.key).encode()

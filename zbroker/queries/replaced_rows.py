@@ -14,11 +14,12 @@ from zbroker.archive.store import ArchiveError
 from zbroker.formats.row_versions import (
     FAILED_HEADER,
     IMPLIED,
-    OF_WINDOWS,
+    REPLACE_UPDATES,
     REPLACES_HEADER,
     ROW_HEADER,
     TABLE_HEADER,
     UPDATE_HEADER,
+    WINDOWS,
 )
 from zbroker.queries.parts_column import has_header
 from zbroker.queries.scope import Rows
@@ -62,12 +63,12 @@ def has_repeated_updates(connection: duckdb.DuckDBPyConnection, rows: Rows) -> b
 
 
 def _implied_id(connection: duckdb.DuckDBPyConnection, records: str) -> str:
-    """Returns an expression for the id of a record without an id. It is null unless the records are a table's."""
+    """Returns an expression for the id of a record without an id. It is null if nothing replaces such records."""
     sql = f"select max({_KIND}) from (select _headers from ({records})) where not {_HAS_FAILED}"
     [(kind,)] = connection.execute(sql).fetchall()
-    if kind is None:
+    if kind is None or kind.encode() not in REPLACE_UPDATES:
         return "null::varchar"
-    time = "epoch_ms(_timestamp)" if kind.encode() in OF_WINDOWS else "''"
+    time = "epoch_ms(_timestamp)" if kind.encode() == WINDOWS else "''"
     return f"{literal(IMPLIED)} || {time} || ' ' || _key"
 
 

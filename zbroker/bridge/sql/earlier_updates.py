@@ -19,7 +19,7 @@ from zbroker.bridge.sql.rows import Columns, key_text
 from zbroker.bridge.sql.table import Table
 from zbroker.client.admin.last_records import last_records
 from zbroker.client.topic_patterns import is_pattern
-from zbroker.formats.row_versions import OF_WINDOWS, implied_row, in_table, row_in, table_kinds
+from zbroker.formats.row_versions import REPLACE_UPDATES, WINDOWS, implied_row, in_table, row_in, table_kinds
 
 
 class EarlierUpdates:
@@ -67,12 +67,14 @@ class EarlierUpdates:
         With `--upsert`, no stored row replaces another, so a row is listed only if its key or window has no other row.
         """
         kind = self.kinds[topic]
-        if not (self._table.exists and self._removals.is_stored and columns.shows_places(with_time=kind in OF_WINDOWS)):
+        if kind not in REPLACE_UPDATES:
+            return
+        if not (self._table.exists and self._removals.is_stored and columns.shows_places(with_time=kind == WINDOWS)):
             return
         with_topic = is_pattern(self._job.settings.source.address)
         if not with_topic and self._positions.has_other_topic(topic):
             return  # nothing says which rows are this topic's
-        stored = self._table.last_unlisted(connection, topic, with_topic=with_topic, by_time=kind in OF_WINDOWS)
+        stored = self._table.last_unlisted(connection, topic, with_topic=with_topic, by_time=kind == WINDOWS)
         newest: dict[str, Version] = {}
         counts: Counter[str] = Counter()
         ends: dict[int, int] = {}

@@ -17,7 +17,7 @@ import sqlalchemy as sa
 from zbroker.bridge.endpoint import BridgeRun
 from zbroker.bridge.sql.rows import KEY, OFFSET, ROW, TIMESTAMP, TOPIC, Columns, Row, fold
 from zbroker.bridge.sql.table import Table
-from zbroker.formats.row_versions import KEYS, RESULTS, TOTALS, is_withdrawal, kind_in, row_in
+from zbroker.formats.row_versions import KEYS, WINDOWS, is_withdrawal, kind_in, row_in
 
 
 class RowVersions:
@@ -52,7 +52,7 @@ class RowVersions:
         if not self.primary_key or OFFSET in map(fold, self.primary_key) or row_in(row.record.headers) is None:
             return ()
         kind = kind_in(row.record.headers)
-        if kind in (TOTALS, RESULTS) or any(row.values.get(name) is None for name in self.primary_key):
+        if kind not in (None, KEYS, WINDOWS) or any(row.values.get(name) is None for name in self.primary_key):
             return ()
         own = columns.names_of([KEY, TOPIC] if kind == KEYS else [KEY, TOPIC, TIMESTAMP])
         return tuple(name for name in dict.fromkeys((*self.primary_key, *own)) if row.values.get(name) is not None)
