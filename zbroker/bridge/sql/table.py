@@ -268,10 +268,20 @@ class Table:
     def delete_matching(self, connection: sa.Connection, rows: Sequence[Row]) -> None:
         """Deletes the stored rows that have all values of one of some rows."""
         for names, alike in self._by_columns(rows):
-            matching = f"FROM {self._sql_name} WHERE {self._match(names, self._placeholders())}"
-            connection.exec_driver_sql(f"DELETE {matching}", self._parameters(alike, names))
+            for at in range(0, len(alike), KEYS_AT_ONCE):
+                self._delete_together(connection, names, self._parameters(alike[at : at + KEYS_AT_ONCE], names))
             if self._layout.has_policies and set(self._stored_ages(connection, alike, names, ())) - {None}:
                 raise Refused("a row-level security policy keeps the bridge from deleting its row")
+
+    def _delete_together(self, connection: sa.Connection, names: Sequence[str], rows: list[tuple[Any, ...]]) -> None:
+        """Deletes rows in one scan, since a table may lack an index, and all rows of a window have one timestamp."""
+        marks = self._placeholders()
+        lists = [f"{self._sql_name}.{self._quote(name)} IN ({', '.join(next(marks) for _ in rows)})" for name in names]
+        is_one = " OR ".join(self._match(names, marks) for _ in rows)
+        # The CASE keeps the database from making a scan for each row after all.
+        condition = f"{' AND '.join(lists)} AND CASE WHEN {is_one} THEN 1 END = 1"
+        parameters = tuple(itertools.chain(*zip(*rows, strict=True), *rows))
+        connection.exec_driver_sql(f"DELETE FROM {self._sql_name} WHERE {condition}", parameters)
 
     def give_ids(self, connection: sa.Connection, rows: Sequence[Row], key: Sequence[str], column: str) -> None:
         """Writes the ids of some rows into the stored rows that have the same `key`, and no id in `column`."""
