@@ -24,8 +24,7 @@ def run(program, records, rng):
         program.fill_table(test)
     play(test, program, records, rng)
     if rng.random() < 0.5:
-        for _ in test.pipelines:  # a run ends where its inputs ended when it began
-            test.finish()
+        test.finish()
     else:
         test.advance("1d")
         test.advance("1d")

@@ -35,6 +35,18 @@ def test_a_missing_topic_is_created_as_a_key_value_table(node, new_app, caplog):
     assert caplog.text == ""
 
 
+@pytest.mark.parametrize("rekeys", [False, True])
+def test_a_run_without_new_input_fills_a_table_that_was_written_with_to(node, new_app, rekeys):
+    with Admin(node.servers) as admin:
+        admin.create_topic("out")
+        for end in ("to", "to_table", "to_table"):
+            app = new_app()
+            counts = app.stream("in").aggregate(n=count())
+            getattr(counts.key("n") if rekeys else counts, end)("out")
+            app.run(until_end=True)
+            assert admin.offsets("out", "latest") == {0: 1 if end == "to" else 2}
+
+
 def test_a_retention_is_warned_of_and_compacted_windows_are_refused(node, new_app, caplog):
     with Admin(node.servers) as admin:
         admin.create_topic("totals")

@@ -169,6 +169,9 @@ class TaskManager:
 
     async def _run_to_end(self, pipeline: Pipeline) -> None:
         ends = await end_offsets(self._scheduler, {source.topic for source in pipeline.sources})
+        if pipeline.table:  # a new table makes a new goal, since it needs all rows even without new input
+            table = await end_offsets(self._scheduler, {str(pipeline.output)})
+            ends = {**{topic_id: {} for topic_id in table}, **ends}
         self._ends[pipeline.name] = ends
         for task in self.tasks.values():
             task.scheduler.wake()
