@@ -10,7 +10,7 @@ from zbroker._util.log_limits import USUAL_GAP_S, Trouble
 from zbroker.errors import AppFailed
 from zbroker.streams.operators.base import Halt
 from zbroker.streams.task.commit_log import read_progress
-from zbroker.streams.task.partition import RemotePartition, end_offsets, partitions_of
+from zbroker.streams.task.partition import RemotePartition, describe, end_offsets, partitions_of
 from zbroker.streams.task.processed_inputs import ProcessedInputs
 from zbroker.streams.task.progress import Goal, Offsets, Outcomes, Progress, TaskSettings
 from zbroker.streams.task.scheduler import Host, Scheduler
@@ -170,8 +170,8 @@ class TaskManager:
     async def _run_to_end(self, pipeline: Pipeline) -> None:
         ends = await end_offsets(self._scheduler, {source.topic for source in pipeline.sources})
         if pipeline.table:  # a new table makes a new goal, since it needs all rows even without new input
-            table = await end_offsets(self._scheduler, {str(pipeline.output)})
-            ends = {**{topic_id: {} for topic_id in table}, **ends}
+            table = await describe(self._scheduler, [str(pipeline.output)], right="write")
+            ends = {**{topic.topic_id: {} for topic in table.values()}, **ends}
         self._ends[pipeline.name] = ends
         for task in self.tasks.values():
             task.scheduler.wake()
