@@ -195,9 +195,11 @@ def test_readers_find_what_a_look_at_all_records_finds(caller, admin, producer, 
 
 
 def test_a_reader_of_a_period_tells_removed_records_from_those_of_other_times(admin, producer, servers, topic):
-    name = admin.create_topic(f"{topic}.once", 1, cleanup="compact", segment_size="1MiB", min_dirty=1).name
+    name = admin.create_topic(f"{topic}.once", 1, segment_size="1MiB", min_dirty=1).name
     for _ in range(12):
         producer.send(name, bytes(300_000), key=b"k", timestamp=END).result()
+    # Only now: compaction keeps the headers of a producer's last batches, which show that no record was in the period.
+    admin.alter_topic(name, cleanup="compact")
 
     def read(period):
         reader = LogReader(client, find_topic(client, name), 0, 0, print, period=period)
