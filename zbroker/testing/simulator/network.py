@@ -12,6 +12,9 @@ the receiver's process ends          is lost, or waits for the next process at t
 the sender's process ends            is lost if it waits, or was among the last under way
 any time (`duplicates`)              arrives a second time, much later
 ==================================== =================================================================================
+
+A machine with an entry in `bandwidths` has a cable to the switch, with a queue in each direction. Its links share the
+cable as TCP connections do: each link has a few segments in the queues, and its other bytes wait at the sender.
 """
 
 from __future__ import annotations
@@ -19,6 +22,7 @@ from __future__ import annotations
 import random
 from collections import Counter, deque
 from collections.abc import Callable
+from functools import partial
 
 from zbroker.testing.simulator.timeline import MS, SECOND, Timeline
 
@@ -29,6 +33,10 @@ REPLAYED_MAX = ("control", "data", "request")
 DOUBLED = ("control", "data")
 """Lanes on which messages may arrive twice."""
 LATE_MAX = 3 * SECOND
+SEGMENTS_QUEUED = 3
+"""Segments of one link that may be in the cables' queues."""
+SEGMENT_TIME, SEGMENT_BYTES_MIN = 2 * MS, 1500
+"""A segment has the bytes that the slower cable carries in this time, so a fast cable costs no more steps."""
 
 Deliver = Callable[[str, str, str, object], bool]
 
@@ -36,18 +44,19 @@ Deliver = Callable[[str, str, str, object], bool]
 class Packet:
     """One message under way."""
 
-    __slots__ = ("content", "is_lost", "size")
+    __slots__ = ("content", "is_lost", "size", "unsent")
 
     def __init__(self, content: object, size: int) -> None:
         self.content = content
         self.size = size
+        self.unsent = size
         self.is_lost = False
 
 
 class Link:
     """The messages from one sender to one receiver on one lane, in order."""
 
-    __slots__ = ("in_flight", "lane", "last_due", "receiver", "sender", "waiting")
+    __slots__ = ("in_flight", "lane", "last_due", "receiver", "segments", "sender", "unsent", "waiting")
 
     def __init__(self, sender: str, receiver: str, lane: str) -> None:
         self.sender = sender
@@ -55,6 +64,10 @@ class Link:
         self.lane = lane
         self.in_flight: deque[Packet] = deque()
         self.waiting: deque[Packet] = deque()
+        self.unsent: deque[Packet] = deque()
+        """The messages of `in_flight` that have bytes left for a cable."""
+        self.segments: deque[Packet | None] = deque()
+        """For each segment in a cable's queue, the message that it completes."""
         self.last_due = 0
 
 
@@ -65,6 +78,8 @@ class Network:
         latency: least and most microseconds that a message takes.
         delays: additional microseconds, by (sender, receiver).
         rates: bytes a second, by (sender, receiver); unlimited where there is none.
+        bandwidths: bytes a second that a machine's cable carries in each direction; unlimited where there is none.
+        received: the bytes that have reached each machine over a limited cable.
         duplicates: the probability that a message arrives a second time.
         cuts: links that let nothing through, as (sender, receiver).
         counters: how many messages were lost, late and doubled.
@@ -78,6 +93,8 @@ class Network:
         self.latency = (30, 300)
         self.delays: dict[tuple[str, str], int] = {}
         self.rates: dict[tuple[str, str], int] = {}
+        self.bandwidths: dict[str, int] = {}
+        self.received: Counter[str] = Counter()
         self.duplicates = 0.0
         self.cuts: set[tuple[str, str]] = set()
         self.down: set[str] = set()
@@ -86,13 +103,15 @@ class Network:
         self._rng = rng
         self._deliver = deliver
         self._links: dict[tuple[str, str, str], Link] = {}
+        self._busy_until: dict[tuple[str, str], int] = {}
+        """When a cable's queue is empty, by machine and direction."""
 
     def is_open(self, sender: str, receiver: str) -> bool:
         """Whether messages pass from sender to receiver."""
         return (sender, receiver) not in self.cuts
 
     def send(self, sender: str, receiver: str, lane: str, content: object, size: int = 100) -> None:
-        """Sends a message. Its size in bytes matters where `rates` has a limit."""
+        """Sends a message. Its size in bytes matters where `rates` or `bandwidths` has a limit."""
         link = self._links.get((sender, receiver, lane))
         if link is None:
             link = self._links[sender, receiver, lane] = Link(sender, receiver, lane)
@@ -131,6 +150,7 @@ class Network:
         """Ends all cuts, delays, limits and duplicates. Messages under way stay under way."""
         self.delays.clear()
         self.rates.clear()
+        self.bandwidths.clear()
         self.duplicates = 0.0
         self.mend()
 
@@ -170,6 +190,43 @@ class Network:
         return link.receiver in self.down or (link.sender, link.receiver) in self.cuts
 
     def _transmit(self, link: Link, parcel: Packet) -> None:
+        link.in_flight.append(parcel)
+        if link.segments or link.sender in self.bandwidths or link.receiver in self.bandwidths:
+            link.unsent.append(parcel)
+            self._queue_segments(link)
+        else:
+            self._propagate(link, parcel)
+
+    def _queue_segments(self, link: Link) -> None:
+        limits = [self.bandwidths[end] for end in (link.sender, link.receiver) if end in self.bandwidths]
+        while link.unsent and len(link.segments) < SEGMENTS_QUEUED:
+            parcel = link.unsent[0]
+            size = 0 if parcel.is_lost else parcel.unsent
+            if limits:
+                size = min(size, max(SEGMENT_BYTES_MIN, min(limits) * SEGMENT_TIME // SECOND))
+            parcel.unsent -= size
+            is_last = parcel.is_lost or not parcel.unsent
+            link.segments.append(link.unsent.popleft() if is_last else None)
+            on_received = partial(self._on_segment, link, size)
+            on_switched = partial(self._cross_cable, link.receiver, "in", size, on_received)
+            self._cross_cable(link.sender, "out", size, on_switched)
+
+    def _cross_cable(self, machine: str, direction: str, size: int, on_crossed: Callable[[], None]) -> None:
+        due = self._timeline.now
+        if machine in self.bandwidths:
+            begins = max(due, self._busy_until.get((machine, direction), 0))
+            due = begins + size * SECOND // self.bandwidths[machine]
+            self._busy_until[machine, direction] = due
+        self._timeline.at(due, on_crossed)
+
+    def _on_segment(self, link: Link, size: int) -> None:
+        self.received[link.receiver] += size
+        completed = link.segments.popleft()
+        if completed is not None and not completed.is_lost:
+            self._propagate(link, completed)
+        self._queue_segments(link)
+
+    def _propagate(self, link: Link, parcel: Packet) -> None:
         pair = (link.sender, link.receiver)
         least, most = self.latency
         takes = least + int((most - least) * self._rng.random() ** 3) + self.delays.get(pair, 0)
@@ -179,7 +236,6 @@ class Network:
             begins = max(begins, link.last_due - takes)
             takes += parcel.size * SECOND // rate
         due = link.last_due = max(link.last_due, begins + takes)
-        link.in_flight.append(parcel)
         self._timeline.at(due, lambda: self._arrive(link, parcel))
 
     def _arrive(self, link: Link, parcel: Packet) -> None:
