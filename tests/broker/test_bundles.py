@@ -30,7 +30,7 @@ def bundler_at(level):
     """Returns a bundler, and the list of what it sends, as the receiver decodes it."""
     sent = []
 
-    def send(node, message, batches=()):
+    def send(node, message, batches=(), is_bulk=False):
         sent.append((node, peer_messages.decode(peer_messages.encode(message)), list(batches)))
 
     return Bundler(send, lambda: level), sent

@@ -18,7 +18,7 @@ from zbroker.log.settings import LogSettings
 from zbroker.log.storage import Completion
 from zbroker.protocol.batch import COMPACTED, BatchHeader, Buffer, EncodedRecord, encode_batch, read_header, stamp
 from zbroker.protocol.peer_messages import AppendEntries, AppendEntriesReply
-from zbroker.replication.catch_up_throttle import CatchUpThrottle
+from zbroker.replication.follower_link import FollowerLink
 from zbroker.replication.leader import LeaderSettings
 from zbroker.replication.replica import LeaderAndIsr, Replica
 from zbroker.testing.simulator.disk import PowerLost, SimulatedDisk, SimulatedStorage
@@ -49,15 +49,15 @@ class Node:
         self.disk.is_off = False
         self.storage = SimulatedStorage(self.disk, world.rng, self.deliver)
         log = Log(FOLDER, world.settings(), self.storage)
-        budgets: dict[str, CatchUpThrottle] = {}
+        budgets: dict[str, FollowerLink] = {}
         self.replica = Replica(
             log,
             LeaderSettings(
                 node=self.name, topic_id="t", flushed=world.flushed, min_insync=world.min_insync, max_lag_ms=1000
             ),
-            send=lambda to, message, batches: world.network.send(self, to, message, batches),
+            send=lambda to, message, batches, _: world.network.send(self, to, message, batches),
             answer=lambda to, message: world.network.send(self, to, message, ()),
-            throttles=lambda to: budgets.setdefault(to, CatchUpThrottle(1 << 20)),
+            links=lambda to: budgets.setdefault(to, FollowerLink()),
         )
         self.replica.open(world.now)
         self.applied = 0

@@ -14,7 +14,7 @@ from zbroker.log.events import ReadDone
 from zbroker.log.leader_epochs import LeaderEpochs
 from zbroker.protocol.batch import Buffer
 from zbroker.protocol.peer_messages import AppendEntries, AppendEntriesReply
-from zbroker.replication.catch_up_throttle import CatchUpThrottle
+from zbroker.replication.follower_link import WINDOW_MIN, Append, FollowerLink
 from zbroker.replication.follower_progress import RESEND_MS
 from zbroker.replication.leader import RETRY_MS, Leader, LeaderSettings
 
@@ -56,21 +56,21 @@ class LeaderHarness:
         min_insync: int = 1,
         known: int = 0,
         isr: str = "abc",
-        budget: CatchUpThrottle | None = None,
+        budget: FollowerLink | None = None,
     ) -> None:
         self.log = StubLog([(1, 0), (5, 10)], 10)
         self.sent: list[tuple[str, AppendEntries]] = []
         self.now = 1000
-        shared = budget or CatchUpThrottle(1 << 20)
+        shared = budget or FollowerLink()
         self.leader = Leader(
             self.log,  # type: ignore[arg-type]
             LeaderSettings(node="a", topic_id="t", by_majority=quorum, min_insync=min_insync, max_lag_ms=1000),
             epoch=5, isr=list(isr), metadata_offset=7, known_high_watermark=known, send=self.send,
-            throttles=lambda _: shared, now=self.now,
+            links=lambda _: shared, now=self.now,
         )  # fmt: skip
         self.leader.set_followers({"b": 1, "c": 1}, self.now)
 
-    def send(self, node: str, message: AppendEntries, batches: Sequence[Buffer]) -> None:
+    def send(self, node: str, message: AppendEntries, batches: Sequence[Buffer], is_bulk: bool) -> None:
         self.sent.append((node, message))
 
     def session(self, node: str) -> int:
@@ -362,7 +362,7 @@ def test_who_answers_late_is_asked_again_later_and_not_over_and_over() -> None:
 
 
 def test_who_answers_for_other_partitions_may_take_longer_to_begin_an_epoch() -> None:
-    budget = CatchUpThrottle(1 << 20)
+    budget = FollowerLink()
     bench = LeaderHarness(budget=budget)
     budget.heard_at = bench.now + 1000
     assert bench.leader.isr_to_propose("bc", bench.now + 1500) is None
@@ -528,7 +528,7 @@ def test_no_tombstone_goes_while_somebody_copies() -> None:
 
 def test_partitions_that_wait_for_room_go_on_as_soon_as_another_has_caught_up() -> None:
     """Not at the next tick each: there are hundreds of them when a node comes back."""
-    budget = CatchUpThrottle(1 << 20)
+    budget = FollowerLink()
     benches = [LeaderHarness(budget=budget) for _ in range(20)]
     for bench in benches:
         bench.hear("b", 5, begun=-1)
@@ -543,38 +543,35 @@ def test_partitions_that_wait_for_room_go_on_as_soon_as_another_has_caught_up() 
             bench.hear("b", 10, begun=-1)
             waiting.remove(bench)
             caught_up.append(bench)
-            budget.wake_waiting()
+            budget.wake_waiting(bench.now)
     assert caught_up == benches, "in turn"
-    assert budget.free == budget.limit
+    assert (budget.copies, budget.in_flight) == (0, 0)
 
 
-def test_who_has_something_on_its_way_lets_others_go_first() -> None:
-    budget = CatchUpThrottle(100)
-    told: list[str] = []
+@pytest.mark.parametrize("is_copy", [False, True])
+def test_who_has_something_on_its_way_lets_others_go_first(is_copy) -> None:
+    link, sent = FollowerLink(), []
 
     class Waits:
-        def __init__(self, name: str) -> None:
-            self.name = name
+        def __init__(self, name, appends):
+            self.name, self.appends = name, appends
 
-        def on_throttle_released(self, node: str) -> None:
-            told.append(f"{self.name} to {node}")
-            budget.acquire_or_wait(50, self, node, has_some=self is large)
+        def on_link_free(self, node, now):
+            while self.appends and link.admit(self, node, now, is_copy=is_copy):
+                self.appends -= 1
+                sent.append(self.name)
+                link.on_sent(append)
 
-    large, small, other = Waits("large"), Waits("small"), Waits("other")
-    assert budget.acquire_or_wait(50, large, "b", has_some=False)
-    assert budget.acquire_or_wait(50, large, "b", has_some=True)
-    assert not budget.acquire_or_wait(50, small, "b", has_some=False)
-    assert not budget.acquire_or_wait(50, other, "b", has_some=False)
-    budget.release(50)
-    assert not budget.acquire_or_wait(50, large, "b", has_some=True)
-    budget.wake_waiting()
-    assert told == ["small to b"]
-    budget.release(100)
-    budget.wake_waiting()
-    assert told == ["small to b", "other to b", "large to b"]
-    budget.release(100)
-    budget.wake_waiting()
-    assert told[3:] == [], "nobody waits"
+    append = Append(0, WINDOW_MIN // 2, 0, True, is_copy)
+    large = Waits("large", 5)
+    for waiter in large, Waits("small", 1), Waits("other", 1):
+        waiter.on_link_free("b", 0)
+    for count in range(2, 7):
+        link.forget(append)
+        large.on_link_free("b", 0)
+        assert len(sent) == count, "nobody jumps the queue"
+        link.wake_waiting(0)
+    assert sent == ["large", "large", "large", "small", "other", "large", "large"]
 
 
 NEXT: Any = SimpleNamespace(base_offset=10, span=1, next_offset=11)
@@ -636,7 +633,7 @@ def test_nothing_is_committed_ahead_of_a_batch_that_is_not_pushed_yet() -> None:
 def test_the_batches_of_a_turn_go_to_a_follower_together(size: int, count: int, frames: list[int]) -> None:
     bench, sent = LeaderHarness(), []
     bench.hear("b", 10)
-    bench.leader._send = lambda _node, _message, batches: sent.append(batches)
+    bench.leader._send = lambda _node, _message, batches, _is_bulk: sent.append(batches)
     bench.log.append_all = lambda batches, _: setattr(bench.log, "end_offset", 10 + len(batches))
     batches = [(b"%d" % number).ljust(size) for number in range(count)]
     bench.leader.append_all(batches, [SimpleNamespace(base_offset=10 + number) for number in range(count)])

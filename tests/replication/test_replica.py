@@ -13,7 +13,7 @@ from zbroker.log.log import Log
 from zbroker.log.settings import LogSettings
 from zbroker.protocol.batch import encode_batch, stamp
 from zbroker.protocol.peer_messages import AppendEntries, AppendEntriesReply
-from zbroker.replication.catch_up_throttle import CatchUpThrottle
+from zbroker.replication.follower_link import FollowerLink
 from zbroker.replication.leader import LeaderSettings
 from zbroker.replication.replica import LeaderAndIsr, Replica
 from zbroker.testing.simulator.disk import SimulatedDisk, SimulatedStorage
@@ -32,7 +32,7 @@ class ReplicaHarness:
             LeaderSettings(node="a", topic_id="t"),
             send=lambda *_: None,
             answer=lambda node, message: self.said.append((node, message)),
-            throttles=lambda _: CatchUpThrottle(1),
+            links=lambda _: FollowerLink(),
         )
         self.replica.open(0)
         self.storage.run_all()

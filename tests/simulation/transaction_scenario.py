@@ -84,7 +84,7 @@ class TransactionScenario(Scenario):
         send = network.send
 
         def sift(sender: str, receiver: str, lane: str, content: Any, size: int = 100) -> None:
-            message = peer_messages.decode(bytes(content[1])) if lane in ("control", "data") else None
+            message = peer_messages.decode(bytes(content[1])) if lane in ("control", "data", "bulk") else None
             parts = message.appends if isinstance(message, peer_messages.Bundle) else [message]
             if any(isinstance(part, kind) and where(part) for part in parts):
                 held.append((sender, receiver, lane, content))

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from support.transitions import MACHINES
 
-from zbroker.replication.catch_up_throttle import CatchUpThrottle
+from zbroker.replication.follower_link import FollowerLink
 from zbroker.replication.follower_progress import FollowerProgress
 from zbroker.replication.replica import Replica
 
@@ -136,7 +136,7 @@ def test_a_transition_that_the_table_lacks_is_refused() -> None:
     replica.state = "following"
     with pytest.raises(AssertionError, match="from following to leading"):
         replica.state = "leading"
-    session = FollowerProgress("n2", 1, CatchUpThrottle(1), state="waiting")
+    session = FollowerProgress("n2", 1, FollowerLink(), state="waiting")
     with pytest.raises(AssertionError, match="from waiting to streaming"):
         session.state = "streaming"
 

@@ -92,10 +92,14 @@ class ClientTransport(Protocol):
         """The IP address of each client that has sent a request, by route. `client_count` drops those that are gone."""
 
 
+PeerLane = Literal["control", "data", "bulk"]
+"""The connections to a peer. Each keeps its own order."""
+
+
 class PeerTransport(Protocol):
     """How a broker reaches the other nodes. No call blocks; a message may be lost or delayed without notice."""
 
-    def send(self, node: str, lane: Literal["control", "data"], frames: Sequence[Buffer]) -> None:
+    def send(self, node: str, lane: PeerLane, frames: Sequence[Buffer]) -> None:
         """Sends frames, which must not change afterwards."""
 
     def connect(self, node: str, host: str, port: int) -> None:

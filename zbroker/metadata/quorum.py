@@ -79,7 +79,7 @@ from zbroker.protocol.peer_messages import (
     VoteReply,
     VoteRequest,
 )
-from zbroker.replication.catch_up_throttle import CatchUpThrottle
+from zbroker.replication.follower_link import FollowerLink
 from zbroker.replication.leader import LeaderSettings
 from zbroker.replication.replica import LeaderAndIsr, Replica
 
@@ -169,9 +169,9 @@ class MetadataQuorum:
             fsync="always", retention=None, retention_size=None, segment_age=None,
             segment_size=snapshots.segment_bytes, defer_flush=False, lane="metadata",
         )  # fmt: skip
-        throttle = self._throttle = CatchUpThrottle(1 << 20)
+        link = self._link = FollowerLink()
 
-        def send_append(node: str, message: AppendEntries, batches: Sequence[Buffer]) -> None:
+        def send_append(node: str, message: AppendEntries, batches: Sequence[Buffer], _is_bulk: bool) -> None:
             message.run_time = self.cluster_clock.run_time
             transport.send(node, message, batches)
 
@@ -180,7 +180,7 @@ class MetadataQuorum:
             LeaderSettings(node=node, by_majority=True),
             send=send_append,
             answer=lambda to, message: transport.send(to, message, ()),
-            throttles=lambda _: throttle,
+            links=lambda _: link,
         )
         self.replica.may_be_acknowledged = self._may_be_acknowledged
         self._snapshots = SnapshotManager(self.replica.log, storage, snapshots, on_installed=self._restore_state)
@@ -419,7 +419,7 @@ class MetadataQuorum:
         """A follower has answered an append."""
         self._now = now
         self.replica.on_append_entries_reply(sender, incarnation, answer, now)
-        self._throttle.wake_waiting()
+        self._link.wake_waiting(now)
         leader, election = self.replica.leader, self.voter.election
         if leader is not None and election is not None:
             election.on_newer_epoch(leader.newer_epoch, now)
@@ -539,7 +539,7 @@ class MetadataQuorum:
         if self.state == "leading":
             self.cluster_clock.advance(now)
         election.allowance = self.allowance
-        self._throttle.allowance = self.allowance
+        self._link.allowance = self.allowance
         election.on_tick(now)
         leader = self.replica.leader
         if leader is not None and now - self._heartbeat_at >= HEARTBEAT_MS:

@@ -6,6 +6,7 @@ appointed, the in-sync replicas commit). Pure: messages, completions and time co
 
     commit     which offset counts: of a majority, of the in-sync replicas
     progress   what a leader knows of one follower
+    link       what is in flight to one node, and whose turn is next
     leader     sends, hears, and moves the high watermark
     follower   takes what continues its log, and says how far it got
 """

@@ -49,7 +49,7 @@ from zbroker.log.lost_offsets import LostOffsets, with_loss
 from zbroker.protocol.batch import BatchHeader, Buffer, are_as_stamped, split_batches
 from zbroker.protocol.frames import Frame
 from zbroker.protocol.peer_messages import AppendEntries, AppendEntriesReply, Status
-from zbroker.replication.catch_up_throttle import SendAppendEntriesReply
+from zbroker.replication.follower_link import SendAppendEntriesReply
 
 State = Literal["idle", "truncating", "following"]
 Work = Literal["changing", "setting_aside", "keeping", "reading"]

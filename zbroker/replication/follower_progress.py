@@ -11,7 +11,7 @@ from typing import Literal
 
 import msgspec
 
-from zbroker.replication.catch_up_throttle import CatchUpThrottle
+from zbroker.replication.follower_link import NEVER, Append, FollowerLink
 
 State = Literal["probing", "streaming", "waiting"]
 
@@ -19,13 +19,6 @@ RESEND_MS = 300
 """How long a fast follower may leave something unanswered before the leader starts a new session."""
 RESEND_MAX_MS = 5000
 """The same where its answers are late: with thousands of partitions, or a slow link, they are all there, and queue."""
-CATCH_UP_READ_BYTES = 512 << 10
-"""Bytes that are read at a time for a follower that is behind.
-
-Two such reads fit into a link's budget: one is written and flushed while the next is on its way. With one at a time
-catching up is a third slower, and live records wait a fifth less for the disk that both share
-(`bench.probes.catch_up`).
-"""
 
 
 class FollowerProgress(msgspec.Struct):
@@ -34,7 +27,7 @@ class FollowerProgress(msgspec.Struct):
     Attributes:
         node: the follower's name.
         incarnation: which start of the follower the session is with.
-        throttle: limits the catch-up on its way to the follower's node.
+        link: the way to the follower's node, which all partitions share.
         session: the session's number; every probe and every answer of an older one is stale.
         state: see `leader`.
         next_offset: where the next append begins; a probe's base while probing.
@@ -42,7 +35,11 @@ class FollowerProgress(msgspec.Struct):
         durable_epoch: newest epoch that is known to have begun on its disk.
         sent_bytes: bytes of batches sent in this session. `send_limit`: how many may be, in all.
         is_reading: a catch-up read is under way.
-        catch_up_reads: reads for this follower that use the throttle: where each ends, -1 while it is not read.
+        in_flight: the appends that it has not written yet. `in_flight_bytes`: their size.
+        uses_bulk_lane: something may be on its way on that lane, which no message may overtake.
+        bulk_at: when the partition last had too many bytes for the live lane.
+        queued_at: when the link's queue last explained why the follower is behind.
+        is_slow_alone: enough in-sync replicas are far faster, so its queue is no excuse.
         acked_high_watermark, acked_log_start: the newest that it acknowledged to know.
         acked_read_round: the newest read round that it confirmed.
         sent_at, heard_at: when something was last sent, and last heard; ms, monotonic.
@@ -61,7 +58,7 @@ class FollowerProgress(msgspec.Struct):
 
     node: str
     incarnation: int
-    throttle: CatchUpThrottle
+    link: FollowerLink
     session: int = 0
     state: State = "probing"
     next_offset: int = 0
@@ -71,7 +68,12 @@ class FollowerProgress(msgspec.Struct):
     sent_bytes: int = 0
     send_limit: int = 0
     is_reading: bool = False
-    catch_up_reads: deque[int] = msgspec.field(default_factory=deque)
+    in_flight: deque[Append] = msgspec.field(default_factory=deque)
+    in_flight_bytes: int = 0
+    uses_bulk_lane: bool = False
+    bulk_at: int = NEVER
+    queued_at: int = NEVER
+    is_slow_alone: bool = False
     acked_high_watermark: int = -1
     acked_log_start: int = 0
     acked_read_round: int = 0
@@ -97,33 +99,57 @@ class FollowerProgress(msgspec.Struct):
 
     def begin_session(self) -> None:
         """Ends the session; in the next nothing is acknowledged yet."""
-        self.release_throttle()
+        self.release_link()
         self.session += 1
         self.state = "probing"
         self.sent_bytes = self.send_limit = self.written = self.flushed = 0
         self.durable_epoch = self.acked_high_watermark = -1
-        self.is_reading = self.has_caught_up = False
+        self.has_caught_up = False
 
     def wait_until(self, retry_at: int, next_offset: int | None = None) -> None:
         """Ends the session; the next one begins later, with a probe at `next_offset` if that is given."""
-        self.release_throttle()
+        self.release_link()
         self.session += 1  # whatever is on its way of the old one, a read among it, is stale
-        self.is_reading = False
         self.state = "waiting"
         self.retry_at = retry_at
         if next_offset is not None:
             self.next_offset = next_offset
 
-    def release_throttle(self) -> None:
-        """Ends the catch-up in flight: it counts no more against the throttle."""
-        self.throttle.release(CATCH_UP_READ_BYTES * len(self.catch_up_reads))
-        self.catch_up_reads.clear()
+    def release_link(self) -> None:
+        """Frees the room that the session has on the link."""
+        self.end_read()
+        while self.in_flight:
+            self.link.forget(self.in_flight.pop())
+        self.in_flight_bytes = 0
 
-    def release_arrived(self) -> None:
-        """Catch-up that has arrived makes room for more."""
-        while self.catch_up_reads and 0 <= self.catch_up_reads[0] <= self.written:
-            self.catch_up_reads.popleft()
-            self.throttle.release(CATCH_UP_READ_BYTES)
+    def end_read(self) -> None:
+        """Gives up the catch-up read, if there is any."""
+        self.link.copies -= self.is_reading
+        self.is_reading = False
+
+    def on_sent(self, end: int, size: int, now: int, is_copy: bool) -> None:
+        """Counts batches that end at an offset as in flight."""
+        append = Append(end, size, now, self.uses_bulk_lane, is_copy)
+        self.in_flight.append(append)
+        self.in_flight_bytes += size
+        self.sent_bytes += size
+        self.link.on_sent(append)
+
+    def release_arrived(self, now: int) -> None:
+        """Frees the room of the appends that the follower has written."""
+        in_flight = self.in_flight
+        while in_flight and in_flight[0].end <= self.written:
+            append = in_flight.popleft()
+            self.in_flight_bytes -= append.size
+            self.link.on_arrived(append, now)
+        if not in_flight:
+            self.uses_bulk_lane = False
+
+    def is_queued(self, end: int, now: int) -> bool:
+        """Returns whether the batches that the follower lacks below an offset wait in a queue that moves."""
+        if self.in_flight:
+            return self.link.explains_wait(self.in_flight[0], now)
+        return self.state == "streaming" and self.next_offset < end and self.link.explains_wait(None, now)
 
     def update_reply_timeout(self, now: int) -> None:
         """An answer came, be it to a session that was given up since: what is asked next may take as long."""

@@ -14,7 +14,7 @@ state      on                              next       effect
 probing    `ok`                            streaming  sends what follows
 probing    `behind`, `diverged`            probing    probes where the two epoch tables agree, or at the log start
 probing    no answer for `reply_timeout`   probing    probes again, in a new session
-streaming  `ok`                            streaming  sends on, within the follower's limit
+streaming  `ok`                            streaming  sends on, within the follower's limit and the link's window
 streaming  `gap`                           probing    a new session, at the follower's end
 streaming  `gap` again at once             waiting    the same after `RETRY_MS`
 streaming  no answer for `reply_timeout`   probing    a new session, at what was acknowledged
@@ -28,8 +28,9 @@ any        a new incarnation               probing    a new session, from the st
 any        a probe below the log start     waiting    metadata only: `needs_snapshot` is set; `resume` once it is there
 ========== =============================== ========== =================================================================
 
-While nodes are busy, silence ends a session only after the allowance. Until then the leader asks again in the same
-session, since a new one would make the answers on their way stale.
+Silence ends no session while the batches are only queued (`follower_link`), or within the allowance for busy nodes. The
+leader then asks again in the same session, since a new session would make the answers on their way stale. Time in the
+queue does not count as lag either, unless the follower alone is slow.
 
 The high watermark moves to the offset that every member of ISR and pending ISR has (or a majority of the voters), as
 the topic's `fsync` counts; not before each of them has acknowledged the beginning of this epoch, not while the ISR is
@@ -54,8 +55,8 @@ from zbroker.log.events import ReadDone
 from zbroker.log.log import Log
 from zbroker.protocol.batch import BatchHeader, Buffer
 from zbroker.protocol.peer_messages import METADATA_TOPIC_ID, AppendEntries, AppendEntriesReply
-from zbroker.replication.catch_up_throttle import CatchUpThrottle, SendAppendEntries
-from zbroker.replication.follower_progress import CATCH_UP_READ_BYTES, FollowerProgress
+from zbroker.replication.follower_link import LIVE_BYTES_MAX, FollowerLink, SendAppendEntries
+from zbroker.replication.follower_progress import FollowerProgress
 from zbroker.replication.high_watermark import in_sync_offset, is_majority, majority_offset
 
 RETRY_MS = 100
@@ -64,6 +65,8 @@ EPOCH_START_FACTOR = 10
 """How much longer than for catching up a node may take for one of thousands of new epochs, or of first records."""
 REMINDER_MS = 100
 """How long a follower that is idle may not know the newest high watermark."""
+BULK_FOR_MS = 1000
+"""How long a partition's batches count as bulk after it had too many. Each change to that lane costs a round trip."""
 MAX_APPEND_BYTES = 1 << 20
 """Bytes that one append carries at most, unless a batch alone is larger."""
 MAX_APPEND_BATCHES = 64
@@ -126,7 +129,7 @@ class Leader:
         metadata_offset: int,
         known_high_watermark: int,
         send: SendAppendEntries,
-        throttles: Callable[[str], CatchUpThrottle],
+        links: Callable[[str], FollowerLink],
         now: int,
     ) -> None:
         """A leader whose epoch has begun in its own log, on disk.
@@ -135,7 +138,7 @@ class Leader:
             isr: in-sync replicas, the leader among them; the voters of the metadata partition.
             metadata_offset: offset of the record that appointed it.
             known_high_watermark: the high watermark as it was known here before.
-            throttles: the budget of catch-up for a node.
+            links: returns the link to a node.
         """
         assert log.last_epoch == epoch, (log.last_epoch, epoch)
         self.log = log
@@ -156,7 +159,7 @@ class Leader:
         self._metadata_offset = metadata_offset
         self._known_high_watermark = max(known_high_watermark, log.start_offset)
         self._send = send
-        self._throttles = throttles
+        self._links = links
         self._now = now
         self._read_round = 0
         self._sessions: dict[str, int] = {}
@@ -168,20 +171,25 @@ class Leader:
         self._now = now
         for node in [node for node in self.followers if node not in replicas]:
             gone = self.followers.pop(node)
-            gone.release_throttle()
+            gone.release_link()
             self._sessions[node] = gone.session  # it may come back in the same start, and has followed that far
         for node, incarnation in sorted(replicas.items()):
             known = self.followers.get(node)
             if known is None or known.incarnation != incarnation:
                 if known is not None:
-                    known.release_throttle()
+                    known.release_link()
                 session = self._sessions.get(node, 0) if known is None else known.session
                 follower = self.followers[node] = FollowerProgress(
-                    node, incarnation, self._throttles(node), session, caught_up_at=now, heard_at=now
+                    node, incarnation, self._links(node), session, caught_up_at=now, heard_at=now
                 )
                 self._begin_session(follower, self.log.end_offset)
 
     # Appending ---
+
+    def set_time(self, now: int) -> None:
+        """Takes the time of the appends that follow. The links' speeds are measured from it."""
+        if now > self._now:
+            self._now = now
 
     def append(self, batch: Buffer, header: BatchHeader, *, is_written: bool = False) -> None:
         """Appends a stamped batch, and sends it to the followers. `is_written`: `Log.write_ahead` has written it."""
@@ -241,7 +249,7 @@ class Leader:
                 self._begin_session(follower, follower.next_offset)
             return
         follower.update_reply_timeout(self._now)
-        follower.throttle.heard_at = self._now
+        follower.link.heard_at = self._now
         if answer.session != follower.session:
             return
         if follower.acked_read_round < answer.read_round <= self._read_round:  # what was never asked confirms nothing
@@ -297,7 +305,7 @@ class Leader:
     def _update_progress(self, follower: FollowerProgress, answer: AppendEntriesReply) -> None:
         """Notes what an answer says of the part of the log that is known to agree."""
         if answer.written and not follower.written:
-            follower.throttle.first_write_at = self._now
+            follower.link.first_write_at = self._now
         # A probe's acceptance says where the logs agree; nothing behind what was sent can be acknowledged.
         # Every answer comes here, and `min` and `max` cost several times as much as a comparison.
         sent = follower.next_offset
@@ -314,8 +322,7 @@ class Leader:
         if answer.send_limit > follower.send_limit:
             follower.send_limit = answer.send_limit
         follower.acked_log_start = answer.log_start
-        if follower.catch_up_reads:
-            follower.release_arrived()
+        follower.release_arrived(self._now)
         caught_up = self._caught_up_offset(follower)
         follower.update_caught_up(self._now, caught_up, self.log.end_offset)
 
@@ -345,6 +352,10 @@ class Leader:
         for node, follower in self.followers.items():
             if self._caught_up_offset(follower) >= self.log.end_offset:
                 follower.caught_up_at = now
+                follower.is_slow_alone = False
+            elif not self.settings.by_majority and follower.is_queued(self.log.end_offset, now):
+                follower.queued_at = now
+                follower.is_slow_alone = self._is_slow_alone(follower)
             silent = now - (follower.heard_at if follower.heard_at > follower.asked_at else follower.asked_at)
             if follower.state == "waiting":
                 waits = follower.needs_snapshot or (follower.needs_resync and self._may_lead_next(node))
@@ -354,7 +365,7 @@ class Leader:
                 if now - follower.sent_at >= follower.reply_timeout:
                     self._probe_again(follower)
             elif silent >= follower.reply_timeout and self._is_unanswered(follower):
-                if silent >= follower.reply_timeout + follower.throttle.allowance:
+                if silent >= follower.reply_timeout + follower.link.allowance and follower.queued_at < now:
                     self._begin_session(follower, follower.written)
                 elif now - follower.sent_at >= follower.reply_timeout:
                     self._send_append(follower, [], follower.next_offset)
@@ -463,7 +474,7 @@ class Leader:
 
     def _probe_again(self, follower: FollowerProgress) -> None:
         """Repeats a probe: in a new session, unless a busy follower may still answer in this one."""
-        if follower.state == "probing" and self._now - follower.began_at < follower.throttle.allowance:
+        if follower.state == "probing" and self._now - follower.began_at < follower.link.allowance:
             self._probe(follower, follower.next_offset)
         else:
             self._begin_session(follower, follower.next_offset)
@@ -504,16 +515,42 @@ class Leader:
             if not self.uncommitted or follower.next_offset < self.uncommitted[0][0]:
                 self._read_catch_up(follower)
                 return
-            self._send_live(follower)
+            if not self._send_uncommitted(follower):
+                return
 
-    def on_throttle_released(self, node: str) -> None:
-        """There may be room in the budget for a follower that is behind."""
+    def on_link_free(self, node: str, now: int) -> None:
+        """Sends the next append to a follower, because it is this partition's turn."""
+        self.set_time(now)
         follower = self.followers.get(node)
         if follower is not None:
             self._send_pending(follower)
 
-    def _send_live(self, follower: FollowerProgress) -> None:
-        """One append out of memory."""
+    @property
+    def sent_below(self) -> int:
+        """The offset from which on batches wait for their turn on a link. Their writers have to wait too."""
+        offset = self.log.end_offset
+        for node, follower in self.followers.items():
+            is_held = follower.next_offset < offset and follower.state == "streaming"
+            if is_held and node in self.isr and not follower.is_slow_alone:
+                offset = follower.next_offset
+        return offset
+
+    def waits_for_link(self, now: int) -> bool:
+        """Returns whether commits are late only because batches are queued for an in-sync replica."""
+        since = now - self.settings.max_lag_ms
+        return any(follower.queued_at >= since for node, follower in self.followers.items() if node in self.isr)
+
+    def _admit(self, follower: FollowerProgress, *, is_copy: bool) -> bool:
+        """Returns whether bulk may be sent now, or a copy be read. Neither may overtake appends on the live lane."""
+        if follower.in_flight and not follower.uses_bulk_lane:
+            return False
+        return follower.link.admit(self, follower.node, self._now, is_copy=is_copy)
+
+    def _send_uncommitted(self, follower: FollowerProgress) -> bool:
+        """Sends one append out of memory. Returns False if it has to wait."""
+        is_bulk = follower.uses_bulk_lane or self._now - follower.bulk_at < BULK_FOR_MS
+        if is_bulk and not self._admit(follower, is_copy=False):
+            return False
         batches: list[Buffer] = []
         size, following = 0, follower.next_offset
         uncommitted, at = self.uncommitted, len(self.uncommitted) - 1
@@ -522,27 +559,35 @@ class Leader:
         if uncommitted[at][0] != following:
             # The follower said that its log ends within a batch. It is asked again, at where one begins.
             follower.wait_until(self._now + RETRY_MS, uncommitted[at][0])
-            return
+            return False
         for _, behind, batch in islice(uncommitted, at, None):
             more = size + len(batch)
-            if more > JOINED_MAX and batches and (more > MAX_APPEND_BYTES or len(batches) >= MAX_APPEND_BATCHES):
+            if more > JOINED_MAX and batches and _is_too_large(more, len(batches) + 1, follower.link):
                 break
             batches.append(batch)
             size, following = more, behind
+        if self._exceeds_live_lane(follower, size):
+            follower.bulk_at = self._now
+            if not is_bulk and not self._admit(follower, is_copy=False):
+                return False
+            is_bulk = True
+        follower.uses_bulk_lane = is_bulk
         is_joined = size <= JOINED_MAX and len(batches) > 1
         self._send_append(follower, [b"".join(batches)] if is_joined else batches, following)
+        follower.on_sent(following, size, self._now, False)
+        return True
+
+    def _exceeds_live_lane(self, follower: FollowerProgress, size: int) -> bool:
+        """Returns whether so many more bytes are bulk. The metadata log has only the lane of the heartbeats."""
+        return follower.in_flight_bytes + size > LIVE_BYTES_MAX and not self.settings.by_majority
 
     def _read_catch_up(self, follower: FollowerProgress) -> None:
         """Asks for what a follower that is behind needs next; `on_catch_up_read` sends it."""
-        if follower.next_offset >= self.log.written_offset:
+        if follower.next_offset >= self.log.written_offset or not self._admit(follower, is_copy=True):
             return
-        more = bool(follower.catch_up_reads)
-        if not follower.throttle.acquire_or_wait(CATCH_UP_READ_BYTES, self, follower.node, has_some=more):
-            return
-        follower.catch_up_reads.append(-1)
         follower.is_reading = True
         token = CatchUpRead(follower.node, self.epoch, follower.session)
-        self.log.reader.read_for_replica(token, follower.next_offset, CATCH_UP_READ_BYTES)
+        self.log.reader.read_for_replica(token, follower.next_offset, follower.link.copy_size)
 
     def on_catch_up_read(self, event: ReadDone, now: int) -> None:
         """The log has read for a follower."""
@@ -551,19 +596,19 @@ class Leader:
         follower = self.followers.get(token.node)
         if follower is None or (token.epoch, token.session) != (self.epoch, follower.session):
             return
-        follower.is_reading = False
         if event.error is not None:
             follower.wait_until(self._now + FULL_MS)
         elif event.chunk:
             if event.base_offset != follower.next_offset:
                 follower.wait_until(self._now + RETRY_MS, event.base_offset)
                 return
-            follower.catch_up_reads[-1] = event.next_offset
+            follower.is_reading = False
+            follower.uses_bulk_lane |= self._exceeds_live_lane(follower, len(event.chunk))
             self._send_append(follower, [event.chunk], event.next_offset)
+            follower.on_sent(event.next_offset, len(event.chunk), self._now, True)
             self._send_pending(follower)
         else:
-            follower.catch_up_reads.pop()
-            follower.throttle.release(CATCH_UP_READ_BYTES)
+            follower.end_read()
 
     def _send_append(
         self, follower: FollowerProgress, batches: list[Buffer], following: int, *, probe: bool = False
@@ -590,12 +635,10 @@ class Leader:
         follower.next_offset = following
         if following > self.sent_beyond:
             self.sent_beyond = following
-        for batch in batches:
-            follower.sent_bytes += len(batch)
         follower.sent_at = self._now
         if follower.asked_at <= follower.heard_at:
             follower.asked_at = self._now
-        self._send(follower.node, message, batches)
+        self._send(follower.node, message, batches, follower.uses_bulk_lane)
 
     # Committing ---
 
@@ -662,6 +705,9 @@ class Leader:
             self.awaited = ()
             return None
         outside = [follower for node, follower in self.followers.items() if node in eligible and node not in self.isr]
+        self._note_too_slow(now)
+        if len(self.isr) >= self.settings.min_insync:
+            outside = [follower for follower in outside if not follower.link.is_too_slow(now)]
         self.awaited = [follower.node for follower in outside if self._keeps_up(follower, now)]
         if self.proposed is not None:
             return None
@@ -708,18 +754,41 @@ class Leader:
         caught_up = self._caught_up_offset(follower)
         if follower.state == "streaming" and caught_up >= self.log.end_offset:
             return False
-        if follower.state != "streaming" and now - follower.throttle.heard_at < lag_max:
+        if follower.state != "streaming" and now - follower.link.heard_at < lag_max:
             lag_max *= EPOCH_START_FACTOR  # it answers for other partitions, and comes to this one
-        elif not follower.written and now - follower.throttle.first_write_at < lag_max:
+        elif not follower.written and now - follower.link.first_write_at < lag_max:
             lag_max *= EPOCH_START_FACTOR  # it creates the files of other partitions, and comes to this one
-        return now - follower.caught_up_at > lag_max + self._lag_allowance(follower)
+        since = follower.caught_up_at if follower.is_slow_alone else max(follower.caught_up_at, follower.queued_at)
+        return now - since > lag_max + self._lag_allowance(follower)
+
+    def _is_slow_alone(self, follower: FollowerProgress) -> bool:
+        """Returns whether the other in-sync followers are far faster, and `min_insync` holds with them.
+
+        If this node's own cable is full, all its links are slow. Without another follower, any link shows that.
+        """
+        speeds = [each.link.speed for node, each in self.followers.items() if node in self.isr and each is not follower]
+        if 1 + len(speeds) < self.settings.min_insync:
+            return False
+        return follower.link.is_far_slower_than(min(speeds, default=follower.link.fastest_speed))
+
+    def _note_too_slow(self, now: int) -> None:
+        """Marks the link of a slow follower that has to leave the ISR, and renews the mark while the follower lags.
+
+        The mark keeps the node out of every ISR. Otherwise its partitions would catch up and fall behind in turn.
+        """
+        for node, follower in self.followers.items():
+            if not follower.is_slow_alone or follower.queued_at < now:
+                continue
+            still_lags = follower.link.is_too_slow(now) and not self._keeps_up(follower, now)
+            if self._must_leave(node, now) if node in self.isr else still_lags:
+                follower.link.too_slow_at = now
 
     def _lag_allowance(self, follower: FollowerProgress) -> int:
         """Returns how much longer a follower may lag, ms: no longer if enough healthy replicas can go on without it."""
         others = len(self.isr) - (follower.node in self.isr)
-        if follower.throttle.pauses_alone and others >= self.settings.min_insync:
+        if follower.link.pauses_alone and others >= self.settings.min_insync:
             return 0
-        return follower.throttle.allowance
+        return follower.link.allowance
 
     def _keeps_up(self, follower: FollowerProgress, now: int) -> bool:
         """Whether a follower lags so little that it would stay in the ISR, with room to spare."""
@@ -744,3 +813,8 @@ class Leader:
     def _may_lead_next(self, node: str) -> bool:
         """Whether a follower may discard nothing that is committed: it might lead next."""
         return node in self.isr or node in self.joining or node in self.elr
+
+
+def _is_too_large(size: int, count: int, link: FollowerLink) -> bool:
+    """Returns whether so many bytes, in so many batches, are too much for one append."""
+    return count > MAX_APPEND_BATCHES or size > min(MAX_APPEND_BYTES, link.window)

@@ -50,8 +50,8 @@ from zbroker.log.log import Log
 from zbroker.log.storage import Completion
 from zbroker.protocol.frames import Frame
 from zbroker.protocol.peer_messages import AppendEntries, AppendEntriesReply, Status
-from zbroker.replication.catch_up_throttle import CatchUpThrottle, SendAppendEntries
 from zbroker.replication.follower import Follower
+from zbroker.replication.follower_link import FollowerLink, SendAppendEntries
 from zbroker.replication.leader import CatchUpRead, Leader, LeaderSettings
 
 State = Literal["opening", "idle", "beginning", "leading", "following", "closing", "closed", "failed"]
@@ -106,7 +106,7 @@ class Replica:
         *,
         send: SendAppendEntries,
         answer: Callable[[str, AppendEntriesReply], None],
-        throttles: Callable[[str], CatchUpThrottle],
+        links: Callable[[str], FollowerLink],
     ) -> None:
         self.log = log
         self.settings = settings
@@ -125,7 +125,7 @@ class Replica:
         """The records below this offset are from before the node's start."""
         self._send = send
         self._answer = answer
-        self._throttles = throttles
+        self._links = links
         self._now = 0
 
     @property
@@ -322,7 +322,7 @@ class Replica:
         self.leader = Leader(
             self.log, self.settings, epoch=leader_and_isr.epoch, isr=leader_and_isr.isr,
             metadata_offset=leader_and_isr.metadata_offset, known_high_watermark=self._high_watermark, send=self._send,
-            throttles=self._throttles, now=self._now,
+            links=self._links, now=self._now,
         )  # fmt: skip
         self.leader.elr = leader_and_isr.elr
         self._set_followers()

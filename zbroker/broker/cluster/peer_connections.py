@@ -37,7 +37,7 @@ import msgspec
 
 from zbroker.broker.cluster.identity_conflicts import IdentityConflicts
 from zbroker.broker.cluster.node_identity import NodeIdentity
-from zbroker.broker.interfaces import BrokerSettings, PeerTransport
+from zbroker.broker.interfaces import BrokerSettings, PeerLane, PeerTransport
 from zbroker.errors import ZBrokerError
 from zbroker.metadata.controller.batch_limit import FrameLimit, frame_limits
 from zbroker.metadata.rollback_protection import is_rolled_back
@@ -162,10 +162,10 @@ class PeerConnections:
 
     # Sending ---
 
-    def send(self, node: str, message: Peer, batches: Sequence[Buffer] = ()) -> None:
+    def send(self, node: str, message: Peer, batches: Sequence[Buffer] = (), is_bulk: bool = False) -> None:
         """Sends to a peer that is linked; to others, and where the link has no room, it is lost.
 
-        Records and snapshots have a lane of their own, so that no heartbeat waits behind them.
+        Records and snapshots have a lane of their own, so that no heartbeat waits behind them. So has bulk.
         """
         peer = self.by_name.get(node)
         if peer is None or not peer.linked:
@@ -177,7 +177,7 @@ class PeerConnections:
             return
         has_records = isinstance(message, AppendEntries) and message.topic_id != METADATA_TOPIC_ID
         is_data = has_records or isinstance(message, _ALWAYS_DATA)
-        lane: Literal["control", "data"] = "data" if is_data else "control"
+        lane: PeerLane = "bulk" if is_bulk else "data" if is_data else "control"
         self._peer_transport.send(node, lane, [self._envelope(node, peer), peer_messages.encode(message), *batches])
 
     def _envelope(self, node: str, peer: PeerConnection) -> bytes:

@@ -71,7 +71,7 @@ from zbroker.protocol.batch import APPEND_TIME, BatchHeader, Buffer, stamped
 from zbroker.protocol.frames import Frame, to_error_reply
 from zbroker.protocol.messages import TopicSchema
 from zbroker.protocol.peer_messages import AppendEntries, AppendEntriesReply
-from zbroker.replication.catch_up_throttle import CatchUpThrottle, SendAppendEntries
+from zbroker.replication.follower_link import FollowerLink, SendAppendEntries
 from zbroker.replication.leader import Leader, LeaderSettings
 from zbroker.replication.replica import LeaderAndIsr, Replica
 from zbroker.topics import SEGMENT_SIZE_MIN, TopicSettings, is_internal
@@ -203,7 +203,7 @@ class Partition:
         transport: ClientTransport,
         send: SendAppendEntries,
         answer: Callable[[str, AppendEntriesReply], None],
-        catch_up_throttles: Callable[[str], CatchUpThrottle],
+        links: Callable[[str], FollowerLink],
         report: ReportEvent,
         memory_quota: MemoryQuota,
         cluster_clock: ClusterClock,
@@ -239,7 +239,7 @@ class Partition:
             flushed=settings.fsync == "always", min_insync=settings.min_insync,
             max_lag_ms=int(session_timeout * ISR_LAG_SESSIONS),
         )  # fmt: skip
-        self.replica = Replica(self.log, leader_settings, send=send, answer=answer, throttles=catch_up_throttles)
+        self.replica = Replica(self.log, leader_settings, send=send, answer=answer, links=links)
         self.replica.run_time_at = cluster_clock.stamp_at
         self.leader: Leader | None = None
         self.version = -1
@@ -515,6 +515,7 @@ class Partition:
         """
         leader, log = self.leader, self.log
         assert leader is not None
+        leader.set_time(self.now)
         size = len(batches[0]) if len(batches) == 1 else sum(map(len, batches))
         if self.recent_keys is not None:
             for batch, header in zip(batches, headers, strict=True):
@@ -537,7 +538,10 @@ class Partition:
         """Answers every producer whose batch is as safe as it asked."""
         log = self.log
         commits_are_flushed = self.settings.fsync == "always"
-        self.produce_purgatory.complete(log.written_offset, log.flushed_offset, self._committed, commits_are_flushed)
+        written = log.written_offset
+        if self.produce_purgatory.awaiting_write and self.leader is not None:
+            written = min(written, self.leader.sent_below)  # only a late answer slows a writer to the link's speed
+        self.produce_purgatory.complete(written, log.flushed_offset, self._committed, commits_are_flushed)
 
     def _on_committed(self, leader: Leader, stable: int) -> None:
         """Pushes what is new and resumes fetches, after the high watermark or the last stable offset has moved."""
@@ -578,13 +582,15 @@ class Partition:
             self._on_replica_changed()
 
     def on_append_entries_reply(self, sender: str, incarnation: int, answer: AppendEntriesReply, now: int) -> None:
-        """Takes a follower's answer. Most answers commit nothing, and then only a confirmation can wait for them."""
+        """Takes a follower's answer. Most answers commit nothing, and then few requests can wait for them."""
         self.wake(now)
         self.replica.on_append_entries_reply(sender, incarnation, answer, now)
         leader = self.replica.leader
         is_unchanged = leader is not None and leader.high_watermark == self._committed
         if not is_unchanged or self._linearizable_reads.pending or self.listener is not None:
             self._on_replica_changed()
+        elif self.produce_purgatory.awaiting_write:
+            self.acknowledge()
 
     def on_isr_answer(self, epoch: int) -> None:
         """The controller's answer is definite, and the metadata that it rests on are applied here."""
@@ -735,7 +741,7 @@ class Partition:
         if (deadline := self.produce_purgatory.due) is not None:
             if len(leader.isr) < self.settings.min_insync:
                 self.produce_purgatory.refuse_commits(self.not_enough_replicas_error(outcome_unknown=True))
-            if deadline <= now:
+            if deadline <= now and not leader.waits_for_link(now):  # the producer would send queued bytes again
                 late = RequestTimedOut(f"{self.name} did not commit the batch in the time asked")
                 self.produce_purgatory.refuse_expired(now, late)
         if self.transaction_purgatory.waiting:

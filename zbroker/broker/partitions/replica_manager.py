@@ -36,12 +36,10 @@ from zbroker.metadata.state import ClusterState, PartitionState, TopicState
 from zbroker.protocol.features import LAZY_FILES_LEVEL, REMOVED_TIMES_LEVEL
 from zbroker.protocol.frames import Frame
 from zbroker.protocol.peer_messages import AppendEntries, AppendEntriesReply, Bundle, BundleReply, unbundle
-from zbroker.replication.catch_up_throttle import CatchUpThrottle
+from zbroker.replication.follower_link import FollowerLink
 from zbroker.replication.replica import LeaderAndIsr
 from zbroker.topics import GROUPS_TOPIC, QUEUES_TOPIC, TRANSACTIONS_TOPIC
 
-CATCH_UP_BYTES_MAX = 1 << 20
-"""Bytes of catch-up that may be on their way to one node."""
 RUN_TIMES_UNRECORDED = 60
 """After so many saves of the run time, an idle node records the end of its metadata log all the same."""
 
@@ -64,6 +62,7 @@ class ReplicaManager:
             deleted.
         leaderless: those without a leader in the metadata applied here.
         bundler: sends the partitions' messages to other nodes; within `with bundler:`, many in one.
+        links: the way from the leaders here to each other node.
         checkpoints: the checkpoints of the partitions' logs and of the metadata log.
     """
 
@@ -111,7 +110,7 @@ class ReplicaManager:
         """Partitions that may have subscribers."""
         self._deleting_folders: set[str] = set()
         """Folders that are being deleted: nothing is opened there before they are gone."""
-        self._catch_up_throttles: dict[str, CatchUpThrottle] = {}
+        self.links: dict[str, FollowerLink] = {}
         self._awaited: dict[str, list[_AwaitedTopic]] = {}
         """By topic id."""
         self._is_closing = False
@@ -232,7 +231,7 @@ class ReplicaManager:
             settings=topic.settings, session_timeout=settings.session_timeout,
             storage=self._storage, transport=self._transport,
             send=self.bundler.send_append, answer=self.bundler.send_reply,
-            catch_up_throttles=self._catch_up_throttle, report=self._report, memory_quota=self.memory_quota,
+            links=self._link, report=self._report, memory_quota=self.memory_quota,
             cluster_clock=self._quorum.cluster_clock, clock=self._clock, on_woken=self._scheduler.wake,
             when_caught_up=self._controller_channel.when_caught_up, allowance=lambda: self._quorum.allowance,
         )  # fmt: skip
@@ -250,8 +249,19 @@ class ReplicaManager:
             log.make_lazy()
         log.retention.remembers_times = self._feature_level >= REMOVED_TIMES_LEVEL
 
-    def _catch_up_throttle(self, node: str) -> CatchUpThrottle:
-        return self._catch_up_throttles.setdefault(node, CatchUpThrottle(CATCH_UP_BYTES_MAX))
+    def _link(self, node: str) -> FollowerLink:
+        return self.links.setdefault(node, FollowerLink())
+
+    def _tick_links(self, now: int) -> None:
+        is_any_full = any(link.is_full(now) for link in self.links.values())
+        fastest_speed = max((link.speed for link in self.links.values()), default=0.0)
+        for node, link in self.links.items():
+            link.pauses_alone = node == self._peers.only_paused
+            link.allowance = self._quorum.allowance
+            link.copies_yield = is_any_full
+            link.fastest_speed = fastest_speed
+            link.wake_waiting(now)
+            link.on_tick(now)
 
     def _delete(self, topic_id: str, now: int) -> None:
         for partition in self.partitions.pop(topic_id, {}).values():
@@ -305,9 +315,9 @@ class ReplicaManager:
         partition = self.find(message.topic_id, message.partition)
         if partition is not None:
             partition.on_append_entries_reply(sender, incarnation, message, now)
-            throttle = self._catch_up_throttles.get(sender)
-            if throttle is not None:
-                throttle.wake_waiting()
+            link = self.links.get(sender)
+            if link is not None:
+                link.wake_waiting(now)
 
     def on_bundle(self, sender: str, bundle: Bundle, frames: Sequence[Frame], now: int) -> None:
         """Takes a leader's appends to several partitions."""
@@ -359,10 +369,7 @@ class ReplicaManager:
         eligible = [node for node in metadata.nodes if metadata.is_up(node)]
         self.fetch_quota.on_tick()
         self.floors.on_tick(now)
-        for node, throttle in self._catch_up_throttles.items():
-            throttle.pauses_alone = node == self._peers.only_paused
-            throttle.allowance = self._quorum.allowance
-            throttle.wake_waiting()
+        self._tick_links(now)
         for partition in self._scheduler.due_for_tick(now):
             before = partition.state
             partition.on_tick(now, wall)

@@ -16,6 +16,7 @@ cancelled                     `on_complete` is not called
 **A slow link is not a dead one.** A request may wait behind large batches, and its answer behind other answers. So its
 timeout counts from the last progress of its connection (`link_progress`). That ends when the node answers a request
 that was sent after the first deadline: the link has then carried all that was ahead, and the answer is really missing.
+Only a batch is waited for even then, since its leader holds the answer while the batch is queued for a follower.
 
 **Nor is a slow node.** A node that keeps answering late gets more time for each request (`slow_nodes`).
 """
@@ -49,6 +50,7 @@ from zbroker.units import Address
 
 Body = bytes | bytearray | memoryview | None
 ReplyOrError = Reply | ZBrokerError
+_BATCHES = (Produce, ProduceIf, RestoreRecords)
 
 IN_FLIGHT_DEFAULT = 256
 """Requests that a node may have in flight before its hello has given its limit."""
@@ -58,6 +60,8 @@ SLOW_UPLOAD_MIN = 8192
 """Bytes of unanswered requests from which their way to the node can explain a late answer."""
 SLOW_LINK_PAUSE = 2.0
 """Seconds that a slow link may stand still, for a lost packet say, even if a request's timeout is shorter."""
+QUEUED_BATCH_MAX = 60.0
+"""Seconds for which a batch is waited for while its node answers later requests."""
 
 
 class InFlightRequest(msgspec.Struct, eq=False):
@@ -71,6 +75,7 @@ class InFlightRequest(msgspec.Struct, eq=False):
     timeout: float = 0.0
     size: int = 0
     """Bytes of its frames."""
+    sent_at: float = 0.0
     last_id_when_due: int = 0
     """The id of the client's newest request when the first deadline passed; 0 before that."""
 
@@ -128,6 +133,7 @@ class NetworkClient:
         """Whether requests are sent for other users, so that a refusal says nothing about the client's own key."""
         self.requests: dict[int, InFlightRequest] = {}
         self.in_flight_counts: dict[Address, int] = {}
+        self.in_flight_bytes: dict[Address, int] = {}
         self.connected: dict[Address, HelloReply] = {}
         """The hello of each node that is connected."""
         self.refusing: set[Address] = set()
@@ -177,9 +183,10 @@ class NetworkClient:
             head = encode(AsUser(id=message.id, key=as_user, request=message))  # type: ignore[arg-type]
         request_id = self._last_id = message.id
         size = len(head) if body is None else len(head) + len(body)
-        request = InFlightRequest(request_id, address, message, now + timeout, on_complete, timeout, size)
+        request = InFlightRequest(request_id, address, message, now + timeout, on_complete, timeout, size, now)
         self.requests[request_id] = request
         self.in_flight_counts[address] = self.in_flight_counts.get(address, 0) + 1
+        self.in_flight_bytes[address] = self.in_flight_bytes.get(address, 0) + size
         heappush(self._deadlines, (request.deadline, request_id))
         transmit = Transmit(address, head, body, request_id if oneway else 0)
         if feature and (address in self._held or not has_feature(self.connected.get(address), feature)):
@@ -204,7 +211,7 @@ class NetworkClient:
     def next_head(self, message: Message, body: Body) -> bytes:
         """Encodes a message as the next request."""
         message.id = self._last_id + 1
-        if self.has_key and isinstance(message, Produce | ProduceIf | RestoreRecords):
+        if self.has_key and isinstance(message, _BATCHES):
             message.body_crc = body_crc(body)
         return encode(message)
 
@@ -309,7 +316,7 @@ class NetworkClient:
         if progress.sent_at <= progress.received_at:
             return progress.received_at
         # The machine of a frozen node still takes small requests.
-        unanswered_bytes = sum(one.size for one in self.requests.values() if one.address == address)
+        unanswered_bytes = self.in_flight_bytes.get(address, 0)
         return progress.sent_at if unanswered_bytes >= SLOW_UPLOAD_MIN else progress.received_at
 
     def _extend(self, request: InFlightRequest, moved_at: float, now: float) -> bool:
@@ -318,7 +325,8 @@ class NetworkClient:
         request.last_id_when_due = request.last_id_when_due or self._last_id
         is_overtaken = self._answered_ids.get(request.address, 0) > request.last_id_when_due
         deadline = moved_at + max(request.timeout, SLOW_LINK_PAUSE)
-        if is_overtaken or deadline <= now:
+        may_be_queued = isinstance(request.message, _BATCHES) and now < request.sent_at + QUEUED_BATCH_MAX
+        if (is_overtaken and not may_be_queued) or deadline <= now:
             self._slow_nodes.on_overdue(request.address, now)
             deadline = now
         deadline = max(deadline, now + allowance)
@@ -356,6 +364,8 @@ class NetworkClient:
             left = self.in_flight_counts[request.address] - 1
             if left:
                 self.in_flight_counts[request.address] = left
+                self.in_flight_bytes[request.address] -= request.size
             else:
                 del self.in_flight_counts[request.address]
+                del self.in_flight_bytes[request.address]
         return request

@@ -1,7 +1,7 @@
 """Sends the batches of one partition, in order and each exactly once.
 
 A batch gets its sequence when it is first sent. At most `MAX_IN_FLIGHT` batches are unacknowledged, and every
-attempt to send a batch has the same bytes.
+attempt to send a batch has the same bytes. On a slow link, `send_window` allows fewer.
 
 =============== ============================================================ ===========================================
 answer          meaning                                                      effect
@@ -46,7 +46,7 @@ misfit. It leaves the copies that may still be on their way to its successor: se
 
 from __future__ import annotations
 
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Callable
 from math import inf
 from typing import Literal
@@ -64,6 +64,7 @@ from zbroker.client.producer.late_attempts import LateAttempts
 from zbroker.client.producer.lost_records import DISK_WENT_BACK, LEADER_FAILED, warn_if_not_restored, warn_of_loss
 from zbroker.client.producer.misfits import misfit_errors
 from zbroker.client.producer.producer_identity import ProducerIdentity
+from zbroker.client.producer.send_window import SMALL_BATCH_MAX, SendWindow
 from zbroker.client.producer.stalled_partitions import StalledPartitions
 from zbroker.client.producer.transaction_manager import TransactionManager
 from zbroker.client.records import TopicPartition
@@ -139,6 +140,7 @@ class SenderContext:
             )  # fmt: skip
         self.identity = self.transactions or ProducerIdentity(network, metadata, random)
         self.stalled = StalledPartitions(metadata)
+        self.windows: defaultdict[Address, SendWindow] = defaultdict(SendWindow)
         self.finished: list[ProducerBatch] = []
         """Batches that have their outcome since the last `ProducerLoop.after_step`, in order."""
         self._slowed_at = -inf
@@ -327,11 +329,18 @@ class Sender:
             self.unsent
             and (not self.unacked or self._next_send_order - self.unacked[0].send_order < window)
             and self._context.network.free_slots(address) > 0
+            and (not self.unacked or self._has_room_for(self.unsent[0], address, now))
         ):
             batch = self.unsent.popleft()
             self._number(batch)
             self.unacked.append(batch)
             self._send(batch, address, now)
+
+    def _has_room_for(self, batch: ProducerBatch, address: Address, now: float) -> bool:
+        """Returns whether the link to the leader takes a further batch."""
+        if batch.size <= SMALL_BATCH_MAX or self._context.acks() == "none":
+            return True
+        return self._context.network.in_flight_bytes.get(address, 0) < self._context.windows[address].size(now)
 
     def _window(self) -> int:
         """Returns how many batches may be in flight. Without sequences, later ones would overtake a refused batch."""
@@ -372,6 +381,8 @@ class Sender:
         def answered(request: InFlightRequest, outcome: ReplyOrError, _body: Body, at: float) -> None:
             if self._requests.get(batch) is request:
                 del self._requests[batch]
+                if isinstance(outcome, messages.ProduceReply):
+                    self._context.windows[address].on_acknowledged(request.size, at)
                 self._on_reply(batch, outcome, at)
 
         message = self._new_request()

@@ -19,7 +19,7 @@ from zbroker._system.node_support import HAS_PRODUCTION_NODE
 from zbroker._util.dns import is_numeric
 from zbroker._util.zmq_calls import MORE, NOBLOCK, send
 from zbroker.broker.cluster.pauses import ALLOWANCE_MAX_MS
-from zbroker.broker.interfaces import KEY_ADVICE
+from zbroker.broker.interfaces import KEY_ADVICE, PeerLane
 from zbroker.node.listeners.zeromq import COPY_MAX
 from zbroker.node.peers.failure_detector import FailureDetector, PeerEvent, Probe
 from zbroker.node.peers.peer_address import PeerAddress
@@ -30,7 +30,8 @@ from zbroker.units import Address
 
 Lane = Literal["control", "data"]
 LANES: tuple[Lane, ...] = get_args(Lane)
-PORT_OFFSETS: dict[Lane, int] = {"control": 2, "data": 3}
+"""The lanes that a node receives. It takes `bulk` for `data`."""
+PORT_OFFSETS: dict[PeerLane, int] = {"control": 2, "data": 3, "bulk": 3}
 """The offset of each lane's port from the node's base port."""
 
 QUEUE_MAX = 1000
@@ -79,7 +80,7 @@ class PeerSender:
         self._failed_handshakes = 0
         self._mechanisms_differ = False
         self._reconnect_at: int | None = None
-        self._stuck_since: dict[Lane, float] = {}
+        self._stuck_since: dict[PeerLane, float] = {}
         self.address = address
         self._peer_address = PeerAddress(address)
         self._events: list[PeerEvent] = []
@@ -93,8 +94,8 @@ class PeerSender:
         self._resolve_error = ""
         """Why the peer's name could not be resolved; empty if it was."""
         self._resolve_at: int | None = None
-        self._endpoints: dict[Lane, str] = {}
-        self._pushes: dict[Lane, zmq.Socket[bytes]] = {lane: _open_push(context) for lane in LANES}
+        self._endpoints: dict[PeerLane, str] = {}
+        self._pushes: dict[PeerLane, zmq.Socket[bytes]] = {lane: _open_push(context) for lane in PORT_OFFSETS}
         self._monitor = _open_monitor(context, self._pushes["control"])
         self._monitor_fd = int(self._monitor.get(zmq.FD))
         selector.register(self._monitor_fd, selectors.EVENT_READ, self._on_monitor)
@@ -123,7 +124,7 @@ class PeerSender:
         if chosen != self.address:
             self.set_address(chosen)
 
-    def send(self, lane: Lane, frames: Sequence[Buffer], allowance: int = 0) -> bool:
+    def send(self, lane: PeerLane, frames: Sequence[Buffer], allowance: int = 0) -> bool:
         """Sends a message, whose frames must not change afterwards. Returns False if the lane has no room for it."""
         push = self._pushes[lane]
         last = len(frames) - 1
@@ -143,7 +144,7 @@ class PeerSender:
             self._stuck_since.pop(lane, None)
         return True
 
-    def _on_stuck(self, lane: Lane, limit_s: float) -> None:
+    def _on_stuck(self, lane: PeerLane, limit_s: float) -> None:
         now = time.monotonic()
         if self._key is not None and self._connected_host and now > self._stuck_since.setdefault(lane, now) + limit_s:
             self._connect(self._connected_host)
@@ -240,7 +241,7 @@ class PeerSender:
     # Within ---
 
     def _connect(self, host: str) -> None:
-        """Connects both lanes to a numeric address. Messages queued for the old address are dropped."""
+        """Connects all lanes to a numeric address. Messages queued for the old address are dropped."""
         self._disconnect()
         self._connected_host = host
         self._stuck_since.clear()
@@ -285,7 +286,7 @@ class PeerSender:
             is_hopeful = event == CLOSED and self._failed_handshakes < CLOSED_MAX
             self._reconnect_at = now + (RECONNECT_MS // 2 if is_hopeful else RECONNECT_MAX_MS)
 
-    def _is_open(self, lane: Lane) -> bool:
+    def _is_open(self, lane: PeerLane) -> bool:
         """Whether a message can be sent now. The monitor may still report a connection that `_connect` has closed.
 
         The query also makes the socket notice a new connection at once; a send alone checks only once a millisecond.

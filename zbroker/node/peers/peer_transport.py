@@ -1,8 +1,10 @@
 """The connections between nodes: one PULL socket per lane for incoming messages, and a `PeerSender` per peer.
 
 There are two lanes, so that a gigabyte of records never delays a heartbeat: `control` on the base port + 2, and `data`
-on the base port + 3. Only the reactor's thread may use this module. The broker decides what the messages mean, whom to
-send them to, and what follows from a dead peer.
+on the base port + 3. A sender has a third lane, `bulk`: a second connection to the port of `data`.
+
+Only the reactor's thread may use this module. The broker decides what the messages mean, whom to send them to, and what
+follows from a dead peer.
 """
 
 from __future__ import annotations
@@ -19,6 +21,7 @@ import zmq
 
 from zbroker._system.waiting import InnerSelector
 from zbroker._util.zmq_calls import NOBLOCK, POLLIN, poll
+from zbroker.broker.interfaces import PeerLane
 from zbroker.node.limits import descriptors
 from zbroker.node.listeners import bind_address
 from zbroker.node.listeners.acceptor import attach
@@ -175,13 +178,13 @@ class ZmqPeerTransport:
 
     # Messages ---
 
-    def send(self, node: str, lane: Literal["control", "data"], frames: Sequence[Buffer]) -> None:
+    def send(self, node: str, lane: PeerLane, frames: Sequence[Buffer]) -> None:
         """Sends a message, or drops it if the lane has no room. The frames must not change afterwards."""
         peer = self._peers.get(node)
         if self._key is not None:
             frames = [*frames, _checksum(frames)]
         if peer is None or not peer.send(lane, frames, self.allowance):
-            self.counters[f"{lane}_messages_dropped"] += 1
+            self.counters["control_messages_dropped" if lane == "control" else "data_messages_dropped"] += 1
 
     def receive(self, lane: Literal["control", "data"], limit: int, until_ns: float = inf) -> Iterator[list[Frame]]:
         """Up to `limit` received messages. Small frames are bytes; larger ones are views of libzmq's memory.

@@ -28,7 +28,7 @@ from copy import deepcopy
 from typing import Any, Literal, NamedTuple, Protocol
 
 from zbroker.broker.broker import Broker
-from zbroker.broker.interfaces import BrokerSettings, RequestContext
+from zbroker.broker.interfaces import BrokerSettings, PeerLane, RequestContext
 from zbroker.errors import ZBrokerError
 from zbroker.log.flushed_ends import SaveFlushedEnds
 from zbroker.log.journal.requests import JournalRequest, RemoveJournal, WriteFrame
@@ -594,7 +594,7 @@ class Process:
             self.connected[name] = other.process
             self.broker.on_link(name, "up", self.now)
 
-    def send(self, node: str, lane: Literal["control", "data"], frames: Sequence[Buffer]) -> None:
+    def send(self, node: str, lane: PeerLane, frames: Sequence[Buffer]) -> None:
         """`PeerTransport.send`."""
         self.cluster.observer.on_peer_message(self, node, lane, frames)
         turns = self._peer_addresses.get(node)

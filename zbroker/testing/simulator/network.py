@@ -28,9 +28,9 @@ from zbroker.testing.simulator.timeline import MS, SECOND, Timeline
 
 WAITING_MAX = 1000
 """Messages that wait at a sender while the link is cut."""
-REPLAYED_MAX = ("control", "data", "request")
+REPLAYED_MAX = ("control", "data", "bulk", "request")
 """Lanes on which messages may arrive late."""
-DOUBLED = ("control", "data")
+DOUBLED = ("control", "data", "bulk")
 """Lanes on which messages may arrive twice."""
 LATE_MAX = 3 * SECOND
 SEGMENTS_QUEUED = 3

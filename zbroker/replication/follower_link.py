@@ -1,0 +1,241 @@
+"""The way from this node's leaders to one other node: what is in flight, how fast it arrives, and whose turn is next.
+
+====== =================================================== ======= ====================================================
+kind   what it is                                          lane    is sent
+====== =================================================== ======= ====================================================
+live   new batches, up to `LIVE_BYTES_MAX` of a partition  `data`  at once
+bulk   new batches of a partition that has more            `bulk`  within the window; partitions take turns
+copy   committed batches, for a follower that is behind    by size two at a time; a third of the time while bulk waits
+====== =================================================== ======= ====================================================
+
+Each lane is a TCP connection of its own, so a live batch never waits for the end of a large batch. The speed is taken
+from the followers' acknowledgements, so it is that of the slowest part: either machine's cable, or the follower's disk.
+All times are monotonic ms.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from math import exp
+from typing import Protocol
+
+import msgspec
+
+from zbroker.protocol.batch import Buffer
+from zbroker.protocol.peer_messages import AppendEntries, AppendEntriesReply
+
+NEVER = -1_000_000
+LIVE_BYTES_MAX = 16 << 10
+"""Bytes that one partition may have in flight on the lane for live batches."""
+WINDOW_MS, WINDOW_MIN = 250, 256 << 10
+"""The window is what the link carries in this time, and at least so many bytes."""
+SPEED_MS = 3000
+"""The time constant with which older measurements of the speed fade."""
+FULL_FOR_MS = 1000
+"""How long a link counts as full after bulk has waited for it."""
+COPIES_MAX, COPY_BYTES_MAX = 2, 512 << 10
+"""Copies in flight, and the bytes of each. The follower writes a copy while the next copy is on its way."""
+COPY_REST_FACTOR = 2
+"""While bulk waits, a pause follows each copy: so many times as long as the copy took."""
+SPEED_MIN, SILENCE_MAX_MS = 32, 10_000
+"""A lane's silence is put down to its queue for as long as that takes at so many bytes a ms, up to this time."""
+OVERTAKEN_MS = 1000
+"""An append is not in the queue any more once an append has arrived that was sent so much later."""
+SLOW_FACTOR = 3
+"""How many times faster another link must be for a link to be slow. TCP shares a full cable only roughly."""
+TOO_SLOW_FOR_MS = 5000
+"""How long a node that was too slow has to keep up with all partitions before it is in sync again."""
+
+
+class SendAppendEntries(Protocol):
+    """Sends to a follower; may be lost without a word, and may arrive late or after later ones were lost."""
+
+    def __call__(self, node: str, message: AppendEntries, batches: Sequence[Buffer], is_bulk: bool, /) -> None: ...
+
+
+class SendAppendEntriesReply(Protocol):
+    """Answers the leader; as unreliable."""
+
+    def __call__(self, message: AppendEntriesReply) -> None: ...
+
+
+class Waiter(Protocol):
+    """The leader of a partition, which waits for its turn."""
+
+    def on_link_free(self, node: str, now: int) -> None:
+        """Sends the next append to a node."""
+
+
+class Append(msgspec.Struct, gc=False):
+    """Batches in flight, which end at the offset `end`."""
+
+    end: int
+    size: int
+    sent_at: int
+    is_bulk: bool
+    is_copy: bool
+
+
+class _Lane(msgspec.Struct):
+    """One connection.
+
+    Attributes:
+        size: the bytes in flight.
+        moved_at: when an append last arrived, or was sent into the empty lane.
+        arrived_until: when the append was sent that arrived last.
+    """
+
+    size: int = 0
+    moved_at: int = NEVER
+    arrived_until: int = NEVER
+
+
+class FollowerLink:
+    """The appends of all partitions to one node. Only `wake_waiting` calls a leader.
+
+    Attributes:
+        heard_at: when the node last answered for any partition.
+        first_write_at: when it last confirmed its first records of any partition.
+        too_slow_at: when it last lagged in any partition because it alone is slow.
+        allowance: ms that leaders wait longer for the node at present, because nodes are busy.
+        pauses_alone: the node is the only one that has paused lately.
+        copies: how many are being read, or in flight.
+        copies_yield: bulk waits for some link of this node. All of its links share its cable.
+        fastest_speed: the speed of this node's fastest link.
+    """
+
+    def __init__(self) -> None:
+        self.heard_at = self.first_write_at = self.too_slow_at = NEVER
+        self.allowance = 0
+        self.pauses_alone = False
+        self.copies = 0
+        self.copies_yield = False
+        self.fastest_speed = 0.0
+        self._live = _Lane()
+        self._bulk = _Lane()
+        self._waiting_bulk: dict[tuple[Waiter, str], None] = {}
+        self._waiting_copies: dict[tuple[Waiter, str], None] = {}
+        self._turn: Waiter | None = None
+        self._full_at = self._next_copy_at = self._counted_at = self._faded_at = NEVER
+        self._arrived_bytes = self._busy_ms = 0.0
+
+    # Speed ---
+
+    @property
+    def in_flight(self) -> int:
+        """The bytes that are sent and not yet written by the follower."""
+        return self._live.size + self._bulk.size
+
+    @property
+    def speed(self) -> float:
+        """The bytes that have lately arrived for each ms in which any were in flight."""
+        return self._arrived_bytes / (self._busy_ms + 1)
+
+    @property
+    def window(self) -> int:
+        """The bytes in flight from which on bulk waits."""
+        return max(WINDOW_MIN, int(self.speed * (WINDOW_MS + self.allowance)))
+
+    @property
+    def copy_size(self) -> int:
+        """The bytes to read for one copy."""
+        return min(COPY_BYTES_MAX, self.window // COPIES_MAX)
+
+    def is_full(self, now: int) -> bool:
+        """Returns whether bulk has lately waited for the link."""
+        return now - self._full_at < FULL_FOR_MS
+
+    def is_too_slow(self, now: int) -> bool:
+        """Returns whether the node has left an ISR because it alone is slow, and has not sustained the flow since."""
+        return now - self.too_slow_at < TOO_SLOW_FOR_MS
+
+    def is_far_slower_than(self, speed: float) -> bool:
+        """Returns whether the link is slow beside another link, even if a large batch is just about to arrive."""
+        at_best = self._arrived_bytes + min(self.in_flight, COPY_BYTES_MAX)
+        return SLOW_FACTOR * at_best < speed * self._busy_ms
+
+    def explains_wait(self, oldest: Append | None, now: int) -> bool:
+        """Returns whether a moving queue explains why an append has not arrived; None: why bulk is not sent."""
+        lane = self._bulk if oldest is None or oldest.is_bulk else self._live
+        if lane.size <= LIVE_BYTES_MAX or (oldest is not None and lane.arrived_until > oldest.sent_at + OVERTAKEN_MS):
+            return False
+        return now - lane.moved_at < min(lane.size // SPEED_MIN, SILENCE_MAX_MS)
+
+    def on_tick(self, now: int) -> None:
+        """Lets older measurements fade, and notes whether bulk waits."""
+        self._count_time(now)
+        kept = exp((self._faded_at - now) / SPEED_MS)
+        self._faded_at = now
+        self._arrived_bytes *= kept
+        self._busy_ms *= kept
+        if self._waiting_bulk:
+            self._full_at = now
+
+    def _count_time(self, now: int) -> None:
+        if now > self._counted_at:
+            if self._live.size or self._bulk.size:
+                self._busy_ms += now - self._counted_at
+            self._counted_at = now
+
+    # What is in flight ---
+
+    def on_sent(self, append: Append) -> None:
+        """Counts an append as in flight."""
+        lane = self._bulk if append.is_bulk else self._live
+        if not lane.size:
+            self._count_time(append.sent_at)
+            lane.moved_at = append.sent_at
+        lane.size += append.size
+
+    def on_arrived(self, append: Append, now: int) -> None:
+        """Counts an append that the follower has written."""
+        lane = self._bulk if append.is_bulk else self._live
+        if lane.size == append.size:
+            self._count_time(now)
+        lane.size -= append.size
+        lane.moved_at = now
+        lane.arrived_until = append.sent_at
+        self._arrived_bytes += append.size
+        if append.is_copy:
+            self.copies -= 1
+            if append.is_bulk:
+                self._next_copy_at = now + COPY_REST_FACTOR * (now - append.sent_at)
+
+    def forget(self, append: Append) -> None:
+        """Frees the room of an append whose session has ended."""
+        lane = self._bulk if append.is_bulk else self._live
+        lane.size -= append.size
+        self.copies -= append.is_copy
+
+    # Turns ---
+
+    def admit(self, waiter: Waiter, node: str, now: int, *, is_copy: bool) -> bool:
+        """Returns whether a leader may send one append of bulk, or read one copy. If not, it is called in its turn."""
+        waiting = self._waiting_copies if is_copy else self._waiting_bulk
+        if (waiting and waiter is not self._turn) or not self._has_room(now, is_copy):
+            waiting[waiter, node] = None
+            return False
+        self._turn = None
+        self.copies += is_copy
+        return True
+
+    def wake_waiting(self, now: int) -> None:
+        """Gives the waiting leaders their turns, while there is room."""
+        while self._waiting_bulk and self._has_room(now, is_copy=False):
+            self._wake_first(self._waiting_bulk, now)
+        while self._waiting_copies and self._has_room(now, is_copy=True):
+            self._wake_first(self._waiting_copies, now)
+
+    def _wake_first(self, waiting: dict[tuple[Waiter, str], None], now: int) -> None:
+        waiter, node = next(iter(waiting))
+        del waiting[waiter, node]
+        self._turn = waiter
+        waiter.on_link_free(node, now)
+        self._turn = None
+
+    def _has_room(self, now: int, is_copy: bool) -> bool:
+        if not is_copy:
+            return self._bulk.size < self.window
+        if self.copies_yield:
+            return not self.copies and now >= self._next_copy_at
+        return self.copies < COPIES_MAX
