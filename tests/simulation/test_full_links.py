@@ -86,7 +86,7 @@ class Lan(Scenario):
     def limit(self, mbit, *names):
         self.cluster.network.bandwidths.update(dict.fromkeys(names, mbit * MBIT))
 
-    def place(self, *nodes):
+    def move_to(self, *nodes):
         """Moves all partitions of `bulk`, and waits until the first node leads them."""
         self.invariants.all_keep_up = False
         for number in range(self.partitions):
@@ -119,12 +119,12 @@ def test_an_import_fills_the_links_and_delays_no_sensor(partitions, size):
     importer = Importer(lan, size=size)
     lan.cluster.run(5)
     assert lan.rates(6, importer)[0] > 8
-    assert lan.longest_wait() < (0.25 if size > 16_384 else 1)
+    assert lan.longest_wait() < 0.25
 
 
 def test_a_producer_has_more_in_flight_on_a_faster_link():
     lan = Lan(10, 2)
-    lan.place("n1", "n2", "n3")
+    lan.move_to("n1", "n2", "n3")
     importer = Importer(lan)
     lan.cluster.run(3)
     assert importer.in_flight <= 5
@@ -135,7 +135,7 @@ def test_a_producer_has_more_in_flight_on_a_faster_link():
 @pytest.mark.usefixtures("released")
 def test_released_importers_share_a_full_leader_and_nothing_is_sent_twice():
     lan = Lan(10, 2)
-    lan.place("n1", "n2", "n3")
+    lan.move_to("n1", "n2", "n3")
     lan.limit(100, "n2", "n3")
     lan.invariants.all_keep_up = True
     importers = [Importer(lan, request_timeout=4) for _ in range(3)]
@@ -164,7 +164,7 @@ def test_a_batch_that_takes_longer_than_the_lag_limit_drops_nobody():
 @pytest.mark.parametrize(("acks", "size"), [("all", 100_000), ("leader", 10_000)])
 def test_a_follower_that_alone_is_slow_leaves_until_it_sustains_the_flow(acks, size):
     lan = Lan(100, 3)
-    lan.place("n1", "n2", "n3")
+    lan.move_to("n1", "n2", "n3")
     lan.limit(3, "n3")
     importer = Importer(lan, 6, size=size, acks=acks)
     lan.cluster.run(7)
@@ -191,7 +191,7 @@ def test_a_slow_follower_stays_if_min_insync_needs_it():
 def test_a_follower_that_is_cut_off_during_an_import_leaves():
     lan = Lan(10, 1)
     leader, other = (name for name in lan.cluster.names if name != lan.controller.name)
-    lan.place(leader, other, lan.controller.name)
+    lan.move_to(leader, other, lan.controller.name)
     Importer(lan)
     lan.cluster.run(3)
     lan.cluster.network.cut(leader, other)
@@ -210,7 +210,7 @@ def test_bulk_that_was_lost_is_sent_again():
 
 def test_a_move_gives_way_to_an_import_and_still_advances():
     lan = Lan(100, 1, nodes=4)
-    lan.place("n1", "n2", "n3")
+    lan.move_to("n1", "n2", "n3")
     importer = Importer(lan)
     lan.cluster.run(2)
     lan.limit(10, *lan.cluster.names)

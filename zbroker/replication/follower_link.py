@@ -27,6 +27,8 @@ from zbroker.protocol.peer_messages import AppendEntries, AppendEntriesReply
 NEVER = -1_000_000
 LIVE_BYTES_MAX = 16 << 10
 """Bytes that one partition may have in flight on the lane for live batches."""
+CROWDED_LIVE_BYTES_MAX, CROWDED_DIVISOR = 2 << 10, 8
+"""The same while that lane holds more than such a part of the window, as in an import into hundreds of partitions."""
 WINDOW_MS, WINDOW_MIN = 250, 256 << 10
 """The window is what the link carries in this time, and at least so many bytes."""
 SPEED_MS = 3000
@@ -140,6 +142,12 @@ class FollowerLink:
     def copy_size(self) -> int:
         """The bytes to read for one copy."""
         return min(COPY_BYTES_MAX, self.window // COPIES_MAX)
+
+    def is_bulk(self, size: int) -> bool:
+        """Returns whether so many bytes in flight for one partition are too many for the live lane."""
+        if size <= CROWDED_LIVE_BYTES_MAX:
+            return False
+        return size > LIVE_BYTES_MAX or self._live.size > self.window // CROWDED_DIVISOR
 
     def is_full(self, now: int) -> bool:
         """Returns whether bulk has lately waited for the link."""

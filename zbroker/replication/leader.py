@@ -55,7 +55,7 @@ from zbroker.log.events import ReadDone
 from zbroker.log.log import Log
 from zbroker.protocol.batch import BatchHeader, Buffer
 from zbroker.protocol.peer_messages import METADATA_TOPIC_ID, AppendEntries, AppendEntriesReply
-from zbroker.replication.follower_link import LIVE_BYTES_MAX, FollowerLink, SendAppendEntries
+from zbroker.replication.follower_link import FollowerLink, SendAppendEntries
 from zbroker.replication.follower_progress import FollowerProgress
 from zbroker.replication.high_watermark import in_sync_offset, is_majority, majority_offset
 
@@ -579,7 +579,7 @@ class Leader:
 
     def _exceeds_live_lane(self, follower: FollowerProgress, size: int) -> bool:
         """Returns whether so many more bytes are bulk. The metadata log has only the lane of the heartbeats."""
-        return follower.in_flight_bytes + size > LIVE_BYTES_MAX and not self.settings.by_majority
+        return follower.link.is_bulk(follower.in_flight_bytes + size) and not self.settings.by_majority
 
     def _read_catch_up(self, follower: FollowerProgress) -> None:
         """Asks for what a follower that is behind needs next; `on_catch_up_read` sends it."""
