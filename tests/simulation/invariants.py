@@ -179,6 +179,11 @@ class Invariants(Observer):
                 f"safe-truncation: {process.name} is in the ISR {state.isr} of {copy.folder}, of which all below "
                 f"{ledger.end} is committed, and cut it to {cut}"
             )
+        if state is not None and state.elr.get(process.name) == process.machine.disk_id and not state.unclean:
+            raise InvariantViolated(
+                f"safe-truncation: {process.name} is eligible to lead {copy.folder}, of which all below {ledger.end} "
+                f"is committed, and cut it to {cut}"
+            )
 
     def _leader_at(self, process: Process, folder: str) -> Leader | None:
         broker = process.broker

@@ -121,7 +121,8 @@ class LeaderObserver(Observer):
             return
         self.checks["leader-answers answers"] += 1
         leader = self._leader_at(process, asked.folder)
-        if leader is not None and leader.elr and process.clock - asked.clock >= CONTROLLER_WAIT_US:
+        may_be_last_node = leader is not None and leader.elr and leader.followers.keys().isdisjoint(leader.elr)
+        if may_be_last_node and process.clock - asked.clock >= CONTROLLER_WAIT_US:
             return  # only a controller could have told it, and none has answered
         if leader is None or leader.epoch < asked.epoch:
             raise InvariantViolated(

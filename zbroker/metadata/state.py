@@ -53,7 +53,7 @@ from zbroker.metadata.records import (
     VoterReplacementChanged,
     VotersChanged,
 )
-from zbroker.protocol.features import FEATURE_LEVEL
+from zbroker.protocol.features import FEATURE_LEVEL, LINKS_LEVEL
 from zbroker.protocol.messages import Ancestor, ClusterEvent, ProtobufSchema, TopicSchema, User
 from zbroker.topics import TopicSettings, is_bookkeeping
 
@@ -84,8 +84,8 @@ class PartitionState(msgspec.Struct):
     Attributes:
         replicas: the nodes with a replica, the preferred leader first.
         isr: the in-sync replicas, which have all committed records; never empty once there was a leader.
-        elr: eligible leader replicas (KIP-966), as disk ids by node name. They left the ISR when they stopped, but may
-            lead all the same: since then fewer than `min_insync` replicas were in sync, so nothing was committed.
+        elr: eligible leader replicas (KIP-966), as disk ids by node name. They have left the ISR, but may lead all the
+            same: since then fewer than `min_insync` replicas were in sync, so nothing was committed.
         unclean: whether the leader may lack committed records.
         version: grows with each change. A leader that proposes a new ISR names the version that it knows.
         target: the replicas after the move, while the partition moves.
@@ -480,7 +480,8 @@ class ClusterState:
         assert partition.leader is not None, "a leader confirms"
         partition.last_known_isr = self._disk_ids(partition.isr)
         partition.unverified = [node for node in partition.unverified if node not in record.verified]
-        partition.elr = {node: disk for node, disk in partition.elr.items() if not self.is_up(node)}
+        if self.feature_level < LINKS_LEVEL:
+            partition.elr = {node: disk for node, disk in partition.elr.items() if not self.is_up(node)}
         self.changed_partitions.add(record.topic_id, record.partition)
 
     def _unclean_recovery_started(self, record: UncleanRecoveryStarted) -> None:

@@ -123,6 +123,7 @@ ADDED: dict[str, int] = {
     "ProtobufSchema": 11,
     "SchemaChanged.protobuf": 11,
     "TopicState.protobuf": 11,
+    "ChangeIsr.ineligible": LINKS_LEVEL,
 }
 """The level of everything that was added since: of a struct by its name, and of a field as `Struct.field`."""
 

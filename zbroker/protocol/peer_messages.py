@@ -428,6 +428,7 @@ class ChangeIsr(PeerMessage, tag="change_isr"):
         version: version of the partition's metadata that the leader knows.
         isr: the new in-sync replicas: each node's incarnation by its name.
         verified: unverified members of the ISR that have caught up with the leader in that incarnation.
+        ineligible: followers that have to discard committed records and copy them again, so must not be in the ELR.
     """
 
     topic_id: str
@@ -436,6 +437,7 @@ class ChangeIsr(PeerMessage, tag="change_isr"):
     version: OptionalOffset
     isr: dict[str, Incarnation]
     verified: list[str] = []
+    ineligible: list[str] = []
 
 
 class ReplaceLeader(PeerMessage, tag="replace_leader"):

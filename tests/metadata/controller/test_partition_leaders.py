@@ -509,6 +509,7 @@ class AnyDecisions(RuleBasedStateMachine):
         request = ChangeIsr(
             topic_id=topic_id, partition=number, epoch=partition.epoch, version=version,
             isr={node: self.starts.get(node, 0) for node in wanted},
+            ineligible=data.draw(st.lists(st.sampled_from(partition.replicas), max_size=1)),
         )  # fmt: skip
         self.decide(
             lambda: partition_leaders.change_isr(self.state, partition.leader or "a", request), of=(topic_id, number)

@@ -5,11 +5,14 @@ Owns which of these requests are not answered yet. Never decides which replicas 
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Callable, Collection, Mapping
 
 from zbroker.broker.cluster.controller_channel import ControllerChannel, OnResult
 from zbroker.broker.partitions.partition import Partition
+from zbroker.protocol.features import LINKS_LEVEL
 from zbroker.protocol.peer_messages import ChangeIsr, ReplaceLeader
+from zbroker.replication.follower_progress import FollowerProgress
+from zbroker.replication.leader import Leader
 
 Leadership = tuple[str, int, int]
 """Topic id, partition, leader epoch."""
@@ -18,7 +21,10 @@ Leadership = tuple[str, int, int]
 class IsrManager:
     """One node's requests."""
 
-    def __init__(self, node: str, incarnation: int, controller_channel: ControllerChannel) -> None:
+    def __init__(
+        self, node: str, incarnation: int, controller_channel: ControllerChannel, feature_level: Callable[[], int]
+    ) -> None:
+        self._feature_level = feature_level
         self._node, self._incarnation = node, incarnation
         self._controller_channel = controller_channel
         self._confirming: set[Leadership] = set()
@@ -35,26 +41,32 @@ class IsrManager:
         leader, epoch = partition.leader, partition.replica.epoch
         leadership = (partition.topic_id, partition.number, epoch)
         if leader is not None and partition.state in ("open", "stopping"):
-            leader_and_isr = partition.replica.leader_and_isr
             wanted = leader.isr_to_propose(eligible, now)
             if wanted is not None:
                 self._change_isr(partition, wanted, lambda _: partition.on_isr_answer(epoch), now)
-            elif (
-                partition.isr_unconfirmed
-                and leader.proposed is None
-                and leader_and_isr is not None
-                and leadership not in self._confirming
-                and all(map(leader.has_caught_up, leader_and_isr.unverified))
-            ):
-                # The ISR has become smaller, or a member has restarted. The leader confirms the ISR by proposing it.
-                self._confirming.add(leadership)
-                isr = leader_and_isr.isr
-                verified = leader_and_isr.unverified
-                self._change_isr(partition, isr, lambda _: self._confirming.discard(leadership), now, verified)
+            elif leader.proposed is None and leadership not in self._confirming:
+                self._confirm_isr(partition, leader, leadership, now)
         if partition.replica.has_resigned and leadership not in self._resigning:
             self._resigning.add(leadership)
             request = ReplaceLeader(topic_id=partition.topic_id, partition=partition.number, epoch=epoch)
             self._controller_channel.ask(request, lambda _: self._resigning.discard(leadership), now)
+
+    def _confirm_isr(self, partition: Partition, leader: Leader, leadership: Leadership, now: int) -> None:
+        """Proposes the present ISR if it has shrunk, a member has restarted, or a follower has to leave the ELR."""
+        appointed = partition.replica.leader_and_isr
+        if appointed is None:
+            return
+        is_due = partition.isr_unconfirmed and all(map(leader.has_caught_up, appointed.unverified))
+        if is_due or any(node in self._ineligible(leader.followers) for node in leader.elr):
+            self._confirming.add(leadership)
+            verified = appointed.unverified if is_due else ()
+            self._change_isr(partition, appointed.isr, lambda _: self._confirming.discard(leadership), now, verified)
+
+    def _ineligible(self, followers: Mapping[str, FollowerProgress]) -> list[str]:
+        """Returns the followers that wait for permission to discard committed records."""
+        if self._feature_level() < LINKS_LEVEL:
+            return []
+        return [node for node, follower in followers.items() if follower.needs_resync]
 
     def _change_isr(
         self, partition: Partition, isr: Collection[str], on_result: OnResult, now: int, verified: Collection[str] = ()
@@ -64,6 +76,6 @@ class IsrManager:
         members[self._node] = self._incarnation
         request = ChangeIsr(
             topic_id=partition.topic_id, partition=partition.number, epoch=partition.replica.epoch,
-            version=partition.version, isr=members, verified=list(verified),
+            version=partition.version, isr=members, verified=list(verified), ineligible=self._ineligible(followers),
         )  # fmt: skip
         self._controller_channel.ask(request, on_result, now)

@@ -439,7 +439,7 @@ class Partition:
         """Calls `on_confirmed` once it is known whether this node leads the partition, later than now.
 
         An eligible replica outside the ISR may have been elected too, and only the controller knows. If there is none
-        to ask, the node answers all the same: the last node that is left of a cluster can still be read.
+        to ask, the node answers only if all eligible replicas were down: the last node of a cluster can still be read.
 
         Args:
             timeout: ms after which it is told that this cannot be known.
@@ -449,8 +449,9 @@ class Partition:
             on_confirmed(self.not_leader_error())
             return
 
-        def on_caught_up(_: ZBrokerError | None) -> None:
-            on_confirmed(None if self._still_leads(leader) else self.not_leader_error())
+        def on_caught_up(error: ZBrokerError | None) -> None:
+            doubt = None if leader.followers.keys().isdisjoint(leader.elr) else error
+            on_confirmed(doubt if self._still_leads(leader) else self.not_leader_error())
 
         def on_isr_confirmed(error: ZBrokerError | None) -> None:
             if error is None and leader.elr and timeout > READ_INDEX_MS:

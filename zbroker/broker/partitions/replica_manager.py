@@ -106,7 +106,9 @@ class ReplicaManager:
         self._cleaner_scheduler = CleanerScheduler()
         self.checkpoints = CheckpointScheduler(storage, settings.incarnation, settings.checkpoint_round)
         self.checkpoints.add(quorum.replica.log, partial(_metadata_needed_below, quorum))
-        self._isr_manager = IsrManager(settings.node, settings.incarnation, controller_channel)
+        self._isr_manager = IsrManager(
+            settings.node, settings.incarnation, controller_channel, lambda: quorum.cluster_state.feature_level
+        )
         self._subscribed: dict[Partition, None] = {}
         """Partitions that may have subscribers."""
         self._deleting_folders: set[str] = set()

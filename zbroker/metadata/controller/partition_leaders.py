@@ -9,6 +9,8 @@ Every function is pure, as in `topic_lifecycle`. The rules:
 - A drained node leads only partitions that no other node can lead.
 - The last replica in the ISR stays there, even if it is dead. A replica that left the ISR before it may lead in its
   place if nothing was committed since (the ELR). So after a stop of all nodes, any of them can start first.
+- From `LINKS_LEVEL` on, that also holds for a replica that left for lag or silence. It stays in the ELR while it follows
+  the leader, unless the leader reports that it has to copy the log again.
 - From feature level 6 on, neither the ELR nor an in-sync replica that has restarted is chosen here: its disk may have
   lost records. If no other replica is up, the ISR stays as it is, and `log_comparison` elects the leader.
 - A node that stopped uncleanly leaves the ISR of topics without `fsync: always`. If no replica is left in the ISR,
@@ -22,7 +24,7 @@ Every function is pure, as in `topic_lifecycle`. The rules:
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from typing import Literal
 
 from zbroker.errors import InvalidRequest, NotLeader, StaleEpoch
@@ -41,6 +43,7 @@ from zbroker.metadata.records import (
     NodeRegistered,
 )
 from zbroker.metadata.state import ClusterState, PartitionState, cannot_commit
+from zbroker.protocol.features import LINKS_LEVEL
 from zbroker.protocol.peer_messages import ChangeIsr, RegisterNode, ReplaceLeader
 
 Reason = Literal["gone", "silent", "stopped", "stalled"]
@@ -163,10 +166,11 @@ def _on_disk_replaced(
     if partition.isr == [node]:
         return [_elect_from_elr(state, ref, [node], _new_elr(ref, [node]), disk=had_disk)]
     isr = _without(partition.isr, node)
+    elr = _lasting_elr(state, ref, isr, ineligible=[node])
     if partition.leader not in (node, None):
-        return _change_isr(ref, isr)
+        return _change_isr(ref, isr, elr=elr)
     up = [each for each in isr if _can_lead(state, partition, each)]
-    return [_change_leader(ref, choose_leader(state, partition, up, load), isr)]
+    return [_change_leader(ref, choose_leader(state, partition, up, load), isr, elr=elr)]
 
 
 def fence_node(state: ClusterState, node: str, reason: Reason, after_ms: int = -1) -> list[MetadataRecord]:
@@ -174,11 +178,12 @@ def fence_node(state: ClusterState, node: str, reason: Reason, after_ms: int = -
     if not state.is_up(node):
         return []
     records: list[MetadataRecord] = [NodeFenced(node, state.nodes[node].incarnation, reason, after_ms)]
+    may_be_eligible = reason in ("gone", "stopped") or state.feature_level >= LINKS_LEVEL
     load = leaderships(state)
     for ref in _replicas_on(state, node):
         _, _, partition = ref
         isr = _without(partition.isr, node) or partition.isr
-        elr = _new_elr(ref, isr, stopped=node if reason in ("gone", "stopped") else None)
+        elr = _new_elr(ref, isr, leaving=[node] if may_be_eligible else [])
         if partition.leader == node:
             up = [each for each in isr if each != node and _can_lead(state, partition, each)]
             if up:
@@ -193,17 +198,22 @@ def fence_node(state: ClusterState, node: str, reason: Reason, after_ms: int = -
     return records
 
 
-def _new_elr(ref: PartitionRef, isr: Sequence[str], *, stopped: str | None = None) -> list[str]:
-    """The eligible leader replicas (ELR) for a new ISR; `stopped` is a node whose process has ended."""
+def _new_elr(ref: PartitionRef, isr: Sequence[str], *, leaving: Collection[str] = ()) -> list[str]:
+    """Returns the eligible leader replicas (ELR) for a new ISR. `leaving` nodes are added if they were in sync."""
     topic, _, partition = ref
     if not cannot_commit(topic, isr):
         return []
-    was_in_sync = stopped in partition.isr and partition.needed_disk is None
-    return [
-        node
-        for node in partition.replicas
-        if node not in isr and (node in partition.elr or (node == stopped and was_in_sync))
-    ]
+    added = [node for node in leaving if node in partition.isr and partition.needed_disk is None]
+    return [node for node in partition.replicas if node not in isr and (node in partition.elr or node in added)]
+
+
+def _lasting_elr(
+    state: ClusterState, ref: PartitionRef, isr: Sequence[str], *, ineligible: Collection[str] = ()
+) -> list[str]:
+    """Returns the ELR after a change that fences no node. Below `LINKS_LEVEL`, such a change empties the ELR."""
+    if state.feature_level < LINKS_LEVEL:
+        return []
+    return [node for node in _new_elr(ref, isr, leaving=ref[2].isr) if node not in ineligible]
 
 
 def _elect_from_elr(
@@ -258,12 +268,15 @@ def change_isr(state: ClusterState, leader: str, request: ChangeIsr) -> list[Met
             f"not {leader} under {epoch}"
         )
     wanted = sorted(request.isr)
+    elr = _lasting_elr(state, ref, wanted, ineligible=request.ineligible)
     # A leader may lose its power, and its unflushed records, before it learns that the ISR has shrunk. So a replica
     # stays in the last known ISR until the leader confirms the version without it.
     may_lose = unclean_recovery.may_lose_committed(state, topic)
     if version in (partition.version, partition.version - 1) and wanted == sorted(partition.isr):
         if may_lose and version != partition.version:
             return []
+        if not partition.elr.keys().isdisjoint(request.ineligible):
+            return [IsrChanged(topic.topic_id, number, wanted, elr)]
         verified = [
             node
             for node in partition.unverified
@@ -279,7 +292,7 @@ def change_isr(state: ClusterState, leader: str, request: ChangeIsr) -> list[Met
             raise StaleEpoch(f"{node} is not up, or not in the start that {leader} knows")
     if may_lose and not set(partition.isr) <= set(wanted):
         return _change_isr(ref, wanted)
-    return [*_change_isr(ref, wanted), *_confirm_isr(state, ref, wanted)]
+    return [*_change_isr(ref, wanted, elr=elr), *_confirm_isr(state, ref, wanted)]
 
 
 def _confirm_isr(
@@ -289,7 +302,7 @@ def _confirm_isr(
     topic, number, partition = ref
     now = {node: state.nodes[node].disk_id for node in isr}
     lacking = unclean_recovery.may_lose_committed(state, topic) and now | partition.last_known_isr != now
-    if not (lacking or verified or unclean_recovery.has_live_elr(state, partition)):
+    if not (lacking or verified or unclean_recovery.has_expiring_elr(state, partition)):
         return []
     return [IsrConfirmed(topic.topic_id, number, list(verified))]
 
@@ -316,7 +329,7 @@ def move_leader_off(
     ]
     if partition.leader != node or not others:
         return []
-    return [_change_leader(ref, choose_leader(state, partition, others, load), partition.isr)]
+    return [_hand_over(state, ref, choose_leader(state, partition, others, load))]
 
 
 def replace_leader(state: ClusterState, node: str, request: ReplaceLeader) -> list[MetadataRecord]:
@@ -332,7 +345,7 @@ def replace_leader(state: ClusterState, node: str, request: ReplaceLeader) -> li
         # The leader may have found damage that its report did not show. `log_comparison` decides again.
         return [_change_leader(ref, None, partition.isr, elr=list(partition.elr))]
     leader = choose_leader(state, partition, up, avoid=partition.leader)
-    return [_change_leader(ref, leader, partition.isr)]
+    return [_hand_over(state, ref, leader)]
 
 
 def elect_preferred_leaders(state: ClusterState) -> list[LeaderChanged]:
@@ -346,7 +359,7 @@ def elect_preferred_leaders(state: ClusterState) -> list[LeaderChanged]:
             continue
         in_sync = first in partition.isr and _can_lead(state, partition, first)
         if leader != first and in_sync and first not in state.drained:
-            records.append(_change_leader(ref, first, partition.isr))
+            records.append(_hand_over(state, ref, first))
         elif leader in state.drained:
             records += move_leader_off(state, ref, leader, load, allow_drained=False)
     return records
@@ -397,6 +410,12 @@ def choose_leader(
     if leader is not None:
         counts[leader] += 1
     return leader
+
+
+def _hand_over(state: ClusterState, ref: PartitionRef, leader: str | None) -> LeaderChanged:
+    """Changes the leader, and keeps the ISR."""
+    isr = ref[2].isr
+    return _change_leader(ref, leader, isr, elr=_lasting_elr(state, ref, isr))
 
 
 def _change_leader(

@@ -52,6 +52,7 @@ from zbroker.metadata.records import (
     UncleanRecoveryStarted,
 )
 from zbroker.metadata.state import ClusterState, PartitionState, ReplicaLogEnd, TopicState
+from zbroker.protocol.features import LINKS_LEVEL
 from zbroker.protocol.messages import AcceptLoss
 from zbroker.protocol.peer_messages import LogCondition, ReportLogEnds
 
@@ -71,14 +72,14 @@ def needs_isr_confirmation(state: ClusterState, topic: TopicState, partition: Pa
     """Whether the leader should confirm that it is alive, so that a recovery need not wait for replicas out of sync."""
     if partition.leader is None:
         return False
-    if partition.unverified or has_live_elr(state, partition):
+    if partition.unverified or has_expiring_elr(state, partition):
         return True
     return may_lose_committed(state, topic) and not _is_last_known_isr(state, partition)
 
 
-def has_live_elr(state: ClusterState, partition: PartitionState) -> bool:
-    """Whether a replica of the ELR is up. Once it follows a live leader, it must leave the ELR."""
-    return any(state.is_up(node) for node in partition.elr)
+def has_expiring_elr(state: ClusterState, partition: PartitionState) -> bool:
+    """Returns whether a replica leaves the ELR once the leader confirms: below `LINKS_LEVEL`, any that is up."""
+    return state.feature_level < LINKS_LEVEL and any(state.is_up(node) for node in partition.elr)
 
 
 def _is_last_known_isr(state: ClusterState, partition: PartitionState) -> bool:

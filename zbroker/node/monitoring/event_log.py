@@ -65,7 +65,7 @@ EVENTS: dict[str, tuple[int, str]] = {
     ),
     "leader_unverified": (
         logging.INFO,
-        "{leader} leads partition {partition} of topic {topic} after its restart; no second in-sync replica is up",
+        "{leader} leads partition {partition} of topic {topic}; not all in-sync replicas' logs could be compared",
     ),
     "leader_recovered": (
         logging.WARNING,
