@@ -66,6 +66,10 @@ def _describe(
         case records.NodeDrained(node=node):
             what = "was drained" if record.drained else "may lead again"
             return "node_drained", node, f"{node} {what}{_new_leaders(batch)}"
+        case records.NodeSlowed(node=node, part=None):
+            return "node_sound", node, f"{node} is no longer slower than the other nodes, and may lead again"
+        case records.NodeSlowed(node=node, part=part):
+            return "node_slow", node, f"{node} has a slow {part}, and hands over its leaderships"
         case records.NodeForgotten(node=node):
             return "node_forgotten", node, f"{node} was removed from the cluster"
         case records.ServiceStopped(name=name):

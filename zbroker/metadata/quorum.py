@@ -302,8 +302,8 @@ class MetadataQuorum:
             if not usable:
                 self.voter.resign(self._now)
 
-    def transfer_leadership(self, now: int) -> bool:
-        """Asks the voter with the longest log to take over the leadership, before this node shuts down.
+    def transfer_leadership(self, now: int, avoid: Collection[str] = ()) -> bool:
+        """Asks the voter with the longest log to take over the leadership, but none of the voters in `avoid`.
 
         The other nodes then have a new leader without waiting for an election timeout. This node makes no decisions
         meanwhile. If no other voter leads within the election timeout, this node continues to lead.
@@ -313,7 +313,7 @@ class MetadataQuorum:
         """
         self._now = now
         leader = self.replica.leader
-        if not self.is_controller or leader is None or not self._leadership_transfer.start(leader, now):
+        if not self.is_controller or leader is None or not self._leadership_transfer.start(leader, now, avoid):
             return False
         self._advance()
         return True

@@ -7,6 +7,8 @@ see `zbroker.protocol.features`.
 
 from __future__ import annotations
 
+from typing import Literal
+
 import msgspec
 
 from zbroker.errors import UnsupportedVersion
@@ -233,6 +235,16 @@ class NodeDrained(msgspec.Struct, tag_field="kind", tag="node_drained", frozen=T
     drained: bool
 
 
+SlowPart = Literal["link", "disk"]
+
+
+class NodeSlowed(msgspec.Struct, tag_field="kind", tag="node_slowed", frozen=True):
+    """A part of a node is much slower than that of the other nodes. With `part` None, the node is sound again."""
+
+    node: str
+    part: SlowPart | None
+
+
 class VotersChanged(msgspec.Struct, tag_field="kind", tag="voters_changed", frozen=True):
     """The new voters, as disk ids by node name. Each change adds or removes one voter.
 
@@ -364,6 +376,7 @@ MetadataRecord = (
     | FeatureLevelRaised
     | ReplicasChanged
     | NodeDrained
+    | NodeSlowed
     | VotersChanged
     | VoterReplacementChanged
     | VoterRemoved

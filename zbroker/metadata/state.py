@@ -34,6 +34,7 @@ from zbroker.metadata.records import (
     NodeFenced,
     NodeForgotten,
     NodeRegistered,
+    NodeSlowed,
     ProducerIdReserved,
     ProducerIdsAllocated,
     QueueDeclared,
@@ -43,6 +44,7 @@ from zbroker.metadata.records import (
     RunTimeAdvanced,
     SchemaChanged,
     ServiceStopped,
+    SlowPart,
     TopicAltered,
     TopicCreated,
     TopicDeleted,
@@ -172,6 +174,8 @@ class ClusterState:
         """The newest token of each disk, by disk id; see `rollback_protection`."""
         self.drained: dict[str, None] = {}
         """Drained nodes, which lead only partitions that no other node can lead."""
+        self.slow_nodes: dict[str, SlowPart] = {}
+        """What is slow, by node. These nodes lead only partitions that no sound node can lead."""
         self.topic_defaults: dict[str, str] | None = None
         """The defaults for new topics, as text; None before the first node has registered."""
         self.topics: dict[str, TopicState] = {}
@@ -233,6 +237,10 @@ class ClusterState:
     def is_up(self, node: str) -> bool:
         """Whether a node is registered and not fenced."""
         return node in self.nodes and node not in self.fenced
+
+    def leader_rank(self, node: str) -> int:
+        """Returns 0 for a sound node, 1 for a slow node and 2 for a drained node. The lowest rank should lead."""
+        return 2 if node in self.drained else int(node in self.slow_nodes)
 
     def why_unusable(self, node: str) -> str | None:
         """Why a node gets no new replicas, as the end of a sentence; None if it may get some."""
@@ -304,6 +312,10 @@ class ClusterState:
                 if record.drained:
                     self.drained[record.node] = None
                 self.nodes_changed = True
+            case NodeSlowed():
+                self.slow_nodes.pop(record.node, None)
+                if record.part is not None:
+                    self.slow_nodes[record.node] = record.part
             case VotersChanged():
                 self.voters = dict(record.voters)
                 if self.replacing_voter in self.voters:
@@ -358,7 +370,7 @@ class ClusterState:
 
     def _node_forgotten(self, record: NodeForgotten) -> None:
         assert record.node not in self.voters, "who votes is not forgotten"
-        for by_node in (self.nodes, self.fenced, self.drained, self.removed_voters):
+        for by_node in (self.nodes, self.fenced, self.drained, self.slow_nodes, self.removed_voters):
             by_node.pop(record.node, None)
         self.nodes_changed = True
 

@@ -16,6 +16,7 @@ import time
 from pathlib import Path
 
 from zbroker._system.files import is_readable_by_all
+from zbroker._system.interfaces import carried_bytes
 from zbroker._system.node_support import HAS_PRODUCTION_NODE
 from zbroker._system.waiting import SHORTEST_WAIT_S
 from zbroker.broker.broker import Broker
@@ -136,6 +137,7 @@ def run_node(
             clock=lambda: time.monotonic_ns() // 1000,
             report=report,
             raise_format=folder.raise_format,
+            carried_bytes=carried_bytes,
         )
         listener.is_known = broker.knows_subject
         broker.health.facts.is_exposed = is_exposed

@@ -22,7 +22,7 @@ KNOWN_TO_SUBJECT = frozenset({
     "waiting", "disk_full", "disk_filling", "disk_stalled", "limit_reached", "records_set_aside", "no_keys",
     "gateway_failing", "mqtt_not_serving",
     "other_disk", "not_voting", "not_in_sync", "node_busy", "services_not_reloaded", "service_failing",
-    "service_waiting", "unreachable", "certificate_ending",
+    "service_waiting", "unreachable", "certificate_ending", "node_slow",
 })  # fmt: skip
 """Codes whose subject is `NODE` or `SERVICE@NODE`. For a code in neither set, any node may be the witness."""
 MEMORY_S = {

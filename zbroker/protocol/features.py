@@ -123,6 +123,13 @@ ADDED: dict[str, int] = {
     "ProtobufSchema": 11,
     "SchemaChanged.protobuf": 11,
     "TopicState.protobuf": 11,
+    "Handshake.speeds": LINKS_LEVEL,
+    "LinkProbe": LINKS_LEVEL,
+    "LinkProbeReply": LINKS_LEVEL,
+    "NodeSlowed": LINKS_LEVEL,
+    "ProbeTime": LINKS_LEVEL,
+    "SnapshotState.slow_nodes": LINKS_LEVEL,
+    "Speeds": LINKS_LEVEL,
     "ChangeIsr.ineligible": LINKS_LEVEL,
 }
 """The level of everything that was added since: of a struct by its name, and of a field as `Struct.field`."""

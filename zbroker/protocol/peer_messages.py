@@ -94,6 +94,29 @@ class PeerMessage(msgspec.Struct, omit_defaults=True, kw_only=True, tag_field="o
 # Links ---
 
 
+class ProbeTime(NamedTuple):
+    """The other end of a `LinkProbe`, and the probe's duration in ms."""
+
+    peer: str
+    duration: Offset
+
+
+class Speeds(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
+    """A node's latest measurements of its link and its disk.
+
+    Attributes:
+        sent: its probes of other nodes.
+        received: other nodes' probes.
+        traffic: the most bytes per ms that a network interface of its machine has carried; None if that is unknown.
+        flushes: the durations of flushes, in ms.
+    """
+
+    sent: list[ProbeTime] = []
+    received: list[ProbeTime] = []
+    traffic: Offset | None = None
+    flushes: list[Offset] = []
+
+
 class Handshake(PeerMessage, tag="handshake"):
     """Opens a link in one direction. It is repeated until the other side's handshake has this incarnation as
     `peer_incarnation`.
@@ -117,6 +140,7 @@ class Handshake(PeerMessage, tag="handshake"):
         late_drops: by app, how many ms ago it dropped late records, oldest first. Older versions ignore it.
         late_causes: by app, a record that it has dropped, and why. Older versions ignore it.
         frame_max: the sender's `limits: frame`, in bytes. Older versions neither send nor read it.
+        speeds: the sender's measurements, from which the controller finds slow nodes.
     """
 
     disk_id: str
@@ -138,6 +162,20 @@ class Handshake(PeerMessage, tag="handshake"):
     late_drops: dict[str, list[int]] = {}
     late_causes: dict[str, str] = {}
     frame_max: Number = 0
+    speeds: Speeds | None = None
+
+
+class LinkProbe(PeerMessage, tag="link_probe"):
+    """Measures a link. Two messages with the same `number` follow each other, and the last has a frame of padding."""
+
+    number: int
+    is_last: bool = False
+
+
+class LinkProbeReply(PeerMessage, tag="link_probe_reply"):
+    """Reports the ms between the arrivals of a probe's two messages."""
+
+    duration: Offset
 
 
 class NameInUse(PeerMessage, tag="name_in_use"):
@@ -739,7 +777,7 @@ Peer = (
     | VoteRequest | VoteReply | TimeoutNow | InstallSnapshot | InstallSnapshotReply
     | QueueRead | QueueReadReply | WriteMarkers | MarkersWritten | AskCoordinator | CoordinatorAnswer
     | AppendEntries | AppendEntriesReply | Bundle | BundleReply | ForwardedRequest | ForwardedReply
-    | ServiceReport | ServiceGrant
+    | ServiceReport | ServiceGrant | LinkProbe | LinkProbeReply
 )  # fmt: skip
 """Every message between nodes."""
 

@@ -150,7 +150,7 @@ def test_an_eligible_replica_is_compared_too():
     ],
 )
 def test_a_replica_that_was_fenced_while_no_leader_lived_is_compared(holder, witness, leader):
-    site = Site()
+    site = Site(min_insync=1)  # so b is not eligible
     site.fence("abc")
     site.restart("bc")
     site.report("c", *holder)

@@ -41,6 +41,7 @@ from zbroker.metadata.controller import (
 )
 from zbroker.metadata.controller.batch_limit import check_batch_limit
 from zbroker.metadata.controller.partition_limit import check_partition_limit
+from zbroker.metadata.controller.slow_nodes import SlowNodeJudge
 from zbroker.metadata.quorum import MetadataQuorum
 from zbroker.metadata.records import (
     LeaderChanged,
@@ -85,6 +86,9 @@ MEMBERSHIP_CHECK_MS = 500
 """How often it is looked whether the nodes' files name other voters or nodes than the metadata have."""
 COMPARISON_MS = 1000
 """How often the controller looks for partitions that have waited long enough for a second replica."""
+SPEED_CHECK_MS = 1000
+TRANSFER_RETRY_MS = 30_000
+"""How often a slow controller asks a sound voter to take over. Nothing is decided during an attempt."""
 REPLACED_MS = 30_000
 """How long a node is down before one on another data folder and at another address takes its place."""
 
@@ -146,6 +150,9 @@ class ControllerService:
         """Since when nodes are down, as far as this controller has seen it."""
         self._up_since: dict[tuple[str, int], int] = {}
         """Since when each incarnation is up, as far as this controller has seen it."""
+        self._slow_node_judge = SlowNodeJudge()
+        self._next_speed_check = 0
+        self._next_transfer = 0
         self._next_comparison = 0
         self._next_membership_check = 0
         self._next_preferred_election = 0
@@ -271,6 +278,7 @@ class ControllerService:
             self._next_preferred_election = now + PREFERRED_ELECTION_MS
             self._returned_leaderships.clear()
             self._up_since.clear()
+            self._slow_node_judge = SlowNodeJudge()
             self._report("controller", epoch=quorum.replica.epoch)
         identity = self._identity()
         if draft.cluster_id is None and identity is not None:
@@ -313,6 +321,19 @@ class ControllerService:
             self._check_membership(draft, now)
         if now >= self._next_preferred_election:
             self._elect_preferred_leaders(draft, now)
+        if now >= self._next_speed_check:
+            self._check_speeds(draft, now)
+
+    def _check_speeds(self, draft: ClusterState, now: int) -> None:
+        """Marks slow nodes, whose leaderships the preferred election then moves. A slow controller hands over too."""
+        self._next_speed_check = now + SPEED_CHECK_MS
+        marks = self._slow_node_judge.decide(draft, self._peers.reported_speeds(), now)
+        if marks:
+            self._propose(draft, marks)
+            self._next_preferred_election = now
+        elif self._settings.node in draft.slow_nodes and now >= self._next_transfer:
+            self._next_transfer = now + TRANSFER_RETRY_MS
+            self._quorum.transfer_leadership(now, avoid={*draft.slow_nodes, *draft.fenced})
 
     def _advance_changes(self, draft: ClusterState) -> None:
         """Whatever the metadata alone call for: looked for once they have changed, for there may be much of them."""

@@ -55,6 +55,7 @@ from zbroker.protocol.peer_messages import (
     InstallSnapshot,
     NameInUse,
     Peer,
+    Speeds,
 )
 
 HANDSHAKE_MS = 100
@@ -66,7 +67,13 @@ SILENT_MS = 2500
 TICK_MAX_MS = 500
 """How much silence counts between two ticks: in a longer pause this node itself did not run."""
 
-_ALWAYS_DATA = (InstallSnapshot, peer_messages.Bundle, peer_messages.QueueRead, peer_messages.QueueReadReply)
+_ALWAYS_DATA = (
+    InstallSnapshot,
+    peer_messages.Bundle,
+    peer_messages.QueueRead,
+    peer_messages.QueueReadReply,
+    peer_messages.LinkProbe,
+)
 
 Received = tuple[str, int, Peer, Sequence[Frame]]
 
@@ -115,6 +122,7 @@ class PeerConnections:
         findings: what this node finds wrong with itself, for the others to know.
         late_drops: see `Handshake`.
         late_causes: see `Handshake`.
+        speeds: see `Handshake`.
         topic_count: how many the cluster has, -1 before that is known; for nodes of other clusters to know.
         identity_conflicts: nodes with a duplicate name, a wrong address or another cluster.
     """
@@ -143,6 +151,7 @@ class PeerConnections:
         self.findings: list[Finding] = []
         self.late_drops: dict[str, list[int]] = {}
         self.late_causes: dict[str, str] = {}
+        self.speeds: Speeds | None = None
         self.topic_count = -1
         self.by_name: dict[str, PeerConnection] = {name: PeerConnection() for name in settings.peers}
         self._settings = settings
@@ -204,7 +213,7 @@ class PeerConnections:
             disk_is_empty=self.lacks_first_voters, host=settings.host, port=settings.port,
             software=settings.software, feature_level=settings.feature_level, findings=self.findings,
             late_drops=self.late_drops, late_causes=self.late_causes, frame_max=settings.frame_max,
-            expected_node=node, topic_count=self.topic_count, wall_time=self._wall(self._now),
+            expected_node=node, topic_count=self.topic_count, wall_time=self._wall(self._now), speeds=self.speeds,
         )  # fmt: skip
         self._peer_transport.send(node, "control", [self._envelope(node, peer), peer_messages.encode(handshake)])
 
@@ -349,6 +358,11 @@ class PeerConnections:
         """The newest feature level that each live node knows, this one included."""
         peers = {name: self.handshakes[name].feature_level for name in self.alive()}
         return peers | {self._settings.node: self._settings.feature_level}
+
+    def reported_speeds(self) -> dict[str, Speeds]:
+        """Returns the measurements of each live node that has any, this node included."""
+        reports = {name: self.handshakes[name].speeds for name in self.alive()} | {self._settings.node: self.speeds}
+        return {name: speeds for name, speeds in reports.items() if speeds is not None}
 
     def frame_limits(self, members: Container[str]) -> dict[str, FrameLimit]:
         """Returns the limits of this node, of the live nodes, and of the `members` that were heard before."""

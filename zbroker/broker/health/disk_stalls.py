@@ -24,6 +24,7 @@ from __future__ import annotations
 from collections import defaultdict
 
 from zbroker.broker.cluster.controller_channel import ControllerChannel
+from zbroker.broker.health.flush_timer import FlushTimer
 from zbroker.broker.interfaces import BrokerSettings, ReportEvent
 from zbroker.log.storage import DiskEvidence, Lane, Storage, StorageRequest
 from zbroker.metadata.quorum import MetadataQuorum
@@ -49,10 +50,12 @@ class WatchedStorage:
 
     Attributes:
         silence: that time, ms.
+        flushes: times the flushes that do end.
     """
 
     def __init__(self, storage: Storage) -> None:
         self.silence = 0
+        self.flushes = FlushTimer()
         self._storage = storage
         self._waiting: defaultdict[Kind, int] = defaultdict(int)
         self._silent: defaultdict[Kind, int] = defaultdict(int)
@@ -62,6 +65,7 @@ class WatchedStorage:
         """See `Storage`."""
         if request.lane in WATCHED_LANES:
             self._waiting[request.lane, request.disk_evidence] += 1
+        self.flushes.on_submit(request)
         self._storage.submit(request)
 
     def write_now(self, folder: str, base: int, position: int, batch: Buffer) -> bool:
@@ -73,6 +77,7 @@ class WatchedStorage:
 
     def on_done(self, request: StorageRequest) -> None:
         """A request has ended, well or not."""
+        self.flushes.on_done(request)
         if request.lane in WATCHED_LANES:
             kind = request.lane, request.disk_evidence
             self._waiting[kind] -= 1
@@ -87,6 +92,7 @@ class WatchedStorage:
         """About every 100 ms."""
         passed = min(now - self._ticked_at, TICK_MAX_MS)
         self._ticked_at = now
+        self.flushes.on_tick(passed)
         for kind, waiting in self._waiting.items():
             counts = waiting > 0 and kind[1] in ("flushes", "writes")
             self._silent[kind] = self._silent[kind] + passed if counts else 0

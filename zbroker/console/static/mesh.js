@@ -11,7 +11,7 @@ const [NODE_WIDTH, PADDING, HEAD, FOOT, CHIP, ARCS] = [256, 14, 88, 34, 19, 34];
 const CHIP_ROWS_MAX = 5;
 const TONES = {
   node_down: "bad", leaders_missing: "bad", topic_unclean: "bad", node_stopped: "warn", replicas_behind: "warn",
-  node_drained: "warn", node_up: "good", replicas_in_sync: "good",
+  node_drained: "warn", node_slow: "warn", node_sound: "good", node_up: "good", replicas_in_sync: "good",
 };
 // Where up to six nodes stand: a share of the free width, and a row.
 const PLACES = [

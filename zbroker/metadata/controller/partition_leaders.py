@@ -6,11 +6,11 @@ Every function is pure, as in `topic_lifecycle`. The rules:
 - Every new leader gets a new leader epoch. A node that restarts no longer leads what it led before.
 - The leaderships of a node that goes are spread: each goes to the candidate that leads the fewest partitions.
 - A node may take part only if its disk is no older copy (`rollback_protection`).
-- A drained node leads only partitions that no other node can lead.
+- A drained node leads only partitions that no other node can lead, and a slow node only those that no sound node can.
 - The last replica in the ISR stays there, even if it is dead. A replica that left the ISR before it may lead in its
   place if nothing was committed since (the ELR). So after a stop of all nodes, any of them can start first.
-- From `LINKS_LEVEL` on, that also holds for a replica that left for lag or silence. It stays in the ELR while it follows
-  the leader, unless the leader reports that it has to copy the log again.
+- From `LINKS_LEVEL` on, that also holds for a replica that left for lag or silence. It stays in the ELR while it
+  follows the leader, unless the leader reports that it has to copy the log again.
 - From feature level 6 on, neither the ELR nor an in-sync replica that has restarted is chosen here: its disk may have
   lost records. If no other replica is up, the ISR stays as it is, and `log_comparison` elects the leader.
 - A node that stopped uncleanly leaves the ISR of topics without `fsync: always`. If no replica is left in the ISR,
@@ -320,12 +320,13 @@ def move_leaders_off(state: ClusterState, node: str) -> list[MetadataRecord]:
 def move_leader_off(
     state: ClusterState, ref: PartitionRef, node: str, load: Counter[str], *, allow_drained: bool
 ) -> list[LeaderChanged]:
-    """Does the same for one partition. With `allow_drained`, a drained node may become the leader."""
+    """Moves one leadership to a replica with a lower `leader_rank`, or to any replica with `allow_drained`."""
     _, _, partition = ref
     others = [
         each
         for each in partition.isr
-        if each != node and _can_lead(state, partition, each) and (allow_drained or each not in state.drained)
+        if each != node and _can_lead(state, partition, each)
+        if allow_drained or state.leader_rank(each) < state.leader_rank(node)
     ]
     if partition.leader != node or not others:
         return []
@@ -349,18 +350,18 @@ def replace_leader(state: ClusterState, node: str, request: ReplaceLeader) -> li
 
 
 def elect_preferred_leaders(state: ClusterState) -> list[LeaderChanged]:
-    """Moves leaderships back to the preferred leaders, if these can lead, and away from drained nodes."""
+    """Moves leaderships back to the preferred leaders, if these can lead, and away from drained and slow nodes."""
     records: list[LeaderChanged] = []
-    load = leaderships(state) if state.drained else Counter[str]()
+    load = leaderships(state) if state.drained or state.slow_nodes else Counter[str]()
     for ref in all_partitions(state):
         _, _, partition = ref
         leader, first = partition.leader, partition.replicas[0]
         if leader is None:
             continue
         in_sync = first in partition.isr and _can_lead(state, partition, first)
-        if leader != first and in_sync and first not in state.drained:
+        if leader != first and in_sync and not state.leader_rank(first):
             records.append(_hand_over(state, ref, first))
-        elif leader in state.drained:
+        elif state.leader_rank(leader):
             records += move_leader_off(state, ref, leader, load, allow_drained=False)
     return records
 
@@ -396,15 +397,15 @@ def choose_leader(
 ) -> str | None:
     """The preferred replica if it can lead, else the one that leads the fewest partitions, else the first.
 
-    The node `avoid` and drained nodes are chosen only if no other can lead.
+    The node `avoid`, drained nodes and slow nodes are chosen only if no other can lead.
 
     Args:
         load: the `leaderships`, where many leaders are chosen at once. The choice is added to it.
     """
     counts = Counter[str]() if load is None else load
 
-    def rank(node: str) -> tuple[bool, bool, bool, int]:
-        return node == avoid, node in state.drained, node != partition.replicas[0], counts[node]
+    def rank(node: str) -> tuple[bool, int, bool, int]:
+        return node == avoid, state.leader_rank(node), node != partition.replicas[0], counts[node]
 
     leader = min((node for node in partition.replicas if node in up), key=rank, default=None)
     if leader is not None:

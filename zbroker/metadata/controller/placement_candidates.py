@@ -99,5 +99,5 @@ def first_leaders(
 
 def _first_leader(state: ClusterState, topic_id: str, number: int, replicas: Sequence[str]) -> LeaderChanged:
     up = [node for node in replicas if state.is_up(node)]
-    leader = min(up, key=lambda node: node in state.drained)
+    leader = min(up, key=state.leader_rank)
     return LeaderChanged(topic_id=topic_id, partition=number, leader=leader, epoch=0, isr=up)

@@ -118,7 +118,7 @@ def _finish_reassignment(state: ClusterState, ref: PartitionRef, target: list[st
     records: list[MetadataRecord] = []
     isr = [node for node in partition.isr if node in target]
     if partition.leader not in target:
-        up = sorted(filter(state.is_up, target), key=lambda node: node in state.drained)
+        up = sorted(filter(state.is_up, target), key=state.leader_rank)
         if partition.leader is None or not up:
             return []
         records.append(LeaderChanged(topic.topic_id, number, up[0], partition.epoch + 1, isr))

@@ -240,7 +240,7 @@ def finish_recovery(state: ClusterState, ref: PartitionRef) -> list[MetadataReco
 
 def _first_up(state: ClusterState, nodes: Iterable[str]) -> str | None:
     up = [node for node in nodes if state.is_up(node)]
-    return min(up, key=lambda node: node in state.drained, default=None)
+    return min(up, key=state.leader_rank, default=None)
 
 
 def elect_unclean(state: ClusterState, ref: PartitionRef, leader: str, known: Iterable[str]) -> UncleanLeaderElected:
@@ -315,7 +315,7 @@ def _candidates(state: ClusterState, partition: PartitionState, name: str) -> li
     if not up:
         waiting = f"start {' or '.join(others or emptied)}"
         raise InvalidRequest(f"no replica of {name} is up that could lead in the place of the lost one: {waiting}")
-    return sorted(up, key=lambda node: node in state.drained)
+    return sorted(up, key=state.leader_rank)
 
 
 def _has_other_disk(state: ClusterState, partition: PartitionState, node: str) -> bool:

@@ -15,6 +15,7 @@ from zbroker.metadata import cluster_settings
 from zbroker.metadata.controller.batch_limit import FrameLimit, advise_limit, describe_limit
 from zbroker.metadata.controller.log_comparison import waiting_for
 from zbroker.metadata.controller.node_removal import topics_on
+from zbroker.metadata.controller.slow_nodes import CLEAR_AFTER_MS
 from zbroker.metadata.controller.voters import missing_voters
 from zbroker.metadata.health.problem import DEPLOY, Problem
 from zbroker.metadata.state import ClusterState, TopicState
@@ -57,6 +58,10 @@ WHY_DOWN = {
     "silent": "it does not answer",
     "stopped": "it was stopped",
     "stalled": "its disk does not answer, or is full",
+}
+WHAT_TO_CHECK = {
+    "link": "its cable, its switch port or its WiFi",
+    "disk": "the disk's health, and which other programs write to it",
 }
 
 
@@ -177,6 +182,19 @@ def not_in_sync(facts: ClusterFacts) -> Iterator[Problem]:
             yield Problem(
                 node,
                 f"{node} is not in sync yet with {_partitions(number)}: it copies the missing records",
+            )
+
+
+def nodes_slow(facts: ClusterFacts) -> Iterator[Problem]:
+    """Nodes with a slow link or disk. A drained node is left out, because it is not meant to lead."""
+    state = facts.state
+    for node, part in sorted(state.slow_nodes.items()):
+        if state.is_up(node) and node not in state.drained:
+            yield Problem(
+                node,
+                f"{node} has a much slower {part} than the other nodes, so it leads only partitions that they cannot "
+                f"lead. Check {WHAT_TO_CHECK[part]}. {node} leads again {CLEAR_AFTER_MS // 60_000} minutes after the "
+                f"{part} has recovered",
             )
 
 

@@ -1,4 +1,4 @@
-"""Hands the leadership of the metadata log to another voter, before the leader shuts down.
+"""Hands the leadership of the metadata log to another voter, if the leader is slow or about to shut down.
 
 The leader chooses the voter with the longest log, waits until that voter has the whole log, and asks it to stand for
 election at once (Ongaro's dissertation, section 3.10). The voter still has to win the election.
@@ -6,7 +6,7 @@ election at once (Ongaro's dissertation, section 3.10). The voter still has to w
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 
 from zbroker.metadata.raft.voter_set import VoterSet
 from zbroker.replication.leader import Leader
@@ -33,9 +33,9 @@ class LeadershipTransfer:
         self._timeout = timeout
         self._deadline = self._asked_at = 0
 
-    def start(self, leader: Leader, now: int) -> bool:
-        """Begins a transfer. Returns False if there is no other voter to ask."""
-        self.target = self._most_caught_up(leader)
+    def start(self, leader: Leader, now: int, avoid: Collection[str] = ()) -> bool:
+        """Begins a transfer. Returns False if there is no other voter to ask, besides those in `avoid`."""
+        self.target = self._most_caught_up(leader, avoid)
         self._deadline = now + self._timeout
         self._asked_at = now - RESEND_MS
         return self.target is not None
@@ -67,10 +67,10 @@ class LeadershipTransfer:
         if target is not None:
             self._ask(target, leader.epoch)
 
-    def _most_caught_up(self, leader: Leader) -> str | None:
+    def _most_caught_up(self, leader: Leader, avoid: Collection[str] = ()) -> str | None:
         others = [
             (follower.flushed, node)
             for node, follower in leader.followers.items()
-            if self._voter_set.is_voter(node) and follower.durable_epoch >= leader.epoch
+            if self._voter_set.is_voter(node) and follower.durable_epoch >= leader.epoch and node not in avoid
         ]
         return max(others)[1] if others else None

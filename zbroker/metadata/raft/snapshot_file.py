@@ -20,7 +20,7 @@ import msgspec
 from zbroker.errors import DataDamaged, DataFolderError, UnsupportedVersion
 from zbroker.log import durable_file, os_errors
 from zbroker.log.storage import Files, StorageRequest
-from zbroker.metadata.records import NodeRegistered, QueueState
+from zbroker.metadata.records import NodeRegistered, QueueState, SlowPart
 from zbroker.metadata.replace_node_hint import REPLACE_NODE
 from zbroker.metadata.state import ClusterState, TopicState
 from zbroker.protocol.batch import Buffer
@@ -59,6 +59,7 @@ class SnapshotState(msgspec.Struct, forbid_unknown_fields=True, omit_defaults=Tr
     origin: str = ""
     stopped_services: tuple[str, ...] = ()
     reserved_producer_id: int | None = None
+    slow_nodes: dict[str, SlowPart] = {}
 
 
 class Snapshot(msgspec.Struct, frozen=True):

@@ -402,6 +402,7 @@ class Process:
         self.broker = Broker(
             settings, storage=self.storage, transport=self, peer_transport=self, random=rng.random,
             clock=lambda: self.clock, new_id=cluster.new_id, report=self.report,
+            carried_bytes=lambda: cluster.network.carried_bytes(machine.name),
         )  # fmt: skip
 
     # Life ---

@@ -103,8 +103,13 @@ class Network:
         self._rng = rng
         self._deliver = deliver
         self._links: dict[tuple[str, str, str], Link] = {}
+        self._carried: Counter[tuple[str, str]] = Counter()
         self._busy_until: dict[tuple[str, str], int] = {}
         """When a cable's queue is empty, by machine and direction."""
+
+    def carried_bytes(self, machine: str) -> dict[tuple[str, str], int]:
+        """Returns the bytes that a machine's cable has carried in each direction while it was limited."""
+        return {(machine, direction): self._carried[machine, direction] for direction in ("in", "out")}
 
     def is_open(self, sender: str, receiver: str) -> bool:
         """Whether messages pass from sender to receiver."""
@@ -217,6 +222,7 @@ class Network:
             begins = max(due, self._busy_until.get((machine, direction), 0))
             due = begins + size * SECOND // self.bandwidths[machine]
             self._busy_until[machine, direction] = due
+            self._carried[machine, direction] += size
         self._timeline.at(due, on_crossed)
 
     def _on_segment(self, link: Link, size: int) -> None:
