@@ -59,6 +59,8 @@ from zbroker.protocol.features import FEATURE_LEVEL, LINKS_LEVEL
 from zbroker.protocol.messages import Ancestor, ClusterEvent, ProtobufSchema, TopicSchema, User
 from zbroker.topics import TopicSettings, is_bookkeeping
 
+SOUND, SLOW, DRAINED = range(3)
+"""The ranks of nodes as leaders. Of the replicas that can lead, the lowest rank should."""
 MAX_DELETION_REQUESTS = 1000
 """How many requests to delete a topic or a queue are remembered, to recognise them when they are repeated."""
 
@@ -239,8 +241,10 @@ class ClusterState:
         return node in self.nodes and node not in self.fenced
 
     def leader_rank(self, node: str) -> int:
-        """Returns 0 for a sound node, 1 for a slow node and 2 for a drained node. The lowest rank should lead."""
-        return 2 if node in self.drained else int(node in self.slow_nodes)
+        """Returns whether a node is `SOUND`, `SLOW` or `DRAINED`."""
+        if node in self.drained:
+            return DRAINED
+        return SLOW if node in self.slow_nodes else SOUND
 
     def why_unusable(self, node: str) -> str | None:
         """Why a node gets no new replicas, as the end of a sentence; None if it may get some."""

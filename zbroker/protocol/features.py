@@ -129,6 +129,8 @@ ADDED: dict[str, int] = {
     "NodeSlowed": LINKS_LEVEL,
     "ProbeTime": LINKS_LEVEL,
     "SnapshotState.slow_nodes": LINKS_LEVEL,
+    "SnapshotState.slow_nodes=disk": LINKS_LEVEL,
+    "SnapshotState.slow_nodes=link": LINKS_LEVEL,
     "Speeds": LINKS_LEVEL,
     "ChangeIsr.ineligible": LINKS_LEVEL,
 }

@@ -31,7 +31,9 @@ def judged(*phases, state=None):
     """Returns the changes of marks during phases of (reports, ms)."""
     state, judge = state or nodes("abcde"), SlowNodeJudge()
     seconds = [speeds for speeds, length in phases for _ in range(length // 1000 + 1)]
-    changes = [each for at, speeds in enumerate(seconds) for each in apply(state, judge.decide(state, speeds, at * 1000))]
+    changes = [
+        each for at, speeds in enumerate(seconds) for each in apply(state, judge.decide(state, speeds, at * 1000))
+    ]
     return [(change.node, change.part) for change in changes]
 
 
@@ -93,4 +95,4 @@ def test_a_slow_node_leads_only_if_no_sound_replica_can(isr, slow, drained, lead
 def test_a_snapshot_keeps_the_marks():
     state = nodes("abc")
     state.apply(NodeSlowed("a", "disk"))
-    assert snapshot_file.decode(snapshot_file.encode(state, 1, 0), "snapshot").cluster_state.slow_nodes == {"a": "disk"}
+    assert snapshot_file.decode(snapshot_file.encode(state, 1, 0), "snapshot").state.slow_nodes == {"a": "disk"}

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from zbroker.log.journal.requests import JournalRequest
+from zbroker.log.journal.requests import WriteFrame
 from zbroker.log.storage import StorageRequest
 from zbroker.log.write_requests import Maintenance, Write
 
@@ -33,7 +33,7 @@ class FlushTimer:
         elif isinstance(request, Maintenance):
             is_flush = request.purpose == "flush"
         else:
-            is_flush = isinstance(request, JournalRequest) and request.disk_evidence == "flushes"
+            is_flush = isinstance(request, WriteFrame)
         if is_flush:
             self._began_at[id(request)] = self._clock
 

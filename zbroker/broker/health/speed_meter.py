@@ -11,6 +11,7 @@ from collections.abc import Callable, Mapping
 
 from zbroker.broker.cluster.peer_connections import PeerConnections
 from zbroker.broker.health.flush_timer import FlushTimer
+from zbroker.machines import LOCALHOST, plain_host
 from zbroker.metadata.controller.slow_nodes import PROBE_BYTES, SAMPLES
 from zbroker.metadata.state import ClusterState
 from zbroker.protocol.features import LINKS_LEVEL
@@ -61,7 +62,7 @@ class SpeedMeter:
             sent=list(self._sent), received=list(self._received), traffic=max(self._traffic, default=None),
             flushes=list(self._flush_times),
         )  # fmt: skip
-        self._probe_next_peer(state.machines(), now)
+        self._probe_next_peer(state, now)
 
     def on_probe(self, sender: str, probe: LinkProbe, now: int) -> None:
         """Times a peer's probe, and answers its last message."""
@@ -88,8 +89,12 @@ class SpeedMeter:
         else:
             self._traffic.clear()
 
-    def _probe_next_peer(self, machines: Mapping[str, str], now: int) -> None:
-        remote = [peer for peer in self._peers.alive() if machines.get(peer) not in (None, machines.get(self._node))]
+    def _probe_next_peer(self, state: ClusterState, now: int) -> None:
+        own = state.nodes.get(self._node)
+        if own is None or plain_host(own.host) == LOCALHOST:
+            return
+        machines = state.machines()
+        remote = [peer for peer in self._peers.alive() if machines.get(peer) not in (None, machines[self._node])]
         due = [peer for peer in remote if now >= self._next_probe.get(peer, 0)]
         if not due or len({machines[peer] for peer in remote}) < 2:  # two machines cannot tell whose link is slow
             return

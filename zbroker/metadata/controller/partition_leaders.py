@@ -42,7 +42,7 @@ from zbroker.metadata.records import (
     NodeFenced,
     NodeRegistered,
 )
-from zbroker.metadata.state import ClusterState, PartitionState, cannot_commit
+from zbroker.metadata.state import SOUND, ClusterState, PartitionState, cannot_commit
 from zbroker.protocol.features import LINKS_LEVEL
 from zbroker.protocol.peer_messages import ChangeIsr, RegisterNode, ReplaceLeader
 
@@ -310,23 +310,19 @@ def _confirm_isr(
 def move_leaders_off(state: ClusterState, node: str) -> list[MetadataRecord]:
     """Moves a node's leaderships to other in-sync replicas, if there are any, before the node stops."""
     load = leaderships(state)
-    return [
-        record
-        for ref in _replicas_on(state, node)
-        for record in move_leader_off(state, ref, node, load, allow_drained=True)
-    ]
+    return [record for ref in _replicas_on(state, node) for record in move_leader_off(state, ref, node, load)]
 
 
 def move_leader_off(
-    state: ClusterState, ref: PartitionRef, node: str, load: Counter[str], *, allow_drained: bool
+    state: ClusterState, ref: PartitionRef, node: str, load: Counter[str], *, below_rank: int | None = None
 ) -> list[LeaderChanged]:
-    """Moves one leadership to a replica with a lower `leader_rank`, or to any replica with `allow_drained`."""
+    """Moves one leadership to another in-sync replica, whose `leader_rank` must be below `below_rank` if given."""
     _, _, partition = ref
     others = [
         each
         for each in partition.isr
         if each != node and _can_lead(state, partition, each)
-        if allow_drained or state.leader_rank(each) < state.leader_rank(node)
+        if below_rank is None or state.leader_rank(each) < below_rank
     ]
     if partition.leader != node or not others:
         return []
@@ -359,10 +355,10 @@ def elect_preferred_leaders(state: ClusterState) -> list[LeaderChanged]:
         if leader is None:
             continue
         in_sync = first in partition.isr and _can_lead(state, partition, first)
-        if leader != first and in_sync and not state.leader_rank(first):
+        if leader != first and in_sync and state.leader_rank(first) == SOUND:
             records.append(_hand_over(state, ref, first))
-        elif state.leader_rank(leader):
-            records += move_leader_off(state, ref, leader, load, allow_drained=False)
+        elif state.leader_rank(leader) != SOUND:
+            records += move_leader_off(state, ref, leader, load, below_rank=state.leader_rank(leader))
     return records
 
 

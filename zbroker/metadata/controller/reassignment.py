@@ -15,7 +15,7 @@ from zbroker.metadata.controller.placement import place_replicas
 from zbroker.metadata.controller.placement_candidates import add_load, placement_candidates
 from zbroker.metadata.controller.topic_lifecycle import PartitionRef, all_partitions, find_topic
 from zbroker.metadata.records import IsrChanged, LeaderChanged, MetadataRecord, NodeDrained, ReplicasChanged
-from zbroker.metadata.state import ClusterState, PartitionState, TopicState
+from zbroker.metadata.state import DRAINED, ClusterState, PartitionState, TopicState
 from zbroker.protocol.messages import ReassignPartitions
 
 
@@ -140,7 +140,7 @@ def drain_node(state: ClusterState, node: str, *, undo: bool) -> list[MetadataRe
     records: list[MetadataRecord] = [] if node in state.drained else [NodeDrained(node, True)]
     load = leaderships(state)
     for ref in all_partitions(state):
-        records += move_leader_off(state, ref, node, load, allow_drained=False)
+        records += move_leader_off(state, ref, node, load, below_rank=DRAINED)
     return records
 
 
