@@ -52,6 +52,7 @@ from zbroker.metadata.records import (
     UncleanRecoveryStarted,
 )
 from zbroker.metadata.state import ClusterState, PartitionState, ReplicaLogEnd, TopicState
+from zbroker.protocol.features import LINKS_LEVEL
 from zbroker.protocol.messages import AcceptLoss
 from zbroker.protocol.peer_messages import LogCondition, ReportLogEnds
 
@@ -71,14 +72,14 @@ def needs_isr_confirmation(state: ClusterState, topic: TopicState, partition: Pa
     """Whether the leader should confirm that it is alive, so that a recovery need not wait for replicas out of sync."""
     if partition.leader is None:
         return False
-    if partition.unverified or has_live_elr(state, partition):
+    if partition.unverified or has_expiring_elr(state, partition):
         return True
     return may_lose_committed(state, topic) and not _is_last_known_isr(state, partition)
 
 
-def has_live_elr(state: ClusterState, partition: PartitionState) -> bool:
-    """Whether a replica of the ELR is up. Once it follows a live leader, it must leave the ELR."""
-    return any(state.is_up(node) for node in partition.elr)
+def has_expiring_elr(state: ClusterState, partition: PartitionState) -> bool:
+    """Returns whether a replica leaves the ELR once the leader confirms: below `LINKS_LEVEL`, any that is up."""
+    return state.feature_level < LINKS_LEVEL and any(state.is_up(node) for node in partition.elr)
 
 
 def _is_last_known_isr(state: ClusterState, partition: PartitionState) -> bool:
@@ -239,7 +240,7 @@ def finish_recovery(state: ClusterState, ref: PartitionRef) -> list[MetadataReco
 
 def _first_up(state: ClusterState, nodes: Iterable[str]) -> str | None:
     up = [node for node in nodes if state.is_up(node)]
-    return min(up, key=lambda node: node in state.drained, default=None)
+    return min(up, key=state.leader_rank, default=None)
 
 
 def elect_unclean(state: ClusterState, ref: PartitionRef, leader: str, known: Iterable[str]) -> UncleanLeaderElected:
@@ -314,7 +315,7 @@ def _candidates(state: ClusterState, partition: PartitionState, name: str) -> li
     if not up:
         waiting = f"start {' or '.join(others or emptied)}"
         raise InvalidRequest(f"no replica of {name} is up that could lead in the place of the lost one: {waiting}")
-    return sorted(up, key=lambda node: node in state.drained)
+    return sorted(up, key=state.leader_rank)
 
 
 def _has_other_disk(state: ClusterState, partition: PartitionState, node: str) -> bool:
