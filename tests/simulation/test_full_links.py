@@ -1,7 +1,9 @@
 """A full link delays only the work that fills it."""
 
 import pytest
+from simulation.run import Simulation
 from simulation.scenario import Scenario
+from support.seeds import seeds
 
 from zbroker.client.network.network_client import LinkProgress
 from zbroker.client.producer.accumulator import Accumulator
@@ -9,6 +11,7 @@ from zbroker.client.producer.producer_loop import ProducerLoop
 from zbroker.client.producer.sender import Sender, SenderSettings
 from zbroker.errors import BufferFull
 from zbroker.protocol.messages import ReassignPartitions
+from zbroker.replication import follower_link
 from zbroker.testing.simulator.clients import SimulatedClient, SimulatedProducer
 from zbroker.testing.simulator.timeline import MS
 
@@ -227,3 +230,24 @@ def test_a_move_gives_way_to_an_import_and_still_advances():
     lan.cluster.run(3)
     assert received["n4"] > 3 * 8 * MBIT, "the copies have the whole link"
     assert lan.longest_wait() < 0.25
+
+
+@pytest.mark.parametrize("seed", seeds(2, first=2000))
+def test_lanes_and_windows_keep_every_promise_under_random_faults(seed, monkeypatch):
+    """The limits are so low that the simulation's small batches change lanes, and wait for their turns."""
+    for name, value in {
+        "LIVE_BYTES_MAX": 250,
+        "CROWDED_LIVE_BYTES_MAX": 150,
+        "WINDOW_MIN": 400,
+        "WINDOW_MS": 0,
+    }.items():
+        monkeypatch.setattr(follower_link, name, value)
+    simulation = Simulation(seed, nodes=3)
+    assert not simulation.run().problems
+    for machine in simulation.cluster.up:
+        manager = machine.broker.replica_manager
+        followers = [each for partition in manager if partition.leader for each in partition.leader.followers.values()]
+        appends = [append for each in followers for append in each.in_flight]
+        copies = sum(append.is_copy for append in appends) + sum(each.is_reading for each in followers)
+        assert sum(link.in_flight for link in manager.links.values()) == sum(append.size for append in appends)
+        assert sum(link.copies for link in manager.links.values()) == copies

@@ -358,6 +358,11 @@ class ReserveProducerIdReply(Message, tag_field="op", tag="reserve_producer_id")
     """The id is reserved."""
 
 
+WriteTimeout = Annotated[
+    Uint, Meta(description="ms that the node may take to answer; longer while the batch is queued for a follower")
+]
+
+
 class Produce(Message, tag_field="op", tag="produce"):
     """Appends one batch, the frame after the head, to a partition. Only its leader takes it."""
 
@@ -365,7 +370,7 @@ class Produce(Message, tag_field="op", tag="produce"):
     topic_id: TopicById = None
     partition: PartitionField = 0
     acks: Annotated[Acks, Meta(description="all: committed; leader: in the leader's log; none: no reply")] = "all"
-    timeout: Annotated[Uint, Meta(description="ms that the node may take to answer")] = 30_000
+    timeout: WriteTimeout = 30_000
     body_crc: BodyCrc = -1
     any_sequence: Annotated[
         bool, Meta(description="a producer that the partition does not know may begin at any sequence, as in Kafka")
@@ -411,7 +416,7 @@ class ProduceIf(Message, tag_field="op", tag="produce_if"):
     topic: TopicByName = None
     topic_id: TopicById = None
     partition: PartitionField = 0
-    timeout: Annotated[Uint, Meta(description="ms that the node may take to answer")] = 30_000
+    timeout: WriteTimeout = 30_000
     body_crc: BodyCrc = -1
     expected_end_offset: Annotated[Uint, Meta(description="the offset that the batch's first record must get")] = 0
     last_fetched_epoch: Annotated[Epoch, Meta(description="leader epoch of the record before it; -1: any")] = -1
@@ -442,7 +447,7 @@ class RestoreRecords(Message, tag_field="op", tag="restore_records"):
         Uint,
         Meta(description="the end of the batches that were sent before these; refused where the log does not reach it"),
     ] = 0
-    timeout: Annotated[Uint, Meta(description="ms that the node may take to answer")] = 30_000
+    timeout: WriteTimeout = 30_000
     body_crc: BodyCrc = -1
 
 

@@ -75,6 +75,15 @@ def test_a_busy_link_does_not_hide_a_missing_answer():
     assert requests.has_timed_out(10)
 
 
+def test_a_batch_that_is_queued_at_its_leader_may_be_overtaken_for_a_minute():
+    requests = Requests()
+    requests.network.send(NODE, messages.Produce(), requests._on_complete, now=0, timeout=5, body=b"batch")
+    for now in range(5, 65, 5):
+        requests.network.on_reply(NODE, messages.HelloReply(id=requests.send(now).id), None, now)
+        requests.progress = LinkProgress(received_at=now)
+        assert requests.has_timed_out(now) == (now == 60)
+
+
 @contextlib.contextmanager
 def distant_node(folder):
     """Yields a node's address behind a slow link, and the link. The node has the topic `t`."""

@@ -88,8 +88,8 @@ class Producer(BaseClient):
             duplicate or reorder it. With `"none"`, the record only has to be passed to the socket.
         linger_ms: milliseconds that a batch waits for more records. Must be less than `delivery_timeout`. A batch is
             sent earlier if it is full, or if you wait for it with `Delivery.result` or `flush`. A batch is sent later
-            if five batches of its partition are still unacknowledged. With `linger_ms=0` and `acks="all"`, a single
-            record is sent immediately.
+            if five batches of its partition are still unacknowledged, or the link is full. With `linger_ms=0` and
+            `acks="all"`, a single record is sent immediately.
         batch_bytes: approximate size of a batch; a larger record is sent alone.
         compression: `"none"`, `"lz4"` or `"zstd"`, for each batch as a whole.
         buffer_bytes: the size of the buffer for unacknowledged records. `send` waits while it is full.
