@@ -10,7 +10,6 @@ from simulation.invariants import Invariants
 from zbroker.errors import ZBrokerError
 from zbroker.metadata.state import PartitionState
 from zbroker.protocol.batch import encode_batch
-from zbroker.protocol.features import FEATURE_LEVEL
 from zbroker.protocol.messages import Produce, Request
 from zbroker.testing.simulator.clients import (
     Prober,
@@ -34,14 +33,15 @@ class Scenario:
         voters: Sequence[str] | int | None = None,
         invariants: Invariants | None = None,
         steady: bool = False,
-        feature_level: int = FEATURE_LEVEL,
+        feature_level: int | None = None,
         **topic: Any,
     ) -> None:
         self.invariants = invariants or Invariants()
+        settings = {} if feature_level is None else {"feature_level": feature_level}
         self.cluster = SimulatedCluster(
             seed, nodes, observer=self.invariants, session_timeout=session_timeout, steady=steady,
             voters=[f"n{each + 1}" for each in range(voters)] if isinstance(voters, int) else voters,
-            feature_level=feature_level,
+            **settings,
         )  # fmt: skip
         self.cluster.form()
         self.admin = SimulatedAdmin("admin", self.cluster)

@@ -59,6 +59,37 @@ def test_a_dropped_follower_replaces_a_leader_that_is_cut_off_and_still_runs(why
     scenario.heal()
 
 
+@pytest.mark.parametrize("seed", range(20))
+def test_no_acknowledged_record_is_lost_while_replicas_miss_each_other_and_fail(seed):
+    scenario = on_observers(seed)
+    cluster, chance = scenario.cluster, scenario.cluster.new_random("faults")
+    replicas = [scenario.leader, *scenario.followers]
+    producer = scenario.producer()
+    producer.interval = (100_000, 400_000)
+    loses_disk_at = chance.randrange(6)
+    for step in range(6):
+        leader = cluster.machines[scenario.state.leader or "n2"]
+        for follower in chance.sample([each for each in replicas if each is not leader], 2):
+            scenario.cut((follower, chance.choice([leader, leader, cluster.machines["n1"]])))
+            cluster.run(chance.uniform(0, 2.5))
+        victim = chance.choice([leader, leader, *replicas])
+        cluster.network.mend()
+        if step == loses_disk_at:
+            victim.lose_power()
+            victim.replace_disk()
+        elif chance.random() < 0.3:
+            victim.lose_power()
+        else:
+            scenario.cut_off(victim, is_heard=chance.random() < 0.3)
+        cluster.run(chance.uniform(0.5, 3))
+        cluster.heal()
+        cluster.run(chance.uniform(0, 1))
+    producer.sending = False
+    scenario.takes(30)
+    cluster.run_until(lambda: producer.is_idle, 30, "all records are answered")
+    scenario.heal()
+
+
 def test_a_leader_that_never_learns_of_the_smaller_isr_commits_nothing():
     scenario = on_observers()
     old = scenario.leader
