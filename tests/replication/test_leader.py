@@ -631,7 +631,10 @@ def test_nothing_is_committed_ahead_of_a_batch_that_is_not_pushed_yet() -> None:
     ("size", "count", "frames"), [(200, 300, [1]), (200, 400, [1, 1]), (2000, 70, [64, 1]), (400_000, 3, [2, 1])]
 )
 def test_the_batches_of_a_turn_go_to_a_follower_together(size: int, count: int, frames: list[int]) -> None:
-    bench, sent = LeaderHarness(), []
+    fast_link, earlier = FollowerLink(), Append(0, 1 << 20, 0, True, False)
+    fast_link.on_sent(earlier)
+    fast_link.on_arrived(earlier, 1)
+    bench, sent = LeaderHarness(budget=fast_link), []
     bench.hear("b", 10)
     bench.leader._send = lambda _node, _message, batches, _is_bulk: sent.append(batches)
     bench.log.append_all = lambda batches, _: setattr(bench.log, "end_offset", 10 + len(batches))

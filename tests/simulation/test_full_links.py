@@ -139,7 +139,6 @@ def test_a_producer_has_more_in_flight_on_a_faster_link():
 def test_released_importers_share_a_full_leader_and_nothing_is_sent_twice():
     lan = Lan(10, 2)
     lan.move_to("n1", "n2", "n3")
-    lan.limit(100, "n2", "n3")
     lan.invariants.all_keep_up = True
     importers = [Importer(lan, request_timeout=4) for _ in range(3)]
     rates = lan.rates(20, *importers)

@@ -101,5 +101,5 @@ class SpeedMeter:
         peer = min(due, key=lambda name: (name <= self._last_probed, name))
         self._last_probed = peer
         self._next_probe[peer] = now + PROBE_LOST_MS
-        self._peers.send(peer, LinkProbe(number=now))
-        self._peers.send(peer, LinkProbe(number=now, is_last=True), [_PADDING])
+        self._peers.send(peer, LinkProbe(number=now), is_bulk=True)
+        self._peers.send(peer, LinkProbe(number=now, is_last=True), [_PADDING], is_bulk=True)
