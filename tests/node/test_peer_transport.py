@@ -50,7 +50,7 @@ def pair(ports: tuple[int, int]) -> Iterator[tuple[End, End]]:
 
 
 def _open(end: End, to: str, other: End) -> None:
-    """Waits until both lanes carry messages, and takes those away."""
+    """Waits until all lanes carry messages, and takes those away."""
 
     def is_open() -> bool:
         for lane in LANES:
@@ -59,6 +59,7 @@ def _open(end: End, to: str, other: End) -> None:
         return all(other.received[lane] for lane in LANES)
 
     run(end, other, until=is_open)
+    run(end, other, until=lambda: [b"bulk"] in other.received["data"] or end.links.send(to, "bulk", [b"bulk"]))
     _drain(end, other)
     end.links.counters.clear()
 
