@@ -33,12 +33,15 @@ class Scenario:
         voters: Sequence[str] | int | None = None,
         invariants: Invariants | None = None,
         steady: bool = False,
+        feature_level: int | None = None,
         **topic: Any,
     ) -> None:
         self.invariants = invariants or Invariants()
+        settings = {} if feature_level is None else {"feature_level": feature_level}
         self.cluster = SimulatedCluster(
             seed, nodes, observer=self.invariants, session_timeout=session_timeout, steady=steady,
             voters=[f"n{each + 1}" for each in range(voters)] if isinstance(voters, int) else voters,
+            **settings,
         )  # fmt: skip
         self.cluster.form()
         self.admin = SimulatedAdmin("admin", self.cluster)

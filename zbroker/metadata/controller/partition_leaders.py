@@ -6,9 +6,11 @@ Every function is pure, as in `topic_lifecycle`. The rules:
 - Every new leader gets a new leader epoch. A node that restarts no longer leads what it led before.
 - The leaderships of a node that goes are spread: each goes to the candidate that leads the fewest partitions.
 - A node may take part only if its disk is no older copy (`rollback_protection`).
-- A drained node leads only partitions that no other node can lead.
+- A drained node leads only partitions that no other node can lead, and a slow node only those that no sound node can.
 - The last replica in the ISR stays there, even if it is dead. A replica that left the ISR before it may lead in its
   place if nothing was committed since (the ELR). So after a stop of all nodes, any of them can start first.
+- From `LINKS_LEVEL` on, that also holds for a replica that left for lag or silence. It stays in the ELR while it
+  follows the leader, unless the leader reports that it has to copy the log again.
 - From feature level 6 on, neither the ELR nor an in-sync replica that has restarted is chosen here: its disk may have
   lost records. If no other replica is up, the ISR stays as it is, and `log_comparison` elects the leader.
 - A node that stopped uncleanly leaves the ISR of topics without `fsync: always`. If no replica is left in the ISR,
@@ -22,7 +24,7 @@ Every function is pure, as in `topic_lifecycle`. The rules:
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from typing import Literal
 
 from zbroker.errors import InvalidRequest, NotLeader, StaleEpoch
@@ -40,7 +42,8 @@ from zbroker.metadata.records import (
     NodeFenced,
     NodeRegistered,
 )
-from zbroker.metadata.state import ClusterState, PartitionState, cannot_commit
+from zbroker.metadata.state import SOUND, ClusterState, PartitionState, cannot_commit
+from zbroker.protocol.features import LINKS_LEVEL
 from zbroker.protocol.peer_messages import ChangeIsr, RegisterNode, ReplaceLeader
 
 Reason = Literal["gone", "silent", "stopped", "stalled"]
@@ -163,10 +166,11 @@ def _on_disk_replaced(
     if partition.isr == [node]:
         return [_elect_from_elr(state, ref, [node], _new_elr(ref, [node]), disk=had_disk)]
     isr = _without(partition.isr, node)
+    elr = _lasting_elr(state, ref, isr, ineligible=[node])
     if partition.leader not in (node, None):
-        return _change_isr(ref, isr)
+        return _change_isr(ref, isr, elr=elr)
     up = [each for each in isr if _can_lead(state, partition, each)]
-    return [_change_leader(ref, choose_leader(state, partition, up, load), isr)]
+    return [_change_leader(ref, choose_leader(state, partition, up, load), isr, elr=elr)]
 
 
 def fence_node(state: ClusterState, node: str, reason: Reason, after_ms: int = -1) -> list[MetadataRecord]:
@@ -174,11 +178,12 @@ def fence_node(state: ClusterState, node: str, reason: Reason, after_ms: int = -
     if not state.is_up(node):
         return []
     records: list[MetadataRecord] = [NodeFenced(node, state.nodes[node].incarnation, reason, after_ms)]
+    may_be_eligible = reason in ("gone", "stopped") or state.feature_level >= LINKS_LEVEL
     load = leaderships(state)
     for ref in _replicas_on(state, node):
         _, _, partition = ref
         isr = _without(partition.isr, node) or partition.isr
-        elr = _new_elr(ref, isr, stopped=node if reason in ("gone", "stopped") else None)
+        elr = _new_elr(ref, isr, leaving=[node] if may_be_eligible else [])
         if partition.leader == node:
             up = [each for each in isr if each != node and _can_lead(state, partition, each)]
             if up:
@@ -193,17 +198,22 @@ def fence_node(state: ClusterState, node: str, reason: Reason, after_ms: int = -
     return records
 
 
-def _new_elr(ref: PartitionRef, isr: Sequence[str], *, stopped: str | None = None) -> list[str]:
-    """The eligible leader replicas (ELR) for a new ISR; `stopped` is a node whose process has ended."""
+def _new_elr(ref: PartitionRef, isr: Sequence[str], *, leaving: Collection[str] = ()) -> list[str]:
+    """Returns the eligible leader replicas (ELR) for a new ISR. `leaving` nodes are added if they were in sync."""
     topic, _, partition = ref
     if not cannot_commit(topic, isr):
         return []
-    was_in_sync = stopped in partition.isr and partition.needed_disk is None
-    return [
-        node
-        for node in partition.replicas
-        if node not in isr and (node in partition.elr or (node == stopped and was_in_sync))
-    ]
+    added = [node for node in leaving if node in partition.isr and partition.needed_disk is None]
+    return [node for node in partition.replicas if node not in isr and (node in partition.elr or node in added)]
+
+
+def _lasting_elr(
+    state: ClusterState, ref: PartitionRef, isr: Sequence[str], *, ineligible: Collection[str] = ()
+) -> list[str]:
+    """Returns the ELR after a change that fences no node. Below `LINKS_LEVEL`, such a change empties the ELR."""
+    if state.feature_level < LINKS_LEVEL:
+        return []
+    return [node for node in _new_elr(ref, isr, leaving=ref[2].isr) if node not in ineligible]
 
 
 def _elect_from_elr(
@@ -258,12 +268,15 @@ def change_isr(state: ClusterState, leader: str, request: ChangeIsr) -> list[Met
             f"not {leader} under {epoch}"
         )
     wanted = sorted(request.isr)
+    elr = _lasting_elr(state, ref, wanted, ineligible=request.ineligible)
     # A leader may lose its power, and its unflushed records, before it learns that the ISR has shrunk. So a replica
     # stays in the last known ISR until the leader confirms the version without it.
     may_lose = unclean_recovery.may_lose_committed(state, topic)
     if version in (partition.version, partition.version - 1) and wanted == sorted(partition.isr):
         if may_lose and version != partition.version:
             return []
+        if not partition.elr.keys().isdisjoint(request.ineligible):
+            return [IsrChanged(topic.topic_id, number, wanted, elr)]
         verified = [
             node
             for node in partition.unverified
@@ -279,7 +292,7 @@ def change_isr(state: ClusterState, leader: str, request: ChangeIsr) -> list[Met
             raise StaleEpoch(f"{node} is not up, or not in the start that {leader} knows")
     if may_lose and not set(partition.isr) <= set(wanted):
         return _change_isr(ref, wanted)
-    return [*_change_isr(ref, wanted), *_confirm_isr(state, ref, wanted)]
+    return [*_change_isr(ref, wanted, elr=elr), *_confirm_isr(state, ref, wanted)]
 
 
 def _confirm_isr(
@@ -289,7 +302,7 @@ def _confirm_isr(
     topic, number, partition = ref
     now = {node: state.nodes[node].disk_id for node in isr}
     lacking = unclean_recovery.may_lose_committed(state, topic) and now | partition.last_known_isr != now
-    if not (lacking or verified or unclean_recovery.has_live_elr(state, partition)):
+    if not (lacking or verified or unclean_recovery.has_expiring_elr(state, partition)):
         return []
     return [IsrConfirmed(topic.topic_id, number, list(verified))]
 
@@ -297,26 +310,23 @@ def _confirm_isr(
 def move_leaders_off(state: ClusterState, node: str) -> list[MetadataRecord]:
     """Moves a node's leaderships to other in-sync replicas, if there are any, before the node stops."""
     load = leaderships(state)
-    return [
-        record
-        for ref in _replicas_on(state, node)
-        for record in move_leader_off(state, ref, node, load, allow_drained=True)
-    ]
+    return [record for ref in _replicas_on(state, node) for record in move_leader_off(state, ref, node, load)]
 
 
 def move_leader_off(
-    state: ClusterState, ref: PartitionRef, node: str, load: Counter[str], *, allow_drained: bool
+    state: ClusterState, ref: PartitionRef, node: str, load: Counter[str], *, below_rank: int | None = None
 ) -> list[LeaderChanged]:
-    """Does the same for one partition. With `allow_drained`, a drained node may become the leader."""
+    """Moves one leadership to another in-sync replica, whose `leader_rank` must be below `below_rank` if given."""
     _, _, partition = ref
     others = [
         each
         for each in partition.isr
-        if each != node and _can_lead(state, partition, each) and (allow_drained or each not in state.drained)
+        if each != node and _can_lead(state, partition, each)
+        if below_rank is None or state.leader_rank(each) < below_rank
     ]
     if partition.leader != node or not others:
         return []
-    return [_change_leader(ref, choose_leader(state, partition, others, load), partition.isr)]
+    return [_hand_over(state, ref, choose_leader(state, partition, others, load))]
 
 
 def replace_leader(state: ClusterState, node: str, request: ReplaceLeader) -> list[MetadataRecord]:
@@ -332,23 +342,23 @@ def replace_leader(state: ClusterState, node: str, request: ReplaceLeader) -> li
         # The leader may have found damage that its report did not show. `log_comparison` decides again.
         return [_change_leader(ref, None, partition.isr, elr=list(partition.elr))]
     leader = choose_leader(state, partition, up, avoid=partition.leader)
-    return [_change_leader(ref, leader, partition.isr)]
+    return [_hand_over(state, ref, leader)]
 
 
 def elect_preferred_leaders(state: ClusterState) -> list[LeaderChanged]:
-    """Moves leaderships back to the preferred leaders, if these can lead, and away from drained nodes."""
+    """Moves leaderships back to the preferred leaders, if these can lead, and away from drained and slow nodes."""
     records: list[LeaderChanged] = []
-    load = leaderships(state) if state.drained else Counter[str]()
+    load = leaderships(state) if state.drained or state.slow_nodes else Counter[str]()
     for ref in all_partitions(state):
         _, _, partition = ref
         leader, first = partition.leader, partition.replicas[0]
         if leader is None:
             continue
         in_sync = first in partition.isr and _can_lead(state, partition, first)
-        if leader != first and in_sync and first not in state.drained:
-            records.append(_change_leader(ref, first, partition.isr))
-        elif leader in state.drained:
-            records += move_leader_off(state, ref, leader, load, allow_drained=False)
+        if leader != first and in_sync and state.leader_rank(first) == SOUND:
+            records.append(_hand_over(state, ref, first))
+        elif state.leader_rank(leader) != SOUND:
+            records += move_leader_off(state, ref, leader, load, below_rank=state.leader_rank(leader))
     return records
 
 
@@ -383,20 +393,26 @@ def choose_leader(
 ) -> str | None:
     """The preferred replica if it can lead, else the one that leads the fewest partitions, else the first.
 
-    The node `avoid` and drained nodes are chosen only if no other can lead.
+    The node `avoid`, drained nodes and slow nodes are chosen only if no other can lead.
 
     Args:
         load: the `leaderships`, where many leaders are chosen at once. The choice is added to it.
     """
     counts = Counter[str]() if load is None else load
 
-    def rank(node: str) -> tuple[bool, bool, bool, int]:
-        return node == avoid, node in state.drained, node != partition.replicas[0], counts[node]
+    def rank(node: str) -> tuple[bool, int, bool, int]:
+        return node == avoid, state.leader_rank(node), node != partition.replicas[0], counts[node]
 
     leader = min((node for node in partition.replicas if node in up), key=rank, default=None)
     if leader is not None:
         counts[leader] += 1
     return leader
+
+
+def _hand_over(state: ClusterState, ref: PartitionRef, leader: str | None) -> LeaderChanged:
+    """Changes the leader, and keeps the ISR."""
+    isr = ref[2].isr
+    return _change_leader(ref, leader, isr, elr=_lasting_elr(state, ref, isr))
 
 
 def _change_leader(
