@@ -35,7 +35,9 @@ class ControllerHarness:
         self.now = 0
         self.appointed: list[list[LeaderChanged]] = []
         settings = BrokerSettings(node="c", cluster_name="x", disk_id="disk-c", host="h", port=1, voters=("c",))
-        peers = SimpleNamespace(allowance=0, by_name={}, handshakes={}, feature_levels=dict, alive=list)
+        peers = SimpleNamespace(
+            allowance=0, by_name={}, handshakes={}, feature_levels=dict, alive=list, reported_speeds=dict
+        )
         self.service = ControllerService(
             settings, cast("Any", self), cast("Any", peers),
             identity=lambda: None, new_id=str, report=lambda *_, **__: None,
