@@ -8,6 +8,7 @@ medians, spread, and how many times better zbroker's best client is. Whoever los
 Stream processing has other peers and options: `python -m bench streams --help`.
 Work queues beside nats-py and Dramatiq: `python -m bench queues --help`.
 The MQTT server beside Mosquitto and NATS: `python -m bench mqtt --help`.
+Clusters behind slow links, beside Kafka and NATS: `python -m bench lan --help`.
 Kafka's clients at zbroker and at Kafka: `python -m bench gateway`, or `--peers kafka,gateway` for any scenario.
 The bridges' CPU time for each message: `python -m bench bridges`.
 The CPU time and memory of `zbroker web`: `python -m bench web`.
@@ -30,6 +31,7 @@ from bench import peers, scenarios
 from bench.card import command as card
 from bench.harness import interpreter, keys, results
 from bench.harness.session import Plan, Session
+from bench.lan import command as lan
 from bench.mqtt import command as mqtt
 from bench.peers.base import System
 from bench.peers.zb import Checkout
@@ -52,6 +54,8 @@ def main(argv: Sequence[str] | None = None) -> int:
         return queues.main(argv[1:])
     if argv[:1] == ["mqtt"]:
         return mqtt.main(argv[1:])
+    if argv[:1] == ["lan"]:
+        return lan.main(argv[1:])
     if argv[:1] == ["gateway"]:
         return gateway.main(argv[1:])
     if argv[:1] == ["bridges"]:

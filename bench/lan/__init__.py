@@ -1,0 +1,1 @@
+"""Clusters behind slow links: `python -m bench lan`. Imports nothing, for the peers' Pythons."""
