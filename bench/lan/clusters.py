@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import json
-import subprocess
+import shlex
 import sys
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Sequence
@@ -50,7 +50,8 @@ class Cluster(ABC):
             stack.push(processes.__exit__)
             for node in self.network.nodes:
                 with self.network.inside(node):
-                    processes.serve(self.configure(node), node)
+                    # Linux shares the cores between sessions, so a busy node cannot starve another node.
+                    processes.serve(self.configure(node), node, start_new_session=True)
             self.admin = stack.enter_context(self.client())
             retry(lambda: self.admin.ask("count_nodes") == len(self.network.nodes), START_MAX_S, 0.5)
             yield self
@@ -122,8 +123,8 @@ class KafkaCluster(Cluster):
         # The links limit the rate. The optimising compilers of nine JVMs would make the shared cores the limit.
         jvm = ("-Xmx1g", "-XX:TieredStopAtLevel=1")
         format_disk = kafka.java("kafka.tools.StorageTool", "format", "-t", kafka.CLUSTER_ID, "-c", path, jvm=jvm)
-        subprocess.run(format_disk, check=True, capture_output=True)
-        return kafka.java("kafka.Kafka", path, jvm=jvm)
+        serve = kafka.java("kafka.Kafka", path, jvm=jvm)
+        return ["sh", "-c", f"{shlex.join(format_disk)} && exec {shlex.join(serve)}"]
 
     @contextlib.contextmanager
     def mover(self, topic: str, partitions: int) -> Iterator[Callable[[], object]]:

@@ -10,7 +10,7 @@ from __future__ import annotations
 import argparse
 import os
 import shutil
-import subprocess
+import signal
 import tempfile
 from collections.abc import Sequence
 from pathlib import Path
@@ -36,6 +36,7 @@ def main(argv: Sequence[str]) -> int:
     args = arguments(argv)
     if reason := lan.why_not():
         raise SystemExit(reason)
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # the namespaces and the data are to be removed
     found = Results()
     versions = {}
     for name in args.systems:
@@ -73,7 +74,7 @@ def measure(case: Case, system: str, args: argparse.Namespace, found: Results) -
                             found.add(SCENARIO, title, system, CLIENT, metric, value)
                         shown = "; ".join(f"{metric} {number(value)}" for metric, value in figures.items())
                         print(f"{system}, {title}: {shown} (load {os.getloadavg()[0]:.1f})", flush=True)
-        except (BenchError, subprocess.CalledProcessError) as error:
+        except BenchError as error:
             print(f"FAILED: {system}, {case.titles[0]}: {error}", flush=True)
             found.fail(system, SCENARIO, case.titles[0], str(error))
         if args.logs:
