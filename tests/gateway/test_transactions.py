@@ -4,14 +4,27 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import socket
 import time
 from unittest.mock import Mock
 
 import aiokafka
 import confluent_kafka
 import kafka
+import psutil
 import pytest
-from gateway.kafka_clients import NOW, RawTransaction, batch, member, pythonic, rdkafka, stored, take, values_in
+from gateway.kafka_clients import (
+    NOW,
+    RawTransaction,
+    batch,
+    gateway_pid,
+    member,
+    pythonic,
+    rdkafka,
+    stored,
+    take,
+    values_in,
+)
 from support.patience import PATIENCE
 
 from zbroker import errors
@@ -89,6 +102,47 @@ def test_another_connection_commits_and_repeats_as_flink_does(connect, raw, topi
     writer.client = raw
     codes = [writer.ask("EndTxn", version, committed=commit).error_code for commit in (True, True, False)]
     assert codes == [0, 0, Code.INVALID_TXN_STATE]
+    wait_for_stable(raw, topic, 2)
+    assert values_in(raw.fetch(topic, **COMMITTED)) == [b"a"]
+
+
+def abandon_end(node, connect, writer, *, commit):
+    """Sends an EndTxn while the gateway hangs, and gives up its connection. Returns once the gateway has closed it."""
+    client = connect()
+    client.ask("Metadata", topics=[])
+    gateway = psutil.Process(gateway_pid(node))
+    gateway.suspend()
+    try:
+        wait_for(lambda: gateway.status() == psutil.STATUS_STOPPED, PATIENCE)
+        client.send("EndTxn", 4, transactional_id=writer.name, committed=commit, **writer.producer)
+        client.socket.shutdown(socket.SHUT_WR)
+    finally:
+        gateway.resume()
+    assert client.read_frame() == b""
+
+
+@pytest.mark.parametrize("commit", [True, False])
+def test_a_woken_gateway_drops_the_end_of_a_closed_connection(node, connect, raw, topic, commit):
+    writer = RawTransaction(raw, topic, topic, 1)
+    writer.produce(b"debit")
+    abandon_end(node, connect, writer, commit=commit)
+    assert [writer.produce(b"credit"), writer.end(commit=not commit)] == [0, 0]
+    wait_for_stable(raw, topic, 3)
+    assert values_in(raw.fetch(topic, **COMMITTED)) == ([] if commit else [b"debit", b"credit"])
+
+
+def test_a_transaction_whose_end_was_dropped_is_aborted_at_its_timeout(node, connect, raw, topic):
+    writer = RawTransaction(raw, topic, topic, 1, timeout_ms=1000)
+    assert writer.add({topic: [0]}) == [0]
+    abandon_end(node, connect, writer, commit=True)
+    wait_for_stable(raw, topic, 1)
+    assert writer.end(commit=True) == Code.PRODUCER_FENCED
+
+
+def test_a_decided_transaction_completes_without_its_connection(connect, raw, topic):
+    writer = RawTransaction(connect(), topic, topic, 1)
+    assert [writer.produce(b"a"), writer.end(commit=True)] == [0, 0]
+    writer.client.close()
     wait_for_stable(raw, topic, 2)
     assert values_in(raw.fetch(topic, **COMMITTED)) == [b"a"]
 

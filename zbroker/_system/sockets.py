@@ -6,6 +6,7 @@ import array
 import contextlib
 import errno
 import functools
+import select
 import socket
 import struct
 import sys
@@ -52,6 +53,18 @@ def tcp_info(connection: socket.socket, size: int) -> bytes:
     if sys.platform != "linux":
         return b""
     return connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, size)
+
+
+def has_peer_closed(connection: socket.socket) -> bool:
+    """Returns whether the other side has closed a non-blocking connection. Only Linux sees that behind unread bytes."""
+    if sys.platform == "linux":
+        poll = select.poll()
+        poll.register(connection, select.POLLRDHUP)
+        return bool(poll.poll(0))
+    try:
+        return not connection.recv(1, socket.MSG_PEEK)
+    except OSError as error:
+        return not isinstance(error, BlockingIOError)
 
 
 def ipv4_addresses() -> list[str]:

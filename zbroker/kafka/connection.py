@@ -16,6 +16,7 @@ from functools import partial
 from time import monotonic
 from typing import Any, NamedTuple
 
+from zbroker._system.sockets import has_peer_closed
 from zbroker.kafka import wire
 from zbroker.kafka.apis.cluster import sasl_authenticate
 from zbroker.kafka.apis.table import API_VERSIONS, APIS, PRODUCE, offered
@@ -67,6 +68,7 @@ class Connection(asyncio.Protocol):
         self.active_at = self._opened_at = self._turn_ends = monotonic()
         self._gateway, self._connections = gateway, connections
         self._transport: asyncio.Transport | None = None
+        self._socket: socket.socket | None = None
         self._chunks: deque[memoryview] = deque()
         self._buffered = self._wanted = self._handling = self._pipeline_bytes = 0
         self._pipeline: deque[_PendingProduce] = deque()
@@ -77,6 +79,7 @@ class Connection(asyncio.Protocol):
     def start(self, sock: socket.socket, tls: Any) -> None:
         """Serves an accepted socket."""
         self._connections.add(self)
+        self._socket = sock
         self._task = asyncio.create_task(self._run(sock, tls))
 
     def close(self, reason: str = "", event: str = "closed") -> None:
@@ -286,6 +289,9 @@ class Connection(asyncio.Protocol):
             request, elements = await self._gateway.decoding.run(partial(decode, wire.ELEMENTS_MAX), is_long=True)
         self._handling += elements * ELEMENT_BYTES
         self._count_memory()
+        if api.name == "EndTxn" and self._is_abandoned():
+            # The client may have repeated it at another gateway, and it would now end the client's next transaction.
+            raise EOFError
         self._is_waiting = api.name in ("Fetch", "ShareFetch", "JoinGroup", "SyncGroup")
         response = await api.handle(self.session, request)
         self._is_waiting = False
@@ -295,6 +301,11 @@ class Connection(asyncio.Protocol):
             self._has_produce.set()
         else:
             await self._respond(api.name, version, correlation_id, response)
+
+    def _is_abandoned(self) -> bool:
+        """Returns whether the client has closed the connection, even if the event loop has not read that far yet."""
+        sock = self._socket
+        return self._has_ended or (sock is not None and (sock.fileno() < 0 or has_peer_closed(sock)))
 
     async def _refuse_version(self, key: int, version: int, correlation_id: int) -> None:
         api, refusal = APIS[key], {"error_code": Code.UNSUPPORTED_VERSION}
