@@ -53,6 +53,22 @@ class QueueSettings(msgspec.Struct, frozen=True):
         return msgspec.structs.replace(self, **values)
 
 
+ORDERED_RETRIES: dict[str, int | str] = {"attempts": 155, "backoff": "1s", "backoff_max": "30s"}
+"""Retries that last an hour even if each back-off is a fifth shorter. Later jobs of its key overtake a dead job."""
+
+
+def settings_of_new_queue(given: Mapping[str, int | str]) -> QueueSettings:
+    """Returns the given settings with their defaults. `order=key` has `ORDERED_RETRIES`, unless any of these is given.
+
+    Raises:
+        InvalidSetting: as `QueueSettings.changed`.
+    """
+    settings = QueueSettings().changed(given)
+    if settings.order == "key" and ORDERED_RETRIES.keys().isdisjoint(given):
+        return settings.changed(ORDERED_RETRIES)
+    return settings
+
+
 def settings_to_send(given: Mapping[str, int | str]) -> dict[str, int | str]:
     """A program's settings, checked, and written as a node shows them. Python's booleans stand for yes and no.
 
@@ -105,7 +121,8 @@ SETTINGS: dict[str, Setting] = {
     ),
     "order": Setting(
         *choice("none", "key"),
-        description="`key`: the jobs of one key run one at a time, in order; fixed once the queue has a topic",
+        description="`key`: the jobs of one key run one at a time, in order, and a new queue retries for an hour by "
+        "default; fixed once the queue has a topic",
     ),
 }
 """All settings by name, in the order in which they are shown."""

@@ -3,6 +3,7 @@
 import pytest
 from queues.queue_harness import World, delay
 
+from zbroker.queue_settings import settings_of_new_queue
 from zbroker.queues import ledger, reader
 
 
@@ -263,3 +264,14 @@ def test_a_waiting_worker_is_served_while_many_jobs_come_due():
     world.decide()
     assert world.queue.is_busy
     assert world["a"].reply().jobs
+
+
+def test_the_order_of_a_key_survives_an_hour_of_failures():
+    world = World(**settings_of_new_queue({"order": "key"}).to_strings())
+    world.produce(b"created", b"paid", key=b"order")
+    for _ in range(120):
+        jobs = world["a"].take(2)
+        assert [job.value for job in jobs] == [b"created"]
+        world["a"].work(retry=jobs)
+        world.tick(30_000, step=30_000)
+    assert [job.value for job in world["a"].drain()] == [b"created", b"paid"]

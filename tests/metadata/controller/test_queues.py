@@ -130,3 +130,25 @@ def test_the_topic_of_queues_grows_with_the_cluster(state):
     topic = state.topic_by_name("__queues")
     assert {len(partition.replicas) for partition in topic.partitions} == {3}
     assert max(topic.settings.min_insync, topic.pending_min_insync) == 2
+
+
+def test_a_new_queue_with_an_order_retries_for_an_hour(state):
+    declare(state, "a", order="key")
+    settings = state.queues["q"].settings
+    longest = [min(settings.backoff << failures, settings.backoff_max) for failures in range(settings.attempts - 1)]
+    assert max(longest) == 30_000
+    assert 3_600_000 <= 0.8 * sum(longest) < 3_630_000
+    assert declare(state, "a", order="key") == []
+
+
+@pytest.mark.parametrize("given", [{"attempts": 5}, {"backoff": "1s"}, {"backoff_max": "10m"}])
+def test_an_ordered_queue_that_names_a_retry_setting_has_the_usual_defaults_and_keeps_them(state, given):
+    declare(state, "a", order="key", **given)
+    declare(state, "b", order="key")
+    assert state.queues["q"].settings == QueueSettings(order="key")
+
+
+def test_a_restored_queue_with_an_order_keeps_its_retries(state):
+    saved = QueueSettings(order="key")
+    declare(state, "a", order="key", initial=saved.to_strings())
+    assert state.queues["q"].settings == saved

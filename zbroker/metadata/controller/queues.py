@@ -16,7 +16,7 @@ from zbroker.metadata.controller.topic_lifecycle import find_topic
 from zbroker.metadata.records import MetadataRecord, QueueDeclared, QueueDeleted, QueueState
 from zbroker.metadata.state import ClusterState, TopicState
 from zbroker.protocol.messages import DeclareQueue, DeleteQueue, Queue
-from zbroker.queue_settings import QUEUE_TOPICS_MAX, QUEUES_MAX, QueueSettings, check_queue_name
+from zbroker.queue_settings import QUEUE_TOPICS_MAX, QUEUES_MAX, QueueSettings, check_queue_name, settings_of_new_queue
 from zbroker.reserve import RESERVE_ADVICE, users_share
 from zbroker.topics import QUEUES_TOPIC, check_not_internal
 
@@ -34,9 +34,10 @@ def find_queue(state: ClusterState, name: str) -> QueueState:
 
 
 def declared_settings(before: QueueState | None, request: DeclareQueue) -> QueueSettings:
-    """The settings that a queue has after a request. Raises `InvalidSetting`."""
-    initial = QueueSettings().changed(request.initial_settings)
-    return (initial if before is None else before.settings).changed(request.settings)
+    """Returns the settings that a queue has after a request. Raises `InvalidSetting`."""
+    if before is None:
+        return settings_of_new_queue(request.initial_settings | request.settings)
+    return before.settings.changed(request.settings)
 
 
 def declare_queue(state: ClusterState, request: DeclareQueue, new_id: Callable[[], str]) -> list[MetadataRecord]:
