@@ -64,7 +64,7 @@ class Subscriptions:
         must_end: whether the socket has to be replaced.
         unconfirmed: the subjects that were granted since the queue was last empty, with the connection if only one.
         offender: the public key that has sent something else than a subscription.
-        has_more: whether the last `read` has stopped at its limit.
+        has_more: whether the last `read` has stopped at a limit. Call it again then, even if the socket is empty.
         surplus: subscribers that are to be closed, each with the reason. The owner takes them out.
     """
 
@@ -104,7 +104,7 @@ class Subscriptions:
         return not (self.must_end or self.unconfirmed)
 
     def read(self, limit: int, allows: Callable[[str, bytes], bool], until_ns: float = inf) -> Iterator[bytes]:
-        """The subjects of new subscriptions, until there is a `surplus` subscriber.
+        """Yields the subjects of new subscriptions, until there is a `surplus` subscriber.
 
         Args:
             allows: takes a public key and a subject.
@@ -115,7 +115,11 @@ class Subscriptions:
             if self.must_end:
                 self.has_more = False
                 return
-            if self.surplus or time.monotonic_ns() > until_ns:
+            if self.surplus:
+                return
+            if time.monotonic_ns() > until_ns:
+                if not self._xpub.poll(0):  # otherwise the pushes until the next call would be dropped
+                    self._confirm()
                 return
             if self._confirmed:
                 yield self._confirmed.popleft()
@@ -126,11 +130,15 @@ class Subscriptions:
                 if not self.unconfirmed:
                     self.has_more = False
                     return
-                self._confirmed.extend(self.unconfirmed)
-                self.unconfirmed = {}
+                self._confirm()
             else:
                 if (subject := self._on_message(frame, allows)) is not None:
                     yield subject
+
+    def _confirm(self) -> None:
+        """Confirms all grants, once the socket's queue has been found empty."""
+        self._confirmed.extend(self.unconfirmed)
+        self.unconfirmed = {}
 
     def _on_message(self, frame: zmq.Frame, allows: Callable[[str, bytes], bool]) -> bytes | None:
         kind, subject, connection = frame.bytes[:1], frame.bytes[1:], _connection_of(frame)

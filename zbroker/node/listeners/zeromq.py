@@ -320,8 +320,11 @@ class ZmqListener:
         yield from self._subscriptions.read(limit, allows, until_ns)
         while self._subscriptions.surplus:
             self._close_subscriber(*self._subscriptions.surplus.pop())
-        if self._subscriptions.has_more:
-            self.to_poll.add(self.xpub)
+
+    @property
+    def has_more_subscriptions(self) -> bool:
+        """Whether `subscriptions` has stopped at a limit. The remaining work does not make the socket readable."""
+        return self._subscriptions.has_more
 
     # The broker's Transport ---
 
