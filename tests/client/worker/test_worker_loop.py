@@ -228,6 +228,18 @@ def test_a_take_without_a_timeout_gets_a_job_but_does_not_wait_long_for_a_silent
     assert script.ends == [None, None]
 
 
+def test_takes_without_a_timeout_get_jobs_from_a_coordinator_with_a_slow_disk():
+    script = Script()
+    script.ask(timeout=0.0)
+    script.wait(1.2)
+    script.answer(1)
+    assert script.jobs == []
+    script.ask(timeout=0.0)
+    script.wait(1.2)
+    script.answer(1)
+    assert len(script.jobs) == 1
+
+
 def test_a_short_take_ends_in_time_beside_a_long_one():
     script = Script()
     script.ask()

@@ -68,8 +68,9 @@ class QueueWorker(BaseWorker):
         """Returns up to `max_jobs` jobs as soon as any are available, or an empty list after `timeout` seconds.
 
         For each job, call `ack`, `retry`, `reject` or `release`. The call can take up to a second longer than `timeout`
-        if a response is in flight. The first call also waits up to `request_timeout` for the queue to be created or
-        updated. If Ctrl-C interrupts the call, the jobs that it has taken are put back into the queue.
+        if a response is in flight, or three times the last response's delay if the coordinator is slow. The first call
+        also waits up to `request_timeout` for the queue to be created or updated. If Ctrl-C interrupts the call, the
+        jobs that it has taken are put back into the queue.
 
         Raises:
             ServersUnreachable: no node has answered the first call, or the coordinator has never answered. A later call

@@ -54,6 +54,8 @@ LINGER = 0.005
 ANSWER_GRACE = 1.0
 """Seconds beyond its timeout that a demand waits for a reply. Leases are committed first, so without this a short
 timeout would never get a job."""
+GRACE_ANSWERS = 3
+"""If that is longer, a demand waits for so many times the last reply's delay: it may be behind another request."""
 ATTEMPT_TIMEOUT_MIN = 2.0
 """Seconds that a coordinator has to answer, however short `lease` is."""
 CLOSE_TIMEOUT = 3.0
@@ -167,6 +169,7 @@ class WorkerLoop(LoopHandler):
         self._sent_at = self._waits_until = -inf
         self._sent_outcomes = 0
         self._sent_for: list[Demand] = []
+        self._grace = ANSWER_GRACE
 
     # Any thread ---
 
@@ -382,7 +385,7 @@ class WorkerLoop(LoopHandler):
             if demand.deadline is None:
                 demand.deadline = now + demand.timeout
             is_behind_a_wait = self._is_waiting(now) and demand not in self._sent_for
-            ends_at = demand.deadline + (0.0 if is_behind_a_wait else ANSWER_GRACE)
+            ends_at = demand.deadline + (0.0 if is_behind_a_wait else self._grace)
             if now >= ends_at:
                 self.end(demand)
             else:
@@ -492,6 +495,7 @@ class WorkerLoop(LoopHandler):
         assert isinstance(reply, messages.WorkReply)
         self._retries.reset()
         self._lease, self._renewed_at = reply.lease / 1000 or self._lease, self._sent_at
+        self._grace = max(ANSWER_GRACE, GRACE_ANSWERS * (now - self._waits_until))
         if reply.lost:
             self._on_lost(set(reply.lost))
         if self._sent.release:
