@@ -717,3 +717,12 @@ def test_a_group_is_described_on_its_way() -> None:
     harness.coordinator.list_groups(1002)
     harness._take()
     assert [(each.group, each.members) for each in harness.answers[1002].groups] == [("g", 2)]
+
+
+def test_a_static_member_that_is_out_hears_whether_it_has_a_successor():
+    harness = CoordinatorHarness(a=4)
+    assert harness.beat("gone", 1, instance_id="i1").details == {"instance_taken": False}
+    harness.beat("other", 0, "a", instance_id="i2")
+    assert harness.beat("gone", 1, instance_id="i1").details == {"instance_taken": False}
+    harness.beat("successor", 0, "a", instance_id="i1")
+    assert harness.beat("gone", 1, instance_id="i1").details == {"instance_taken": True}

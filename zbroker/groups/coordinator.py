@@ -156,7 +156,10 @@ class GroupCoordinator:
         elif request.member_epoch == 0:
             self._join(requester, request, group)
         else:
-            raise _fenced(request.group, request.member_id)
+            error = _fenced(request.group, request.member_id)
+            if request.instance_id is not None:  # after a gap, the member cannot know whether it has a successor
+                error.details["instance_taken"] = group is not None and request.instance_id in group.instances
+            raise error
         self.targets.make_due()
 
     def _keep_generation(self, group: Group, request: GroupHeartbeat) -> None:

@@ -263,8 +263,8 @@ def test_ctrl_c_on_the_way_back_to_the_caller_loses_nothing(
     with monkeypatch.context() as patch:
         real = face._wait_for
 
-        async def interrupted(self: Any, take: Any, timeout: Any) -> Any:
-            found = await real(self, take, timeout)
+        async def interrupted(self: Any, take: Any, timeout: Any, **options: Any) -> Any:
+            found = await real(self, take, timeout, **options)
             assert found
             raise KeyboardInterrupt
 

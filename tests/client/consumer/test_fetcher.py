@@ -368,3 +368,27 @@ def test_a_consumer_that_has_only_heard_of_a_forgotten_epoch_reads_on() -> None:
     assert client.errors == []  # the log has all that was read
     client.live(30, faults=False)
     client.settle()
+
+
+@pytest.mark.parametrize(("missed", "stays_subscribed"), [(2, True), (100, False)])
+def test_nothing_is_pushed_while_a_long_gap_is_fetched(missed, stays_subscribed):
+    harness = FetcherHarness(0, buffer_bytes=1 << 20)
+    subjects = {wire.subject("t", number) for number in range(PARTITIONS)}
+
+    def run():
+        """Returns the subjects that were subscribed all the time."""
+        kept = set(subjects)
+        for _ in range(60):
+            harness.world.tick(50)
+            harness.turn()
+            kept &= harness.subjects
+        assert {fetcher.state for fetcher in harness.core.partitions.values()} == {"live"}
+        return kept
+
+    run()
+    for _ in range(missed):
+        harness.produce()
+    harness.world.run()
+    harness.world.transport.pushes.clear()
+    assert run() == (subjects if stays_subscribed else set())
+    harness.settle()

@@ -15,17 +15,17 @@ from functools import partial
 from math import inf
 from time import monotonic
 
-from zbroker import Consumer, TopicPartition
+from zbroker import Consumer, PartitionDescription, TopicPartition
 from zbroker.archive.folders import check_conditional_writes, create_archive, is_archive, open_store
 from zbroker.archive.log_reader import FETCH_BYTES
 from zbroker.bridge.endpoint import Away, BridgeError, BridgeRun, NeedsRepair, Stopped
 from zbroker.bridge.outbound.shared_group import client_id_of, watching_group
 from zbroker.bridge.outbound.topic_reader import COMMIT_INTERVAL_S, membership, wait_for_sink
+from zbroker.bridge.parquet.commits import BackgroundCommits
 from zbroker.bridge.parquet.partition import PartitionArchiver
 from zbroker.bridge.parquet.schedule import LOOK_S, Limits, watching_retention
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.admin.partition_history import PartitionHistory, find_topic
-from zbroker.client.consumer.consumer import commit_waiting
 from zbroker.client.consumer.late_records import LateRecordSearch
 from zbroker.client.periods import Period
 from zbroker.client.topic_patterns import matches
@@ -35,7 +35,6 @@ from zbroker.errors import (
     GroupNotEmpty,
     InvalidRequest,
     MemberFenced,
-    NotOwned,
     OffsetOutOfRange,
     TopicChanged,
     UnknownGroup,
@@ -43,7 +42,6 @@ from zbroker.errors import (
     UnknownTopic,
     ZBrokerError,
 )
-from zbroker.protocol.lag import WAIT_RENEWAL_MS
 
 POLL_S = 0.2
 RETRY_FACTOR = 4
@@ -67,7 +65,7 @@ class ParquetSink:
         """The partitions that existed at the start. `--from` is not for later partitions."""
         self._owned: dict[TopicPartition, PartitionArchiver] = {}
         self._committed: dict[TopicPartition, int | None] = {}
-        self._renew_at: dict[TopicPartition, float] = {}
+        self._commits = BackgroundCommits(job.settings.timeout)
         self._waiting: dict[TopicPartition, tuple[str, range]] = {}
         """The topic's id and the offsets without a file, at the last look. They outlast the topic's deletion."""
         self._look_at: dict[str, float] = {}
@@ -226,13 +224,13 @@ class ParquetSink:
                 while not job.stopping.is_set():
                     self._step(member)
         finally:
+            self._commits.send(member)
             member.close(COMMIT_INTERVAL_S)
 
     def _forget(self, partitions: list[TopicPartition]) -> None:
         for tp in partitions:
             self._owned.pop(tp, None)
-            self._committed.pop(tp, None)
-            self._renew_at.pop(tp, None)
+            self._commits.forget(tp)
             self._job.waits.on_done(f"files of {tp.topic}")
 
     def _step(self, member: Consumer) -> None:
@@ -243,6 +241,7 @@ class ParquetSink:
             self._job.warn(_REMOVED)
         except ZBrokerError as error:
             self._job.wait_out(error)
+        self._commit(member)
         for topic in sorted({tp.topic for tp in (*self._owned, *self._waiting)}):
             if monotonic() < self._look_at.get(topic, 0.0):
                 continue
@@ -266,7 +265,7 @@ class ParquetSink:
                 self._job.waits.on_success("away")
 
     def _look(self, topic: str, member: Consumer) -> None:
-        """Writes the files of a topic that are due. A partition without a leader does not hold up the others."""
+        """Writes the files of a topic that are due. A missing or slow leader does not hold up the others."""
         try:
             description = self._admin.describe_topic(topic)
         except UnknownTopic:
@@ -278,20 +277,40 @@ class ParquetSink:
         self._report_lost(topic, description.id)
         limits = Limits.of(description.settings, self._job.settings.every)
         is_behind = False
+        failure = None
         for part in description.partitions:
             tp = TopicPartition(topic, part.partition)
-            archiver = self._owned.get(tp)
-            if archiver is None or part.high_watermark is None:
+            if tp not in self._owned or part.high_watermark is None:
                 continue
             if self._job.stopping.is_set():
                 raise Stopped
-            is_on_time = not archiver.is_due(description.id, part, limits) or archiver.write_file()
-            is_behind |= not is_on_time
-            self._waiting[tp] = (description.id, range(archiver.offset or 0, part.high_watermark))
-            if archiver.offset is not None:
-                self._commit(member, tp, range(archiver.offset, part.high_watermark if is_on_time else 0))
-            self._job.note_call_progress()
+            try:
+                is_behind |= not self._archive_if_due(tp, description.id, part, limits)
+            except ZBrokerError as error:
+                if not error.retriable:
+                    raise
+                failure = error
+            self._commit(member)
+        if failure is not None:
+            raise failure
         self._look_at[topic] = monotonic() + (0.0 if is_behind else limits.look_s)
+
+    def _archive_if_due(self, tp: TopicPartition, topic_id: str, part: PartitionDescription, limits: Limits) -> bool:
+        """Writes a partition's next file if it is due. Returns False if a further file is due at once."""
+        assert part.high_watermark is not None
+        archiver = self._owned[tp]
+        is_on_time = not archiver.is_due(topic_id, part, limits) or archiver.write_file()
+        self._waiting[tp] = (topic_id, range(archiver.offset or 0, part.high_watermark))
+        if archiver.offset is not None:
+            self._commits.note(tp, range(archiver.offset, part.high_watermark if is_on_time else 0))
+        self._job.note_call_progress()
+        return is_on_time
+
+    def _commit(self, member: Consumer) -> None:
+        try:
+            self._commits.step(member)
+        except ZBrokerError as error:
+            self._job.wait_out(error, "commits")
 
     def _report_lost(self, topic: str, present_id: str | None) -> None:
         """Warns about the records that waited in an earlier topic of this name. Without an id, there is no topic."""
@@ -301,15 +320,3 @@ class ParquetSink:
             self._archiver(tp).report_lost(topic_id, waiting, is_replaced=present_id is not None)
             if present_id is not None:
                 del self._waiting[tp]
-
-    def _commit(self, member: Consumer, tp: TopicPartition, waiting: range) -> None:
-        """Commits how far the files have got. Also says which records wait for the next file, for the lag's alert."""
-        is_renewal_due = bool(waiting) and monotonic() >= self._renew_at.get(tp, 0.0)
-        if is_renewal_due or self._committed.get(tp) != waiting.start:
-            try:
-                with contextlib.suppress(NotOwned):
-                    commit_waiting(member, tp, waiting, COMMIT_INTERVAL_S)
-                    self._committed[tp] = waiting.start
-                    self._renew_at[tp] = monotonic() + WAIT_RENEWAL_MS / 1000 if waiting else 0.0
-            except MemberFenced:  # only the first call after the removal raises it, and that need not be a poll
-                self._job.warn(_REMOVED)

@@ -11,6 +11,7 @@ import random
 import secrets
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from concurrent.futures import Future
 from functools import partial
 from time import monotonic
 from types import TracebackType
@@ -206,13 +207,15 @@ class BaseConsumer(BaseClient):
     async def _next_batch(self) -> BatchInHand | None:
         """The batch that an iteration continues with; None at the end of the iteration."""
         try:
-            return await self._hand_out(self._collector.next_batch, None)
+            return await self._hand_out(self._collector.next_batch, None, in_iteration=True)
         except ClientClosed:
             if self._closed_reason == FORKED:
                 raise  # the parent goes on with it: this is no end
             return None
 
-    async def _hand_out(self, take: Callable[[], Found], timeout: float | None) -> Found | None:
+    async def _hand_out(
+        self, take: Callable[[], Found], timeout: float | None, *, in_iteration: bool = False
+    ) -> Found | None:
         """A call that hands out what `take` finds. Interrupted, it hands out nothing, and loses nothing."""
         me = self._waiter.current_caller()
         is_nested = self._caller is not None  # a callback calls, which is refused below
@@ -225,7 +228,7 @@ class BaseConsumer(BaseClient):
                 self._caller = self._owner = me
                 if self._input is not None:
                     self._input.owner = me
-                found = await self._wait_for(take, timeout)
+                found = await self._wait_for(take, timeout, in_iteration=in_iteration)
                 if self._woken or (self._input is not None and self._input.must_rewind):
                     self._subscription.interrupted = True  # just now: an iteration ends before its next record
             finally:
@@ -243,10 +246,12 @@ class BaseConsumer(BaseClient):
             self._connection.wake()  # the buffer may have room again
             raise
 
-    async def _wait_for(self, take: Callable[[], Found | None], timeout: float | None) -> Found | None:
+    async def _wait_for(
+        self, take: Callable[[], Found | None], timeout: float | None, *, in_iteration: bool
+    ) -> Found | None:
         """Waits until `take` finds something. None: the time is up, `wakeup` was called, or the end is reached."""
         deadline = None if timeout is None else monotonic() + timeout
-        await self._begin_call()
+        await self._begin_call(in_iteration=in_iteration)
         event: Any = None
         if self._input is not None:
             take = partial(self._take_input, self._input, take)
@@ -268,7 +273,7 @@ class BaseConsumer(BaseClient):
             event, self._end_wait = self._waiter.new_event()
             self._check_running()
             if self._group is not None:
-                await self._group.run_callbacks()
+                await self._group.run_callbacks(in_iteration=in_iteration)
         self._woken = False
         return None
 
@@ -284,7 +289,7 @@ class BaseConsumer(BaseClient):
                 self._post_position(tp)
                 self._input.moved.discard(tp)
 
-    async def _begin_call(self) -> None:
+    async def _begin_call(self, *, in_iteration: bool = False) -> None:
         """A call begins: records in hand count as processed, and pending rebalance callbacks run."""
         self._check_open()
         group, fetcher, subscription = self._group, self._fetcher, self._subscription
@@ -308,7 +313,7 @@ class BaseConsumer(BaseClient):
         subscription.next_call()
         if group is not None:
             group.join()
-            await group.run_callbacks()
+            await group.run_callbacks(in_iteration=in_iteration)
 
     def _has_ended(self) -> bool:
         """With `until_end`: whether all records were handed out, with none held back."""
@@ -667,6 +672,7 @@ class Consumer(BaseConsumer):
             other members may process them again. `details["reason"]` is `"session"` (no heartbeat in time),
             `"max_poll_interval"` (no call in time) or `"replaced"` (another process uses the same `instance`). After
             `"replaced"`, every call raises this error. After the other reasons, the next call rejoins the group.
+            An iteration with `auto_commit` does not raise the error for `"session"`. It logs a warning and rejoins.
     """
 
     _new_waiter = staticmethod(thread_waiter)
@@ -716,7 +722,7 @@ class Consumer(BaseConsumer):
             NotOwned: this member does not own the partitions in `details["partitions"]`. The offsets of the other
                 partitions are committed. If you passed no `offsets`, the error also lists partitions that moved to
                 other members while they had uncommitted records. The new owners process these records again.
-            MemberFenced: the member was removed from its group.
+            MemberFenced: the member was removed from its group after it had returned these records.
             RequestTimedOut: the coordinator did not answer in time.
 
         If an error has `outcome_unknown`, the offsets may have been committed. Otherwise no offset was committed,
@@ -771,8 +777,11 @@ class ResumableConsumer(Consumer):
     _reads_whole_period = False
 
 
-def commit_waiting(member: Consumer, tp: TopicPartition, waiting: range, timeout: float) -> None:
-    """Commits the first of some offsets, and tells the coordinator that their records wait on purpose."""
-    assert member._coordinator is not None
-    member._coordinator.committer.waits_until[tp] = waiting.stop
-    member.commit({tp: waiting.start}, timeout)
+def commit_waiting(
+    member: Consumer, waiting: Mapping[TopicPartition, range], timeout: float
+) -> Future[ZBrokerError | None]:
+    """Starts a commit of the first offset of each range, which also says that the range's records wait on purpose.
+
+    Returns at once. The future's result is the commit's error, or None.
+    """
+    return member._group_for_commit().commit_waiting(waiting, timeout)

@@ -397,6 +397,7 @@ class ConsumerCoordinator:
             subscription = self.subscription
             releases = subscription.owned() != subscription.assignment()  # for longer than it was given, perhaps
             replaced = static and now < subscription.session_deadline and not releases
+            replaced |= bool(error.details.get("instance_taken"))
             reason = error.details["reason"] = "replaced" if replaced else "session"
         self.subscription.is_error_final = static and reason == "replaced"
 

@@ -9,20 +9,24 @@ from __future__ import annotations
 import inspect
 import sys
 from collections.abc import Callable, Mapping
+from concurrent.futures import Future
 from time import monotonic
 from typing import Any
 
 from zbroker.client.base_client import require
 from zbroker.client.consumer.consumer_coordinator import ConsumerCoordinator
+from zbroker.client.consumer.expired_sessions import ExpiredSessions
 from zbroker.client.consumer.offset_committer import OffsetCommit, Transaction
 from zbroker.client.consumer.subscription import RebalanceEvent
 from zbroker.client.consumer.transaction_input import Claim, Positions, TransactionInput
+from zbroker.client.logger import log
 from zbroker.client.network.connection import Connection
 from zbroker.client.records import Record, TopicPartition
 from zbroker.client.waiter import Waiter
 from zbroker.errors import (
     Diverged,
     InvalidRequest,
+    MemberFenced,
     NotOwned,
     TransactionAborted,
     UnknownGroup,
@@ -60,6 +64,7 @@ class GroupCalls:
         self._waiter = waiter
         self._callbacks = callbacks
         self._request_timeout = coordinator.fetcher.settings.request_timeout
+        self._expired = ExpiredSessions(self._subscription)
         self._joined = False
         """Whether the client's thread was told to join, and no error since has said that the member is out."""
 
@@ -71,15 +76,26 @@ class GroupCalls:
 
     # Callbacks ---
 
-    async def run_callbacks(self) -> None:
-        """Runs pending callbacks, then raises the error of a member that is out of its group."""
+    async def run_callbacks(self, *, in_iteration: bool = False) -> None:
+        """Runs pending callbacks, then raises the error of a member that is out of its group.
+
+        If only the session has expired, an iteration with automatic commits joins again instead.
+        """
         subscription = self._subscription
         while (event := subscription.events.next()) is not None:
             await self._run_callback(event)
         error = subscription.take_error()
-        if error is not None:
-            self._joined = subscription.is_error_final
+        if error is None:
+            return
+        self._joined = subscription.is_error_final
+        settings = self._coordinator.settings
+        if not (in_iteration and settings.auto_commit and _has_only_expired(error, settings.instance)):
             raise clone_error(error)
+        self._expired.on_expired()
+        log.warning(
+            "this member's session in group %s has expired; it joins again, and records may repeat", settings.group
+        )
+        self.join()
 
     async def _run_callback(self, event: RebalanceEvent) -> None:
         callback, partitions = self._callbacks[event.kind], event.partitions
@@ -120,11 +136,22 @@ class GroupCalls:
             if self._input is not None:
                 positions = self._input.without_failed_input(positions)
             if not self.in_callback:
+                self._expired.check_all()
                 lost = subscription.uncommitted()
         await self._send_commit(positions, timeout, None)
         if self._input is not None:
             self._input.on_plain_commit(positions)
         _raise_if_lost(lost)
+
+    def commit_waiting(self, waiting: Mapping[TopicPartition, range], timeout: float) -> Future[ZBrokerError | None]:
+        """See `consumer.commit_waiting`."""
+        outcome: Future[ZBrokerError | None] = Future()
+        positions = {tp: self._subscription.with_epoch(tp, offsets.start) for tp, offsets in waiting.items()}
+        self._coordinator.committer.waits_until.update({tp: offsets.stop for tp, offsets in waiting.items()})
+        commit = OffsetCommit(positions, outcome.set_result, monotonic() + timeout)
+        if not self._connection.post(lambda _now: self._coordinator.commit(commit)):
+            outcome.set_result(self._connection.failure)
+        return outcome
 
     async def commit_records(self, claim: Claim, timeout: float, transaction: Transaction) -> None:
         """Puts the offsets of a claim's records into a transaction. Any error must abort the transaction."""
@@ -187,6 +214,7 @@ class GroupCalls:
                 f"a position is (topic, partition): offset from 0 on, not {key!r}: {offset!r}",
             )  # fmt: skip
             tp = TopicPartition(*key)
+            self._expired.check_position(tp, offset)
             if skipped := self._subscription.skipped_by_commit(tp, offset):
                 raise Diverged(
                     f"the log of {tp.topic}/{tp.partition} was rewritten, so this commit would skip the new records "
@@ -202,6 +230,7 @@ class GroupCalls:
     def _check_still_owned(self, record: Record) -> None:
         """Refuses a record of before the partition went and came back: others have gone on since."""
         tp = TopicPartition(record.topic, record.partition)
+        self._expired.check_record(tp, record.offset)
         partition = self._subscription.get_owned(tp)
         if partition is not None and not partition.was_handed_out(record.offset):
             raise NotOwned(
@@ -266,6 +295,13 @@ class GroupCalls:
                 lambda _now: coordinator.close(on_left, keep=keep, deadline=deadline)
             ):
                 await self._waiter.wait(event, timeout)
+
+
+def _has_only_expired(error: ZBrokerError, instance: str | None) -> bool:
+    """Returns whether an error says that a session has expired, and joining again would displace no other process."""
+    # Coordinators up to 0.14 do not say whether the instance is taken.
+    may_have_successor = instance is not None and error.details.get("instance_taken", True)
+    return isinstance(error, MemberFenced) and error.details.get("reason") == "session" and not may_have_successor
 
 
 def _raise_if_lost(partitions: list[TopicPartition]) -> None:

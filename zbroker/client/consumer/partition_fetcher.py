@@ -9,7 +9,7 @@ state    on                                                 next     effect
 starting the first offset is known                          fetching batches are fetched, one request at a time
 fetching it has caught up, and a push has arrived           live     batches are pushed; a gap is fetched
 live     pushes fall silent, a fetch fails, the leader      fetching
-         changes, or the buffer is full
+         changes, the buffer is full, or a gap is long
 any      a seek, a reset of the offset, or a new topic of   starting the request in flight is abandoned
          the same name
 any      a pause, the end with `until_end`, or an error for stopped  the subscription ends
@@ -23,7 +23,8 @@ it has not (an unclean election), the position goes back to where both histories
 offsets changed, once, before anything of the new history. After a lost connection, `LastBatch` is checked first.
 
 Back-pressure: while `buffer_bytes` wait for the application nothing is fetched, and what is pushed is dropped and the
-subscription ended; it is fetched later.
+subscription ended; it is fetched later. The subscription also ends while the position is more than one fetch behind.
+Otherwise new records would cross the link twice, and use up the bandwidth that catching up needs.
 """
 
 from __future__ import annotations
@@ -569,12 +570,10 @@ class PartitionFetcher:
         self._buffer_batches(batches)
         if self.state == "stopped":
             return
-        span = merger.position - reply.base_offset
-        if (
-            merger.high_watermark - merger.position <= span
-            and self.subscribed_to is None
-            and not self._context.buffer.is_full()
-        ):
+        next_fetch_end = merger.position + (merger.position - reply.base_offset)
+        if reply.high_watermark > next_fetch_end:
+            self._unsubscribe()
+        elif self.subscribed_to is None and not self._context.buffer.is_full():
             self._subscribe(request.address)
         if self.last_push_at is not None:
             self._go_live_if_caught_up()

@@ -261,6 +261,8 @@ class SubscriptionState:
         """Whether the application has heard of these."""
         self._unsettled: dict[TopicPartition, Transaction | None] = {}
         """The same for transactions, until the next rewind; and those whose commit depends on a transaction."""
+        self._lost_offsets: dict[TopicPartition, range] = {}
+        """The offsets that each partition had handed out when the member was removed."""
         self._last_progress: tuple[BatchInHand | None, int] = (None, 0)
         """How far an iteration had come at the last look."""
 
@@ -328,6 +330,7 @@ class SubscriptionState:
             lost = [tp for tp in partitions if not self.events.withdraw_assignment(tp)]
             for tp in self._partitions:
                 self._note_uncommitted(tp, committed)
+            self._lost_offsets = {tp: offsets for tp in self._partitions if (offsets := self.handed_out(tp))}
             self._partitions.clear()
             self.in_hand.clear()
             self.events.queue.clear()
@@ -475,6 +478,25 @@ class SubscriptionState:
             if not self.is_error_final:
                 self.error = None
         return error
+
+    def take_lost(self) -> tuple[dict[TopicPartition, range], list[TopicPartition]]:
+        """Returns the offsets that were handed out before the removal, and which partitions were not fully committed.
+
+        The caller reports these partitions from now on, instead of `uncommitted`.
+        """
+        with self._lock:
+            uncommitted = [tp for tp in self._lost_offsets if tp in self._uncommitted]
+            self._uncommitted.clear()
+            return self._lost_offsets, uncommitted
+
+    def handed_out(self, tp: TopicPartition) -> range | None:
+        """Returns the offsets that a partition's position has passed since its assignment; None without a position."""
+        with self._lock:
+            partition = self._partitions.get(tp)
+            if partition is None or partition.lowest_position is None:
+                return None
+            position = self._position(partition)
+            return None if position is None else range(partition.lowest_position, position.offset)
 
     # The application's thread: records ---
 
