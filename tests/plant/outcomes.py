@@ -23,6 +23,7 @@ class Event(Enum):
     AWAY_60_DAYS = "60 days"
     CLOCKS_AT_1970 = "1970"
     SLOW_LINK = "slow link"
+    SLOW_MACHINE = "slow machine"
     UPGRADE = "upgrade"
 
 

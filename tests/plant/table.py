@@ -37,6 +37,8 @@ EVENTS = {
     Event.AWAY_60_DAYS: "The part does not run for 60 days, while its input continues to arrive.",
     Event.CLOCKS_AT_1970: "After a power cut, all nodes and parts start with their clocks in 1970.",
     Event.SLOW_LINK: "Each part has a 1 Mbit/s link, over which its backlog takes longer than its timeouts.",
+    Event.SLOW_MACHINE: "Each flush of the nodes takes 1.2 s. Every few seconds, all nodes or all parts stand still "
+    "for 1.2 s. Each part has to advance on every partition meanwhile.",
     Event.UPGRADE: "The nodes are [upgraded](../guides/upgrading.md) one by one from the last release, and then the "
     "parts.",
 }

@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import contextlib
+import itertools
 import os
 import shutil
 import signal
+import threading
 import time
 
+import psutil
 import pytest
 from plant.outcomes import Event, Round
 from released.releases import COMMITS, Release
@@ -22,6 +26,8 @@ pytestmark = [pytest.mark.processes, pytest.mark.tools, pytest.mark.slow, pytest
 
 OUTAGE_S = 12
 """For how long the parts run without nodes: longer than the default 10 s of their timeouts and sessions."""
+PAUSE_S = 1.2
+BETWEEN_PAUSES_S = 4
 
 
 def assert_no_false_alarm(plant):
@@ -86,6 +92,36 @@ def let_days_pass(plant, calendar, days):
     (plant.folder / "next").replace(calendar)
     wait_for(lambda: admin.describe_topic("week").partitions[0].start_offset == 1, PATIENCE, "retention")
     wait_for(lambda: "week" not in [group.name for group in admin.groups()], PATIENCE, "a group to expire")
+
+
+@contextlib.contextmanager
+def pausing(plant):
+    """Stops all nodes with their gateways and servers for a moment, then all parts, and so on."""
+    nodes = [psutil.Process(node.pid) for node in plant.nodes]
+    nodes += [child for node in nodes for child in node.children()]
+    parts = [psutil.Process(part.process.pid) for part in plant.parts]
+    ended = threading.Event()
+
+    def send(processes, number):
+        for process in processes:
+            with contextlib.suppress(psutil.NoSuchProcess):  # the plant's checks report a part that has ended
+                process.send_signal(number)
+
+    def pause_in_turn():
+        for processes in itertools.cycle((nodes, parts)):
+            send(processes, signal.SIGSTOP)
+            time.sleep(PAUSE_S)
+            send(processes, signal.SIGCONT)
+            if ended.wait(BETWEEN_PAUSES_S):
+                return
+
+    thread = threading.Thread(target=pause_in_turn)
+    thread.start()
+    try:
+        yield
+    finally:
+        ended.set()
+        thread.join()
 
 
 @pytest.mark.long
@@ -288,6 +324,22 @@ def test_each_part_has_a_link_of_one_megabit(plant):
     plant.run(Round.MEANWHILE, count=count, size=size)
     plant.check(Event.SLOW_LINK)
     assert [part.name for part, link in links.items() if link.up.carried + link.down.carried < count * size] == []
+
+
+@pytest.mark.long
+def test_every_part_advances_on_every_partition_of_slow_machines(plant):
+    slow = plant.folder / "slow"
+    plant.variables["PLANT_SLOW_FLUSHES"] = str(slow)
+    plant.open()
+    slow.touch()
+    began = time.monotonic()
+    plant.admin.create_topic("flushed")
+    assert time.monotonic() - began >= PAUSE_S, "the flushes are not slow"
+    with pausing(plant):
+        plant.run(Round.MEANWHILE)
+        plant.run(Round.MEANWHILE)  # a time limit that has expired in the first round may only stop the second
+    slow.unlink()
+    plant.check(Event.SLOW_MACHINE)
 
 
 @pytest.mark.long

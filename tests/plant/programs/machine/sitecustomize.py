@@ -4,11 +4,13 @@ PLANT_CLOCK_BEHIND  seconds by which the wall clock is behind
 PLANT_ROUTES        JSON: for each ZeroMQ endpoint behind a slow link, the endpoint of that link
 PLANT_DAYS          for a node: a file with the number of days for which the cluster has been running
 PLANT_READ_ERRORS   for a node: a file that makes all reads of partitions fail while it exists
+PLANT_SLOW_FLUSHES  for a node: a file that makes each flush take 1.2 s while it exists
 """
 
 import errno
 import json
 import os
+import sys
 import time
 from pathlib import Path
 
@@ -52,6 +54,21 @@ def fail_reads_while(file):
     os.pread = read_or_fail
 
 
+def slow_flushes_while(file):
+    def slowed(flush):
+        def flush_slowly(descriptor):
+            if file.exists():
+                time.sleep(1.2)
+            flush(descriptor)
+
+        return flush_slowly
+
+    os.fsync = slowed(os.fsync)
+    os.fdatasync = slowed(os.fdatasync)
+
+
+if "PLANT_SLOW_FLUSHES" in os.environ and sys.orig_argv[1:4] == ["-m", "zbroker", "run"]:
+    slow_flushes_while(Path(os.environ["PLANT_SLOW_FLUSHES"]))
 if "PLANT_READ_ERRORS" in os.environ:
     fail_reads_while(Path(os.environ["PLANT_READ_ERRORS"]))
 if "PLANT_CLOCK_BEHIND" in os.environ:
