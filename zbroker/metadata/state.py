@@ -34,6 +34,7 @@ from zbroker.metadata.records import (
     NodeFenced,
     NodeForgotten,
     NodeRegistered,
+    NodeSlowed,
     ProducerIdReserved,
     ProducerIdsAllocated,
     QueueDeclared,
@@ -43,6 +44,7 @@ from zbroker.metadata.records import (
     RunTimeAdvanced,
     SchemaChanged,
     ServiceStopped,
+    SlowPart,
     TopicAltered,
     TopicCreated,
     TopicDeleted,
@@ -53,10 +55,12 @@ from zbroker.metadata.records import (
     VoterReplacementChanged,
     VotersChanged,
 )
-from zbroker.protocol.features import FEATURE_LEVEL
+from zbroker.protocol.features import FEATURE_LEVEL, LINKS_LEVEL
 from zbroker.protocol.messages import Ancestor, ClusterEvent, ProtobufSchema, TopicSchema, User
 from zbroker.topics import TopicSettings, is_bookkeeping
 
+SOUND, SLOW, DRAINED = range(3)
+"""The ranks of nodes as leaders. Of the replicas that can lead, the lowest rank should."""
 MAX_DELETION_REQUESTS = 1000
 """How many requests to delete a topic or a queue are remembered, to recognise them when they are repeated."""
 
@@ -84,8 +88,8 @@ class PartitionState(msgspec.Struct):
     Attributes:
         replicas: the nodes with a replica, the preferred leader first.
         isr: the in-sync replicas, which have all committed records; never empty once there was a leader.
-        elr: eligible leader replicas (KIP-966), as disk ids by node name. They left the ISR when they stopped, but may
-            lead all the same: since then fewer than `min_insync` replicas were in sync, so nothing was committed.
+        elr: eligible leader replicas (KIP-966), as disk ids by node name. They have left the ISR, but may lead all the
+            same: since then fewer than `min_insync` replicas were in sync, so nothing was committed.
         unclean: whether the leader may lack committed records.
         version: grows with each change. A leader that proposes a new ISR names the version that it knows.
         target: the replicas after the move, while the partition moves.
@@ -172,6 +176,8 @@ class ClusterState:
         """The newest token of each disk, by disk id; see `rollback_protection`."""
         self.drained: dict[str, None] = {}
         """Drained nodes, which lead only partitions that no other node can lead."""
+        self.slow_nodes: dict[str, SlowPart] = {}
+        """What is slow, by node. These nodes lead only partitions that no sound node can lead."""
         self.topic_defaults: dict[str, str] | None = None
         """The defaults for new topics, as text; None before the first node has registered."""
         self.topics: dict[str, TopicState] = {}
@@ -233,6 +239,12 @@ class ClusterState:
     def is_up(self, node: str) -> bool:
         """Whether a node is registered and not fenced."""
         return node in self.nodes and node not in self.fenced
+
+    def leader_rank(self, node: str) -> int:
+        """Returns whether a node is `SOUND`, `SLOW` or `DRAINED`."""
+        if node in self.drained:
+            return DRAINED
+        return SLOW if node in self.slow_nodes else SOUND
 
     def why_unusable(self, node: str) -> str | None:
         """Why a node gets no new replicas, as the end of a sentence; None if it may get some."""
@@ -304,6 +316,10 @@ class ClusterState:
                 if record.drained:
                     self.drained[record.node] = None
                 self.nodes_changed = True
+            case NodeSlowed():
+                self.slow_nodes.pop(record.node, None)
+                if record.part is not None:
+                    self.slow_nodes[record.node] = record.part
             case VotersChanged():
                 self.voters = dict(record.voters)
                 if self.replacing_voter in self.voters:
@@ -358,7 +374,7 @@ class ClusterState:
 
     def _node_forgotten(self, record: NodeForgotten) -> None:
         assert record.node not in self.voters, "who votes is not forgotten"
-        for by_node in (self.nodes, self.fenced, self.drained, self.removed_voters):
+        for by_node in (self.nodes, self.fenced, self.drained, self.slow_nodes, self.removed_voters):
             by_node.pop(record.node, None)
         self.nodes_changed = True
 
@@ -480,7 +496,8 @@ class ClusterState:
         assert partition.leader is not None, "a leader confirms"
         partition.last_known_isr = self._disk_ids(partition.isr)
         partition.unverified = [node for node in partition.unverified if node not in record.verified]
-        partition.elr = {node: disk for node, disk in partition.elr.items() if not self.is_up(node)}
+        if self.feature_level < LINKS_LEVEL:
+            partition.elr = {node: disk for node, disk in partition.elr.items() if not self.is_up(node)}
         self.changed_partitions.add(record.topic_id, record.partition)
 
     def _unclean_recovery_started(self, record: UncleanRecoveryStarted) -> None:
