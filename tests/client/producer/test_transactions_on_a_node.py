@@ -347,6 +347,13 @@ def test_records_of_a_lost_partition_never_commit_without_their_offsets(place, p
     assert place.read() == [b"1"]
 
 
+def test_offsets_get_the_time_of_their_block_and_not_that_of_one_request(place):
+    with place.producer() as producer, place.consumer(b"1") as consumer:
+        records = consumer.poll(PATIENCE)
+        consumer._group._request_timeout = 0.0  # every coordinator is slower than this
+        assert place.copy(producer, consumer, records) == "committed"
+
+
 def test_a_block_that_outlives_its_membership_is_aborted(place):
     with place.producer() as producer, place.consumer(b"1") as consumer:
         records = consumer.poll(PATIENCE)

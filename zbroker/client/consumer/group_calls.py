@@ -163,7 +163,7 @@ class GroupCalls:
         assert self._input is not None
         return self._input.admit_offsets(claim, None if offsets is None else self._parse_offsets(offsets))
 
-    async def commit_offsets(self, claim: Claim, offsets: Any, transaction: Transaction) -> None:
+    async def commit_offsets(self, claim: Claim, offsets: Any, timeout: float, transaction: Transaction) -> None:
         """See `Transaction.commit_offsets`. Any error must abort the transaction."""
         subscription = self._subscription
         await self._raise_if_out()
@@ -179,7 +179,7 @@ class GroupCalls:
             positions |= subscription.unconfirmed()  # it may hold results of these, which need their offsets
         lost = subscription.unsettled(self._coordinator.committer.committed)
         claim.positions |= positions
-        await self._send_commit(positions, None, transaction)
+        await self._send_commit(positions, timeout, transaction)
         _raise_if_lost(lost)
 
     async def _raise_if_out(self) -> None:

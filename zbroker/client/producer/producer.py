@@ -389,8 +389,8 @@ class Producer(BaseClient):
                 used as `timeout`.
             records: one record or a list. In each partition, these must be the consumer's next uncommitted records.
                 After an abort, pass the same records to a new transaction, or call `poll`, which returns them again.
-            timeout: the time limit in seconds, which applies separately to entering and to leaving the block. Defaults
-                to `delivery_timeout`.
+            timeout: the time limit in seconds, which applies separately to entering the block, to `commit_offsets` and
+                to leaving the block. Defaults to `delivery_timeout`.
 
         Raises:
             TransactionAborted: the transaction had no effect. The producer can begin the next transaction.

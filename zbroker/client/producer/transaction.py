@@ -384,7 +384,7 @@ class BaseTransaction:
             if self._would_skip_input or not group.admit_offsets(claim, offsets):
                 self._would_skip_input = True
             else:
-                await group.commit_offsets(claim, offsets, into)
+                await group.commit_offsets(claim, offsets, self._timeout, into)
 
     @contextmanager
     def _sending_offsets(self, claim: Claim) -> Iterator[offset_committer.Transaction]:
