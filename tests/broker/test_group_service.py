@@ -149,6 +149,20 @@ def test_nobody_else_writes_or_changes_it(simulated: SimulatedNode) -> None:
 # Answers ---
 
 
+def test_a_member_that_waits_for_the_coordinators_disk_is_not_silent(simulated):
+    member = {"group": "g", "member_id": "m1", "member_epoch": join(simulated, session_timeout=3000).member_epoch}
+    simulated.send(CommitOffsets(offsets=[GroupOffset(topic="t", partition=0, offset=1)], **member))
+    heartbeat = simulated.send(GroupHeartbeat(**member))
+    for _ in range(40):
+        simulated.tick()
+    assert simulated.answer(heartbeat) is None
+    simulated.run()
+    assert isinstance(simulated.answer(heartbeat), GroupHeartbeatReply)
+    for members in (1, 0):
+        simulated.tick(800)
+        assert listed(simulated) == [("g", members)]
+
+
 def test_nothing_is_answered_before_it_is_on_disk(simulated: SimulatedNode) -> None:
     (topic,) = simulated.ask(Metadata(topics=[TOPIC])).topics
     kept = simulated.broker.partitions[topic.topic_id]

@@ -5,6 +5,9 @@ Sessions have a clock of their own, which stands still while the node does: a no
 members for heartbeats that it could not receive. So a session never ends here before it has ended by the member's own
 count, which began earlier, when the heartbeat was sent.
 
+A member sends its next heartbeat once it has an answer, and answers wait for the disks. That wait is not the member's
+silence: a session lasts while an answer is owed, and for at least half of its timeout afterwards.
+
 Owns the deadlines. Never decides what follows from one. Nothing here takes time in proportion to the members.
 """
 
@@ -46,6 +49,8 @@ class MemberSession(msgspec.Struct):
         is_removed: the member is removed; entries in queues that point here are stale.
         classic_members: for a Kafka gateway, the members that it stands for; None until it has named them.
         kafka_member: as in its last heartbeat.
+        owed_answers: how many answers to its heartbeats are decided, but not sent yet.
+        answered_at: when the last of these answers was sent.
     """
 
     group: str
@@ -61,6 +66,8 @@ class MemberSession(msgspec.Struct):
     is_removed: bool = False
     classic_members: list[GroupMember] | None = None
     kafka_member: KafkaMember | None = None
+    owed_answers: int = 0
+    answered_at: int = 0
 
 
 class Sessions:
@@ -74,6 +81,7 @@ class Sessions:
         self.clock = 0
         self._last = now
         self._by_member: dict[tuple[str, str], MemberSession] = {}
+        self._owed: dict[Any, MemberSession] = {}
         self._order = itertools.count()
         self._ends: list[tuple[int, int, MemberSession]] = []
         """When to look whether a session has ended: one entry a seat."""
@@ -129,6 +137,18 @@ class Sessions:
         session.pending = PendingHeartbeat(requester, self.clock + wait)
         heapq.heappush(self._waits, (session.pending.deadline, next(self._order), session, session.pending))
 
+    def on_answer_decided(self, requester: Any, group: str, member: str) -> None:
+        """Notes that the answer to a heartbeat waits for a commit, until `on_answer_sent`."""
+        if (session := self.find(group, member)) is not None:
+            self._owed[requester] = session
+            session.owed_answers += 1
+
+    def on_answer_sent(self, requester: Any) -> None:
+        """Notes that a request has got its answer, or an error instead."""
+        if (session := self._owed.pop(requester, None)) is not None:
+            session.owed_answers -= 1
+            session.answered_at = self.clock
+
     def set_release_deadline(self, session: MemberSession, timeout: int | None) -> None:
         """A member has so many ms to release what it is to; None: nothing is to be released."""
         if timeout is None:
@@ -145,12 +165,13 @@ class Sessions:
                 yield session
 
     def expired(self) -> Iterator[MemberSession]:
-        """Sessions that have timed out, each once. The caller removes them."""
+        """Yields the sessions that have timed out, each once. The caller removes them."""
         while self._ends and self._ends[0][0] <= self.clock:
             _, _, session = heapq.heappop(self._ends)
             if session.is_removed:
                 continue
-            end = session.heard_at + session.timeout
+            answered_at = self.clock if session.owed_answers else session.answered_at
+            end = max(session.heard_at + session.timeout, answered_at + session.timeout // 2)
             if end <= self.clock:
                 yield session
             else:

@@ -23,7 +23,7 @@ from zbroker.groups.state import GroupsState
 from zbroker.groups.topic_catalog import TopicCatalog
 from zbroker.protocol.batch import EncodedRecord
 from zbroker.protocol.features import ADDED, level_of
-from zbroker.protocol.messages import CommitOffsets, CommitOffsetsReply, ListGroups
+from zbroker.protocol.messages import CommitOffsets, CommitOffsetsReply, GroupHeartbeat, GroupHeartbeatReply, ListGroups
 from zbroker.protocol.peer_messages import GROUP, NUMBER_MASK, CheckTransaction, Marker
 
 EXPIRE_OFFSETS_MS = 60_000
@@ -92,6 +92,8 @@ class GroupShard:
         Raises:
             NotLeader, NotReady, ShuttingDown: nothing is decided here, or not yet.
         """
+        if isinstance(request, GroupHeartbeat):
+            requester.member = (request.group, request.member_id)
         if isinstance(request, CommitOffsets) and request.transaction:
             self._commit_in_transaction(requester, request, now)
         else:
@@ -146,6 +148,8 @@ class GroupShard:
 
     def _answer(self, requester: Requester | OnMarked, response: Response) -> None:
         if isinstance(requester, Requester):
+            if self.coordinator is not None:
+                self.coordinator.sessions.on_answer_sent(requester)
             self._respond(requester, response)
         else:
             requester(response if isinstance(response, ZBrokerError) else None)
@@ -197,6 +201,9 @@ class GroupShard:
         for record in records:
             if isinstance(record, OffsetRecord) and record.value is not None and record.value.leader_epoch < 0:
                 self._on_missing_epoch(self, record.key, record.value)
+        for requester, answer in answers:
+            if isinstance(answer, GroupHeartbeatReply):
+                coordinator.sessions.on_answer_decided(requester, *requester.member)
         for event, facts in coordinator.result.events:
             self._report(event, **facts)
         coordinator.result.events.clear()

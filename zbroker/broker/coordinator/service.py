@@ -34,11 +34,13 @@ Shard = TypeVar("Shard", bound=StateMachine)
 class Requester:
     """A request to a coordinator: where the reply goes, and whether it is counted as in flight."""
 
-    __slots__ = ("counted", "to")
+    __slots__ = ("counted", "member", "to")
 
     def __init__(self, to: RequestContext) -> None:
         self.to = to
         self.counted = True
+        self.member: tuple[str, str] | None = None
+        """The group and the member, if the request is a heartbeat."""
 
 
 class _CoordinatorLookup(msgspec.Struct):
