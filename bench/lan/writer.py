@@ -14,7 +14,7 @@ from bench.harness import load
 
 REPLICAS = 3
 Send = Callable[[int, bytes, Callable[[bool], None]], None]
-"""Sends a value to a partition, and later says whether it was acknowledged. It blocks while its client is full."""
+"""Sends a value to a partition, and later says whether it was acknowledged. It may block while its client is full."""
 
 
 class Writer:

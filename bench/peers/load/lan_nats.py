@@ -41,7 +41,19 @@ def open_sender(args: LoadArgs) -> Send:
         else:
             answer.add_done_callback(lambda done: on_outcome(not done.cancelled() and done.exception() is None))
 
-    return lambda partition, value, on_outcome: _run(publish(partition, value, on_outcome))
+    async def publish_all() -> None:
+        while True:
+            await publish(*await waiting.get())
+
+    def send(partition: int, value: bytes, on_outcome: Callable[[bool], None]) -> None:
+        if publishing.done():
+            publishing.result()
+        _loop.call_soon_threadsafe(waiting.put_nowait, (partition, value, on_outcome))
+
+    # Waiting for the loop's thread after each record would limit the rate.
+    waiting: asyncio.Queue[tuple[int, bytes, Callable[[bool], None]]] = asyncio.Queue()
+    publishing = asyncio.run_coroutine_threadsafe(publish_all(), _loop)
+    return send
 
 
 class Administrator:
