@@ -6,6 +6,8 @@ from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 
 from bench.harness.results import Results, Row, best, better
+from bench.lan import cases as lan_cases
+from bench.lan import page as lan_page
 from bench.mqtt import page as mqtt_page
 from bench.mqtt.servers import SYSTEMS as MQTT_SYSTEMS
 from bench.queues.command import CPU
@@ -46,3 +48,6 @@ def rows(folder: Path) -> Iterator[tuple[str, str]]:
     for own, leaders in losses_in(Results.read(folder / "mqtt.json"), titles):
         if title := mqtt_page.TITLES.get((own.case, own.metric)):
             yield f"MQTT, {own.case}: {title}", leaders
+    for own, leaders in losses_in(lan_page.publishable(folder), further.SYSTEMS):
+        if own.metric != lan_cases.RATE:  # the share of the limit says the same
+            yield f"Slow links, {own.case}: {own.metric}", leaders

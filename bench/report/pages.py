@@ -12,6 +12,7 @@ from pathlib import Path
 
 from bench.harness.results import Results, Row
 from bench.harness.worker import ROOT
+from bench.lan import page as lan_page
 from bench.mqtt import page as mqtt_page
 from bench.queues import page as queue_page
 from bench.report import chart, figures, further, losses
@@ -155,8 +156,21 @@ def mqtt(path: Path) -> str:
     return "\n".join((mqtt_page.conditions(results), table(header, rows), goals))
 
 
+def lan(_published: Results) -> str:
+    """Returns all figures of `python -m bench lan`, which has files of its own."""
+    results = lan_page.publishable(RESULTS)
+    header, *rows = lan_page.details(results)
+    return lan_page.conditions(results) + "\n" + table(header, rows)
+
+
+def sizing(_published: Results) -> str:
+    """Returns the main figures of `python -m bench lan`."""
+    header, *rows = lan_page.summary(lan_page.publishable(RESULTS))
+    return table(header, rows)
+
+
 WRITERS: dict[str, Callable[[Results], str]] = {
-    **{writer.__name__: writer for writer in (headline, slower, conditions, medians, clients)},
+    **{writer.__name__: writer for writer in (headline, slower, conditions, medians, clients, lan, sizing)},
     "losses": lambda _: table(LOSS_HEADER, losses.rows(RESULTS)),
     "queues": lambda _: queues(RESULTS / "queues.json"),
     "mqtt": lambda _: mqtt(RESULTS / "mqtt.json"),
