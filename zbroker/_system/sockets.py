@@ -57,14 +57,14 @@ def tcp_info(connection: socket.socket, size: int) -> bytes:
 
 def has_peer_closed(connection: socket.socket) -> bool:
     """Returns whether the other side has closed a non-blocking connection. Only Linux sees that behind unread bytes."""
-    if sys.platform == "linux":
-        poll = select.poll()
-        poll.register(connection, select.POLLRDHUP)
-        return bool(poll.poll(0))
-    try:
-        return not connection.recv(1, socket.MSG_PEEK)
-    except OSError as error:
-        return not isinstance(error, BlockingIOError)
+    if sys.platform != "linux":
+        try:
+            return not connection.recv(1, socket.MSG_PEEK)
+        except OSError as error:
+            return not isinstance(error, BlockingIOError)
+    poll = select.poll()
+    poll.register(connection, select.POLLRDHUP)
+    return bool(poll.poll(0))
 
 
 def ipv4_addresses() -> list[str]:

@@ -158,7 +158,7 @@ class GroupCoordinator:
         else:
             error = _fenced(request.group, request.member_id)
             if request.instance_id is not None:  # after a gap, the member cannot know whether it has a successor
-                error.details["instance_taken"] = group is not None and request.instance_id in group.instances
+                error.details.update(instance_taken=group is not None and request.instance_id in group.instances)
             raise error
         self.targets.make_due()
 
