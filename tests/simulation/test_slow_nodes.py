@@ -102,3 +102,18 @@ def test_below_the_feature_level_nothing_is_measured_or_moved():
     scenario.cluster.run(30)
     assert scenario.state.epoch == 0
     assert scenario.controller.broker.peers.reported_speeds() == {}
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_followers_stay_in_sync_if_the_leader_has_an_equally_slow_disk(seed, monkeypatch):
+    def schedule_evenly(storage, steps):
+        for _ in range(steps):
+            storage._process.later(1200 * MS, "disk", storage._step)
+
+    scenario = with_sensor(seed)
+    scenario.cluster.run(2)
+    monkeypatch.setattr("zbroker.testing.simulator.cluster.DelayedStorage._schedule", schedule_evenly)
+    scenario.invariants.all_keep_up = True
+    before = scenario.state.version
+    scenario.cluster.run(40)
+    assert (scenario.state.version, len(scenario.state.isr)) == (before, 3)

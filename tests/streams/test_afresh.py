@@ -93,6 +93,15 @@ def test_an_app_that_began_at_the_end_begins_at_the_same_record(deployment):
     assert deployment.values() == [{"n": 3}]
 
 
+def test_an_emptied_table_counts_as_complete_for_its_readers(counted):
+    reader = App("reader")
+    reader.stream("out").key(lambda _row: "all").aggregate(n=total("n")).to_table("sums")
+    reader.run(until_end=True)
+    afresh(counted, counting())
+    afresh(counted, reader)
+    assert rows("sums") == [("all", 4)]
+
+
 def test_an_app_that_reads_the_table_follows(counted):
     reader = App("reader")
     reader.stream("out").key(lambda _row: "all").aggregate(n=total("n")).to_table("sums")

@@ -1376,7 +1376,11 @@ class DeleteRecords(Message, tag_field="op", tag="delete_records"):
     before_offset: Annotated[Uint, Meta(description="the new first offset, at most the high watermark")] = 0
     request_id: RequestId = ""
     removed_until: Annotated[
-        Uint | None, Meta(description="only in a restore: the newest timestamp that the saved partition had removed")
+        Uint | None,
+        Meta(
+            description="in a restore: the newest timestamp that the saved partition had removed; "
+            "0: the records were void, and no period lacks them"
+        ),
     ] = None
 
 

@@ -39,6 +39,7 @@ class FollowerProgress(msgspec.Struct):
         uses_bulk_lane: something may be on its way on that lane, which no message may overtake.
         bulk_at: when the partition last had too many bytes for the live lane.
         queued_at: when the link's queue last explained why the follower is behind.
+        level_at: when it last lacked only batches that the leader had not flushed either.
         is_slow_alone: enough in-sync replicas are far faster, so its queue is no excuse.
         acked_high_watermark, acked_log_start: the newest that it acknowledged to know.
         acked_read_round: the newest read round that it confirmed.
@@ -73,6 +74,7 @@ class FollowerProgress(msgspec.Struct):
     uses_bulk_lane: bool = False
     bulk_at: int = NEVER
     queued_at: int = NEVER
+    level_at: int = NEVER
     is_slow_alone: bool = False
     acked_high_watermark: int = -1
     acked_log_start: int = 0

@@ -332,6 +332,10 @@ class Leader:
             return -1
         return follower.flushed if self.settings.flushed else follower.written
 
+    def _waits_for_own_disk(self, follower: FollowerProgress) -> bool:
+        """Returns whether a follower lacks only batches that the leader has not flushed either."""
+        return self.settings.flushed and self.log.flushed_offset <= follower.flushed < self.log.end_offset
+
     def _is_unanswered(self, follower: FollowerProgress) -> bool:
         """Returns whether a follower has yet to acknowledge batches, the epoch's start, or a heartbeat."""
         owes_batches = follower.counted_offset(flushed=self.settings.flushed) < follower.next_offset
@@ -356,6 +360,8 @@ class Leader:
             elif not self.settings.by_majority and follower.is_queued(self.log.end_offset, now):
                 follower.queued_at = now
                 follower.is_slow_alone = self._is_slow_alone(follower)
+            if not self.settings.by_majority and self._waits_for_own_disk(follower):
+                follower.level_at = now
             silent = now - (follower.heard_at if follower.heard_at > follower.asked_at else follower.asked_at)
             if follower.state == "waiting":
                 waits = follower.needs_snapshot or (follower.needs_resync and self._may_lead_next(node))
@@ -365,7 +371,8 @@ class Leader:
                 if now - follower.sent_at >= follower.reply_timeout:
                     self._probe_again(follower)
             elif silent >= follower.reply_timeout and self._is_unanswered(follower):
-                if silent >= follower.reply_timeout + follower.link.allowance and follower.queued_at < now:
+                is_explained = follower.queued_at == now or now - follower.level_at < self.settings.max_lag_ms
+                if silent >= follower.reply_timeout + follower.link.allowance and not is_explained:
                     self._begin_session(follower, follower.written)
                 elif now - follower.sent_at >= follower.reply_timeout:
                     self._send_append(follower, [], follower.next_offset)
@@ -759,7 +766,7 @@ class Leader:
         elif not follower.written and now - follower.link.first_write_at < lag_max:
             lag_max *= EPOCH_START_FACTOR  # it creates the files of other partitions, and comes to this one
         since = follower.caught_up_at if follower.is_slow_alone else max(follower.caught_up_at, follower.queued_at)
-        return now - since > lag_max + self._lag_allowance(follower)
+        return now - max(since, follower.level_at) > lag_max + self._lag_allowance(follower)
 
     def _is_slow_alone(self, follower: FollowerProgress) -> bool:
         """Returns whether the other in-sync followers are far faster, and `min_insync` holds with them.

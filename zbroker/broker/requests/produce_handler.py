@@ -245,6 +245,8 @@ def delete_records(partition: Partition, request: DeleteRecords, respond: Respon
             reply = DeleteRecordsReply(log_start_offset=event.start_offset)
             partition.respond_as_leader(respond, lambda: respond(reply), is_done=True)
 
-    if partition.restoring:  # this log never had the removed records
+    # A restored log never had the removed records, and 0 says that they were void.
+    is_copied = partition.restoring or request.removed_until == 0
+    if is_copied:
         log.retention.copy_removed_until(request.removed_until if log.retention.remembers_times else None)
-    log.retention.delete_before(on_moved, before_offset, is_copied=partition.restoring)
+    log.retention.delete_before(on_moved, before_offset, is_copied=is_copied)
