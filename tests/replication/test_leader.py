@@ -42,6 +42,9 @@ class StubLog:
     def append(self, _batch: Buffer, header: Any, **_: bool) -> None:
         self.end_offset = header.next_offset
 
+    def estimate_bytes_from(self, offset: int) -> int:
+        return (self.written_offset - offset) * 100_000
+
     def read_for_replica(self, token: Any, offset: int, max_bytes: int) -> None:
         self.reads.append((token, offset))
 
@@ -332,11 +335,24 @@ def test_what_is_not_answered_is_asked_again_in_a_new_session() -> None:
     bench = LeaderHarness()
     bench.hear("b", 10)
     bench.append()
+    bench.flush()
     session = bench.session("b")
     bench.leader.on_tick(bench.now + RESEND_MS)
     _, message = [item for item in bench.sent if item[0] == "b"][-1]
     assert (message.probe, message.base_offset) == (True, 10)
     assert bench.session("b") == session + 1
+
+
+def test_a_silent_follower_lags_only_once_the_leader_has_flushed() -> None:
+    bench = LeaderHarness(isr="ab")
+    bench.hear("b", 10)
+    bench.append()
+    session = bench.session("b")
+    bench.leader.on_tick(bench.now + 3000)
+    assert (bench.session("b"), bench.leader.isr_to_propose("b", bench.now + 3000)) == (session, None)
+    bench.flush()
+    bench.leader.on_tick(bench.now + 4100)
+    assert (bench.session("b"), bench.leader.isr_to_propose("b", bench.now + 4100)) == (session + 1, ["a"])
 
 
 def test_who_answers_late_is_asked_again_later_and_not_over_and_over() -> None:
@@ -356,6 +372,7 @@ def test_who_answers_late_is_asked_again_later_and_not_over_and_over() -> None:
     bench.hear("b", 10)
     bench.hear("c", 10)
     bench.append()
+    bench.flush()
     bench.now += 5000
     bench.leader.on_tick(bench.now)
     assert bench.session("b") == asked + 1, "and in the end it is given up as well"
@@ -545,11 +562,26 @@ def test_partitions_that_wait_for_room_go_on_as_soon_as_another_has_caught_up() 
             caught_up.append(bench)
             budget.wake_waiting(bench.now)
     assert caught_up == benches, "in turn"
-    assert (budget.copies, budget.in_flight) == (0, 0)
+    assert (sum(budget.copies.values()), budget.in_flight) == (0, 0)
 
 
-@pytest.mark.parametrize("is_copy", [False, True])
-def test_who_has_something_on_its_way_lets_others_go_first(is_copy) -> None:
+@pytest.mark.parametrize(
+    ("isr", "end", "passes"),
+    [("ac", 5, False), ("ac", 9, True), ("a", 5, True), ("abc", 5, True)],
+    ids=["large", "small", "below min_insync", "in sync"],
+)
+def test_small_and_urgent_copies_pass_a_move(isr, end, passes) -> None:
+    link = FollowerLink()
+    link.copies_yield = True
+    for _ in range(3):
+        LeaderHarness(budget=link, isr="ac").hear("b", 0, begun=-1)
+    bench = LeaderHarness(budget=link, isr=isr, min_insync=2)
+    bench.hear("b", end, begun=-1)
+    assert bool(bench.log.reads) == passes
+
+
+@pytest.mark.parametrize("queue", ["bulk", "small_copy", "urgent_copy", "copy"])
+def test_who_has_something_on_its_way_lets_others_go_first(queue) -> None:
     link, sent = FollowerLink(), []
 
     class Waits:
@@ -557,12 +589,12 @@ def test_who_has_something_on_its_way_lets_others_go_first(is_copy) -> None:
             self.name, self.appends = name, appends
 
         def on_link_free(self, node, now):
-            while self.appends and link.admit(self, node, now, is_copy=is_copy):
+            while self.appends and link.admit(self, node, now, queue):
                 self.appends -= 1
                 sent.append(self.name)
                 link.on_sent(append)
 
-    append = Append(0, WINDOW_MIN // 2, 0, True, is_copy)
+    append = Append(0, WINDOW_MIN // 2, 0, True, None if queue == "bulk" else queue)
     large = Waits("large", 5)
     for waiter in large, Waits("small", 1), Waits("other", 1):
         waiter.on_link_free("b", 0)
@@ -631,7 +663,7 @@ def test_nothing_is_committed_ahead_of_a_batch_that_is_not_pushed_yet() -> None:
     ("size", "count", "frames"), [(200, 300, [1]), (200, 400, [1, 1]), (2000, 70, [64, 1]), (400_000, 3, [2, 1])]
 )
 def test_the_batches_of_a_turn_go_to_a_follower_together(size: int, count: int, frames: list[int]) -> None:
-    fast_link, earlier = FollowerLink(), Append(0, 1 << 20, 0, True, False)
+    fast_link, earlier = FollowerLink(), Append(0, 1 << 20, 0, True, None)
     fast_link.on_sent(earlier)
     fast_link.on_arrived(earlier, 1)
     bench, sent = LeaderHarness(budget=fast_link), []

@@ -112,8 +112,9 @@ class Lan(Scenario):
 
 @pytest.fixture
 def released(monkeypatch):
-    """Producers have five batches of each partition in flight, as earlier releases and Kafka's clients do."""
-    monkeypatch.setattr(Sender, "_has_room_for", lambda *_: True, raising=False)
+    """Producers have five batches of each partition in flight and a fixed timeout, as in earlier releases."""
+    monkeypatch.setattr(Sender, "_has_room_for", lambda *_: True)
+    monkeypatch.setattr("zbroker.client.network.network_client.QUEUED_BATCH_MAX", 0)
 
 
 @pytest.mark.parametrize(("partitions", "size"), [(12, 250_000), (60, 10_000)])
@@ -200,6 +201,49 @@ def test_a_follower_that_is_cut_off_during_an_import_leaves():
     lan.cluster.run_until(lambda: other not in lan.bulk[0].isr, 5, "it is out")
 
 
+def with_one_follower():
+    """Returns a fast LAN, and the leader and the only follower of `bulk`. Neither is the controller."""
+    lan = Lan(1000, 1, replicas=2, min_insync=1)
+    leader, follower = (machine for machine in lan.cluster.up if machine is not lan.controller)
+    lan.move_to(leader.name, follower.name)
+    return lan, leader, follower
+
+
+@pytest.mark.parametrize("fault", ["cable", "disk"])
+@pytest.mark.parametrize(("acks", "size", "seconds"), [("leader", 50_000, 0.3), ("all", 250_000, 2.5)])
+def test_the_queue_of_a_dead_follower_holds_no_writer(fault, acks, size, seconds):
+    lan, leader, follower = with_one_follower()
+    importer = Importer(lan, 4, size=size, acks=acks)
+    lan.cluster.run(2)
+    if fault == "cable":
+        lan.cut((leader, follower))
+    else:
+        follower.stall_disk()
+    while importer.acknowledged * size < 3_000_000:
+        before = importer.acknowledged
+        lan.cluster.run_until(lambda before=before: importer.acknowledged > before, seconds, "the next batch")
+
+
+def test_a_silent_follower_leaves_although_its_speed_is_unknown():
+    lan, leader, follower = with_one_follower()
+    lan.cut((leader, follower))
+    lan.cluster.run(3)
+    importer = Importer(lan, 4, size=500_000)
+    lan.cluster.run_until(lambda: importer.acknowledged, 2, "the first batch")
+
+
+def test_a_restarted_node_copies_a_sensor_before_an_import():
+    lan = Lan(10, 12)
+    lan.invariants.all_keep_up = False
+    Importer(lan, size=500_000)
+    lan.cluster.run(3)
+    restarted = lan.leader
+    restarted.kill()
+    lan.cluster.run(5)
+    restarted.start()
+    lan.cluster.run_until(lan.in_sync, 2, "the sensor's partition is in sync")
+
+
 def test_bulk_that_was_lost_is_sent_again():
     lan = Lan(10, 1)
     importer = Importer(lan)
@@ -241,12 +285,13 @@ def test_lanes_and_windows_keep_every_promise_under_random_faults(seed, monkeypa
         "WINDOW_MS": 0,
     }.items():
         monkeypatch.setattr(follower_link, name, value)
+    monkeypatch.setattr("zbroker.replication.leader.SMALL_COPY_MAX", 200)
     simulation = Simulation(seed, nodes=3)
     assert not simulation.run().problems
     for machine in simulation.cluster.up:
         manager = machine.broker.replica_manager
         followers = [each for partition in manager if partition.leader for each in partition.leader.followers.values()]
         appends = [append for each in followers for append in each.in_flight]
-        copies = sum(append.is_copy for append in appends) + sum(each.is_reading for each in followers)
+        copies = sum(bool(append.copy_queue) for append in appends) + sum(each.is_reading for each in followers)
         assert sum(link.in_flight for link in manager.links.values()) == sum(append.size for append in appends)
-        assert sum(link.copies for link in manager.links.values()) == copies
+        assert sum(sum(link.copies.values()) for link in manager.links.values()) == copies

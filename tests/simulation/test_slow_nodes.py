@@ -6,6 +6,7 @@ from simulation.scenario import Scenario
 
 from zbroker.metadata.controller import slow_nodes
 from zbroker.protocol.features import LINKS_LEVEL
+from zbroker.protocol.messages import DrainNode
 from zbroker.testing.simulator.clients import SimulatedProducer
 from zbroker.testing.simulator.timeline import MS
 
@@ -94,6 +95,16 @@ def test_a_busy_machine_has_neither_a_slow_link_nor_a_slow_disk(pause):
     starve(scenario.leader, pause=pause, seconds=45, runs=0.01)
     scenario.cluster.run(45)
     assert marks(scenario) == []
+
+
+def test_a_drained_node_sends_and_gets_no_probes():
+    scenario = with_sensor(nodes=4)
+    scenario.cluster.run(10)
+    scenario.admin.call(DrainNode(node="n4"))
+    scenario.cluster.run(25)
+    speeds = scenario.controller.broker.peers.reported_speeds()
+    probed = {node: {probe.peer for probe in each.sent + each.received} for node, each in speeds.items()}
+    assert probed == {"n1": {"n2", "n3"}, "n2": {"n1", "n3"}, "n3": {"n1", "n2"}, "n4": set()}
 
 
 def test_below_the_feature_level_nothing_is_measured_or_moved():

@@ -164,7 +164,7 @@ def test_a_marker_is_repeated_for_long_only_by_a_node_that_still_coordinates(is_
     coordinator, send = site.coordinator, site.coordinator.broker.peers.send
     monkeypatch.setattr(
         coordinator.broker.peers, "send",
-        lambda *to: sent.append(site.cluster.now) if isinstance(to[1], WriteMarkers) else send(*to),
+        lambda *to, **lane: sent.append(site.cluster.now) if isinstance(to[1], WriteMarkers) else send(*to, **lane),
     )  # fmt: skip
     site.finish()
     if is_deposed:

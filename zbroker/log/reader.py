@@ -131,6 +131,12 @@ class LogReader:
         """
         self._read(token, offset, max_bytes, self._log.written_offset, self._log.first_offset, None)
 
+    def estimate_bytes_from(self, offset: int) -> int:
+        """Returns about how many bytes are written from an offset on, by the mean size of its segment's records."""
+        segment = self._log.segments[max(self._find_segment(offset), 0)]
+        records = max(segment.end_offset - segment.base_offset, 1)
+        return (self._log.written_offset - offset) * segment.size // records
+
     def _read(
         self,
         token: Any,

@@ -8,6 +8,8 @@ bulk   new batches of a partition that has more            `bulk`  within the wi
 copy   committed batches, for a follower that is behind    by size two at a time; a third of the time while bulk waits
 ====== =================================================== ======= ====================================================
 
+Small copies, and urgent copies for which writers wait, have a queue each, and do not pause for bulk.
+
 Each lane is a TCP connection of its own, so a live batch never waits for the end of a large batch. The speed is taken
 from the followers' acknowledgements, so it is that of the slowest part: either machine's cable, or the follower's disk.
 All times are monotonic ms.
@@ -17,12 +19,15 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from math import exp
-from typing import Protocol
+from typing import Literal, Protocol, get_args
 
 import msgspec
 
 from zbroker.protocol.batch import Buffer
 from zbroker.protocol.peer_messages import AppendEntries, AppendEntriesReply
+
+Queue = Literal["bulk", "small_copy", "urgent_copy", "copy"]
+"""Where a partition waits for its turn."""
 
 NEVER = -1_000_000
 LIVE_BYTES_MAX = 16 << 10
@@ -36,11 +41,15 @@ SPEED_MS = 3000
 FULL_FOR_MS = 1000
 """How long a link counts as full after bulk has waited for it."""
 COPIES_MAX, COPY_BYTES_MAX = 2, 512 << 10
-"""Copies in flight, and the bytes of each. The follower writes a copy while the next copy is on its way."""
+"""Copies of a queue in flight, and the bytes of each. The follower writes a copy while the next copy is on its way."""
+SMALL_COPY_MAX = WINDOW_MIN // COPIES_MAX
+"""A follower that lacks at most so many bytes needs only one copy, on any link."""
 COPY_REST_FACTOR = 2
 """While bulk waits, a pause follows each copy: so many times as long as the copy took."""
 SPEED_MIN, SILENCE_MAX_MS = 32, 10_000
 """A lane's silence is put down to its queue for as long as that takes at so many bytes a ms, up to this time."""
+STALL_FACTOR, STALL_MIN_MS = 4, 100
+"""A link is stalled if nothing arrives for so many times as long as all its bytes should take, and for this time."""
 OVERTAKEN_MS = 1000
 """An append is not in the queue any more once an append has arrived that was sent so much later."""
 SLOW_FACTOR = 3
@@ -69,13 +78,13 @@ class Waiter(Protocol):
 
 
 class Append(msgspec.Struct, gc=False):
-    """Batches in flight, which end at the offset `end`."""
+    """Batches in flight, which end at the offset `end`. `copy_queue` is None for new batches."""
 
     end: int
     size: int
     sent_at: int
     is_bulk: bool
-    is_copy: bool
+    copy_queue: Queue | None
 
 
 class _Lane(msgspec.Struct):
@@ -101,7 +110,8 @@ class FollowerLink:
         too_slow_at: when it last lagged in any partition because it alone is slow.
         allowance: ms that leaders wait longer for the node at present, because nodes are busy.
         pauses_alone: the node is the only one that has paused lately.
-        copies: how many are being read, or in flight.
+        is_stalled: the node, its disk or its cable seems dead, so nobody should wait for the queue.
+        copies: how many of each queue are being read, or in flight.
         copies_yield: bulk waits for some link of this node. All of its links share its cable.
         fastest_speed: the speed of this node's fastest link.
     """
@@ -110,16 +120,17 @@ class FollowerLink:
         self.heard_at = self.first_write_at = self.too_slow_at = NEVER
         self.allowance = 0
         self.pauses_alone = False
-        self.copies = 0
+        self.is_stalled = False
+        self.copies: dict[Queue, int] = dict.fromkeys(get_args(Queue), 0)
         self.copies_yield = False
         self.fastest_speed = 0.0
         self._live = _Lane()
         self._bulk = _Lane()
-        self._waiting_bulk: dict[tuple[Waiter, str], None] = {}
-        self._waiting_copies: dict[tuple[Waiter, str], None] = {}
+        self._waiting: dict[Queue, dict[tuple[Waiter, str], None]] = {queue: {} for queue in get_args(Queue)}
         self._turn: Waiter | None = None
-        self._full_at = self._next_copy_at = self._counted_at = self._faded_at = NEVER
-        self._arrived_bytes = self._busy_ms = 0.0
+        self._full_at = self._next_copy_at = self._counted_at = self._faded_at = self._silent_since = NEVER
+        self._arrived_bytes = self._busy_ms = self._speed_before_silence = 0.0
+        self._has_arrivals = False
 
     # Speed ---
 
@@ -163,21 +174,33 @@ class FollowerLink:
         return SLOW_FACTOR * at_best < speed * self._busy_ms
 
     def explains_wait(self, oldest: Append | None, now: int) -> bool:
-        """Returns whether a moving queue explains why an append has not arrived; None: why bulk is not sent."""
+        """Returns whether the queue can explain why an append has not arrived; None: why bulk is not sent."""
         lane = self._bulk if oldest is None or oldest.is_bulk else self._live
         if lane.size <= LIVE_BYTES_MAX or (oldest is not None and lane.arrived_until > oldest.sent_at + OVERTAKEN_MS):
             return False
         return now - lane.moved_at < min(lane.size // SPEED_MIN, SILENCE_MAX_MS)
 
-    def on_tick(self, now: int) -> None:
-        """Lets older measurements fade, and notes whether bulk waits."""
+    def on_tick(self, now: int, *, is_alive: bool) -> None:
+        """Lets older measurements fade, and notes whether bulk waits and whether the link is stalled.
+
+        Args:
+            is_alive: the node has lately been heard on any lane.
+        """
         self._count_time(now)
+        if self._has_arrivals:
+            self._speed_before_silence = self.speed
+            self._has_arrivals = False
+        self.is_stalled = not is_alive or self._is_overdue(now)
         kept = exp((self._faded_at - now) / SPEED_MS)
         self._faded_at = now
         self._arrived_bytes *= kept
         self._busy_ms *= kept
-        if self._waiting_bulk:
+        if self._waiting["bulk"]:
             self._full_at = now
+
+    def _is_overdue(self, now: int) -> bool:
+        silence = now - self._silent_since
+        return silence > STALL_MIN_MS and 0 < STALL_FACTOR * self.in_flight < silence * self._speed_before_silence
 
     def _count_time(self, now: int) -> None:
         if now > self._counted_at:
@@ -193,6 +216,8 @@ class FollowerLink:
         if not lane.size:
             self._count_time(append.sent_at)
             lane.moved_at = append.sent_at
+            if not (self._live.size or self._bulk.size):
+                self._silent_since = append.sent_at
         lane.size += append.size
 
     def on_arrived(self, append: Append, now: int) -> None:
@@ -201,38 +226,40 @@ class FollowerLink:
         if lane.size == append.size:
             self._count_time(now)
         lane.size -= append.size
-        lane.moved_at = now
+        lane.moved_at = self._silent_since = now
         lane.arrived_until = append.sent_at
         self._arrived_bytes += append.size
-        if append.is_copy:
-            self.copies -= 1
-            if append.is_bulk:
+        self._has_arrivals = True
+        if append.copy_queue:
+            self.copies[append.copy_queue] -= 1
+            if append.copy_queue == "copy" and append.is_bulk:
                 self._next_copy_at = now + COPY_REST_FACTOR * (now - append.sent_at)
 
     def forget(self, append: Append) -> None:
         """Frees the room of an append whose session has ended."""
         lane = self._bulk if append.is_bulk else self._live
         lane.size -= append.size
-        self.copies -= append.is_copy
+        if append.copy_queue:
+            self.copies[append.copy_queue] -= 1
 
     # Turns ---
 
-    def admit(self, waiter: Waiter, node: str, now: int, *, is_copy: bool) -> bool:
+    def admit(self, waiter: Waiter, node: str, now: int, queue: Queue) -> bool:
         """Returns whether a leader may send one append of bulk, or read one copy. If not, it is called in its turn."""
-        waiting = self._waiting_copies if is_copy else self._waiting_bulk
-        if (waiting and waiter is not self._turn) or not self._has_room(now, is_copy):
+        waiting = self._waiting[queue]
+        if (waiting and waiter is not self._turn) or not self._has_room(now, queue):
             waiting[waiter, node] = None
             return False
         self._turn = None
-        self.copies += is_copy
+        if queue != "bulk":
+            self.copies[queue] += 1
         return True
 
     def wake_waiting(self, now: int) -> None:
         """Gives the waiting leaders their turns, while there is room."""
-        while self._waiting_bulk and self._has_room(now, is_copy=False):
-            self._wake_first(self._waiting_bulk, now)
-        while self._waiting_copies and self._has_room(now, is_copy=True):
-            self._wake_first(self._waiting_copies, now)
+        for queue, waiting in self._waiting.items():
+            while waiting and self._has_room(now, queue):
+                self._wake_first(waiting, now)
 
     def _wake_first(self, waiting: dict[tuple[Waiter, str], None], now: int) -> None:
         waiter, node = next(iter(waiting))
@@ -241,9 +268,9 @@ class FollowerLink:
         waiter.on_link_free(node, now)
         self._turn = None
 
-    def _has_room(self, now: int, is_copy: bool) -> bool:
-        if not is_copy:
+    def _has_room(self, now: int, queue: Queue) -> bool:
+        if queue == "bulk":
             return self._bulk.size < self.window
-        if self.copies_yield:
-            return not self.copies and now >= self._next_copy_at
-        return self.copies < COPIES_MAX
+        if queue == "copy" and self.copies_yield:
+            return not self.copies[queue] and now >= self._next_copy_at
+        return self.copies[queue] < COPIES_MAX

@@ -11,7 +11,7 @@ from typing import Literal
 
 import msgspec
 
-from zbroker.replication.follower_link import NEVER, Append, FollowerLink
+from zbroker.replication.follower_link import NEVER, Append, FollowerLink, Queue
 
 State = Literal["probing", "streaming", "waiting"]
 
@@ -34,7 +34,7 @@ class FollowerProgress(msgspec.Struct):
         written, flushed: acknowledged in this session: all below equals the leader's log.
         durable_epoch: newest epoch that is known to have begun on its disk.
         sent_bytes: bytes of batches sent in this session. `send_limit`: how many may be, in all.
-        is_reading: a catch-up read is under way.
+        is_reading: a catch-up read is under way. `copy_queue`: the queue that has admitted it.
         in_flight: the appends that it has not written yet. `in_flight_bytes`: their size.
         uses_bulk_lane: something may be on its way on that lane, which no message may overtake.
         bulk_at: when the partition last had too many bytes for the live lane.
@@ -69,6 +69,7 @@ class FollowerProgress(msgspec.Struct):
     sent_bytes: int = 0
     send_limit: int = 0
     is_reading: bool = False
+    copy_queue: Queue = "copy"
     in_flight: deque[Append] = msgspec.field(default_factory=deque)
     in_flight_bytes: int = 0
     uses_bulk_lane: bool = False
@@ -126,12 +127,12 @@ class FollowerProgress(msgspec.Struct):
 
     def end_read(self) -> None:
         """Gives up the catch-up read, if there is any."""
-        self.link.copies -= self.is_reading
+        self.link.copies[self.copy_queue] -= self.is_reading
         self.is_reading = False
 
     def on_sent(self, end: int, size: int, now: int, is_copy: bool) -> None:
         """Counts batches that end at an offset as in flight."""
-        append = Append(end, size, now, self.uses_bulk_lane, is_copy)
+        append = Append(end, size, now, self.uses_bulk_lane, self.copy_queue if is_copy else None)
         self.in_flight.append(append)
         self.in_flight_bytes += size
         self.sent_bytes += size
@@ -148,7 +149,7 @@ class FollowerProgress(msgspec.Struct):
             self.uses_bulk_lane = False
 
     def is_queued(self, end: int, now: int) -> bool:
-        """Returns whether the batches that the follower lacks below an offset wait in a queue that moves."""
+        """Returns whether the batches that the follower lacks below an offset may still be in the link's queue."""
         if self.in_flight:
             return self.link.explains_wait(self.in_flight[0], now)
         return self.state == "streaming" and self.next_offset < end and self.link.explains_wait(None, now)

@@ -30,7 +30,7 @@ any        a probe below the log start     waiting    metadata only: `needs_snap
 
 Silence ends no session while the batches are only queued (`follower_link`), or within the allowance for busy nodes. The
 leader then asks again in the same session, since a new session would make the answers on their way stale. Time in the
-queue does not count as lag either, unless the follower alone is slow.
+queue does not count as lag either, unless the follower alone is slow, or its link is stalled.
 
 The high watermark moves to the offset that every member of ISR and pending ISR has (or a majority of the voters), as
 the topic's `fsync` counts; not before each of them has acknowledged the beginning of this epoch, not while the ISR is
@@ -55,7 +55,7 @@ from zbroker.log.events import ReadDone
 from zbroker.log.log import Log
 from zbroker.protocol.batch import BatchHeader, Buffer
 from zbroker.protocol.peer_messages import METADATA_TOPIC_ID, AppendEntries, AppendEntriesReply
-from zbroker.replication.follower_link import FollowerLink, SendAppendEntries
+from zbroker.replication.follower_link import SMALL_COPY_MAX, FollowerLink, Queue, SendAppendEntries
 from zbroker.replication.follower_progress import FollowerProgress
 from zbroker.replication.high_watermark import in_sync_offset, is_majority, majority_offset
 
@@ -354,12 +354,16 @@ class Leader:
         now = self._now
         log_start = self._log_start
         for node, follower in self.followers.items():
+            is_queued = False
             if self._caught_up_offset(follower) >= self.log.end_offset:
                 follower.caught_up_at = now
                 follower.is_slow_alone = False
-            elif not self.settings.by_majority and follower.is_queued(self.log.end_offset, now):
-                follower.queued_at = now
+            elif not self.settings.by_majority:
+                is_queued = follower.is_queued(self.log.end_offset, now)
+            if is_queued:
                 follower.is_slow_alone = self._is_slow_alone(follower)
+                if not follower.link.is_stalled:
+                    follower.queued_at = now
             if not self.settings.by_majority and self._waits_for_own_disk(follower):
                 follower.level_at = now
             silent = now - (follower.heard_at if follower.heard_at > follower.asked_at else follower.asked_at)
@@ -371,7 +375,7 @@ class Leader:
                 if now - follower.sent_at >= follower.reply_timeout:
                     self._probe_again(follower)
             elif silent >= follower.reply_timeout and self._is_unanswered(follower):
-                is_explained = follower.queued_at == now or now - follower.level_at < self.settings.max_lag_ms
+                is_explained = is_queued or now - follower.level_at < self.settings.max_lag_ms
                 if silent >= follower.reply_timeout + follower.link.allowance and not is_explained:
                     self._begin_session(follower, follower.written)
                 elif now - follower.sent_at >= follower.reply_timeout:
@@ -538,7 +542,7 @@ class Leader:
         offset = self.log.end_offset
         for node, follower in self.followers.items():
             is_held = follower.next_offset < offset and follower.state == "streaming"
-            if is_held and node in self.isr and not follower.is_slow_alone:
+            if is_held and node in self.isr and not follower.is_slow_alone and not follower.link.is_stalled:
                 offset = follower.next_offset
         return offset
 
@@ -547,16 +551,16 @@ class Leader:
         since = now - self.settings.max_lag_ms
         return any(follower.queued_at >= since for node, follower in self.followers.items() if node in self.isr)
 
-    def _admit(self, follower: FollowerProgress, *, is_copy: bool) -> bool:
+    def _admit(self, follower: FollowerProgress, queue: Queue) -> bool:
         """Returns whether bulk may be sent now, or a copy be read. Neither may overtake appends on the live lane."""
         if follower.in_flight and not follower.uses_bulk_lane:
             return False
-        return follower.link.admit(self, follower.node, self._now, is_copy=is_copy)
+        return follower.link.admit(self, follower.node, self._now, queue)
 
     def _send_uncommitted(self, follower: FollowerProgress) -> bool:
         """Sends one append out of memory. Returns False if it has to wait."""
         is_bulk = follower.uses_bulk_lane or self._now - follower.bulk_at < BULK_FOR_MS
-        if is_bulk and not self._admit(follower, is_copy=False):
+        if is_bulk and not self._admit(follower, "bulk"):
             return False
         batches: list[Buffer] = []
         size, following = 0, follower.next_offset
@@ -575,7 +579,7 @@ class Leader:
             size, following = more, behind
         if self._exceeds_live_lane(follower, size):
             follower.bulk_at = self._now
-            if not is_bulk and not self._admit(follower, is_copy=False):
+            if not is_bulk and not self._admit(follower, "bulk"):
                 return False
             is_bulk = True
         follower.uses_bulk_lane = is_bulk
@@ -590,11 +594,22 @@ class Leader:
 
     def _read_catch_up(self, follower: FollowerProgress) -> None:
         """Asks for what a follower that is behind needs next; `on_catch_up_read` sends it."""
-        if follower.next_offset >= self.log.written_offset or not self._admit(follower, is_copy=True):
+        if follower.next_offset >= self.log.written_offset:
             return
+        queue = self._copy_queue(follower)
+        if not self._admit(follower, queue):
+            return
+        follower.copy_queue = queue
         follower.is_reading = True
         token = CatchUpRead(follower.node, self.epoch, follower.session)
         self.log.reader.read_for_replica(token, follower.next_offset, follower.link.copy_size)
+
+    def _copy_queue(self, follower: FollowerProgress) -> Queue:
+        """Returns the queue for a follower's next copy, which is urgent if nothing is committed without it."""
+        if self.log.reader.estimate_bytes_from(follower.next_offset) <= SMALL_COPY_MAX:
+            return "small_copy"
+        is_urgent = follower.node in self.isr or len(self.isr) < self.settings.min_insync
+        return "urgent_copy" if is_urgent else "copy"
 
     def on_catch_up_read(self, event: ReadDone, now: int) -> None:
         """The log has read for a follower."""

@@ -93,8 +93,14 @@ class SpeedMeter:
         own = state.nodes.get(self._node)
         if own is None or plain_host(own.host) == LOCALHOST:
             return
+        if self._node in state.drained:
+            # No newer samples would replace these, so a mark for a slow link would never end.
+            self._sent.clear()
+            self._received.clear()
+            return
         machines = state.machines()
-        remote = [peer for peer in self._peers.alive() if machines.get(peer) not in (None, machines[self._node])]
+        peers = [peer for peer in self._peers.alive() if peer not in state.drained]
+        remote = [peer for peer in peers if machines.get(peer) not in (None, machines[self._node])]
         due = [peer for peer in remote if now >= self._next_probe.get(peer, 0)]
         if not due or len({machines[peer] for peer in remote}) < 2:  # two machines cannot tell whose link is slow
             return
