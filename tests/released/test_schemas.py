@@ -86,7 +86,7 @@ def test_an_old_client_sees_no_protobuf_schema_and_refuses_its_backup(install, n
             install(SIXTH).python("-c", PROTOBUF_CLIENT, node.servers, tmp_path / "backup").stdout.splitlines()
         )
         assert seen == "[None] None"
-        assert "has format 6" in refusal
+        assert "has format 5" in refusal
         assert admin.describe_topic("ovens").schema == OVEN_SCHEMA
     assert values(node.servers, "ovens") == [oven("cycles: 1")]
 

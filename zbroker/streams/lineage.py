@@ -71,11 +71,15 @@ def next_with_state(stage: Stage, target: int) -> Step | None:
     return next((step for step in steps if step.state not in ("", "table join")), None)
 
 
+def taker_of(stage: Stage, planned: StageInput) -> Step | None:
+    """Returns the first step that keeps something of a stream from an application's topic."""
+    return next_with_state(stage, planned.target) if planned.source and not planned.is_table else None
+
+
 def feeds_total(stage: Stage, planned: StageInput) -> bool:
     """Returns whether a topic's records reach a running aggregate that can take rows."""
-    taker = next_with_state(stage, planned.target)
-    is_stream = planned.source is not None and not planned.is_table
-    return is_stream and taker is not None and taker.is_running and taker.takes_rows
+    taker = taker_of(stage, planned)
+    return taker is not None and taker.is_running and taker.takes_rows
 
 
 def shows_results(stage: Stage, target: int, side: int) -> bool:

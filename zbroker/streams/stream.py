@@ -123,6 +123,11 @@ class Builder:
                 raise InvalidApp(f"{name} reads {source.topic}, so a record set aside there would come back for ever")
         added = _Definition(pipeline, root, current_run())
         self._forget([earlier for earlier in self._definitions if added.replaces(earlier)])
+        if any(one.pipeline.output == topic and (table or one.pipeline.table) for one in self._definitions):
+            raise InvalidApp(
+                f"two pipelines write to the table {topic}, and would replace each other's rows; give each pipeline "
+                "its own topic, or combine their results with .merge()"
+            )
         self._definitions.append(added)
         self._find_updated_topics()
         self._find_read_outputs()
@@ -174,7 +179,9 @@ class Builder:
 
     def _temporary(self, name: str, root: Node) -> Pipeline:
         """Returns the pipeline for a chain that ends with `.print()`. It writes to none of the app's topics."""
-        pipeline = Pipeline(self._app, name, None, result_serializer("json"), None, None, is_temporary=True)
+        pipeline = Pipeline(
+            self._app, name, None, result_serializer("json"), self._on_error, self._late, is_temporary=True
+        )
         plan(pipeline, Step((root,), partial(Filter, Function(lambda _: False))))
         return pipeline
 
@@ -326,7 +333,7 @@ class Stream:
             takes_withdrawals=ttl is None,
             updates=True,
             functions=_functions_of(named),
-            takes_rows=ttl is None and _needs_rows(named),
+            needs_rows=_needs_rows(named),
             adds_up=_adds_up(named),
         )
         self._builder.caution(lineage.update_cautions, step, named, self._builder.updated_topics, self._builder.tables)
@@ -620,7 +627,7 @@ class WindowedStream:
             windows=windows,
             is_bounded=all(aggregate.splits for aggregate in aggregates.values()),
             takes_withdrawals=not isinstance(windows, SessionWindows),
-            takes_rows=not isinstance(windows, SessionWindows) and _needs_rows(aggregates),
+            needs_rows=_needs_rows(aggregates),
             adds_up=_adds_up(aggregates),
             sets_lateness=self._lateness is not None,
             late=self._late,

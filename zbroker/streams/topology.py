@@ -72,7 +72,7 @@ class Step(msgspec.Struct, frozen=True, eq=False):
         is_bounded: whether its accumulators have a bounded size.
         takes_withdrawals: whether it is an aggregate in which a corrected result replaces the earlier result.
         sets_lateness: whether the program has given the window an `allowed_lateness`, even one of 0.
-        takes_rows: whether it is an aggregate in which an update replaces its row's earlier update.
+        needs_rows: whether it has an aggregate that should use only each row's newest update.
         adds_up: whether it has an aggregate such as a sum, which is wrong if it takes each update as a record.
         selects_key: whether it gives records new keys.
         has_key_parts: whether the keys that it selects or joins are from `.key()` with several fields.
@@ -101,10 +101,15 @@ class Step(msgspec.Struct, frozen=True, eq=False):
     is_bounded: bool = False
     takes_withdrawals: bool = False
     sets_lateness: bool = False
-    takes_rows: bool = False
+    needs_rows: bool = False
     adds_up: bool = False
     selects_key: bool = False
     has_key_parts: bool = False
+
+    @property
+    def takes_rows(self) -> bool:
+        """Whether the step is an aggregate in which an update replaces its row's earlier update."""
+        return self.needs_rows and self.takes_withdrawals
 
     @property
     def is_keyed(self) -> bool:

@@ -159,8 +159,8 @@ def test_a_callback_that_exits_ends_no_thread(broker: FakeBroker) -> None:
 
 def test_a_handler_that_interrupts_a_send_cannot_close(broker: FakeBroker) -> None:
     with Producer(broker.server, linger_ms=1000) as producer:
-        delivery = producer.send("sales", b"x")
         with producer._accumulator.lock:  # as where a signal's handler comes between
+            delivery = producer.send("sales", b"x")  # within the lock, so that it cannot be delivered before
             for wait in (producer.close, producer.flush, delivery.result):
                 with pytest.raises(InvalidRequest, match="signal's handler"):
                     wait()

@@ -1,12 +1,13 @@
 """Keys of several fields, and null keys, which behave as in SQL."""
 
+import asyncio
 from collections import Counter
 
 import pytest
 from streams.apps import values
 
 from zbroker.errors import AppFailed, InvalidApp
-from zbroker.streams import App, count, tumbling
+from zbroker.streams import App, State, count, tumbling
 
 JOINS = {
     "table": lambda app, fields: {"other": app.table("table"), "how": "left"},
@@ -44,12 +45,30 @@ def test_nulls_and_nan_form_one_group_which_is_no_text(has_window):
     assert {record.key: record.value["n"] for record in test.rows("out")} == {None: 3, "null": 1, "": 1}
 
 
-def test_to_writes_a_null_key_as_no_key():
+def test_null_keys_that_nothing_groups_stay_spread_and_are_written_as_no_key():
     app = App("app")
     app.stream("in").key("a").to("out")
+    test = app.simulate(partitions=2)
+    for _ in range(2):
+        test.send("in", {"a": None})
+    assert [(record.partition, record.key) for record in test._records("out", Counter())] == [(0, None), (1, None)]
+
+
+def test_the_nulls_share_one_state_in_alarms_and_async_functions():
+    async def number(_row, seen: State[int]):
+        before = seen.value or 0
+        await asyncio.sleep(0)
+        seen.value = before + 1
+        return seen.value
+
+    app = App("app")
+    app.stream("in").key("a").process(number).to("out")
+    app.stream("in").key("a").alarm("v", above=1).to("alarms")
     test = app.simulate()
-    test.send("in", {"a": None}, "k")
-    assert [record.key for record in test._records("out", Counter())] == [None]
+    for _ in range(3):
+        test.send("in", {"a": None, "v": 2}, run=False)
+    assert values(test) == [1, 2, 3]
+    assert [record.key for record in test._records("alarms", Counter())] == [None]
 
 
 def test_several_fields_are_the_key_of_their_tuple():

@@ -216,5 +216,95 @@ def test_updates_that_another_app_has_written_with_to_are_warned_of(headers):
     counts(app).to_table("out")
     test = app.simulate()
     test.send("in", 1, "a")
+    test.crash()
     test.send("in", 2, "a", headers=headers)
-    assert ["topic in has updates of totals from .to()" in line for line in test.warnings] == [True]
+    assert ["counted updates in topic in as separate records" in line for line in test.warnings] == [True]
+
+
+def test_a_window_over_the_table_of_another_app_is_warned_of():
+    app = App("app")
+    changes(app).to("out")
+    test = app.simulate()
+    test.send("in", 2, "a", headers={"zbroker.table": b"keys", "zbroker.row": b"1"})
+    assert ["treats each as a separate record" in line for line in test.warnings] == [True]
+
+
+def test_an_update_that_is_set_aside_withdraws_its_row():
+    app = App("app", on_error="bad")
+    parts = counts(app).flat_map(lambda row: [1 if row["n"] == 1 else "bad", 10])
+    parts.key(everything).aggregate(n=total()).to_table("out")
+    test = app.simulate()
+    for _ in range(3):
+        send(test, a=1)
+    assert (rows(test), values(test, "bad")) == ([("all", 10)], ["bad"] * 2)
+
+
+def test_a_worker_that_is_to_stop_withdraws_no_row_whose_update_it_leaves():
+    def slow(row):
+        if row["n"] == 2:
+            for task in test.manager.tasks.values():
+                task.processor.halt.is_set = True
+            test.host.seconds += 1
+        return row
+
+    app = App("app")
+    counts(app).key(everything).map(slow).aggregate(n=count()).to_table("out")
+    test = app.simulate()
+    for _ in range(2):
+        for key in "abcdefgh":
+            test.send("in", 1, key, run=False)
+        test.run()
+    assert {value["n"] for value in values(test)} == {8}
+
+
+@pytest.mark.parametrize("source", [counts, changes, lambda app: counts(app).key(everything)])
+def test_quiet_rows_follow_a_new_topic_and_an_edited_filter(source):
+    before, after = App("app"), App("app")
+    source(before).to_table("out")
+    source(after).filter(lambda row: row["n"] > 1).to_table("out")
+    test = before.simulate()
+    send(test, a=1, b=2)
+    test.broker.create_topic("out")
+    test.crash()
+    assert [n for _, n in rows(test)] == [1, 2]
+    edit(test, after)
+    assert [n for _, n in rows(test)] == [2]
+
+
+def test_a_new_topic_gets_no_group_that_has_lost_its_rows():
+    app = App("app")
+    counts(app).key("n").aggregate(n=count(), seen=fold(0, lambda seen, _: seen + 1)).to_table("out")
+    test = app.simulate()
+    send(test, a=1)
+    send(test, a=1)
+    test.broker.create_topic("out")
+    test.crash()
+    assert rows(test) == [("2", 1)]
+
+
+def test_a_key_that_another_program_deletes_leaves_later_totals():
+    app = App("app")
+    counts(app).to_table("counts")
+    app.stream("counts").key(everything).aggregate(n=total("n")).to_table("out")
+    test = app.simulate()
+    send(test, a=1, b=10)
+    test.send("counts", None, "b")
+    send(test, a=1)
+    assert (rows(test), test.warnings) == ([("all", 2)], [])
+
+
+def test_a_table_has_one_pipeline():
+    app = App("app")
+    counts(app).to_table("out")
+    with pytest.raises(InvalidApp, match="two pipelines write to the table out"):
+        app.stream("more").to("out", name="more")
+
+
+def test_a_printing_chain_follows_the_rules_of_its_app_and_writes_nothing(capsys):
+    app = App("app", on_error="bad", late="late")
+    app.stream("in").window(tumbling("1s")).aggregate(n=total()).map(lambda row: row["n"]).print()
+    test = app.simulate()
+    send(test, a=1, b=[])
+    test.advance("1m")
+    test.send("in", 1, "a", timestamp=START)
+    assert (values(test, "bad"), values(test, "late"), capsys.readouterr().out) == ([], [], "'a' 1\n")

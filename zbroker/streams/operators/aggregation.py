@@ -97,8 +97,8 @@ class WindowAggregation(Aggregation):
     """What time windows and sessions share. With `changes`, every change is emitted in place of the final result.
 
     The store has the key `r` while windows are open with `changes`. Its value is the first key of the index whose
-    window is from before the program had `changes` and is still to be emitted, or b"" if there is none. Once
-    `W` is True, a table or a later aggregate has all these changes as rows.
+    window is from before the program had `changes` and is still to be emitted, or b"" if there is none. `W`
+    names the table that gets these changes as rows, and is empty text if a later aggregate gets them.
     """
 
     def __init__(
@@ -119,7 +119,7 @@ class WindowAggregation(Aggregation):
         self._unreported = b""
         if self._reports_open_windows:
             stored = self.store.get(prefix + b"r")
-            lacks_rows = self.replaces_updates and not self.store.get(prefix + b"W")
+            lacks_rows = self.replaces_updates and self.store.get(prefix + b"W") != self.table
             self._unreported = prefix + b"t" if stored is None or lacks_rows else stored
 
     @property
@@ -150,7 +150,9 @@ class WindowAggregation(Aggregation):
         self._close(closing)
         self.store.put(self.prefix + b"r", self._unreported if self._reports_open_windows else None)
         if self._changes:
-            self.store.put(self.prefix + b"W", (self.replaces_updates and self._reports_open_windows) or None)
+            self.store.put(
+                self.prefix + b"W", self.table if self.replaces_updates and self._reports_open_windows else None
+            )
         self.emit(results)
         done = reported + len(due)
         done += self._clean_up(limit - done)

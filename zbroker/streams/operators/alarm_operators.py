@@ -102,8 +102,8 @@ class Alarm(_AlarmOperator):
         states = {key: State(key, self.store.values[name]) for key, name in stored.items()}
         alarms = {key: KeyAlarm(self._backlogs, state) for key, state in states.items()}
         results: list[list[Results]] = []
-        for reading in events.records():
-            alarm = alarms[reading.key]
+        for key, reading in zip(events.keys, events.records(), strict=True):
+            alarm = alarms[key]
             own = [] if reading.value is None else _give(alarm, reading)
             results.append([(alarm.delayed, own)] if own or alarm.delayed else [])
             alarm.delayed = []

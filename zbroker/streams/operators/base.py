@@ -10,7 +10,6 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequen
 from typing import Any, Protocol
 
 from zbroker.errors import InvalidRecord
-from zbroker.formats.row_versions import NULL_KEY
 from zbroker.streams.codec import unpack
 from zbroker.streams.events import END_OF_TIME, NO_TIME, Events, EventsFailed, Origin
 from zbroker.streams.malformed import blame_record
@@ -81,8 +80,8 @@ class Context(Protocol):
     history: int
     """The bytes that each step may keep for records that arrive out of order."""
 
-    output_id: str
-    """The id of the pipeline's output topic, if this task writes it."""
+    table_version: str
+    """Changes whenever the pipeline's table needs all rows again (`edits.table_version`)."""
 
     halt: Halt
 
@@ -128,7 +127,7 @@ class Operator:
         follows_window: whether a window comes before, in this stage or an earlier one.
         is_shown: whether its results reach a topic one by one, so that a withdrawal alone would have no effect.
         replaces_updates: whether a later step or the table takes each update in place of the previous update.
-        table: the topic whose rows its results are, with the topic's id if the task knows it; else empty.
+        table: `Context.table_version` if its results are the table's rows; else empty.
         name: its name in the ids of its rows (`row_ids`).
         place: 8 bytes that differ for all operators and tasks of a pipeline, for the names of results.
         lateness: ms for which the operator keeps its state longer, for corrections.
@@ -289,7 +288,7 @@ class Operator:
         errors: dict[Origin, Exception] = {}
         by_key: dict[bytes | int, list[int]] = {}
         for index, key in enumerate(events.keys):
-            by_key.setdefault(index if key in (None, NULL_KEY) else key, []).append(index)
+            by_key.setdefault(index if key is None else key, []).append(index)
         halt, unbegun = self.context.halt, 0
 
         def job(indexes: list[int]) -> Job:

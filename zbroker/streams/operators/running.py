@@ -5,6 +5,7 @@ key in the store   value
 ================== ==========================================================================================
 `k` key            the accumulators, without the key's `present_rows`
 `r`                the table that gets the results, and the first `k` key that it still lacks, or b""
+`E` key            True: the key has once lost all its rows, and has kept its accumulators for a `fold`
 `M` …              the log of the `members`
 ================== ==========================================================================================
 """
@@ -193,7 +194,7 @@ class RunningAggregation(Aggregation):
         # This reads the stored members of sets, to which `_settle` adds.
         with_rows = self._with_rows() if self._rows.exist else {}
         self._settle()
-        may_be_empty = self._rows.exist or self.follows_window
+        may_be_empty = self._shrunk or self.follows_window
         for key, time in self._changed.items():
             kept = self.store.values[self.prefix + b"k" + key]
             if may_be_empty and self._is_empty(key, kept):
@@ -220,8 +221,10 @@ class RunningAggregation(Aggregation):
             found = self.store.committed_keys(self._unwritten, self.prefix + b"l", limit + 1)
             self._unwritten = found.pop() if len(found) > limit else b""
             now = self.context.wall_time()
-            for stored in found:
-                self._changed.setdefault(stored[len(self.prefix) + 1 :], now)
+            keys = [stored[len(self.prefix) + 1 :] for stored in found]
+            self._changed = dict.fromkeys(keys, now) | self._changed
+            self.store.load(self.prefix + b"E" + key for key in keys)
+            self._shrunk.update(key for key in keys if self.store.values[self.prefix + b"E" + key])
         if self.table and (found or self._changed):
             self.store.put(self.prefix + b"r", [self.table, self._unwritten])
         return len(found)
@@ -242,7 +245,11 @@ class RunningAggregation(Aggregation):
             self._withdraw_result(key, time)
         else:
             self._append_result(self._results, self._origin(key, time), kept, {})
-        if key in self._shrunk and not any(aggregate.is_fold for aggregate in self._aggregates.all):
+        if key not in self._shrunk:
+            return
+        if any(aggregate.is_fold for aggregate in self._aggregates.all):
+            self.store.put(self.prefix + b"E" + key, True)
+        else:
             self.store.values[self.prefix + b"k" + key] = None
 
     def _on_expiry(self, key: bytes, time: int) -> None:

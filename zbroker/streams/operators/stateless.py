@@ -10,7 +10,6 @@ from typing import Any
 import msgspec
 
 from zbroker.client.records import Record
-from zbroker.formats.row_versions import NULL_KEY
 from zbroker.streams.events import Events, EventsFailed
 from zbroker.streams.functions import Function
 from zbroker.streams.malformed import blame_record
@@ -75,6 +74,9 @@ class FlatMap(FunctionOperator):
 class SelectKey(FunctionOperator):
     """Replaces each key by the function's result."""
 
+    null_key: bytes | None = None
+    """The key for a null. Records without a key stay spread over the tasks, unless a later step groups them."""
+
     def process(self, events: Events, _side: int) -> None:
         results = self.function.read_field(events)
         if results is None:
@@ -85,13 +87,13 @@ class SelectKey(FunctionOperator):
             events, keys = self._call_each(self._usable_key, results, events)
         self.emit(msgspec.structs.replace(events, keys=keys))
 
-    def _usable_key(self, key: Any) -> bytes:
+    def _usable_key(self, key: Any) -> bytes | None:
         try:
             encoded = self._key_bytes(key)
         except Exception as error:
             blame_record(error)
             raise
-        return NULL_KEY if encoded is None else encoded
+        return self.null_key if encoded is None else encoded
 
 
 class Print(Operator):

@@ -21,6 +21,7 @@ import msgspec
 
 from zbroker._util.text import command_line
 from zbroker.errors import InvalidApp
+from zbroker.protocol import messages
 from zbroker.streams.events import END_OF_TIME, Origin
 from zbroker.streams.lineage import has_replaced_updates, lateness_of
 from zbroker.streams.task.commit_log import read_progress
@@ -44,6 +45,7 @@ class Outline(msgspec.Struct, frozen=True):
         steps: a checksum of the steps without state, and of how values are encoded on their way.
         code: a checksum of the bytecode of the program's functions. `compiler`: the Python that has made it.
         corrections: for each input of each step with state, for how many ms the step takes corrections from it.
+        table: the kind of table that the pipeline writes, if any.
     """
 
     wiring: tuple[str, ...]
@@ -51,6 +53,7 @@ class Outline(msgspec.Struct, frozen=True):
     code: int = 0
     compiler: str = ""
     corrections: tuple[int, ...] = ()
+    table: str = ""
 
     def differs_from(self, other: Outline) -> bool:
         """Returns whether the stage has changed. Another Python makes other bytecode of the same source."""
@@ -62,6 +65,14 @@ class Outline(msgspec.Struct, frozen=True):
 def outlines(pipeline: Pipeline) -> dict[str, Outline]:
     """Returns the outline of each stage, by name."""
     return {stage.name: _outline(stage) for stage in pipeline.stages}
+
+
+def table_version(pipeline: Pipeline, topics: Mapping[str, messages.Topic]) -> str:
+    """Returns a text that changes with a table's topic and with the program, since either may outdate its rows."""
+    if not pipeline.table or pipeline.output not in topics:
+        return ""
+    program = _checksum([(outline.steps, outline.code) for outline in outlines(pipeline).values()])
+    return f"{topics[pipeline.output].topic_id} {program:08x}"
 
 
 def _outline(stage: Stage) -> Outline:
@@ -77,7 +88,9 @@ def _outline(stage: Stage) -> Outline:
     else:
         steps.append([source.value_type for source in pipeline.sources])
     code = [_code_of(function) for planned in stage.steps for function in planned.step.functions]
-    return Outline(tuple(wiring), _checksum(steps), _checksum(code), _COMPILER, tuple(_corrections(stage)))
+    return Outline(
+        tuple(wiring), _checksum(steps), _checksum(code), _COMPILER, tuple(_corrections(stage)), pipeline.table.decode()
+    )
 
 
 def _corrections(stage: Stage) -> Iterator[int]:
@@ -137,6 +150,11 @@ def check_state(pipeline: Pipeline, fingerprints: Mapping[str, str], former: Map
             raise InvalidApp(
                 f"stage {stage.name} has changed, and its state would be misread: {owner} has run it with the same "
                 f"inputs at other windows, aggregates or joins; {_way_to_begin_again(pipeline)}"
+            )
+        if before.table and present.table not in ("", before.table):
+            raise InvalidApp(
+                f"the rows of the table {pipeline.output} would get other keys, and show beside those that {owner} has "
+                "written; name a new topic and pipeline, or run the app with `zbroker app run FILE --afresh`"
             )
         if any(map(lt, present.corrections, before.corrections)):
             raise InvalidApp(

@@ -9,8 +9,9 @@ from operator import attrgetter, sub
 
 import msgspec
 
+from zbroker.formats.row_versions import NULL_KEY
 from zbroker.streams.events import END_OF_TIME, NO_TIME, Events, Origin
-from zbroker.streams.lineage import has_windows, last_steps, lateness_of, shows_results
+from zbroker.streams.lineage import has_windows, last_steps, lateness_of, later_steps, shows_results
 from zbroker.streams.operators.alarm_operators import HeldAlarm, KeyHeldAlarm
 from zbroker.streams.operators.base import FLUSH, Context, Operator
 from zbroker.streams.operators.corrections import TOO_LATE
@@ -21,6 +22,7 @@ from zbroker.streams.operators.null_keys import matchable
 from zbroker.streams.operators.pace import Pace
 from zbroker.streams.operators.process import ProcessWithTimer
 from zbroker.streams.operators.row_history import RowHistoryOperator
+from zbroker.streams.operators.stateless import SelectKey
 from zbroker.streams.task import routes, window_rules
 from zbroker.streams.task.former_windows import FormerWindows, former_rules
 from zbroker.streams.task.grace import added_grace
@@ -81,7 +83,7 @@ class OperatorTree:
             operator.is_shown = shows_results(stage, planned.target, planned.side)
             operator.place = _place(stage, task, planned.prefix)
             operator.name = step_name(stage, planned.prefix)
-            operator.table = f"{stage.pipeline.output} {context.output_id}" if writes_table(stage, planned) else ""
+            operator.table = context.table_version if writes_table(stage, planned) else ""
             operator.replaces_updates = replaces_updates(stage, planned, context)
             gives_updates = operator.replaces_updates and planned.step.is_running
             emit = partial(self._replace if gives_updates else self.process, planned.target, planned.side)
@@ -110,6 +112,9 @@ class OperatorTree:
         if planned.step.is_running:
             return planned.step.make(window_rules.budget_for(context, planned.step))
         operator = planned.step.make()
+        if isinstance(operator, SelectKey):
+            is_grouped = stage.pipeline.table or any(later.step.state for _, later in later_steps(stage, index))
+            operator.null_key = NULL_KEY if is_grouped else None
         if isinstance(operator, RowHistoryOperator):
             operator.has_history = has_row_history(stage, index, settings, context)
         # A later stage would find a timer's results late if they had the time of their key.
@@ -177,6 +182,11 @@ class OperatorTree:
 
     def _replace(self, target: int, side: int, updates: Events) -> None:
         """Gives updates to a step, once the first step that keeps rows has lost their earlier versions."""
+        self.withdraw_earlier(target, updates)
+        self.process(target, side, updates.where(lambda origin: not origin.withdraws))
+
+    def withdraw_earlier(self, target: int, updates: Events) -> None:
+        """Withdraws the earlier versions of the updates for a step."""
         withdrawals = updates.where(lambda origin: origin.corrects or origin.withdraws)
         keeper = target
         while keeper != SINK and self._stage.steps[keeper].step.state in ("", "table join"):
@@ -185,7 +195,6 @@ class OperatorTree:
             operator.withdraw_rows(withdrawals)
         elif self._table is not None:
             self._table.withdraw(withdrawals)
-        self.process(target, side, updates.where(lambda origin: not origin.withdraws))
 
     def process(self, target: int, side: int, events: Events) -> None:
         """Gives events to a step."""

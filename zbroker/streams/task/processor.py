@@ -27,7 +27,7 @@ from zbroker._util.log_limits import LogLimiter
 from zbroker.errors import AppFailed, MessageTooLarge, SerializationError
 from zbroker.streams.codec import Partial
 from zbroker.streams.events import END_OF_TIME, NO_TIME, Events, EventsFailed, Origin
-from zbroker.streams.lineage import feeds_total
+from zbroker.streams.lineage import taker_of
 from zbroker.streams.operators.base import Halt, Job
 from zbroker.streams.operators.join_tally import JoinTally
 from zbroker.streams.state_store import Changes, StateStore
@@ -115,11 +115,11 @@ class Processor:
     def __init__(
         self, stage: Stage, task: int, host: Host, settings: TaskSettings, *, progress: Progress, inputs: list[Input],
         store: StateStore, sink: Sink, commit_bytes: int, placement: Placement, halt: Halt, outcomes: Outcomes,
-        senders_mix: bool, tasks: int,
+        senders_mix: bool, tasks: int, table_version: str,
     ) -> None:  # fmt: skip
         self.store, self.first_format = store, progress.first_format
         self.history = HISTORY if settings.history is None else settings.history
-        self.output_id = sink.output_id
+        self.table_version = table_version
         self._warnings = LogLimiter()
         self.watermarks = Watermarks(progress.clocks, settings)
         self.error: AppFailed | None = None
@@ -144,8 +144,8 @@ class Processor:
         self._tables = [source for source in inputs if source.planned.is_table]
         self._streams = [source for source in inputs if not source.planned.is_table]
         for source in self._streams:
-            if feeds_total(stage, source.planned):
-                source.convert = TableReader(stage, source.name, self).convert
+            if (taker := taker_of(stage, source.planned)) and taker.needs_rows:
+                source.convert = TableReader(stage, source.planned, source.name, self, progress).convert
         streams = [planned for planned in stage.inputs if not planned.is_table]
         self.mixes_partitions = len(progress.clocks) > 1 and (len(streams) > 1 or streams[0].sender is not None)
         self.mixes_partitions |= senders_mix
@@ -391,7 +391,11 @@ class Processor:
         if errors:
             count = next((index for index, origin in enumerate(events.origins[:count]) if origin in errors), count)
         if events.values and not count:
-            return self._pass_failed(source, events.origins[0], decoded=events.values[0] is not NO_VALUE)
+            origin = events.origins[0]
+            taken = self._pass_failed(source, origin, decoded=events.values[0] is not NO_VALUE)
+            if taken and origin.is_update and events.keys[0] is not None:
+                self.tree.withdraw_earlier(target, events.slice(0, 1))
+            return taken
         self._in_slice = events = events.slice(0, count)
         clock = self._progress.clocks.get(source.name) if self._timed else None
         last_origin = self._last_origin
@@ -577,6 +581,8 @@ class Processor:
         return self._host.wall_time()
 
     def cut(self, origin: Origin, error: Exception | None = None) -> bool:
+        if origin.is_update:  # the earlier versions of the whole slice are withdrawn by now
+            return False
         origins = self._in_slice.origins
         index = next((index for index, other in enumerate(origins) if other is origin), None)
         if index is None or not self._set_aside.keys().isdisjoint(origins[index:]):

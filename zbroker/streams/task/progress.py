@@ -268,6 +268,7 @@ class Progress(msgspec.Struct):
         unretried: the last malformed record, so that its finding outlasts a reboot.
         window_rules: by the operator's prefix.
         histories: the steps that take records in any order, each with `Operator.takes_any_since`.
+        read_as_records, read_as_rows: the topics of which an aggregate has taken plain records, and rows of a table.
     """
 
     fingerprint: str = ""
@@ -305,6 +306,8 @@ class Progress(msgspec.Struct):
     unretried: Unretried | None = None
     window_rules: dict[bytes, Rule] = {}
     histories: tuple[tuple[str, int], ...] = ()
+    read_as_records: tuple[str, ...] = ()
+    read_as_rows: tuple[str, ...] = ()
 
 
 class Place(msgspec.Struct, array_like=True, frozen=True, gc=False):

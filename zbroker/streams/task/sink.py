@@ -76,7 +76,6 @@ class Sink:
         self.size = self.written = 0
         self._stage = stage
         self._output = stage.output
-        self.output_id = "" if stage.repartitions or stage.output is None else topics[stage.output].topic_id
         self._task = task
         self._topics = topics
         self._limits = {name: max_batch(topic) for name, topic in topics.items()}
@@ -138,6 +137,8 @@ class Sink:
 
     def write_late(self, topic: str, events: Events) -> None:
         """Takes late events. An input record that no operator has changed keeps its bytes."""
+        if self._stage.pipeline.is_temporary:
+            return
         values = [
             origin.value if events.unchanged and not origin.packed else _readable(value)
             for origin, value in zip(events.origins, events.values, strict=True)
@@ -151,6 +152,8 @@ class Sink:
             value: counts where the origin has none.
             event: what a retry gives to the task; None if there can be no retry.
         """
+        if self._stage.pipeline.is_temporary:  # it would write the event again at each start
+            return
         if value is None:
             value = _unpacked(origin.value) if origin.packed and origin.value else origin.value
         if type(value) is Partial:  # it no longer has its records, and the error says so

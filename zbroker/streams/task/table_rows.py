@@ -18,15 +18,21 @@ from zbroker.formats.row_versions import (
     row_in,
 )
 from zbroker.streams.events import Events, Origin
+from zbroker.streams.lineage import feeds_total
 from zbroker.streams.operators.base import Context
 from zbroker.streams.operators.row_ids import key_name
+from zbroker.streams.task.progress import Progress
 from zbroker.streams.task.row_headers import REPLACED_MAX
 from zbroker.streams.task.update_rules import ROWS_FORMAT, former_rule
-from zbroker.streams.topology import Stage
+from zbroker.streams.topology import Stage, StageInput
 
 PLAIN_UPDATES = (
-    "topic {topic} has updates of totals from .to(), and an aggregate treats each as a separate record; write the "
+    "an aggregate has counted updates in topic {topic} as separate records, as it must those from .to(); write the "
     "totals to a new topic with .to_table(), and read that topic"
+)
+NO_ROWS = (
+    "topic {topic} has results that replace each other, and a window or an aggregate with ttl= treats each as a "
+    "separate record; read a table with an aggregate that has neither, or add the window to the writing stream"
 )
 
 
@@ -46,7 +52,7 @@ class TableWriter:
     def _rows_of(self, events: Events) -> list[bytes]:
         """Returns the ids of rows. With one row for each key, an id must mean what compaction makes of it."""
         if self._kind == KEYS:
-            return [b"key-" + key_name(key) for key in events.keys]
+            return list(map(_row_of_key, events.keys))
         return [origin.row for origin in events.origins]
 
     def withdraw(self, events: Events) -> None:
@@ -91,29 +97,38 @@ class TableWriter:
 
 
 class TableReader:
-    """Prepares the records of one input partition for a running aggregate."""
+    """Prepares the records of one input partition for an aggregate."""
 
-    def __init__(self, stage: Stage, name: str, context: Context) -> None:
+    def __init__(self, stage: Stage, planned: StageInput, name: str, context: Context, progress: Progress) -> None:
         self._stage = stage
+        self._topic = planned.topic
+        self._feeds_total = feeds_total(stage, planned)
         self._name = name.encode() + b" "
         self._context = context
-        self._has_plain_records = False
+        self._progress = progress
 
     def convert(self, records: Events) -> Events:
-        """Returns a batch's records, with those of a table as updates. Warns of updates that have no row."""
-        topic = records.origins[0].topic
+        """Returns a batch's records, with those of a table as updates. Warns of updates that count as records."""
+        topic, progress = self._topic, self._progress
         names = {name for headers in filter(None, map(attrgetter("headers"), records.origins)) for name, _ in headers}
-        if TABLE_HEADER not in names:
-            self._has_plain_records = True
-            if UPDATE_HEADER in names and topic not in self._stage.pipeline.updated_topics:
+        are_deletions = topic in progress.read_as_rows and all(origin.value is None for origin in records.origins)
+        if (TABLE_HEADER in names or are_deletions) and self._feeds_total and progress.first_format >= ROWS_FORMAT:
+            if topic in progress.read_as_records:
                 self._context.warn(PLAIN_UPDATES.format(topic=topic))
-            return records
-        if self._context.first_format < ROWS_FORMAT:
+            if topic not in progress.read_as_rows:
+                progress.read_as_rows += (topic,)
+            return _as_updates(records, self._name)
+        if topic not in progress.read_as_records:
+            progress.read_as_records += (topic,)
+        if TABLE_HEADER in names and self._feeds_total:
             self._context.warn(former_rule(self._stage))
-            return records
-        if self._has_plain_records:  # versions before 0.15.0 did not mark updates
-            self._context.warn(PLAIN_UPDATES.format(topic=topic))
-        return _as_updates(records, self._name)
+        elif names & {TABLE_HEADER, UPDATE_HEADER} and topic not in self._stage.pipeline.updated_topics:
+            self._context.warn((PLAIN_UPDATES if self._feeds_total else NO_ROWS).format(topic=topic))
+        return records
+
+
+def _row_of_key(key: bytes) -> bytes:
+    return b"key-" + key_name(key)
 
 
 def _as_updates(records: Events, reader: bytes) -> Events:
@@ -131,6 +146,8 @@ def _as_updates(records: Events, reader: bytes) -> Events:
             made = [msgspec.structs.replace(origin, value=None, row=reader + one, withdraws=True) for one in removed]
             if row not in removed:
                 made.append(msgspec.structs.replace(origin, row=reader + row, corrects=True))
+        elif origin.value is None and origin.key is not None:  # another program has deleted the key
+            made = [msgspec.structs.replace(origin, row=reader + _row_of_key(origin.key), withdraws=True)]
         indexes += [index] * len(made)
         origins += made
     return msgspec.structs.replace(records.take(indexes), origins=origins)

@@ -28,7 +28,7 @@ from zbroker.streams.state_store import Changes, LocalStore, LocalStoreDamaged, 
 from zbroker.streams.task.clock_names import input_name, parse_clock_name, sender_name
 from zbroker.streams.task.commit_log import DELETED, PROGRESS, SKIP, CommitLog, TaskMigrated
 from zbroker.streams.task.deferred import Deferred
-from zbroker.streams.task.edits import describe_change
+from zbroker.streams.task.edits import describe_change, table_version
 from zbroker.streams.task.grace import added_grace
 from zbroker.streams.task.input import Input
 from zbroker.streams.task.listening import listen
@@ -228,8 +228,9 @@ class Task:
     async def _run(self) -> None:
         stage, version = self.stage, self._host.metadata_version()
         senders = [planned.sender.commit_log for planned in stage.inputs if planned.sender]
+        table = [str(stage.pipeline.output)] if stage.pipeline.table and stage.repartitions else []
         topics = await self._find_topics(
-            [stage.commit_log, *senders, *(planned.topic for planned in stage.inputs), *self._outputs]
+            [stage.commit_log, *senders, *table, *(planned.topic for planned in stage.inputs), *self._outputs]
         )
         earlier = await _describe_earlier_inputs(self.scheduler, stage)
         for warning in self._processed.take_losses(topics):
@@ -326,7 +327,7 @@ class Task:
             store=StateStore(state, self.memory // 2), commit_bytes=commit_bytes,
             sink=Sink(self.stage, self.number, outputs, progress), placement=self._placement, halt=self._halt,
             outcomes=self._outcomes, senders_mix=_senders_mix(self.stage, earlier, self._backfill),
-            tasks=len(self._log.partition.topic.partitions),
+            tasks=len(self._log.partition.topic.partitions), table_version=table_version(self.stage.pipeline, topics),
         )  # fmt: skip
         progress.window_clocks = self.processor.tree.window_clocks()
         progress.window_rules = self.processor.tree.rules

@@ -10,6 +10,7 @@ from zbroker._util.log_limits import USUAL_GAP_S, Trouble
 from zbroker.errors import AppFailed
 from zbroker.streams.operators.base import Halt
 from zbroker.streams.task.commit_log import read_progress
+from zbroker.streams.task.edits import table_version
 from zbroker.streams.task.partition import RemotePartition, describe, end_offsets, partitions_of
 from zbroker.streams.task.processed_inputs import ProcessedInputs
 from zbroker.streams.task.progress import Goal, Offsets, Outcomes, Progress, TaskSettings
@@ -171,7 +172,7 @@ class TaskManager:
         ends = await end_offsets(self._scheduler, {source.topic for source in pipeline.sources})
         if pipeline.table:  # a new table makes a new goal, since it needs all rows even without new input
             table = await describe(self._scheduler, [str(pipeline.output)], right="write")
-            ends = {**{topic.topic_id: {} for topic in table.values()}, **ends}
+            ends = {table_version(pipeline, table): {}, **ends}
         self._ends[pipeline.name] = ends
         for task in self.tasks.values():
             task.scheduler.wake()
