@@ -8,7 +8,7 @@ import shutil
 import pytest
 from released.clocks import node_at
 from released.programs import bakery, kiln
-from released.releases import HERE, SEVENTH
+from released.releases import EIGHTH, HERE, SEVENTH
 from support.bridges import stored
 from support.mqtt_devices import connected, publish, subscribe
 from support.patience import PATIENCE
@@ -25,10 +25,10 @@ pytestmark = [
 SOON = kiln.STOPPED_AT + 120_000
 
 
-@pytest.fixture
-def key(tmp_path, monkeypatch):
+@pytest.fixture(params=[SEVENTH, EIGHTH])
+def key(request, tmp_path, monkeypatch):
     """Unpacks the release's files, and returns the cluster's key file."""
-    shutil.unpack_archive(HERE / f"data/kiln-{SEVENTH}.tar.gz", tmp_path)
+    shutil.unpack_archive(HERE / f"data/kiln-{request.param}.tar.gz", tmp_path)
     monkeypatch.setenv("ZBROKER_KEY", str(tmp_path / "cluster.key"))
     return tmp_path / "cluster.key"
 

@@ -8,7 +8,7 @@ import shutil
 import msgspec
 import pytest
 from released.programs import mill
-from released.releases import FIFTH, HERE, SEVENTH, SIXTH
+from released.releases import EIGHTH, FIFTH, HERE, SEVENTH, SIXTH
 from support.bridges import stored
 from support.inboxes import Webhook
 from support.patience import PATIENCE
@@ -31,7 +31,12 @@ DAY = 86_400_000
 
 
 @pytest.fixture(
-    params=[FIFTH, pytest.param(SIXTH, marks=pytest.mark.long), pytest.param(SEVENTH, marks=pytest.mark.long)]
+    params=[
+        FIFTH,
+        pytest.param(SIXTH, marks=pytest.mark.long),
+        pytest.param(SEVENTH, marks=pytest.mark.long),
+        pytest.param(EIGHTH, marks=pytest.mark.long),
+    ]
 )
 def commit(request):
     return request.param
