@@ -76,9 +76,31 @@ def test_updates_that_the_table_has_already_are_replaced(mode, kind, key, kept, 
     send(update("a", 1), update("a", 2), update("a", 3, hour=1), update("b", 4), update("c", 5), update("c", 6))
     assert 4 in numbers(*options)
     send(update("a", 7, hour=1), version("a", 8, hour=1, kind=kind))
-    assert numbers(*options) == [*kept, 4, 6, 8]
+    assert numbers(*options) == [*kept, 4, *([] if mode == "upsert" else [5]), 6, 8]
     send(version("b", None, kind=kind), version("c", 9, kind=kind))
     assert numbers(*options) == [*kept, 8, 9]
+
+
+@pytest.mark.parametrize("mode", ["new table", "no primary key"])
+def test_a_stray_row_deletes_only_earlier_rows_of_its_key_and_is_reported(mode, prepare, send, load, numbers):
+    prepare(mode, "")
+    send(update("a", 1), update("a", 2), *[update("b", 0)] * 3)
+    assert numbers() == [0, 0, 0, 1, 2]
+    send(update("a", 3), version("b", 4))
+    assert "deleted 2 earlier updates" in load()[1]
+    send(update("b", 5), update("b", 6), version("c", 7))
+    assert numbers() == [1, 2, 3, 4, 5, 6, 7]
+
+
+@pytest.mark.parametrize("mode", MODES)
+def test_a_plain_tombstone_withdraws_the_one_row_of_its_key(mode, prepare, send, numbers):
+    options = prepare(mode, "zone")
+    send(version("a", 1), version("b", 2), version("c", 3), update("c", None))
+    assert numbers(*options) == [1, 2]
+    send(update("a", None))
+    assert numbers(*options) == [2]
+    send(version("a", 4))
+    assert numbers(*options) == [2, 4]
 
 
 def test_the_rows_of_another_topic_are_not_taken_for_earlier_updates(servers, admin, topic, url, run, send, numbers):
@@ -134,8 +156,8 @@ def test_fields_may_have_the_names_in_the_bridges_statements(prepare, send, numb
     fields = dict.fromkeys(("total", "newest", "grouped", "topic", "table_name", "is_present", "row_id"), 0)
     send(update("a", 1, **fields), update("a", 2, **fields), update("b", 3, **fields))
     assert numbers() == [1, 2, 3]
-    send(version("b", 4, **fields))
-    assert numbers() == [2, 4]
+    send(version("a", 4, **fields))
+    assert numbers() == [3, 4]
 
 
 @pytest.mark.parametrize("gets_ids", [False, True])

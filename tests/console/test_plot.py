@@ -195,3 +195,17 @@ def test_lists_and_lines_of_text_are_plotted(values, numbers, lines):
     plot = Plot(with_defaults(PlotQuery(), choices, NOW, NOW), NOW)
     plot.add(records)
     assert {line["label"]: line["mean"] for line in plot.take()["lines"]} == lines
+
+
+@pytest.mark.parametrize("size", [1, 2, 9])
+@pytest.mark.parametrize(("kind", "means"), [(b"keys", {"a": 2, "b": 7}), (b"windows", {"a": 2, "b": 6, "c": 9})])
+def test_a_tables_records_and_tombstones_change_only_the_lines_of_their_keys(size, kind, means):
+    contents = [(b"a", 1), (b"a", 3), (b"b", 0), (b"b", 4), (b"b", 6), (b"b", 8), (b"c", 9), (b"c", None)]
+    records = []
+    for at, (key, n) in enumerate(contents):
+        headers = (("zbroker.row", key), ("zbroker.replaces", b""), ("zbroker.table", kind)) if n in (6, 9) else ()
+        records.append(Record("t", 0, at, NOW - 9000 * (at < 4), key, None if n is None else b'{"c": %d}' % n, headers))
+    plot = Plot(PlotQuery("c", period="1h"), NOW, records[-2:])
+    for at in range(0, len(records), size):
+        plot.add(records[at : at + size])
+    assert {line["label"]: line["mean"] for line in plot.take()["lines"]} == means

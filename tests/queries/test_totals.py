@@ -27,14 +27,14 @@ def send(servers, name):
 @pytest.mark.parametrize(("kind", "kept"), [("keys", []), ("totals", []), ("windows", [2])])
 def test_earlier_updates_and_withdrawn_rows_are_not_shown(kind, kept, servers, archive, topic, send, caplog):
     send(update("a", 1), marked("a", 2), marked("a", 3, hour=99), update("b", 4), update("c", 5), update("c", 6))
-    send(update(None, 7), update("d", 0), update("d", None))
+    send(update(None, 7), update("d", 0), update("d", None), version("d", None, hour=1, kind=kind))
     archive.catch_up()
     send(version("b", None, kind=kind), version("never", None, kind=kind), version("a", 8, hour=99, kind=kind))
     for _ in ("in the log", "in the archive"):
-        assert numbers(archive) == [*kept, 6, 7, 8]
-        assert numbers(archive, **FIRST_HOUR) == [*kept, 6, 7]
+        assert numbers(archive) == [*kept, 5, 6, 7, 8]
+        assert numbers(archive, **FIRST_HOUR) == [*kept, 5, 6, 7]
         archive.catch_up()
-    assert list(zbroker.to_pandas(stored(servers, topic))["n"]) == [*kept, 6, 7, 8]
+    assert list(zbroker.to_pandas(stored(servers, topic))["n"]) == [*kept, 5, 6, 7, 8]
     assert caplog.messages == []
 
 
@@ -42,6 +42,19 @@ def test_earlier_updates_and_withdrawn_rows_are_not_shown(kind, kept, servers, a
 def test_other_kinds_of_table_keep_the_records_without_an_id(kind, servers, archive, topic, send):
     send(update("a", 1), update("a", 2), version("a", 3, kind=kind), version("a", 4, kind=kind))
     assert numbers(archive, archive="") == list(zbroker.to_pandas(stored(servers, topic))["n"]) == [1, 2, 4]
+
+
+@pytest.mark.parametrize("kind", ["keys", "totals", "windows"])
+def test_a_stray_row_replaces_only_earlier_records_of_its_key(kind, servers, archive, topic, send):
+    send(update("a", 1), update("a", 2), update("b", 0), version("b", 3, kind=kind), update("b", 4), update("b", 5))
+    assert numbers(archive, archive="") == list(zbroker.to_pandas(stored(servers, topic))["n"]) == [1, 2, 3, 4, 5]
+
+
+def test_a_plain_tombstone_withdraws_the_one_row_of_its_key(servers, archive, topic, send):
+    archive.send(*[{"n": 0}] * 3000, keys=[b"a"] * 3000)  # more than one poll
+    send(version("a", 1), version("b", 2), update("b", 9), update("b", None), version("b", 3), update("a", None))
+    assert numbers(archive, archive="") == list(zbroker.to_pandas(stored(servers, topic))["n"]) == [3]
+    assert [row["n"] for row in csv.DictReader(io.StringIO(consume(servers, topic, "--csv", "--until-end")))] == ["3"]
 
 
 def test_a_period_from_before_the_table_has_no_replaced_update(archive, topic, send):

@@ -162,3 +162,47 @@ def test_a_recreated_input_is_counted_alone(counted):
         counting().run(until_end=True)
     afresh(counted, counting())
     assert rows() == [("1", 1)]
+
+
+def test_a_run_after_a_reset_does_not_vouch_for_older_results(counted):
+    counted.admin.delete_records("in", 0, 3)
+    counted.admin.reset_app("app")
+    counting().run(until_end=True)
+    with pytest.raises(InvalidApp, match="records of in"):
+        afresh(counted, counting())
+    assert rows() == [("0", 2), ("1", 1)]
+
+
+@pytest.mark.parametrize("resets", [False, True])
+def test_a_start_that_was_changed_to_latest_skips_nothing(counted, resets):
+    if resets:
+        counted.admin.reset_app("app")
+        counting(start="latest").run(until_end=True)
+    afresh(counted, counting(start="latest"))
+    assert rows() == [("0", 2), ("1", 2)]
+
+
+def test_a_recreated_input_is_read_from_its_start_by_an_app_that_began_at_the_end(deployment):
+    deployment.create("in")
+    counting(start="latest").run(until_end=True)
+    deployment.admin.delete_topic("in")
+    deployment.create("in")
+    deployment.send(range(4), 2)
+    afresh(deployment, counting(start="latest"))
+    assert rows() == [("0", 2), ("1", 2)]
+
+
+def test_an_interrupted_change_to_a_table_needs_no_input_from_before_the_apps_start(deployment, monkeypatch):
+    async def interrupted(*_arguments):
+        raise ConnectionError
+
+    deployment.create("in", "out")
+    deployment.send(range(4), 2)
+    deployment.admin.delete_records("in", 0, 2)
+    counting(end="to").run(until_end=True)
+    with monkeypatch.context() as patch:
+        patch.setattr(emptying.Output, "empty", interrupted)
+        with pytest.raises(ConnectionError):
+            afresh(deployment, counting())
+    afresh(deployment, counting())
+    assert rows() == [("0", 1), ("1", 1)]

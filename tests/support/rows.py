@@ -6,7 +6,7 @@ import json
 
 from support.patience import PATIENCE
 from zbroker import Producer
-from zbroker.formats.row_versions import replaces_header
+from zbroker.formats.row_versions import key_row, replaces_header
 
 HOUR = 3_600_000
 START = 1_772_496_000_000
@@ -28,6 +28,8 @@ def send_result(servers, topic, hour, value, *, key="van", partition=0, headers=
 
 def version(key, n, *, hour=0, row=None, replaces=(), kind="keys", **fields):
     """Returns a record of `.to_table()` for `send_all`. With None as `n`, it is a withdrawal."""
+    if kind == "keys":
+        row = row or key_row(key.encode()).decode()
     row = row or key.encode().hex() + (f"-{hour}" if kind == "windows" else "")
     removed = " ".join([*replaces, row] if n is None else replaces)
     headers = [("zbroker.row", row), ("zbroker.replaces", removed), ("zbroker.table", kind)]

@@ -32,7 +32,7 @@ from zbroker.client.records import Record
 from zbroker.formats.message_parts import further_parts
 from zbroker.formats.record_json import VALUE
 from zbroker.formats.record_table import EXACT_IN_FLOAT, OWN_COLUMNS, as_text, fields_of
-from zbroker.formats.row_versions import has_removable_rows, has_rows, has_updates, table_kinds
+from zbroker.formats.row_versions import has_removable_rows, has_rows, has_table_rows, has_updates
 from zbroker.formats.values import UNREADABLE, as_json, is_protobuf, plain_text
 from zbroker.protocol.messages import TopicSchema
 from zbroker.schemas.foreign_values import ForeignFormat, format_of
@@ -248,7 +248,7 @@ class Converter:
         if any(map(attrgetter("headers"), records)):
             self.has_rows = self.has_rows or has_rows(records)
             self.has_removable_rows = self.has_removable_rows or (self.has_rows and has_removable_rows(records))
-            self.is_table = self.is_table or (self.has_removable_rows and bool(table_kinds(records)))
+            self.is_table = self.is_table or (self.has_removable_rows and has_table_rows(records))
             self.has_updates = self.has_updates or has_updates(records)
             headers = [list(record.headers) or None for record in records]
             columns["_headers"] = pa.array(headers, LAST_COLUMNS["_headers"])

@@ -10,7 +10,7 @@ from __future__ import annotations
 import math
 import re
 from collections import Counter, OrderedDict
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from typing import Annotated, Any
 
 import msgspec
@@ -23,14 +23,18 @@ from zbroker.console.plot_line import Line
 from zbroker.errors import InvalidRequest
 from zbroker.formats import fields
 from zbroker.formats.row_versions import (
+    ROW_HEADER,
+    TableKeys,
     has_rows,
-    in_table,
+    has_table_rows,
     is_newer,
+    is_plain,
+    key_id,
+    kind_in,
     newest_versions,
     replaced_in,
     row_in,
     shown_key,
-    table_kinds,
 )
 from zbroker.protocol.messages import TopicSchema
 from zbroker.serving.parameters import parse_number
@@ -115,6 +119,7 @@ class _Version(msgspec.Struct, gc=False):
     offset: int
     arrival: int | None
     line: Line | None = None
+    plain_key: tuple[str, bytes] | None = None
 
 
 class Plot:
@@ -124,9 +129,12 @@ class Plot:
         start, end: the period so far. `is_live`: whether records that come later can belong to it.
     """
 
-    def __init__(self, query: PlotQuery, now: float, newest: Iterable[Record] = ()) -> None:
+    def __init__(self, query: PlotQuery, now: float, newest: Sequence[Record] = ()) -> None:
         """Raises `InvalidRequest` if the period is malformed. The topic's `newest` records show if it is a table."""
-        self._tables = table_kinds(newest)
+        self._tables = TableKeys(newest)
+        self._is_table = has_table_rows(newest)
+        self._plain: dict[tuple[str, bytes], dict[bytes, int]] = {}
+        """The provisional ids and the timestamps of each key's records that a table record may yet replace."""
         self._query, self._span, self._is_open = query, 0, query.period == "all"
         self._reader = fields.FieldReader(filter(None, (query.field, query.by, query.time)))
         self._lines: dict[Any, Line] = {}
@@ -160,7 +168,7 @@ class Plot:
         """No record with another timestamp is needed. A period that ends now also counts the records ahead of it."""
         if (first := self.first_timestamp) is None:
             return ALWAYS
-        if self._tables:  # a record with any timestamp may replace a row of the period
+        if self._is_table:  # a record with any timestamp may replace a row of the period
             return ALWAYS
         return Period(first) if self._span else Period(first, int(self.end))
 
@@ -184,22 +192,64 @@ class Plot:
         matching: Callable[[list[Record]], list[Record]] = list,
     ) -> None:
         """Takes records, in any order. A correction replaces its earlier version even if `matching` leaves it out."""
-        self._tables |= table_kinds(records)
-        if self._tables:
-            records = [in_table(record, self._tables.get(record.topic)) for record in records]
+        self._is_table = self._is_table or has_table_rows(records)
+        plain: list[Record] = []
+        if self._is_table:
+            records, plain = self._identify(records)
         if has_rows(records):
             for record in records:  # a record that is itself replaced still removes rows
                 for removed in replaced_in(record.headers):
                     self._take_version(record, removed)
             records = [one for one in newest_versions(records) if self._take_version(one, row_in(one.headers))]
-        self._add_points(matching(records), schema)
-        ids_max = 2 * ROWS_MAX if self._tables else ROWS_MAX  # a table's row also has an implied id
+        self._add_points(matching([*records, *plain]), schema)
+        ids_max = 2 * ROWS_MAX if self._is_table else ROWS_MAX  # a table's row also has an implied id
         while len(self._versions) > ids_max:
             row, version = self._versions.popitem(last=False)
+            self._forget_plain(row, version)
             if version.line is not None:
                 time, value = version.line.rows.pop(row)
                 if (index := int(time // self._width)) in version.line.buckets:
                     version.line.add_final(index, time, value)
+
+    def _identify(self, records: list[Record]) -> tuple[list[Record], list[Record]]:
+        """Returns records with the ids that their table implies, and apart from them those with provisional ids."""
+        self._tables.trim(ROWS_MAX)
+        self._tables.add(records)
+        records = list(map(self._tables.identified, records))
+        if self._plain:
+            for record in {one.key: one for one in records if kind_in(one.headers)}.values():
+                self._adopt(record)
+        return [one for one in records if not is_plain(one)], [self._hold(one) for one in records if is_plain(one)]
+
+    def _hold(self, record: Record) -> Record:
+        """Returns a record with a provisional id."""
+        row = b"%d %d" % (record.partition, record.offset)
+        key = key_id(record)
+        self._take_version(record, row)
+        self._versions[row].plain_key = key
+        self._plain.setdefault(key, {})[row] = record.timestamp
+        return msgspec.structs.replace(record, headers=(*record.headers, (ROW_HEADER, row)))
+
+    def _adopt(self, of_table: Record) -> None:
+        """Gives the earlier updates of a table record's key their implied ids, so that they replace each other."""
+        for provisional, timestamp in list(self._plain.get(key_id(of_table), {}).items()):
+            held = self._versions[provisional]
+            update = Record(of_table.topic, held.partition, held.offset, timestamp, of_table.key, b"", ())
+            update = self._tables.identified(msgspec.structs.replace(update, arrival=held.arrival))
+            if (row := row_in(update.headers)) is None:
+                continue
+            if self._take_version(update, row) and held.line is not None:
+                held.line.rows[row] = held.line.rows.pop(provisional)
+                self._versions[row].line = held.line
+            else:
+                self._take_version(update, provisional)
+            self._forget_plain(provisional, self._versions.pop(provisional))
+
+    def _forget_plain(self, row: bytes, version: _Version) -> None:
+        if version.plain_key is not None:
+            del self._plain[version.plain_key][row]
+            if not self._plain[version.plain_key]:
+                del self._plain[version.plain_key]
 
     def _take_version(self, record: Record, row: bytes | None) -> bool:
         """Removes the version of a row that a record replaces. Returns False if the row has a newer version."""
@@ -208,6 +258,8 @@ class Plot:
         known = self._versions.get(row)
         if known is not None and not is_newer(record, known.partition, known.offset, known.arrival):
             return False
+        if known is not None:
+            self._forget_plain(row, known)
         if known is not None and known.line is not None:
             del known.line.rows[row]
             known.line.is_stale = True

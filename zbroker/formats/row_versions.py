@@ -6,16 +6,19 @@ version is the last. Between partitions, as after partitions were added, it is t
 A record can also remove rows, as a session does that has grown. It then counts as a version of each of those rows, in
 which the row is absent. So a later version brings the row back, and a record that names its own row only withdraws it.
 
-A topic with records from `.to_table()` is a table. It may have earlier updates from `.to()`, which have no id. Such a
-record is replaced by any later record with its key, or in a table of windows with its key and its timestamp.
+Before its records from `.to_table()`, a key may have updates from `.to()`, which have no id. Such an update is replaced
+by the next record with its key, or in a table of windows with its key and its timestamp. A record without an id that no
+table record with its key follows is never replaced, so a writer affects only its own keys. If a key has one row, a
+plain tombstone counts as the table record that withdraws that row.
 """
 
 from __future__ import annotations
 
 import pickle
 import tempfile
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from hashlib import blake2b
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
@@ -48,6 +51,7 @@ FAILED_HEADER = "zbroker.error"
 """A record that was set aside keeps its headers, and is no row: a later failure must not hide it."""
 IMPLIED = "~"
 """Begins the id that readers give to a record without an id in a table."""
+SPELT_KEY_MAX = 32
 HELD_MEMORY_BYTES = 4 << 20
 
 
@@ -122,10 +126,21 @@ def kind_in(headers: Headers) -> bytes | None:
     return dict(headers).get(TABLE_HEADER) if len(headers) > 1 and row_in(headers) else None
 
 
-def table_kinds(records: Iterable[Record]) -> dict[str, bytes]:
-    """Returns the kind of each topic that some records show to be a table."""
-    found = {(record.topic, kind) for record in records if record.headers and (kind := kind_in(record.headers))}
-    return dict(sorted(found))
+def has_table_rows(records: Iterable[Record]) -> bool:
+    """Returns whether any record is from `.to_table()`."""
+    return any(record.headers and kind_in(record.headers) for record in records)
+
+
+def is_plain(record: Record) -> bool:
+    """Returns whether a record has a key and no row id, and was not set aside."""
+    headers = record.headers
+    return record.key is not None and not (headers and (row_in(headers) or FAILED_HEADER in dict(headers)))
+
+
+def key_row(key: bytes) -> bytes:
+    """Returns the id of a key's row in a table of the kind `KEYS`. Hashing is slow, so a short key is spelt out."""
+    name = key.hex() if len(key) <= SPELT_KEY_MAX else "-" + blake2b(key, digest_size=12).hexdigest()
+    return f"key-{name}".encode()
 
 
 def implied_row(key: bytes, timestamp: int, kind: bytes) -> bytes:
@@ -134,24 +149,19 @@ def implied_row(key: bytes, timestamp: int, kind: bytes) -> bytes:
     return (IMPLIED + blake2b(name, digest_size=12).hexdigest()).encode()
 
 
-def in_table(record: Record, kind: bytes | None, key: bytes | None = None) -> Record:
-    """Returns a record with headers that spell out what it replaces in its table.
-
-    Args:
-        kind: None if the topic is no table.
-        key: stands in for the record's key.
-    """
-    if kind is None or kind not in REPLACE_UPDATES or record.key is None or FAILED_HEADER in dict(record.headers):
-        return record
-    if key is None:  # a deserializer may have decoded the key
-        key = record.key if isinstance(record.key, bytes) else ascii(record.key).encode()
-    implied = implied_row(key, record.timestamp, kind)
-    row = row_in(record.headers) or implied
-    replaced = replaced_in(record.headers)
-    if row != implied or record.value is None:
-        replaced.append(implied)
-    own = (ROW_HEADER, row), replaces_header(replaced), (TABLE_HEADER, kind_in(record.headers) or kind)
+def as_row(record: Record, row: bytes, replaced: Iterable[bytes], kind: bytes) -> Record:
+    """Returns a record with the headers of a table's row."""
+    own = (ROW_HEADER, row), replaces_header(replaced), (TABLE_HEADER, kind)
     return replace(record, headers=(*without_row(record.headers), *own))
+
+
+def key_id(record: Record) -> tuple[str, bytes]:
+    """Returns a record's topic, and a short name for its key, which can have megabytes."""
+    return record.topic, key_row(_key_bytes(record))
+
+
+def _key_bytes(record: Record) -> bytes:
+    return record.key if isinstance(record.key, bytes) else ascii(record.key).encode()  # a deserializer has decoded it
 
 
 def is_newer(record: Record, partition: int, offset: int, arrival: int | None) -> bool:
@@ -161,20 +171,76 @@ def is_newer(record: Record, partition: int, offset: int, arrival: int | None) -
     return (record.arrival or 0, record.partition) > (arrival or 0, partition)
 
 
+class _TableRecord(NamedTuple):
+    kind: bytes
+    row: bytes
+    place: tuple[int, int, int | None]
+
+
+class TableKeys:
+    """Knows the newest table record of each key, and so which records without an id are earlier updates."""
+
+    def __init__(self, records: Sequence[Record] = ()) -> None:
+        self._newest: dict[tuple[str, bytes], _TableRecord] = {}
+        self.add(records)
+
+    def __len__(self) -> int:
+        return len(self._newest)
+
+    def add(self, records: Sequence[Record]) -> None:
+        """Takes note of the table records among some records, and then of the tombstones for their keys."""
+        for record in records:
+            if record.headers and record.key is not None and (kind := kind_in(record.headers)) in REPLACE_UPDATES:
+                self._note(record, kind or b"", row_in(record.headers) or b"")
+        for record in records if self._newest else ():
+            known = self._newest.get(key_id(record)) if record.value is None and is_plain(record) else None
+            if known and known.kind == KEYS:
+                self._note(record, KEYS, known.row)
+
+    def _note(self, record: Record, kind: bytes, row: bytes) -> None:
+        key = key_id(record)
+        known = self._newest.get(key)
+        if known is None or is_newer(record, *known.place):
+            self._newest[key] = _TableRecord(kind, row, (record.partition, record.offset, record.arrival))
+
+    def trim(self, count: int) -> None:
+        """Forgets all but so many of the keys that were added last."""
+        if len(self._newest) > count:
+            self._newest = dict(list(self._newest.items())[-count:])
+
+    def identified(self, record: Record, key: bytes | None = None) -> Record:
+        """Returns a record with headers that spell out what it replaces, or unchanged if it is no part of a table.
+
+        Args:
+            key: stands in for the record's key in implied ids.
+        """
+        known = self._newest.get(key_id(record)) if self._newest and record.key is not None else None
+        if known is None or FAILED_HEADER in dict(record.headers):
+            return record
+        if (record.partition, record.offset) != known.place[:2] and is_newer(record, *known.place):
+            return record
+        implied = implied_row(key or _key_bytes(record), record.timestamp, known.kind)
+        if row := row_in(record.headers):
+            return as_row(record, row, [*replaced_in(record.headers), implied], kind_in(record.headers) or known.kind)
+        if record.value is not None:
+            return as_row(record, implied, [], known.kind)
+        return as_row(record, implied, [implied, known.row] if known.kind == KEYS else [implied], known.kind)
+
+
 class NewestVersions:
     """Learns which records are replaced by other records. It keeps a few numbers for each row.
 
     Args:
-        tables: the result of `table_kinds` for all records that will be added.
+        tables: has seen all records that will be added.
     """
 
-    def __init__(self, tables: Mapping[str, bytes] | None = None) -> None:
-        self._tables = tables or {}
+    def __init__(self, tables: TableKeys) -> None:
+        self._tables = tables
         self._newest: dict[tuple[str, bytes], tuple[int, int, int | None]] = {}
 
     def add(self, records: Iterable[Record]) -> None:
         """Takes note of records, in any order."""
-        for record in map(self._identified, records) if self._tables else records:
+        for record in map(self._tables.identified, records) if self._tables else records:
             if record.headers and (row := row_in(record.headers)):
                 for changed in (row, *replaced_in(record.headers)):
                     known = self._newest.get((record.topic, changed))
@@ -185,12 +251,9 @@ class NewestVersions:
         """Returns those of the added records that no added record replaces, in their order."""
         return [record for record in records if not self._is_replaced(record)]
 
-    def _identified(self, record: Record) -> Record:
-        return in_table(record, self._tables.get(record.topic))
-
     def _is_replaced(self, record: Record) -> bool:
         if self._tables and row_in(record.headers) is None:
-            record = self._identified(record)
+            record = self._tables.identified(record)
         row = row_in(record.headers)
         if row is None:
             return False
@@ -200,7 +263,7 @@ class NewestVersions:
 
 def newest_versions(records: Sequence[Record]) -> list[Record]:
     """Returns records without the replaced versions of rows, and without the rows that were removed."""
-    versions = NewestVersions(table_kinds(records))
+    versions = NewestVersions(TableKeys(records))
     versions.add(records)
     return versions.select(records)
 
@@ -209,19 +272,20 @@ class HeldRecords:
     """Holds an export's records back from its first row on, since any later record may replace that row.
 
     Args:
-        tables: the kinds of the topics that are known to be tables. All their records are rows.
+        has_table: whether a topic is known to have table records. They may replace records before the first row.
     """
 
-    def __init__(self, tables: Mapping[str, bytes] | None = None) -> None:
-        self._tables = dict(tables or {})
+    def __init__(self, *, has_table: bool = False) -> None:
+        self._has_table = has_table
+        self._tables = TableKeys()
         self._file = tempfile.SpooledTemporaryFile(HELD_MEMORY_BYTES)  # noqa: SIM115
         self._pieces = 0
 
     def add(self, records: Sequence[Record]) -> Sequence[Record]:
         """Returns the records if they can be written at once, and else keeps them."""
-        if not (self._pieces or self._tables or has_rows(records)):
+        if not (self._pieces or self._has_table or has_rows(records)):
             return records
-        self._tables |= table_kinds(records)
+        self._tables.add(records)
         pickle.dump(records, self._file)
         self._pieces += 1
         return []

@@ -14,6 +14,7 @@ from zbroker.archive.store import ArchiveError
 from zbroker.formats.row_versions import (
     FAILED_HEADER,
     IMPLIED,
+    KEYS,
     REPLACE_UPDATES,
     REPLACES_HEADER,
     ROW_HEADER,
@@ -33,6 +34,10 @@ _REMOVED = f"string_split({_VALUE.format(literal(REPLACES_HEADER))}, ' ')"
 _KIND = _VALUE.format(literal(TABLE_HEADER))
 _HAS = "coalesce(list_contains(list_transform(_headers, lambda header: header['name']), {}), false)"
 _HAS_FAILED = _HAS.format(literal(FAILED_HEADER))
+_KINDS = ", ".join(literal(kind.decode()) for kind in REPLACE_UPDATES)
+_ORDER = "(coalesce(epoch_ms(arrival), 0), _partition, _generation, _offset)"
+_DELETES_KEY = f"own_id is null and _tombstone and kind = {literal(KEYS.decode())}"
+_IMPLIED_ID = f"concat({literal(IMPLIED)}, if(kind = {literal(WINDOWS.decode())}, epoch_ms(_timestamp), 0), ' ', _key)"
 
 
 def newest_files_have(archive: TopicFiles, files: Sequence[DataFile], header: str) -> bool:
@@ -62,16 +67,6 @@ def has_repeated_updates(connection: duckdb.DuckDBPyConnection, rows: Rows) -> b
     return bool(connection.execute(sql, rows.parameters).fetchall())
 
 
-def _implied_id(connection: duckdb.DuckDBPyConnection, records: str) -> str:
-    """Returns an expression for the id of a record without an id. It is null if nothing replaces such records."""
-    sql = f"select max({_KIND}) from (select _headers from ({records})) where not {_HAS_FAILED}"
-    [(kind,)] = connection.execute(sql).fetchall()
-    if kind is None or kind.encode() not in REPLACE_UPDATES:
-        return "null::varchar"
-    time = "epoch_ms(_timestamp)" if kind.encode() == WINDOWS else "''"
-    return f"{literal(IMPLIED)} || {time} || ' ' || _key"
-
-
 def without_replaced(connection: duckdb.DuckDBPyConnection, records: str, candidates: str, layout: Layout) -> str:
     """Returns the query for records without those `candidates` that another candidate replaces or removes.
 
@@ -85,14 +80,32 @@ def without_replaced(connection: duckdb.DuckDBPyConnection, records: str, candid
             select _headers, _key, _timestamp, _tombstone, _partition, _generation, _offset, {arrival} as arrival
             from ({candidates})
         ), named as (
-            select *, nullif({_ROW}, '') as own_id, {_implied_id(connection, candidates)} as implied_id
+            select * exclude (_headers), nullif({_ROW}, '') as own_id, {_REMOVED} as own_removed,
+                if(own_id is not null and {_KIND} in ({_KINDS}), {_KIND}, null) as own_kind
             from own_columns where not {_HAS_FAILED}
+        ), table_keys as (
+            select _key, arg_max(own_kind, {_ORDER}) as kind, arg_max(own_id, {_ORDER}) as key_row
+            from named where own_kind is not null group by _key
+        ), table_ends as (  -- the newest table record of each key
+            select _key, kind, key_row, max({_ORDER}) as table_end
+            from named join table_keys using (_key) where own_kind is not null or ({_DELETES_KEY}) group by all
+        ), implied as (
+            select *, if(
+                if(_partition = table_end[2], (_generation, _offset) <= (table_end[3], table_end[4]),
+                    {_ORDER} <= table_end) and kind is not null,
+                {_IMPLIED_ID}, null
+            ) as implied_id
+            from named left join table_ends using (_key)
         ), results as (
             select
                 coalesce(own_id, implied_id) as id,
-                if(own_id is null, [if(_tombstone, implied_id, null)], list_append({_REMOVED}, implied_id)) as removed,
+                case
+                    when own_id is not null then list_append(own_removed, implied_id)
+                    when {_DELETES_KEY} then [implied_id, key_row]
+                    when _tombstone then [implied_id]
+                end as removed,
                 _partition, _generation, _offset, arrival
-            from named where id is not null
+            from implied where id is not null
         ), versions as (
             from (
                 select id, true as is_present, * exclude (id, removed) from results

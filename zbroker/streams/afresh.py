@@ -24,6 +24,7 @@ from zbroker.streams.task.progress import Offsets, Place, Progress
 from zbroker.streams.task.scheduler import Scheduler
 from zbroker.streams.topology import Pipeline, internal_topic, is_app_topic
 from zbroker.streams.worker.host import ClusterHost
+from zbroker.streams.worker.own_records import task_writers
 from zbroker.streams.worker.registry import REGISTRY, PipelineEntry, check_topics, read_registry, write_record
 from zbroker.streams.writers import commit_logs, find_writers, remember_writers
 
@@ -45,7 +46,7 @@ class FreshStart:
         self._written = sorted({topic for pipeline in pipelines for topic in pipeline.outputs})
         self._registry: dict[str, PipelineEntry] = {}
         self._internal: list[str] = []
-        check_topics(host, pipelines)
+        self._topics = check_topics(host, pipelines)
         with contextlib.suppress(UnknownTopic):  # the app has never run
             self._registry = read_registry(host, self._app)
             self._internal = admin._topics_of_stopped(self._app)
@@ -54,6 +55,7 @@ class FreshStart:
         self._counts: Counter[str] = Counter()
         for output in self._outputs:
             self._counts[output.topic.name] += output.count
+        self._reset = self._find_reset()
         if expired := host.call(self._find_expired):
             raise self._lacks_input(min(expired))
         for topic in sorted({output.topic.name for output in self._outputs if not output.is_empty}):
@@ -67,21 +69,24 @@ class FreshStart:
             await output.inspect(set(self._writers), scheduler)
         return outputs
 
+    def _find_reset(self) -> list[Pipeline]:
+        """Returns the pipelines whose outputs have results from before a reset, which may stem from any record."""
+        if any(entry.is_emptying for entry in self._registry.values()):
+            return []  # an interrupted `apply` has deleted the tasks, after this check
+        present = self._host.call(partial(task_writers, commit_logs(self._app, self._registry.values())))
+        topics = {output.topic.name for output in self._outputs if output.writers.difference(present)}
+        return [pipeline for pipeline in self._pipelines if pipeline.outputs & topics]
+
     async def _find_expired(self, scheduler: Scheduler) -> set[str]:
         """Returns the inputs that have lost processed records. A recreated input counts as a corrected input."""
         needed: list[Place] = []
-        with_state: set[str] = set()
         for entry in (entry for entry in self._registry.values() if not entry.is_temporary):
             for log in await partitions_of(scheduler, commit_logs(self._app, [entry])):
                 progress = await read_progress(log)
-                with_state.update(output.topic for output in progress.outputs.values())
                 needed += _first_processed(progress, entry.starts)
-        for pipeline in self._pipelines:
-            # After a reset, results may stem from any record. An interrupted `apply` has been checked before.
-            has_results = any(self._counts[topic] for topic in pipeline.outputs - with_state)
-            if has_results and pipeline.name not in self._registry:
-                inputs = await partitions_of(scheduler, [source.topic for source in pipeline.sources])
-                needed += [Place(one.topic.name, one.topic.topic_id, one.number, 0) for one in inputs]
+        for pipeline in self._reset:
+            inputs = await partitions_of(scheduler, [source.topic for source in pipeline.sources])
+            needed += [Place(one.topic.name, one.topic.topic_id, one.number, 0) for one in inputs]
         names = {place.topic for place in needed if not is_app_topic(place.topic)}.difference(self._written)
         inputs = await partitions_of(scheduler, sorted(names))
         ends = {(one.topic.topic_id, one.number): await one.offsets() for one in inputs}
@@ -123,25 +128,36 @@ class FreshStart:
         host = self._host
         producer_id = host.call(_new_producer_id)
         remember_writers(host, self._app, [*self._writers, producer_id])
+        entries = self._with_starts()
+        for name in self._registry:
+            self._register(name, msgspec.structs.replace(entries[name], is_emptying=True))
         for topic in self._admin._topics_of_stopped(self._app):
             if topic != self._registry_topic:
                 self._admin.delete_topic(topic)
         for output in self._outputs:
             host.call(partial(output.empty, producer_id))
-        for name, entry in self._discarded().items():
-            write_record(host, self._registry_topic, 0, name.encode(), msgspec.json.encode(entry))
+        for name, entry in entries.items():
+            self._register(name, msgspec.structs.replace(entry, is_discarded=True, is_emptying=False))
         self._admin._forget_lag(self._app)
 
-    def _discarded(self) -> dict[str, PipelineEntry]:
+    def _register(self, name: str, entry: PipelineEntry) -> None:
+        write_record(self._host, self._registry_topic, 0, name.encode(), msgspec.json.encode(entry))
+
+    def _with_starts(self) -> dict[str, PipelineEntry]:
         """Returns registrations from which the pipelines inherit their starts, or `start="latest"` would skip input."""
         starts: dict[str, dict[int, int]] = {}
         for entry in self._registry.values():
             for topic_id, offsets in entry.starts.items():
                 earlier = starts.get(topic_id, offsets)
                 starts[topic_id] = {number: min(at, earlier.get(number, 0)) for number, at in offsets.items()}
-        renamed = {pipeline.name: PipelineEntry("", {}, {}, starts) for pipeline in self._pipelines if starts}
-        entries = renamed | self._registry
-        return {name: msgspec.structs.replace(entry, is_discarded=True) for name, entry in entries.items()}
+        entries = dict(self._registry)
+        for pipeline in self._pipelines:
+            entry = entries.get(pipeline.name, PipelineEntry("", {}, {}, starts))
+            inputs = [self._topics[source.topic] for source in pipeline.sources if source.topic in self._topics]
+            zeros = {topic.topic_id: dict.fromkeys(range(len(topic.partitions)), 0) for topic in inputs}
+            stored = {} if pipeline in self._reset else entry.starts
+            entries[pipeline.name] = msgspec.structs.replace(entry, starts=zeros | stored)
+        return entries
 
 
 def _first_processed(progress: Progress, starts: Offsets) -> Iterator[Place]:

@@ -34,12 +34,14 @@ class Output:
 
     Attributes:
         count: how many records with a value `inspect` has found.
+        writers: the producer ids of these records.
         has_only_table_rows: whether all records are from `.to_table()`.
     """
 
     def __init__(self, topic: messages.Topic, number: int, *, stays_table: bool) -> None:
         self.topic = topic
         self.count = 0
+        self.writers: set[int] = set()
         self.has_only_table_rows = True
         self._number = number
         self._stays_table = stays_table
@@ -65,7 +67,9 @@ class Output:
         for record in records_of(batch, self.topic.name, self._number, self._offsets.start):
             if batch.header.producer_id not in writers:
                 raise self._foreign(record.offset)
-            self.count += record.value is not None
+            if record.value is not None:
+                self.count += 1
+                self.writers.add(batch.header.producer_id)
             if (kind := kind_in(record.headers)) and (row := row_in(record.headers)):
                 self._rows |= dict.fromkeys((row, *replaced_in(record.headers)), (record.key, record.timestamp, kind))
             else:

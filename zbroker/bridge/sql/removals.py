@@ -7,7 +7,7 @@ partition may yet bring an older version.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 import sqlalchemy as sa
@@ -191,6 +191,19 @@ class Removals:
                 entries[topic, row] = version
         self._insert(connection, entries)
 
+    def listed(self, connection: sa.Connection, row_ids: Sequence[RowId]) -> set[RowId]:
+        """Returns those of some ids that the list has. It needs no `prepare`, and creates no list."""
+        if not (self.is_stored or sa.inspect(connection).has_table(VERSIONS_NAME)):
+            return set()
+        try:
+            with connection.begin_nested():
+                queries = (VERSIONS.select().where(condition) for condition in self._conditions(row_ids))
+                return {(entry.topic, entry.row_id) for query in queries for entry in connection.execute(query)}
+        except exc.DBAPIError as error:
+            if not lacks_right(error):
+                raise
+            return set()
+
     def _insert(self, connection: sa.Connection, versions: Mapping[RowId, Version]) -> None:
         names = VERSIONS.c.keys()
         table = self._table.full_name
@@ -210,13 +223,17 @@ class Removals:
     def _take(self, connection: sa.Connection, row_ids: Sequence[RowId]) -> dict[RowId, Version]:
         """Deletes the entries of some rows from the list, and returns them."""
         found = {}
+        for condition in self._conditions(row_ids):
+            entries = connection.execute(VERSIONS.select().where(condition)).all()
+            found.update({(topic, name): Version(*version) for _, topic, name, *version in entries})
+            if entries:
+                connection.execute(VERSIONS.delete().where(condition))
+        return found
+
+    def _conditions(self, row_ids: Sequence[RowId]) -> Iterator[sa.ColumnElement[bool]]:
+        """Yields conditions that together find the entries of some rows."""
         for topic in sorted({topic for topic, _ in row_ids}):
             names = [name for of_topic, name in row_ids if of_topic == topic]
             of_source = sa.and_(VERSIONS.c.table_name == self._table.full_name, VERSIONS.c.topic == topic)
             for at in range(0, len(names), KEYS_AT_ONCE):
-                condition = sa.and_(of_source, VERSIONS.c.row_id.in_(names[at : at + KEYS_AT_ONCE]))
-                entries = connection.execute(VERSIONS.select().where(condition)).all()
-                found.update({(topic, name): Version(*version) for _, _, name, *version in entries})
-                if entries:
-                    connection.execute(VERSIONS.delete().where(condition))
-        return found
+                yield sa.and_(of_source, VERSIONS.c.row_id.in_(names[at : at + KEYS_AT_ONCE]))

@@ -113,7 +113,7 @@ class SqlSink(Sink):
         """None until a record needs a column, and again whenever the columns are read."""
         self._versions = RowVersions(job, self._table)
         self._removals = Removals(job, self._table, is_retry=self._is_retry)
-        self._earlier = EarlierUpdates(job, admin, self._table, self._positions, self._removals)
+        self._earlier = EarlierUpdates(job, admin, self._database, self._table, self._positions, self._removals)
         self._writer = RowWriter(
             job, self._table, self._versions, self._removals, self._filled, is_retry=self._is_retry
         )
@@ -182,7 +182,7 @@ class SqlSink(Sink):
         if self._key and not self._is_retry:
             self._stale_rows.check_progress(records)
         self._earlier.learn(records)
-        if not (self._key or self._versions.is_needed) and (self._earlier.kinds or has_rows(records)):
+        if not (self._key or self._versions.is_needed) and (self._earlier.has_tables or has_rows(records)):
             self._versions.is_needed = True
             self._columns = None
         if monotonic() >= self._read_at + COLUMNS_KEPT_S:
@@ -262,14 +262,11 @@ class SqlSink(Sink):
 
     def _prepare_removals(self, rows: Sequence[Row], columns: Columns) -> None:
         """Creates the list of removable rows at the first such row, and enters the earlier updates of tables."""
-        if self._removals.is_stored is None and (self._earlier.kinds or self._may_remove(rows, columns)):
+        if self._removals.is_stored is None and self._may_remove(rows, columns):
             with self._database.transaction(changes_table=True) as connection:
                 is_stored = self._removals.prepare(connection)
             self._removals.is_stored = is_stored
-        for topic in sorted(self._earlier.kinds.keys() - self._earlier.adopted):
-            with self._database.transaction() as connection:
-                self._earlier.adopt(connection, topic, columns)
-            self._earlier.adopted.add(topic)
+        self._earlier.adopt(rows, columns)
 
     def _may_remove(self, rows: Sequence[Row], columns: Columns) -> bool:
         removable = (row for row in rows if row.record.headers and is_removable(row.record.headers))
@@ -312,11 +309,12 @@ class SqlSink(Sink):
     def _convert(self, records: Sequence[Record], columns: Columns) -> Batch:
         """Returns the first records, as many as go into one transaction. Without `--errors-to`, a misfit is alone."""
         batch = Batch()
+        has_tables = self._earlier.has_tables
         for record in records:
             try:
                 if self._refused and (reason := self._refused.get(place_of(record))):
                     raise Misfit(reason)
-                row = columns.row(self._earlier.identified(record) if self._earlier.kinds else record)
+                row = columns.row(self._earlier.identified(record) if has_tables else record)
                 if row.new_columns:
                     self._check_share(row, columns)
             except Misfit as misfit:

@@ -128,11 +128,16 @@ class Table:
 
     # Rows without an id, neither in the column `ROW` nor in the list of versions ---
 
+    def unlisted_keys(self, connection: sa.Connection, topic: str, *, with_topic: bool) -> set[str]:
+        """Returns the keys of a topic's rows that have no id, neither in a column nor in the list of versions."""
+        rows, parameters = self._unlisted(topic, (), with_topic=with_topic)
+        return set(connection.exec_driver_sql(f"SELECT DISTINCT {KEY} {rows}", parameters).scalars())
+
     def last_unlisted(
-        self, connection: sa.Connection, topic: str, *, with_topic: bool, by_time: bool
+        self, connection: sa.Connection, topic: str, keys: Sequence[str], *, with_topic: bool, by_time: bool
     ) -> list[tuple[Record, int]]:
         """Returns the last such row of each key in each partition, or of each key and time, and the number of rows."""
-        rows, parameters = self._unlisted(topic, with_topic=with_topic)
+        rows, parameters = self._unlisted(topic, keys, with_topic=with_topic)
         group = f"PARTITION BY {PARTITION}, {KEY}" + (f", {TIMESTAMP}" if by_time else "")
         place = f"{PARTITION}, {OFFSET}, {TIMESTAMP}, {KEY}"
         grouped = f"SELECT {place}, count(*) OVER ({group}) AS total, max({OFFSET}) OVER ({group}) AS newest {rows}"
@@ -143,26 +148,28 @@ class Table:
         ]
 
     def delete_unlisted(
-        self, connection: sa.Connection, topic: str, ends: Mapping[int, int], *, with_topic: bool
-    ) -> None:
-        """Deletes such rows before an offset in each partition. Another bridge may just have added later rows."""
-        rows, parameters = self._unlisted(topic, with_topic=with_topic)
+        self, connection: sa.Connection, topic: str, keys: Sequence[str], ends: Mapping[int, int], *, with_topic: bool
+    ) -> int:
+        """Deletes such rows before each partition's end, and returns their number. Other bridges may add later rows."""
+        rows, parameters = self._unlisted(topic, keys, with_topic=with_topic)
         cases = " ".join(f"WHEN {partition} THEN {end}" for partition, end in ends.items())
-        connection.exec_driver_sql(f"DELETE {rows} AND {OFFSET} < CASE {PARTITION} {cases} END", parameters)
+        statement = f"DELETE {rows} AND {OFFSET} < CASE {PARTITION} {cases} END"
+        return connection.exec_driver_sql(statement, parameters).rowcount
 
-    def _unlisted(self, topic: str, *, with_topic: bool) -> tuple[str, tuple[str, ...]]:
-        """Returns the FROM and WHERE clauses for a topic's rows with a key and without an id, and their parameters."""
+    def _unlisted(self, topic: str, keys: Sequence[str], *, with_topic: bool) -> tuple[str, tuple[str, ...]]:
+        """Returns the FROM and WHERE clauses for such rows of some keys, or else of all keys, and their parameters."""
         marks = self._placeholders()
         place = f"{PARTITION}, {OFFSET}, {KEY}"
         rows = f"FROM {self._sql_name} WHERE {KEY} IS NOT NULL"
         if ROW in map(fold, self.columns):
             rows += f" AND {ROW} IS NULL"
+        of_keys = f"{rows} AND {KEY} IN ({', '.join(next(marks) for _ in keys)})" if keys else rows
         listed = f"FROM {VERSIONS_NAME} WHERE is_present AND table_name = {next(marks)} AND topic = {next(marks)}"
         # The list has no index on places, so SQLite would scan it for each row in a NOT EXISTS.
-        unlisted = f"{rows} AND ({place}) IN (SELECT {place} {rows} EXCEPT SELECT {place} {listed})"
+        unlisted = f"{rows} AND ({place}) IN (SELECT {place} {of_keys} EXCEPT SELECT {place} {listed})"
         if with_topic:
-            return f"{unlisted} AND {TOPIC} = {next(marks)}", (self.full_name, topic, topic)
-        return unlisted, (self.full_name, topic)
+            return f"{unlisted} AND {TOPIC} = {next(marks)}", (*keys, self.full_name, topic, topic)
+        return unlisted, (*keys, self.full_name, topic)
 
     # Changing ---
 

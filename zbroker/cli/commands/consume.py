@@ -232,7 +232,7 @@ def consume(
         if (parquet or as_csv) and not (fields and all(name.startswith("_") for name in fields)):
             output = _warning_of_foreign_values(output, schemas)
         if parquet or (as_csv and has_end and group is None):  # a group commits only what has been written
-            output = _newest_versions_only(output, _find_tables(admin, {name for name, _ in partitions}))
+            output = _newest_versions_only(output, _has_table(admin, {name for name, _ in partitions}))
     if has_end and (cause := _why_empty(start, until, has_position=group is not None, has_topics=bool(partitions))):
         print_error(f"the output is empty, because {cause}", kind="warning")
     with UnreadableRecords(group, skips=skip_unreadable) as unreadable, output as format_records:
@@ -448,22 +448,20 @@ def _to_parquet(
         finish()
 
 
-def _find_tables(admin: Admin, topics: set[str]) -> dict[str, bytes]:
-    """Returns the kinds of those topics that are tables."""
-    from zbroker.client.admin.last_records import last_records
-    from zbroker.formats.row_versions import table_kinds
+def _has_table(admin: Admin, topics: set[str]) -> bool:
+    """Returns whether any topic ends with records of a table."""
+    from zbroker.formats.last_records import last_records
+    from zbroker.formats.row_versions import has_table_rows
 
-    return table_kinds(record for topic in sorted(topics) for record in last_records(admin, topic))
+    return has_table_rows(record for topic in sorted(topics) for record in last_records(admin, topic))
 
 
 @contextmanager
-def _newest_versions_only(
-    table: AbstractContextManager[FormatRecords], kinds: dict[str, bytes]
-) -> Iterator[FormatRecords]:
+def _newest_versions_only(table: AbstractContextManager[FormatRecords], has_table: bool) -> Iterator[FormatRecords]:
     """Yields a table's format that leaves out the replaced versions of rows."""
     from zbroker.formats.row_versions import HeldRecords
 
-    with table as format_records, closing(HeldRecords(kinds)) as held:
+    with table as format_records, closing(HeldRecords(has_table=has_table)) as held:
 
         def finish() -> None:
             for records in held.release():

@@ -34,8 +34,9 @@ from zbroker.streams.task.edits import Outline, check_borders, check_state, is_u
 from zbroker.streams.task.partition import RemotePartition, describe
 from zbroker.streams.task.progress import FORMAT, StateFormat, marked
 from zbroker.streams.task.scheduler import TOPIC_GONE, Scheduler
-from zbroker.streams.topology import Pipeline, internal_topic
+from zbroker.streams.topology import Pipeline, commit_log_topic, internal_topic
 from zbroker.streams.worker.host import ClusterHost
+from zbroker.streams.worker.own_records import check_new_table, read_writers
 from zbroker.topics import MIB, app_errors
 from zbroker.version import __version__
 
@@ -59,6 +60,8 @@ class PipelineEntry(msgspec.Struct):
         backfill: where the inputs have ended at the start of the last backfill.
         is_discarded: whether the pipeline was unused, and its topics are being deleted.
         is_temporary: whether the pipeline only prints, and is discarded at the next start.
+        is_emptying: whether `--afresh` has passed its checks, and has not finished.
+        table_id: the id of the topic that `.to_table()` has written since the latest start.
     """
 
     owner: str
@@ -71,6 +74,8 @@ class PipelineEntry(msgspec.Struct):
     backfill: Ends = {}
     is_discarded: bool = False
     is_temporary: bool = False
+    is_emptying: bool = False
+    table_id: str = ""
 
 
 def started(entry: PipelineEntry, pipeline: Pipeline) -> PipelineEntry:
@@ -82,6 +87,7 @@ def started(entry: PipelineEntry, pipeline: Pipeline) -> PipelineEntry:
         software=__version__,
         outlines=outlines(pipeline),
         is_temporary=pipeline.is_temporary,
+        is_emptying=False,
     )
 
 
@@ -181,6 +187,8 @@ def register(
         else:
             entry = started(stored, pipeline)
         entry.backfill = backfills.get(pipeline.name, entry.backfill)
+        table = _topics(host).get(str(pipeline.output)) if pipeline.table else None
+        entry.table_id = table.topic_id if table else ""
         if entry != stored:
             write_record(host, registry, 0, pipeline.name.encode(), msgspec.json.encode(entry))
         entries[pipeline.name] = entry
@@ -253,21 +261,42 @@ def check_program(
 
     Raises:
         UnknownTopic: an input or output is missing.
-        InvalidApp: an internal topic is missing, or the stored state is that of another program.
+        InvalidApp: an internal topic is missing, or the stored state or a table's topic is that of another program.
     """
     app = pipelines[0].app
     topics = check_topics(host, pipelines)
     if internal_topic(app, REGISTRY) not in topics and _is_first_start(host, app):
+        _check_new_tables(host, pipelines, topics, {})
         return None
     known = read_registry(host, app)
     while True:
         try:
-            return _check_entries(host, pipelines, known, start, is_trial=is_trial)
+            entries = _check_entries(host, pipelines, known, start, is_trial=is_trial)
+            _check_new_tables(host, pipelines, topics, known)
         except (InvalidApp, *TOPIC_GONE):
             # Another worker of this program may have passed the check meanwhile, and have begun its work.
             checked, known = known, read_registry(host, app)
             if known == checked:
                 raise
+        else:
+            return entries
+
+
+def _check_new_tables(
+    host: ClusterHost,
+    pipelines: list[Pipeline],
+    topics: Mapping[str, messages.Topic],
+    known: Mapping[str, PipelineEntry],
+) -> None:
+    """Checks the uncompacted topics in which tables begin. Once a table has begun, no stray record stops its app."""
+    app = pipelines[0].app
+    begun = {entry.table_id for entry in known.values()}
+    logs = [commit_log_topic(app, stage) for entry in known.values() for stage in entry.stages]
+    for pipeline in pipelines:
+        topic = topics.get(str(pipeline.output)) if pipeline.table else None
+        if topic and topic.settings["cleanup"] == "delete" and topic.topic_id not in begun:
+            writers = host.call(partial(read_writers, internal_topic(app, REGISTRY), logs))
+            host.call(partial(check_new_table, pipeline, set(writers)))
 
 
 def check_topics(host: ClusterHost, pipelines: list[Pipeline]) -> dict[str, messages.Topic]:

@@ -2,22 +2,28 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from contextlib import suppress
-from itertools import islice
+from itertools import islice, takewhile
 
 from zbroker.client.admin.admin import Admin
 from zbroker.client.admin.partition_history import PartitionHistory, find_topic
 from zbroker.client.records import Record
 from zbroker.errors import ZBrokerError
+from zbroker.formats.row_versions import kind_in
+
+LAST_RECORDS_MAX = 200_000
 
 
-def last_records(client: Admin, name: str) -> list[Record]:
-    """Returns each partition's last record, up to the first error. The reader's consumer reports such an error."""
-    records: list[Record] = []
+def last_records(client: Admin, name: str) -> Iterator[Record]:
+    """Yields the records of tables and the tombstones with which each partition ends, the newest first.
+
+    It stops at the first error, which the reader's consumer reports.
+    """
     with suppress(ZBrokerError):
         topic = find_topic(client, name)
         for partition in topic.partitions:
             if partition.leader:
                 history = PartitionHistory(client, topic, partition.partition)
-                records += islice(history.records_before(history.end), 1)
-    return records
+                records = islice(history.records_before(history.end), LAST_RECORDS_MAX)
+                yield from takewhile(lambda record: record.value is None or kind_in(record.headers), records)

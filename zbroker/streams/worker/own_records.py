@@ -1,0 +1,100 @@
+"""Tells an app's records in a topic from those of other writers, by the producer ids of `streams.writers`."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from contextlib import suppress
+
+import msgspec
+
+from zbroker._util.text import command_line
+from zbroker.client.batch_records import records_of
+from zbroker.errors import Forbidden, InvalidApp
+from zbroker.formats.row_versions import has_rows, has_updates, kind_in
+from zbroker.protocol.batch import DECODE_ERRORS, NO_PRODUCER, PayloadRecord
+from zbroker.protocol.chunks import Batch
+from zbroker.streams.task.commit_log import read_progress
+from zbroker.streams.task.partition import RemotePartition, partitions_of
+from zbroker.streams.task.scheduler import Scheduler
+from zbroker.streams.topology import Pipeline
+
+WRITERS_KEY = b""
+CHECKED_RECORDS = 1000
+"""How many of a partition's last records show whose topic it is."""
+
+
+async def read_writers(registry: str, logs: list[str], scheduler: Scheduler) -> list[int]:
+    """Returns the producer ids that a registry remembers, and then those of some commit logs."""
+    writers = []
+    for partition in await partitions_of(scheduler, [registry]):
+        writers += await _remembered(partition)
+    return list(dict.fromkeys(writers + await task_writers(logs, scheduler)))
+
+
+async def task_writers(logs: list[str], scheduler: Scheduler) -> list[int]:
+    """Returns the producer ids of the tasks with some commit logs."""
+    return [writer for log in await partitions_of(scheduler, logs) for writer in await _identity(log)]
+
+
+async def check_new_table(pipeline: Pipeline, writers: Collection[int], scheduler: Scheduler) -> None:
+    """Raises `InvalidApp` if a table's rows would replace the history that another writer has in the table's topic."""
+    name = str(pipeline.output)
+    # With at-least-once delivery, a last stage without state writes without a producer id.
+    logs = [stage.commit_log for stage in pipeline.stages if not (stage.has_state or stage.repartitions)]
+    for log in await partitions_of(scheduler, logs):
+        if any(output.topic == name for output in (await read_progress(log)).outputs.values()):
+            writers = {*writers, NO_PRODUCER}
+    with suppress(Forbidden):  # an app needs no right to read its output
+        for partition in await partitions_of(scheduler, [name]):
+            if foreign := await _foreign_offsets(partition, writers, may_lack_id=bool(logs)):
+                raise InvalidApp(
+                    f"nothing shows that app {pipeline.app} has written offset {foreign[-1]} of {name}/"
+                    f"{partition.number}, and the rows of .to_table() would replace all earlier records with their "
+                    "keys in queries and SQL tables; name a new topic, or if those records are needed nowhere, run "
+                    f"`{command_line('topic delete-records', name, before='latest')}`"
+                )
+
+
+async def _foreign_offsets(partition: RemotePartition, writers: Collection[int], *, may_lack_id: bool) -> list[int]:
+    """Returns the offsets of other writers' values among a partition's last records, behind any record of a table."""
+    ends = await partition.offsets()
+    end = min(ends.offset, ends.high_watermark)
+    first = max(ends.log_start_offset, end - CHECKED_RECORDS)
+    foreign: list[int] = []
+
+    def take(batch: Batch) -> None:
+        records = records_of(batch, partition.topic.name, partition.number, first)
+        writer = batch.header.producer_id
+        is_result = may_lack_id and writer == NO_PRODUCER and (has_updates(records) or has_rows(records))
+        for record in records:
+            if kind_in(record.headers):
+                foreign.clear()
+            elif record.value is not None and writer not in writers and not is_result:
+                foreign.append(record.offset)
+
+    await partition.read(first, end, take)
+    return foreign
+
+
+async def _remembered(registry: RemotePartition) -> list[int]:
+    latest = b"[]"
+
+    def on_records(records: list[PayloadRecord]) -> None:
+        nonlocal latest
+        latest = next((one.value for one in reversed(records) if one.key == WRITERS_KEY and one.value), latest)
+
+    ends = await registry.offsets()
+    await registry.scan(ends.log_start_offset, ends.offset, on_records)
+    try:
+        return msgspec.json.decode(latest, type=list[int])
+    except DECODE_ERRORS:
+        return []  # the records of unknown writers are never deleted
+
+
+async def _identity(log: RemotePartition) -> list[int]:
+    """Returns the id of a task that has started. The first batch of its log has it, and is never compacted away."""
+    ends = await log.offsets()
+    writers: list[int] = []
+    end = min(ends.offset, ends.log_start_offset + 1)
+    await log.read(ends.log_start_offset, end, lambda batch: writers.append(batch.header.producer_id))
+    return [writer for writer in writers if writer != NO_PRODUCER]
