@@ -131,6 +131,11 @@ def has_table_rows(records: Iterable[Record]) -> bool:
     return any(record.headers and kind_in(record.headers) for record in records)
 
 
+def may_change_table(record: Record) -> bool:
+    """Returns whether a record is from `.to_table()` or is a tombstone."""
+    return record.value is None or kind_in(record.headers) is not None
+
+
 def is_plain(record: Record) -> bool:
     """Returns whether a record has a key and no row id, and was not set aside."""
     headers = record.headers

@@ -19,8 +19,8 @@ from zbroker.bridge.sql.positions import Positions
 from zbroker.bridge.sql.removals import Removals, Version
 from zbroker.bridge.sql.rows import Columns, Row, key_text
 from zbroker.bridge.sql.table import Table
+from zbroker.client.admin.last_records import last_records
 from zbroker.client.topic_patterns import is_pattern
-from zbroker.formats.last_records import last_records
 from zbroker.formats.row_versions import (
     KEYS,
     REPLACE_UPDATES,
@@ -31,6 +31,7 @@ from zbroker.formats.row_versions import (
     is_plain,
     key_row,
     kind_in,
+    may_change_table,
 )
 
 ADOPTED_AT_ONCE = 5000
@@ -71,7 +72,7 @@ class EarlierUpdates:
         # A table's own primary key would refuse the updates before the records that replace them are read.
         for topic in sorted({one.topic for one in records if one.topic not in self._at_end and is_plain(one)}):
             keys = TableKeys()
-            for record in last_records(self._admin, topic):
+            for record in last_records(self._admin, topic, may_change_table):
                 keys.add([record])
             self._at_end[topic] = keys
 

@@ -450,10 +450,10 @@ def _to_parquet(
 
 def _has_table(admin: Admin, topics: set[str]) -> bool:
     """Returns whether any topic ends with records of a table."""
-    from zbroker.formats.last_records import last_records
-    from zbroker.formats.row_versions import has_table_rows
+    from zbroker.client.admin.last_records import last_records
+    from zbroker.formats.row_versions import has_table_rows, may_change_table
 
-    return has_table_rows(record for topic in sorted(topics) for record in last_records(admin, topic))
+    return has_table_rows(record for topic in sorted(topics) for record in last_records(admin, topic, may_change_table))
 
 
 @contextmanager

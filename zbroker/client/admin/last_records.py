@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from itertools import islice, takewhile
 
@@ -10,13 +10,12 @@ from zbroker.client.admin.admin import Admin
 from zbroker.client.admin.partition_history import PartitionHistory, find_topic
 from zbroker.client.records import Record
 from zbroker.errors import ZBrokerError
-from zbroker.formats.row_versions import kind_in
 
 LAST_RECORDS_MAX = 200_000
 
 
-def last_records(client: Admin, name: str) -> Iterator[Record]:
-    """Yields the records of tables and the tombstones with which each partition ends, the newest first.
+def last_records(client: Admin, name: str, is_wanted: Callable[[Record], bool]) -> Iterator[Record]:
+    """Yields the wanted records with which each partition ends, the newest first.
 
     It stops at the first error, which the reader's consumer reports.
     """
@@ -26,4 +25,4 @@ def last_records(client: Admin, name: str) -> Iterator[Record]:
             if partition.leader:
                 history = PartitionHistory(client, topic, partition.partition)
                 records = islice(history.records_before(history.end), LAST_RECORDS_MAX)
-                yield from takewhile(lambda record: record.value is None or kind_in(record.headers), records)
+                yield from takewhile(is_wanted, records)
