@@ -158,12 +158,12 @@ def test_a_callback_that_exits_ends_no_thread(broker: FakeBroker) -> None:
 
 
 def test_a_handler_that_interrupts_a_send_cannot_close(broker: FakeBroker) -> None:
-    with Producer(broker.server, linger_ms=1000) as producer:
-        with producer._accumulator.lock:  # as where a signal's handler comes between
-            delivery = producer.send("sales", b"x")  # within the lock, so that it cannot be delivered before
-            for wait in (producer.close, producer.flush, delivery.result):
-                with pytest.raises(InvalidRequest, match="signal's handler"):
-                    wait()
+    # The lock is held as where a signal's handler comes between. It also keeps the record from being delivered.
+    with Producer(broker.server, linger_ms=1000) as producer, producer._accumulator.lock:
+        delivery = producer.send("sales", b"x")
+        for wait in (producer.close, producer.flush, delivery.result):
+            with pytest.raises(InvalidRequest, match="signal's handler"):
+                wait()
     assert delivery.result(0).offset == 0
 
 

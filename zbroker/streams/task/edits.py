@@ -72,7 +72,7 @@ def table_version(pipeline: Pipeline, topics: Mapping[str, messages.Topic]) -> s
     if not pipeline.table or pipeline.output not in topics:
         return ""
     program = _checksum([(outline.steps, outline.code) for outline in outlines(pipeline).values()])
-    return f"{topics[pipeline.output].topic_id} {program:08x}"
+    return f"{topics[str(pipeline.output)].topic_id} {program:08x}"
 
 
 def _outline(stage: Stage) -> Outline:

@@ -13,6 +13,7 @@ from zbroker.formats.row_versions import (
     ROW_HEADER,
     TABLE_HEADER,
     UPDATE_HEADER,
+    key_row,
     replaced_in,
     replaces_header,
     row_in,
@@ -20,7 +21,6 @@ from zbroker.formats.row_versions import (
 from zbroker.streams.events import Events, Origin
 from zbroker.streams.lineage import feeds_total
 from zbroker.streams.operators.base import Context
-from zbroker.streams.operators.row_ids import key_name
 from zbroker.streams.task.progress import Progress
 from zbroker.streams.task.row_headers import REPLACED_MAX
 from zbroker.streams.task.update_rules import ROWS_FORMAT, former_rule
@@ -52,7 +52,7 @@ class TableWriter:
     def _rows_of(self, events: Events) -> list[bytes]:
         """Returns the ids of rows. With one row for each key, an id must mean what compaction makes of it."""
         if self._kind == KEYS:
-            return list(map(_row_of_key, events.keys))
+            return list(map(key_row, events.keys))
         return [origin.row for origin in events.origins]
 
     def withdraw(self, events: Events) -> None:
@@ -127,10 +127,6 @@ class TableReader:
         return records
 
 
-def _row_of_key(key: bytes) -> bytes:
-    return b"key-" + key_name(key)
-
-
 def _as_updates(records: Events, reader: bytes) -> Events:
     """Returns an input's records with those of a table as updates, each behind the withdrawals that it carries.
 
@@ -147,7 +143,7 @@ def _as_updates(records: Events, reader: bytes) -> Events:
             if row not in removed:
                 made.append(msgspec.structs.replace(origin, row=reader + row, corrects=True))
         elif origin.value is None and origin.key is not None:  # another program has deleted the key
-            made = [msgspec.structs.replace(origin, row=reader + _row_of_key(origin.key), withdraws=True)]
+            made = [msgspec.structs.replace(origin, row=reader + key_row(origin.key), withdraws=True)]
         indexes += [index] * len(made)
         origins += made
     return msgspec.structs.replace(records.take(indexes), origins=origins)
