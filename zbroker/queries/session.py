@@ -333,7 +333,8 @@ class QuerySession:
         has_updates = table.has_updates
         if not has_updates and (files := self._files_of(topic)) is not None:
             needed = needed_files(table, files, self._selection, self._scopes[topic].file_period)
-            has_updates = newest_files_have(files, needed, UPDATE_HEADER)
+            with contextlib.suppress(OSError):  # the query itself reports a file that it cannot read
+                has_updates = newest_files_have(files, needed, UPDATE_HEADER)
         if has_updates and has_repeated_updates(self.connection, self._queried_rows(topic)):
             self._note(
                 f"each update of a total in {topic} is a row, so sums and rankings include outdated values; for the "

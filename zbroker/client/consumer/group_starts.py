@@ -9,6 +9,7 @@ from zbroker.client.logger import log
 from zbroker.client.records import TopicPartition
 from zbroker.protocol.added_partitions import first_added_of, format_mark
 from zbroker.protocol.messages import FetchOffsetsReply
+from zbroker.topics import APP_TOPIC_PREFIX
 
 
 class GroupStarts:
@@ -44,7 +45,9 @@ class GroupStarts:
             return self._fetcher.start_position(tp)
         if topic_id in self._first_added:
             return "earliest" if tp.partition >= self._first_added[topic_id] else "latest"
-        if self._has_read or self._fetcher.settings.until_end:
+        # A stream app's workers use their group only to share tasks, and read no records through it.
+        is_task = tp.topic.startswith(f"{APP_TOPIC_PREFIX}{self._group}.")
+        if not is_task and (self._has_read or self._fetcher.settings.until_end):
             self._unexpected.add(tp)
         return "latest"
 
