@@ -17,7 +17,7 @@ All times are monotonic ms.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from math import exp
 from typing import Literal, Protocol, get_args
 
@@ -180,17 +180,18 @@ class FollowerLink:
             return False
         return now - lane.moved_at < min(lane.size // SPEED_MIN, SILENCE_MAX_MS)
 
-    def on_tick(self, now: int, *, is_alive: bool) -> None:
+    def on_tick(self, now: int, is_alive: Callable[[], bool]) -> None:
         """Lets older measurements fade, and notes whether bulk waits and whether the link is stalled.
 
         Args:
-            is_alive: the node has lately been heard on any lane.
+            is_alive: returns whether the node has lately been heard on any lane.
         """
         self._count_time(now)
         if self._has_arrivals:
             self._speed_before_silence = self.speed
             self._has_arrivals = False
-        self.is_stalled = not is_alive or self._is_overdue(now)
+        is_silent = self._live.size + self._bulk.size > 0 and now - self._silent_since > STALL_MIN_MS
+        self.is_stalled = is_silent and (self._is_overdue(now) or not is_alive())
         kept = exp((self._faded_at - now) / SPEED_MS)
         self._faded_at = now
         self._arrived_bytes *= kept
@@ -199,8 +200,7 @@ class FollowerLink:
             self._full_at = now
 
     def _is_overdue(self, now: int) -> bool:
-        silence = now - self._silent_since
-        return silence > STALL_MIN_MS and 0 < STALL_FACTOR * self.in_flight < silence * self._speed_before_silence
+        return STALL_FACTOR * self.in_flight < (now - self._silent_since) * self._speed_before_silence
 
     def _count_time(self, now: int) -> None:
         if now > self._counted_at:

@@ -254,17 +254,19 @@ class ReplicaManager:
     def _link(self, node: str) -> FollowerLink:
         return self.links.setdefault(node, FollowerLink())
 
+    def _is_alive(self, node: str) -> bool:
+        return node in self._peers.alive()
+
     def _tick_links(self, now: int) -> None:
         is_any_full = any(link.is_full(now) for link in self.links.values())
         fastest_speed = max((link.speed for link in self.links.values()), default=0.0)
-        alive = self._peers.alive()
         for node, link in self.links.items():
             link.pauses_alone = node == self._peers.only_paused
             link.allowance = self._quorum.allowance
             link.copies_yield = is_any_full
             link.fastest_speed = fastest_speed
             link.wake_waiting(now)
-            link.on_tick(now, is_alive=node in alive)
+            link.on_tick(now, partial(self._is_alive, node))
 
     def _delete(self, topic_id: str, now: int) -> None:
         for partition in self.partitions.pop(topic_id, {}).values():
