@@ -10,10 +10,12 @@ from zbroker.protocol.messages import FetchOffsetsReply
 
 
 @pytest.mark.parametrize(("topic", "warns"), [("vans", True), ("_streams.cold.hours.commits", False)])
-def test_only_skipped_records_that_the_member_would_read_are_warned_of(topic, warns, caplog):
+def test_only_skipped_records_that_the_member_would_read_are_warned_of(topic, warns, monkeypatch):
+    lines = []
+    monkeypatch.setattr("zbroker.client.consumer.group_starts.log.warning", lambda *line: lines.append(line))
     fetcher = SimpleNamespace(start_position=lambda _: "latest", settings=SimpleNamespace(starts={}, until_end=False))
     starts, tp = GroupStarts("cold", fetcher), TopicPartition(topic, 0)
     starts.on_offsets(FetchOffsetsReply(has_deleted_offsets=True))
     assert starts.choose(tp, "id") == "latest"
     starts.on_start_found(tp, 11)
-    assert ("has no offset" in caplog.text) == warns
+    assert bool(lines) == warns
