@@ -8,8 +8,9 @@ from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
 from bench.harness.worker import BenchError
-from bench.lan.clusters import Cluster
+from bench.lan.clusters import CLUSTERS, Cluster, ZBrokerCluster
 from bench.lan.in_sync import counting_drops
+from bench.lan.ledger import Balance
 from bench.lan.writer import REPLICAS
 from bench.peers.base import AdminProcess, retry
 
@@ -23,6 +24,10 @@ RECORD_BYTES = 10_000
 READING_BYTES = 100
 READING_PAUSE_S = 0.02
 WARM_READINGS = 50
+NUMBERS = "numbers"
+AFTERWARDS_S = 2
+"""How long records are still sent after a change, so that each partition has to work on its new nodes."""
+ARRIVAL_MAX_S = 60
 
 RATE = "Mbit/s"
 SHARE = "share of the links' limit, %"
@@ -31,6 +36,12 @@ ACKNOWLEDGED = "acknowledged, %"
 P99 = "sensor's p99, ms"
 DURATION = "duration, s"
 DROPS = "replicas that fell out of sync"
+RATE_BEFORE = "before, Mbit/s"
+RATE_AFTER = "afterwards, Mbit/s"
+GAIN = "afterwards against before, %"
+LONGEST_WAIT = "readers' longest wait, s"
+LOST = "records lost"
+DOUBLED = "records doubled"
 
 Figures = dict[str, float]
 
@@ -42,6 +53,9 @@ class Case(NamedTuple):
     mbit: int
     parts: tuple[str, ...]
     measure: Callable[[Cluster, str, float], Iterator[Figures]]
+    late_nodes: int = 0
+    """How many of the nodes `measure` starts. Such a case needs a new cluster for each run."""
+    systems: tuple[str, ...] = tuple(CLUSTERS)
 
     @property
     def titles(self) -> list[str]:
@@ -87,6 +101,41 @@ def sensor(cluster: Cluster, topic: str, seconds: float) -> Iterator[Figures]:
     yield figures | {DURATION: duration}
 
 
+def growth(cluster: Cluster, topic: str, seconds: float) -> Iterator[Figures]:
+    """Yields the figures of a rebalance onto the late nodes, and of the removal of all founders."""
+    assert isinstance(cluster, ZBrokerCluster)
+    network = cluster.network
+    partitions = 2 * len(network.nodes)
+    node_limit = network.bytes_per_s / REPLICAS
+    cluster.create(topic, partitions)
+    cluster.create(NUMBERS, len(network.nodes))
+
+    def import_all(nodes: list[str]) -> tuple[int, float]:
+        with cluster.client(topic=topic, partitions=partitions) as importer:
+            size, imported = run_import(importer, node_limit * len(nodes), seconds)
+        if imported[ACKNOWLEDGED] < 100:
+            raise BenchError(f"{len(nodes)} nodes acknowledged only {imported[ACKNOWLEDGED]:.1f}% of an import")
+        return size // RECORD_BYTES, imported[RATE]
+
+    with cluster.readers(NUMBERS) as readers:
+        with beside_readers(readers):
+            pass  # the readers' internal topics have to begin on the founders
+        records_before, before = import_all(cluster.founders)
+        with beside_readers(readers) as figures:
+            cluster.start_late_nodes()
+            cluster.change("rebalance")
+        records_after, after = import_all(network.nodes)
+        yield {RATE_BEFORE: before, RATE_AFTER: after, GAIN: 100 * after / before} | figures
+        with beside_readers(readers) as figures:
+            for node in cluster.founders:
+                cluster.change("remove", node)
+                cluster.kill(node)
+        records, distinct = cluster.admin.ask("read_back", MOVE_MAX_S, topic=topic)
+        late = Balance(*readers.ask("balance", since=0))
+    lost = records_before + records_after - distinct
+    yield figures | {LOST: late.missing + lost, DOUBLED: late.doubled + records - distinct}
+
+
 def run_import(importer: AdminProcess, limit: float, seconds: float) -> tuple[int, Figures]:
     """Imports what `limit` bytes a second carry in `seconds`. Returns the acknowledged bytes, and the figures."""
     count = max(1, int(limit * seconds / RECORD_BYTES))
@@ -126,7 +175,25 @@ def beside_sensor(cluster: Cluster, topic: str, activity: str) -> Iterator[Figur
         figures[DROPS] = drops.count
 
 
-CASES = (
+@contextlib.contextmanager
+def beside_readers(readers: AdminProcess) -> Iterator[Figures]:
+    """Sends records to a group, a queue and an app. The figures are filled in after the block."""
+    figures: Figures = {}
+    since = time.monotonic()
+    readers.ask("resume")
+    yield figures
+    figures[DURATION] = time.monotonic() - since
+    time.sleep(AFTERWARDS_S)
+    readers.ask("pause")
+    deadline = time.monotonic() + ARRIVAL_MAX_S
+    while (balance := Balance(*readers.ask("balance", since=since))).missing and time.monotonic() < deadline:
+        time.sleep(0.2)
+    figures.update({LONGEST_WAIT: balance.longest_wait_s, LOST: balance.missing, DOUBLED: balance.doubled})
+
+
+COMPARISONS = (
     *(Case(nodes, 10, ("throughput",), throughput) for nodes in (3, 6, 9)),
     *(Case(4, mbit, ("import", "move"), sensor) for mbit in (50, 100)),
 )
+GROWTH = Case(6, 10, ("growth", "shrinking"), growth, late_nodes=3, systems=("zbroker",))
+CASES = (*COMPARISONS, GROWTH)

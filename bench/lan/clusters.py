@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import json
 import shlex
+import subprocess
 import sys
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Sequence
@@ -12,7 +13,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from bench.harness.worker import Worker
+from bench.harness.worker import BenchError, Worker
 from bench.lan.network import CLIENTS, Network
 from bench.lan.writer import REPLICAS
 from bench.peers import kafka, nats
@@ -20,6 +21,7 @@ from bench.peers.base import AdminProcess, Deployment, Servers, retry
 from bench.peers.installer import LOAD, python_of
 
 START_MAX_S = 240
+COMMAND_MAX_S = 180
 
 
 class Cluster(ABC):
@@ -33,10 +35,13 @@ class Cluster(ABC):
     python: Path
     has_isr = True
 
-    def __init__(self, network: Network, folder: Path) -> None:
+    def __init__(self, network: Network, folder: Path, late_nodes: int = 0) -> None:
         self.network = network
         self.folder = folder
         self.servers = ",".join(network.servers(self.port))
+        self.founders = network.nodes[: len(network.nodes) - late_nodes]
+        self._processes = Servers(folder, Deployment(len(network.nodes), "default"))
+        self._running: dict[str, subprocess.Popen[bytes]] = {}
 
     @abstractmethod
     def configure(self, node: str) -> Sequence[object]:
@@ -44,22 +49,44 @@ class Cluster(ABC):
 
     @contextlib.contextmanager
     def running(self) -> Iterator[Cluster]:
-        """Starts all nodes, and waits until they form a cluster."""
+        """Starts the founders, and waits until they form a cluster. Fails afterwards if a node has ended by itself."""
         with contextlib.ExitStack() as stack:
-            processes = Servers(self.folder, Deployment(len(self.network.nodes), "default"))
-            stack.push(processes.__exit__)
-            for node in self.network.nodes:
-                with self.network.inside(node):
-                    # Linux shares the cores between sessions, so a busy node cannot starve another node.
-                    processes.serve(self.configure(node), node, start_new_session=True)
+            stack.push(self._processes.__exit__)
+            self._spawn(self.founders)
             self.admin = stack.enter_context(self.client())
-            retry(lambda: self.admin.ask("count_nodes") == len(self.network.nodes), START_MAX_S, 0.5)
+            self._wait_for_nodes()
             yield self
+            if ended := [node for node, process in self._running.items() if process.poll() is not None]:
+                raise BenchError(f"{', '.join(ended)} ended during the measurement; --logs keeps the nodes' logs")
+
+    def start_late_nodes(self) -> None:
+        """Starts the nodes that are no founders, and waits until they have joined."""
+        self._spawn(self.network.nodes[len(self.founders) :])
+        self._wait_for_nodes()
+
+    def kill(self, node: str) -> None:
+        """Ends a node's process for good."""
+        process = self._running.pop(node)
+        process.kill()
+        process.wait()
+
+    def _spawn(self, nodes: Sequence[str]) -> None:
+        for node in nodes:
+            with self.network.inside(node):
+                # Linux shares the cores between sessions, so a busy node cannot starve another node.
+                self._processes.serve(self.configure(node), node, start_new_session=True)
+            self._running[node] = self._processes.processes[-1]
+
+    def _wait_for_nodes(self) -> None:
+        retry(lambda: self.admin.ask("count_nodes") == len(self._running), START_MAX_S, 0.5)
 
     def client(self, **args: Any) -> contextlib.closing[AdminProcess]:
         """Starts a process with the system's Python client: a writer with `topic` and `partitions`, else an admin."""
+        return self._start_client(f"lan_{self.name}", **args)
+
+    def _start_client(self, module: str, **args: Any) -> contextlib.closing[AdminProcess]:
         with self.network.inside(CLIENTS):
-            return contextlib.closing(AdminProcess(self.python, f"lan_{self.name}", servers=self.servers, **args))
+            return contextlib.closing(AdminProcess(self.python, module, servers=self.servers, **args))
 
     def create(self, topic: str, partitions: int, *, is_pinned: bool = False) -> None:
         """Creates a topic on all nodes or only on the first replica set, and waits until its replicas are in sync."""
@@ -82,18 +109,37 @@ class Cluster(ABC):
 
 
 class ZBrokerCluster(Cluster):
-    """Nodes without keys."""
+    """Nodes without keys. The founders' files do not list the nodes that start later."""
 
     name = "zbroker"
     port = 5550
     python = Path(sys.executable)
 
     def configure(self, node: str) -> Sequence[object]:
-        nodes = dict(zip(self.network.nodes, self.network.servers(self.port), strict=True))
+        listed = self.founders if node in self.founders else self.network.nodes
+        nodes = {name: f"{self.network.addresses[name]}:{self.port}" for name in listed}
         config = {"node": node, "data": node, "cluster": {"name": "lan", "open": True, "nodes": nodes}}
         path = self.folder / f"{node}.yaml"
         path.write_text(json.dumps(config), encoding="utf-8")
         return [self.python, "-m", "zbroker", "run", path]
+
+    def readers(self, topic: str) -> contextlib.closing[AdminProcess]:
+        """Starts a process with a group, a queue and a stream app on a topic."""
+        return self._start_client("lan_readers", topic=topic, state_dir=self.folder / "app")
+
+    def change(self, *words: str) -> None:
+        """Runs `zbroker cluster WORDS --yes --wait` on the clients' machine, and fails unless the command succeeds."""
+        name = "-".join(words)
+        command = [self.python, "-m", "zbroker", "cluster", *words, "--yes", "--wait", "--servers", self.servers]
+        with self.network.inside(CLIENTS):
+            process = self._processes.spawn([*command, "--key", ""], name)
+        self._processes.other.append(process)
+        with contextlib.suppress(subprocess.TimeoutExpired):
+            process.wait(COMMAND_MAX_S)
+        if process.returncode != 0:
+            outcome = f"took over {COMMAND_MAX_S} s" if process.returncode is None else "failed"
+            output = (self.folder / f"{name}.log").read_text(encoding="utf-8")
+            raise BenchError(f"`zbroker cluster {' '.join(words)}` {outcome}: {output[-600:]}")
 
 
 class KafkaCluster(Cluster):

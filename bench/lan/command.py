@@ -8,6 +8,7 @@ The exit status is 1 if a measurement fails, or if zbroker misses a goal. A shor
 from __future__ import annotations
 
 import argparse
+import itertools
 import os
 import shutil
 import signal
@@ -49,8 +50,11 @@ def main(argv: Sequence[str]) -> int:
     found.head = head(["python -m bench lan", *argv], versions, runs=args.runs, seconds=args.seconds)
     try:
         for case in args.cases:
-            for name in versions:
-                measure(case, name, args, found)
+            runs = range(args.runs)
+            runs_by_cluster = [[run] for run in runs] if case.late_nodes else [list(runs)]
+            systems = [name for name in versions if name in case.systems]
+            for name, shared_runs in itertools.product(systems, runs_by_cluster):
+                measure(case, name, shared_runs, args, found)
     except KeyboardInterrupt:
         found.fail("", "", "", "interrupted")
     if args.json:
@@ -61,26 +65,26 @@ def main(argv: Sequence[str]) -> int:
     return 1 if found.failed or missed else 0
 
 
-def measure(case: Case, system: str, args: argparse.Namespace, found: Results) -> None:
-    """Measures all runs of a case on one new cluster, and adds the figures or the failure to `found`."""
+def measure(case: Case, system: str, runs: Sequence[int], args: argparse.Namespace, found: Results) -> None:
+    """Measures runs of a case on one new cluster, and adds the figures or the failure to `found`."""
     network = Network(case.nodes, case.mbit)
     with network, tempfile.TemporaryDirectory(prefix="zbroker-lan-", dir=MEMORY) as folder:
         try:
-            with CLUSTERS[system](network, Path(folder)).running() as cluster:
-                for run in range(args.runs):
+            with CLUSTERS[system](network, Path(folder), case.late_nodes).running() as cluster:
+                for run in runs:
                     parts = case.measure(cluster, f"bulk{run}", args.seconds)
                     for title, figures in zip(case.titles, parts, strict=True):
                         for metric, value in figures.items():
                             found.add(SCENARIO, title, system, CLIENT, metric, value)
                         shown = "; ".join(f"{metric} {number(value)}" for metric, value in figures.items())
                         print(f"{system}, {title}: {shown} (load {os.getloadavg()[0]:.1f})", flush=True)
-        except BenchError as error:
+        except (BenchError, BrokenPipeError) as error:  # a client that has died breaks its pipe
             print(f"FAILED: {system}, {case.titles[0]}: {error}", flush=True)
             found.fail(system, SCENARIO, case.titles[0], str(error))
         if args.logs:
             args.logs.mkdir(parents=True, exist_ok=True)
             for log in Path(folder).glob("*.log"):
-                shutil.copy(log, args.logs / f"{system}-{case.nodes}x{case.mbit}-{log.name}")
+                shutil.copy(log, args.logs / f"{system}-{case.parts[0]}{runs[0]}-{case.nodes}x{case.mbit}-{log.name}")
 
 
 def arguments(argv: Sequence[str]) -> argparse.Namespace:
@@ -102,6 +106,8 @@ def arguments(argv: Sequence[str]) -> argparse.Namespace:
     args.systems = args.systems.split(",")
     if unknown := [name for name in args.systems if name not in CLUSTERS]:
         parser.error(f"there is no system {', '.join(unknown)}; there are {', '.join(CLUSTERS)}")
+    if not any(name in case.systems for case in args.cases for name in args.systems):
+        parser.error(f"only {', '.join(args.cases[0].systems)} takes part in that case; add it to --systems")
     if args.runs < 1 or args.seconds <= 0:
         parser.error("--runs and --seconds must be above 0")
     return args

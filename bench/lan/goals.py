@@ -5,9 +5,17 @@ from __future__ import annotations
 from bench.harness.results import Row, better
 from bench.lan import cases
 
-_LIMITS = {cases.BYTES: 3.4, cases.P99: 250.0, cases.DROPS: 0.0, cases.ACKNOWLEDGED: 100.0}
+_LIMITS = {
+    cases.BYTES: 3.4,
+    cases.P99: 250.0,
+    cases.DROPS: 0.0,
+    cases.ACKNOWLEDGED: 100.0,
+    cases.GAIN: 170.0,
+    cases.LOST: 0.0,
+    cases.DOUBLED: 0.0,
+}
 _THROUGHPUT_LIMITS = _LIMITS | {cases.SHARE: 80.0}
-_IN_EVERY_RUN = (cases.DROPS, cases.ACKNOWLEDGED)
+_IN_EVERY_RUN = (cases.DROPS, cases.ACKNOWLEDGED, cases.LOST, cases.DOUBLED)
 
 
 def limit_of(row: Row) -> float | None:

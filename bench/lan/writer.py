@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import math
 import os
 import threading
 import time
@@ -18,13 +19,14 @@ Send = Callable[[int, bytes, Callable[[bool], None]], None]
 
 
 class Writer:
-    """Sends random values to all partitions in turn, and notes when each value was due and when it was acknowledged."""
+    """Sends random values to all partitions in turn, and notes when each value was acknowledged."""
 
     def __init__(self, send: Send, partitions: int, clock: Callable[[], float] = time.monotonic) -> None:
         self._send = send
         self._partitions = partitions
         self._clock = clock
-        self._due_at: list[float] = []
+        self._began_at = 0.0
+        self._pause_s = 0.0
         self._acknowledged_at: dict[int, float] = {}
         self._failed: set[int] = set()
         self._error: Exception | None = None
@@ -37,12 +39,13 @@ class Writer:
 
     def run(self, began_at: float, size: int, count: int | None, pause_s: float) -> None:
         """Sends values on a fixed schedule, so that a client that blocks does not hide its delay."""
+        self._began_at = began_at
+        self._pause_s = pause_s
         try:
             for number in itertools.islice(itertools.count(), count):
                 due_at = began_at + number * pause_s
                 if (early := due_at - self._clock()) > 0:
                     time.sleep(early)
-                self._due_at.append(due_at)
                 self._send(number % self._partitions, os.urandom(size), partial(self._on_outcome, number))
         except Exception as error:
             self._error = error
@@ -61,11 +64,15 @@ class Writer:
         return len(times), len(self._failed), max(times, default=None)
 
     def waits(self, since: float, until: float) -> list[float]:
-        """Returns the sorted waits of the values that were due in a period. An unacknowledged value waits until now."""
+        """Returns the sorted waits of a sensor's values that were due in a period.
+
+        An unacknowledged value waits until now, even if a blocked client has not taken the value yet.
+        """
         if self._error is not None:
             raise self._error
         now = self._clock()
-        due = [(number, at) for number, at in enumerate(self._due_at.copy()) if since <= at < until]
+        first, end = (math.ceil((at - self._began_at) / self._pause_s) for at in (since, until))
+        due = [(number, self._began_at + number * self._pause_s) for number in range(first, end)]
         return sorted(self._acknowledged_at.get(number, now) - at for number, at in due)
 
 

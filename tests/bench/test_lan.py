@@ -10,6 +10,7 @@ from bench.harness.results import Results, Row
 from bench.harness.worker import ROOT
 from bench.lan import cases, goals, page
 from bench.lan.in_sync import DropCounter
+from bench.lan.ledger import Ledger
 from bench.lan.writer import Writer
 from bench.report.pages import RESULTS
 from zbroker.testing import lan
@@ -27,6 +28,24 @@ def test_a_wait_counts_from_when_a_value_was_due_and_a_failed_value_waits_until_
     now[0] = 100
     assert writer.progress() == (3, 1, 12)
     assert writer.waits(since=1, until=4) == [5, 9, 98]
+
+
+def test_values_that_a_blocked_client_has_not_taken_wait_too():
+    seen = []
+    writer = Writer(lambda *_: seen.append(writer.waits(since=0, until=3)), 1, lambda: 10.0)
+    writer.run(0.0, size=1, count=3, pause_s=1.0)
+    assert seen[0] == [8, 9, 10]
+
+
+def test_a_doubled_record_does_not_make_up_for_a_missing_record():
+    ledger = Ledger(["group", "queue"])
+    first = ledger.on_send(0)
+    second = ledger.on_send(10)
+    for reader, number, now in (("group", first, 7), ("group", second, 12), ("queue", first, 1), ("queue", first, 2)):
+        ledger.on_arrival(reader, number, now)
+    assert ledger.balance(since=0) == (1, 1, 7)
+    ledger.on_arrival("queue", second, 13)
+    assert ledger.balance(since=10) == (0, 1, 3)
 
 
 def test_each_drop_counts_once_and_a_move_is_no_drop():
@@ -50,6 +69,9 @@ def test_each_drop_counts_once_and_a_move_is_no_drop():
         ("throughput", cases.BYTES, [3.5], "at most 3.4: **missed**"),
         ("import", cases.SHARE, [70], ""),
         ("move", cases.DROPS, [0, 0, 1], "0: **missed**"),
+        ("growth", cases.GAIN, [160, 169, 200], "at least 170: **missed**"),
+        ("shrinking", cases.LOST, [0, 0, 1], "0: **missed**"),
+        ("shrinking", cases.DOUBLED, [0, 0, 1], "0: **missed**"),
     ],
 )
 def test_goals(case, metric, values, verdict):

@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 
 from bench.harness.load import LoadArgs
 from bench.lan.writer import REPLICAS, Send, serve
-from zbroker import Admin, Producer
+from zbroker import Admin, Consumer, Producer
 
 
 def open_sender(args: LoadArgs) -> Send:
@@ -23,6 +23,7 @@ class Administrator:
     """The requests of `bench.lan.clusters`."""
 
     def __init__(self, args: LoadArgs) -> None:
+        self._servers = args.servers
         self._admin = Admin(args.servers, 30, key="")
 
     def count_nodes(self) -> int:
@@ -40,6 +41,12 @@ class Administrator:
         for number in range(partitions):
             nodes = [f"n{replica_set + 1 + (number + place) % REPLICAS}" for place in range(REPLICAS)]
             self._admin.move_partitions(topic, number, nodes)
+
+    def read_back(self, topic: str) -> tuple[int, int]:
+        """Reads a whole topic. Returns how many records it has, and how many different values."""
+        with Consumer(self._servers, topic, start="earliest", until_end=True, key="") as consumer:
+            values = [hash(record.value) for record in consumer]
+        return len(values), len(set(values))
 
     def describe(self, topics: list[str]) -> dict[str, tuple[Sequence[str], Sequence[str]]]:
         """Returns the replicas and the in-sync replicas of each partition."""
