@@ -17,6 +17,9 @@ LOCALHOST = "localhost"
 Machines = Mapping[str, str]
 """Each node's machine, by node name. A machine has the name of its first node."""
 
+SEVERAL_NODES = "To run several nodes, use `zbroker dev --nodes 3` on one machine, or the files in configs/lan on three"
+"""Ends the errors that people meet when they guess how to start a second node."""
+
 
 def plain_host(host: str) -> str:
     """Returns a host in its usual spelling. All loopback addresses become `localhost`.

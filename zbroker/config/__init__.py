@@ -29,7 +29,7 @@ from zbroker.config.services import ServiceConfig, read_dev_services, read_servi
 from zbroker.config.yaml import YamlValue
 from zbroker.errors import InvalidSetting
 from zbroker.kafka_shared.settings import FETCH_COMPRESSIONS, GatewaySettings, default_advertised
-from zbroker.machines import first_voters, group_by_host, plain_host
+from zbroker.machines import SEVERAL_NODES, first_voters, group_by_host, plain_host
 from zbroker.mqtt_shared.routes import Route, routes_text
 from zbroker.mqtt_shared.settings import MqttSettings
 from zbroker.protocol.frame_size import DEFAULT_FRAME, DEFAULT_MEMORY, FRAME_MAX, FRAME_OVERHEAD, default_frame
@@ -242,7 +242,8 @@ def _config(root: YamlValue) -> Config:
     node = fields["node"].string("the name of one of the cluster's nodes")
     names = [member.name for member in cluster.nodes]
     if node not in names:
-        fields["node"].fail(f"node {node!r} is not among the cluster's nodes{topics.did_you_mean(node, names)}")
+        advice = topics.did_you_mean(node, names) if len(names) > 1 else f", expected {names[0]!r}. {SEVERAL_NODES}"
+        fields["node"].fail(f"node {node!r} is not among the cluster's nodes{advice}")
     hosts = _http_hosts(fields["http_hosts"]) if "http_hosts" in fields else ()
     data, warning = paths.data_folder(fields["data"])
     config = Config(node=node, data=data, cluster=cluster, http_hosts=hosts, limits=limits, warning=warning)

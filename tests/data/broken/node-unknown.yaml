@@ -5,3 +5,4 @@ cluster:
   name: lab
   nodes:
     node1: 127.0.0.1:5550
+    other: 127.0.0.1:5560

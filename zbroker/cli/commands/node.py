@@ -50,6 +50,7 @@ from zbroker.cli.http_options import WEB_PORT
 from zbroker.cli.parsing import LocalPath, WholeNumber
 from zbroker.cli.terminal import print_error, print_info
 from zbroker.errors import ConfigError
+from zbroker.machines import SEVERAL_NODES
 from zbroker.node import development
 
 if TYPE_CHECKING:
@@ -110,7 +111,14 @@ def run(config: Path, log_format: LogFormat, log_level: str, stop_with_stdin: bo
     _write_stderr_by_thread()
     if stop_with_stdin:
         watch_parent(terminate_self)
-    return _run_node(load(config), log_format, log_level, config)
+    try:
+        loaded = load(config)
+    except ConfigError as error:
+        if os.path.exists(config):
+            raise
+        advice = f"`zbroker config init` writes a file for one node. {SEVERAL_NODES}"
+        raise ConfigError(f"{error}; {advice}", **error.details) from None
+    return _run_node(loaded, log_format, log_level, config)
 
 
 @click.command(

@@ -22,6 +22,7 @@ from zbroker.broker.interfaces import ReportEvent
 from zbroker.errors import DataFolderError, ZBrokerError
 from zbroker.log import inventory
 from zbroker.log.storage import ReadFailed, without_bad_blocks
+from zbroker.machines import SEVERAL_NODES
 from zbroker.metadata.rollback_protection import next_token
 from zbroker.node.disk import data_folder_info
 from zbroker.node.disk.data_folder_info import FORMAT, IDENTITY, JOURNAL_FORMAT, LOCK, PARTIAL, Identity
@@ -116,7 +117,7 @@ class DataFolder:
             owner = system.pread(self._lock, 20, 0).decode(errors="replace").strip() or "unknown"
             raise DataFolderError(
                 f"the data folder {self.path} is in use by another node (process {owner}); stop that node, or name "
-                "another folder with `data:`"
+                f"another folder with `data:`. {SEVERAL_NODES}"
             ) from None
         if not self._owns_lock():
             raise DataFolderError(

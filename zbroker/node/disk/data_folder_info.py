@@ -14,6 +14,7 @@ from zbroker._util.folder_check import describe_contents
 from zbroker.broker.partitions.partition import TOPICS_FOLDER
 from zbroker.errors import DataFolderError, ZBrokerError
 from zbroker.log import checkpoint, durable_file, file_names
+from zbroker.machines import SEVERAL_NODES
 from zbroker.metadata.bootstrap import FOLDER as METADATA_FOLDER
 from zbroker.metadata.bootstrap import NAME as CLUSTER_ID
 from zbroker.metadata.bootstrap import LoadClusterIdentity
@@ -99,7 +100,7 @@ def read_identity(folder: Path, node: str) -> Identity | None:
     if known.node != node:
         raise DataFolderError(
             f"the data folder {folder} belongs to node {known.node!r}, not to {node!r}; "
-            "name another folder with `data:`"
+            f"name another folder with `data:`. {SEVERAL_NODES}"
         )
     return known
 

@@ -25,6 +25,7 @@ from zbroker._util import listening
 from zbroker._util.dns import is_numeric
 from zbroker.config import Config, NodeConfig
 from zbroker.errors import AddressInUse, ConfigError
+from zbroker.machines import SEVERAL_NODES
 from zbroker.node.disk.data_folder_info import stays_open
 from zbroker.node.listeners import ephemeral_ports
 from zbroker.security.keys import KeyFile, read_cluster_key
@@ -135,4 +136,6 @@ def bind_error(host: str, port: int, reason: str | None, setting: Setting = "lis
     warning = ephemeral_ports.warning([port])
     if warning and is_local(host):
         remedy += f" ({warning})"
+    if setting == "listen" and is_local(host):
+        remedy += f". {SEVERAL_NODES}"
     return AddressInUse(f"{address} cannot be bound: {reason}; {remedy}", address=address)
