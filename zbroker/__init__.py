@@ -30,7 +30,10 @@ if TYPE_CHECKING:
         GroupSummary,
         JobDescription,
         MemberDescription,
+        MovePlan,
+        MoveProgress,
         NodeDescription,
+        NodeShare,
         OffsetChange,
         PartitionDescription,
         ProducerDescription,
@@ -147,7 +150,10 @@ _MODULES = {
     "Job": "client.worker.job",
     "KeyValueTable": "client.table.table",
     "MemberDescription": "client.records",
+    "MovePlan": "client.records",
+    "MoveProgress": "client.records",
     "NodeDescription": "client.records",
+    "NodeShare": "client.records",
     "OffsetChange": "client.records",
     "PartitionDescription": "client.records",
     "Producer": "client.producer.producer",
@@ -199,6 +205,7 @@ __all__ = [
 __all__ += ["AsyncQueueWorker", "Job", "QueueWorker", "job_headers"]
 __all__ += ["AsyncTransaction", "ProducerDescription", "Transaction", "TransactionDescription"]
 __all__ += ["ServiceDescription", "TableLock"]
+__all__ += ["MovePlan", "MoveProgress", "NodeShare"]
 __all__ += ["query", "to_pandas"]
 
 # generated: error_exports

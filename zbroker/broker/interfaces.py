@@ -176,6 +176,8 @@ class BrokerSettings(msgspec.Struct, frozen=True, kw_only=True):
     """The host and base port that clients are told instead."""
     kafka: str = ""
     """`HOST:PORT` of this node's gateway for Kafka's clients, or empty."""
+    mqtt: tuple[tuple[str, int], ...] = ()
+    """The hosts and ports that this node's MQTT server listens on."""
     voters: tuple[str, ...]
     file: Mapping[str, str] = {}
     """What this node's configuration says of the cluster as a whole; see `zbroker.metadata.cluster_settings`."""

@@ -112,6 +112,56 @@ class NodeDescription(msgspec.Struct, frozen=True):
     """Seconds until the disk is full at the present rate; None if it is not filling up."""
     feature_level: int | None = None
     """The newest feature level that the node supports."""
+    leaving: bool = False
+    """Whether the node is being removed from the cluster."""
+
+
+class NodeShare(msgspec.Struct, frozen=True):
+    """What a node keeps, including internal topics."""
+
+    partitions: int = 0
+    leaders: int = 0
+    """Of how many partitions the node is the preferred leader."""
+    size: int = 0
+    """The size of the partitions, in bytes."""
+
+
+class MovePlan(msgspec.Struct, frozen=True):
+    """The plan of `Admin.rebalance` or `Admin.remove_node`."""
+
+    partitions: int
+    """How many partitions get other replicas or another preferred leader."""
+    size: int
+    """The bytes to copy."""
+    before: dict[str, NodeShare]
+    """Each node's share without this plan. Moves that are running count as finished."""
+    after: dict[str, NodeShare]
+    voters: tuple[str, ...]
+    """The voters afterwards."""
+    services: tuple[str, ...] = ()
+    """The services that only the removed node has."""
+    mqtt_addresses: tuple[str, ...] | None = ()
+    """The MQTT addresses that only the removed node has; None if the node is down."""
+
+
+class MoveProgress(msgspec.Struct, frozen=True):
+    """What is left of all moves and removals, as returned by `Admin.moves`."""
+
+    partitions: int
+    """How many partitions are moving."""
+    bytes_left: int
+    """The bytes still to copy, as far as the nodes have answered."""
+    nodes: tuple[str, ...]
+    """All nodes of the cluster, including the nodes that are being removed."""
+    leaving: tuple[str, ...]
+    """The nodes that are being removed."""
+    waiting_for: dict[str, str]
+    """The nodes that hold up a move, each with the reason: `is down` or `has a full disk`."""
+
+    @property
+    def is_done(self) -> bool:
+        """Whether no partition is moving, and no node is being removed."""
+        return not self.partitions and not self.leaving
 
 
 class UnhealthyPartition(msgspec.Struct, frozen=True):

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import msgspec
 
+from zbroker.client.empty_nodes import rebalance_hint
 from zbroker.config.cluster_folders import RESOURCES, by_machine, unit_name
 from zbroker.deploy import survey, watch
 from zbroker.deploy.folder import Folder
@@ -237,7 +238,9 @@ class Deployment:
             if copy.last_exit:
                 self._terminal.warn(f"the service {copy.name} has exited; see `zbroker service describe {copy.name}`")
         for name in sorted(now.live_nodes - set(folder.nodes)):
-            self._terminal.warn(f"{name} is not in the folder, and keeps running; see `zbroker cluster forget-node -h`")
+            self._terminal.warn(f"{name} is not in the folder, and keeps running; run `zbroker cluster remove {name}`")
+        if now.cluster and (hint := rebalance_hint(now.cluster)):
+            self._terminal.say(f"{hint}.")
         if skipped := sorted(set(folder.nodes) - set(self._sessions)):
             self._terminal.warn(f"not deployed: {', '.join(skipped)}; deploy again without --node when you can")
         if now.cluster and (level := now.cluster.feature_level):

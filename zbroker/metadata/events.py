@@ -66,6 +66,9 @@ def _describe(
         case records.NodeDrained(node=node):
             what = "was drained" if record.drained else "may lead again"
             return "node_drained", node, f"{node} {what}{_new_leaders(batch)}"
+        case records.NodeLeaving(node=node):
+            what = "is being removed" if record.leaving else "stays: its removal was cancelled"
+            return "node_leaving", node, f"{node} {what}"
         case records.NodeSlowed(node=node, part=None):
             return "node_sound", node, f"{node} is no longer slower than the other nodes, and may lead again"
         case records.NodeSlowed(node=node, part=part):

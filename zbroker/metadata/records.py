@@ -235,6 +235,18 @@ class NodeDrained(msgspec.Struct, tag_field="kind", tag="node_drained", frozen=T
     drained: bool
 
 
+class NodeLeaving(msgspec.Struct, tag_field="kind", tag="node_leaving", frozen=True):
+    """A node is being removed: the controller forgets it once its replicas have moved. Or that was cancelled."""
+
+    node: str
+    leaving: bool
+
+    def applied_to(self, nodes: tuple[str, ...]) -> tuple[str, ...]:
+        """Returns the leaving nodes after this change."""
+        others = tuple(node for node in nodes if node != self.node)
+        return (*others, self.node) if self.leaving else others
+
+
 SlowPart = Literal["link", "disk"]
 
 
@@ -376,6 +388,7 @@ MetadataRecord = (
     | FeatureLevelRaised
     | ReplicasChanged
     | NodeDrained
+    | NodeLeaving
     | NodeSlowed
     | VotersChanged
     | VoterReplacementChanged

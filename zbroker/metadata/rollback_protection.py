@@ -47,7 +47,7 @@ ABANDONED = 1 << 62
 """The token of disks that were given up after a quorum loss. No disk has it, so these disks are refused for ever."""
 
 FORGOTTEN = ABANDONED + 1
-"""The same for the disks of nodes that were removed with `zbroker cluster forget-node`."""
+"""The same for the disks of nodes that were removed with `zbroker cluster remove` or `forget-node`."""
 
 _decode = msgspec.msgpack.Decoder(tuple[int, ...]).decode
 _encode = msgspec.msgpack.Encoder().encode
@@ -222,8 +222,8 @@ def rollback_error(node: str, tokens: Sequence[int], known: int) -> DataFolderEr
         )
     if known == FORGOTTEN:
         return DataFolderError(
-            f"{node} was removed from the cluster, by `zbroker cluster forget-node {node}`. To have it back, start it "
-            "on an empty data folder"
+            f"{node} was removed from the cluster, by `zbroker cluster remove` or `forget-node`. To have it back, "
+            "start it on an empty data folder"
         )
     if is_rolled_back(tokens, known):
         return DataFolderError(

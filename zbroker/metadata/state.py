@@ -33,6 +33,7 @@ from zbroker.metadata.records import (
     NodeDrained,
     NodeFenced,
     NodeForgotten,
+    NodeLeaving,
     NodeRegistered,
     NodeSlowed,
     ProducerIdReserved,
@@ -176,6 +177,8 @@ class ClusterState:
         """The newest token of each disk, by disk id; see `rollback_protection`."""
         self.drained: dict[str, None] = {}
         """Drained nodes, which lead only partitions that no other node can lead."""
+        self.leaving: tuple[str, ...] = ()
+        """The nodes that are being removed. No partition's final placement has such a node."""
         self.slow_nodes: dict[str, SlowPart] = {}
         """What is slow, by node. These nodes lead only partitions that no sound node can lead."""
         self.topic_defaults: dict[str, str] | None = None
@@ -250,6 +253,8 @@ class ClusterState:
         """Why a node gets no new replicas, as the end of a sentence; None if it may get some."""
         if node not in self.nodes:
             return "is not a node of the cluster"
+        if node in self.leaving:
+            return "is being removed"
         if node in self.fenced:
             return f"is down ({self.fenced[node]})"
         return "is drained" if node in self.drained else None
@@ -316,6 +321,9 @@ class ClusterState:
                 if record.drained:
                     self.drained[record.node] = None
                 self.nodes_changed = True
+            case NodeLeaving():
+                self.leaving = record.applied_to(self.leaving)
+                self.nodes_changed = True
             case NodeSlowed():
                 self.slow_nodes.pop(record.node, None)
                 if record.part is not None:
@@ -376,6 +384,7 @@ class ClusterState:
         assert record.node not in self.voters, "who votes is not forgotten"
         for by_node in (self.nodes, self.fenced, self.drained, self.slow_nodes, self.removed_voters):
             by_node.pop(record.node, None)
+        self.leaving = tuple(node for node in self.leaving if node != record.node)
         self.nodes_changed = True
 
     def _feature_level_raised(self, record: FeatureLevelRaised) -> None:

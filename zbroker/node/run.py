@@ -296,6 +296,7 @@ def _broker_settings(config: Config, folder: DataFolder, key: KeyFile | None) ->
         voters=config.cluster.voters,
         advertised=own.advertised,
         kafka="" if config.kafka is None else str(config.kafka.advertised),
+        mqtt=() if config.mqtt is None else tuple((each.host, each.port) for each in config.mqtt.addresses),
         file=config.cluster.to_strings(),
         frame_max=config.limits.frame,
         memory_max=config.limits.memory,

@@ -133,6 +133,7 @@ class Node(msgspec.Struct, omit_defaults=True, kw_only=True):
     alive: Annotated[bool, Meta(description="whether the controller takes it to be up")] = True
     voter: Annotated[bool, Meta(description="whether it votes for the controller")] = False
     drained: Annotated[bool, Meta(description="leads nothing that another can lead")] = False
+    leaving: Annotated[bool, Meta(description="it is being removed from the cluster")] = False
     kafka: Annotated[str, Meta(description="`HOST:PORT` at which Kafka's clients reach its gateway, if any")] = ""
 
 
@@ -1310,6 +1311,53 @@ class ForgetNodeReply(Message, tag_field="op", tag="forget_node"):
     """The node is removed."""
 
 
+class ValidateMoves(Message, tag_field="op", tag="validate_moves"):
+    """Asks what a plan for `start_moves` has to go by, and whether a node can be removed. Changes nothing."""
+
+    remove: Annotated[str | None, Meta(description="the node to remove, if any")] = None
+
+
+class ValidateMovesReply(Message, tag_field="op", tag="validate_moves"):
+    """The metadata allow the removal. The client checks the disks."""
+
+    voters: Annotated[list[str], Meta(description="the voters after all removals")] = []
+    metadata_offset: Annotated[int, Meta(description="older metadata than these lack an acknowledged change")] = 0
+
+
+class Move(msgspec.Struct, kw_only=True):
+    """The move of one partition."""
+
+    topic_id: Annotated[str, Meta(description="the topic's id")]
+    partition: PartitionField
+    source: Annotated[list[str], Meta(description="its target, or else its replicas, when the plan was made")]
+    target: Annotated[list[str], Meta(description="its replicas afterwards, the preferred leader first")]
+
+
+class StartMoves(Message, tag_field="op", tag="start_moves"):
+    """Starts all of these moves, or none. The controller finishes them."""
+
+    moves: Annotated[list[Move], Meta(description="each partition at most once")] = []
+    remove: Annotated[str | None, Meta(description="a node to remove once its replicas have moved")] = None
+    request_id: RequestId = ""
+
+
+class StartMovesReply(Message, tag_field="op", tag="start_moves"):
+    """The moves have started."""
+
+
+class CancelMoves(Message, tag_field="op", tag="cancel_moves"):
+    """Returns moving partitions to their former replicas. Finished moves stay."""
+
+    node: Annotated[
+        str | None, Meta(description="the node whose removal ends; nil for all moves that no removal needs")
+    ] = None
+    request_id: RequestId = ""
+
+
+class CancelMovesReply(Message, tag_field="op", tag="cancel_moves"):
+    """The moves are cancelled."""
+
+
 class FinishUpgrade(Message, tag_field="op", tag="finish_upgrade"):
     """Raises the cluster's feature level to the newest level that the controller knows. Every node must know it."""
 
@@ -1474,6 +1522,8 @@ class StatusReply(Message, tag_field="op", tag="status"):
         list[Client] | None, Meta(description="all for an administrator, else the user's own; nil from an older node")
     ] = None
     slowed: Annotated[list[Slowed], Meta(description="in the last minute; others only for an administrator")] = []
+    copied: Annotated[int, Meta(description="with `logs`: bytes of its moving replicas that are not in sync")] = 0
+    mqtt: Annotated[list[tuple[str, int]], Meta(description="hosts and ports that its MQTT server listens on")] = []
 
 
 # Services ---
@@ -1747,7 +1797,7 @@ class ClusterChange(msgspec.Struct, omit_defaults=True, kw_only=True):
 Request = (
     Hello | Metadata | InitProducerId | Produce | RestoreRecords | Fetch | ListOffsets
     | CreateTopic | AlterTopic | DeleteTopic | ReassignPartitions | DrainNode | ForgetNode | ChangeVoters
-    | RecoverQuorum | AcceptLoss | FinishUpgrade
+    | RecoverQuorum | AcceptLoss | FinishUpgrade | ValidateMoves | StartMoves | CancelMoves
     | ValidateTopic | DeleteRecords | Stats | Status
     | FindCoordinator | GroupHeartbeat | CommitOffsets | FetchOffsets
     | DescribeGroup | ListGroups | DeleteGroup | DescribeUsers | AlterUsers
@@ -1760,7 +1810,7 @@ Reply = (
     | FetchReply | ListOffsetsReply
     | CreateTopicReply | AlterTopicReply | DeleteTopicReply | ReassignPartitionsReply
     | DrainNodeReply | ForgetNodeReply | ChangeVotersReply | RecoverQuorumReply | AcceptLossReply
-    | FinishUpgradeReply
+    | FinishUpgradeReply | ValidateMovesReply | StartMovesReply | CancelMovesReply
     | ValidateTopicReply | DeleteRecordsReply | StatsReply | StatusReply
     | FindCoordinatorReply | GroupHeartbeatReply | CommitOffsetsReply | FetchOffsetsReply
     | DescribeGroupReply | ListGroupsReply | DeleteGroupReply | DescribeUsersReply | AlterUsersReply

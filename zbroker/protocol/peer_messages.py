@@ -26,6 +26,7 @@ from zbroker.protocol.messages import (
     AcceptLoss,
     AlterTopic,
     AlterUsers,
+    CancelMoves,
     ChangeVoters,
     CreateTopic,
     DeclareQueue,
@@ -42,6 +43,7 @@ from zbroker.protocol.messages import (
     ListOffsetsReply,
     ReassignPartitions,
     ReserveProducerId,
+    StartMoves,
     StartService,
     StopService,
 )
@@ -576,7 +578,7 @@ ControllerRequest = (
     RegisterNode | RenewDiskToken | ChangeIsr | ReplaceLeader | ControlledShutdown | ReportLogEnds
     | AllocateProducerIds | ReadIndex | CreateInternalTopic | RaiseFeatureLevel
     | CreateTopic | AlterTopic | DeleteTopic | ReassignPartitions | DrainNode | ForgetNode | ChangeVoters | AcceptLoss
-    | FinishUpgrade | StopService | StartService | ReserveProducerId
+    | FinishUpgrade | StopService | StartService | ReserveProducerId | StartMoves | CancelMoves
     | AlterUsers | DeclareQueue | DeleteQueue
 )  # fmt: skip
 """Requests that only the controller decides, from nodes and from clients."""

@@ -32,6 +32,7 @@ from zbroker.metadata.controller import (
     log_comparison,
     node_removal,
     partition_leaders,
+    planned_moves,
     queues,
     reassignment,
     topic_alteration,
@@ -46,6 +47,7 @@ from zbroker.metadata.quorum import MetadataQuorum
 from zbroker.metadata.records import (
     LeaderChanged,
     MetadataRecord,
+    NodeForgotten,
     ProducerIdsAllocated,
     TopicDeleted,
     UncleanLeaderElected,
@@ -61,6 +63,7 @@ from zbroker.protocol.messages import (
     DeclareQueue,
     DeleteTopic,
     FinishUpgrade,
+    StartMoves,
 )
 from zbroker.protocol.peer_messages import (
     ControlledShutdown,
@@ -88,7 +91,7 @@ COMPARISON_MS = 1000
 """How often the controller looks for partitions that have waited long enough for a second replica."""
 SPEED_CHECK_MS = 1000
 TRANSFER_RETRY_MS = 30_000
-"""How often a slow controller asks a sound voter to take over. Nothing is decided during an attempt."""
+"""How often a slow or leaving controller asks another voter to take over. Nothing is decided during an attempt."""
 REPLACED_MS = 30_000
 """How long a node is down before one on another data folder and at another address takes its place."""
 
@@ -187,6 +190,7 @@ class ControllerService:
         refusal: ZBrokerError | None = None
         try:
             decided = self.decisions[type(request)](draft, node, request)
+            node_removal.check_no_replicas_return(draft, decided)
             if spares_reserve:
                 self._check_reserve(draft, decided)
             records = decided
@@ -382,20 +386,34 @@ class ControllerService:
         self._propose(draft, step)
 
     def _check_membership(self, draft: ClusterState, now: int) -> None:
-        """Goes by the nodes' files: adds a voter that they all name, and forgets nodes that none names any more."""
+        """Adds a voter that all nodes' files name, forgets nodes that no file names, and continues removals."""
         self._next_membership_check = now + MEMBERSHIP_CHECK_MS
         self._down_since = {node: self._down_since.get(node, now) for node in draft.fenced}
         files = {node: handshake.voters for node, handshake in self._peers.handshakes.items()}
         files[self._settings.node] = list(self._settings.voters)
         added = voters.add_configured_voter(draft, files, self._quorum.voter_set.disk_ids, self._quorum.caught_up_nodes)
-        forgotten = node_removal.forget_unconfigured_nodes(draft)
         for record in added:
             (voter,) = record.voters.keys() - draft.voters.keys()
             self._report("voter_added", voter=voter, voters=", ".join(sorted(record.voters)))
-        for each in forgotten:
-            self._report("node_forgotten", peer=each.node)
         self._propose(draft, added)
-        self._propose(draft, forgotten)
+        self._propose_removal(draft, node_removal.forget_unconfigured_nodes(draft))
+        self._continue_removals(draft, now)
+
+    def _continue_removals(self, draft: ClusterState, now: int) -> None:
+        """Does the next step of a removal. A leaving controller hands over first, which spares an election timeout."""
+        quorum = self._quorum
+        is_due = self._settings.node in draft.leaving and now >= self._next_transfer
+        if is_due and quorum.transfer_leadership(now, avoid={*draft.leaving, *draft.fenced}):
+            self._next_transfer = now + TRANSFER_RETRY_MS
+            return
+        step = node_removal.continue_removals(draft, quorum.voter_set.disk_ids, quorum.caught_up_nodes)
+        self._propose_removal(draft, step)
+
+    def _propose_removal(self, draft: ClusterState, records: Sequence[MetadataRecord]) -> None:
+        for record in records:
+            if isinstance(record, NodeForgotten):
+                self._report("node_forgotten", peer=record.node)
+        self._propose(draft, records)
 
     def _fence_unreachable(self) -> None:
         draft = self._draft
@@ -542,6 +560,12 @@ class ControllerService:
     def declare_queue(self, draft: ClusterState, _node: str, request: DeclareQueue) -> Sequence[MetadataRecord]:
         """A queue is made or changed."""
         return queues.declare_queue(draft, request, self._new_id)
+
+    def start_moves(self, draft: ClusterState, _node: str, request: StartMoves) -> Sequence[MetadataRecord]:
+        """Starts a plan's moves, unless a node would get too many partitions."""
+        records = planned_moves.start_moves(draft, request)
+        check_partition_limit(draft, records, self._settings.session_timeout)
+        return records
 
     def change_voters(self, draft: ClusterState, _node: str, request: ChangeVoters) -> Sequence[MetadataRecord]:
         """Changes the voters. What a link remembers of the disk of a node that is gone does not count."""

@@ -32,9 +32,9 @@ from zbroker.errors import (
     UnsupportedVersion,
     ZBrokerError,
 )
-from zbroker.metadata.controller import log_comparison, queues, unclean_recovery
+from zbroker.metadata.controller import log_comparison, node_removal, queues, unclean_recovery, voters
 from zbroker.metadata.controller.reassignment import count_leaderships
-from zbroker.metadata.controller.topic_lifecycle import find_topic
+from zbroker.metadata.controller.topic_lifecycle import all_partitions, find_topic
 from zbroker.metadata.quorum import MetadataQuorum
 from zbroker.metadata.records import NodeRegistered
 from zbroker.metadata.state import ClusterState, TopicState
@@ -61,6 +61,8 @@ ClusterChange = (
     | messages.DeleteQueue
     | messages.DrainNode
     | messages.ForgetNode
+    | messages.StartMoves
+    | messages.CancelMoves
     | messages.ChangeVoters
     | messages.FinishUpgrade
     | messages.StopService
@@ -180,6 +182,7 @@ class AdminHandler:
             disk_full=any(log.full for log in replica_manager.refused_logs),
             disk_free=self._disk_space.free, disk_full_in=self._disk_space.full_in,
             size=replica_manager.total_size() + self._quorum.replica.log.size,
+            copied=self._copied_bytes() if request.include_logs else 0, mqtt=list(self._settings.mqtt),
         )  # fmt: skip
         reply.slowed = self._authorizer.throttle.slowed(to.principal, now)
         if request.include_clients:
@@ -188,6 +191,16 @@ class AdminHandler:
             if each.leader is not None and each.leader.knows_end and may(to.principal, "read", each.topic):
                 reply.logs.setdefault(each.topic_id, []).append(log_stats(each, now))
         self._reply(to, reply)
+
+    def _copied_bytes(self) -> int:
+        """Returns the bytes that this node has of moving partitions with which it is not in sync yet."""
+        node = self._settings.node
+        copies = (
+            self._replica_manager.find(topic.topic_id, number)
+            for topic, number, partition in all_partitions(self._quorum.cluster_state)
+            if partition.target and node in partition.target and node not in partition.isr
+        )
+        return sum(copy.log.size for copy in copies if copy is not None)
 
     def stats(self, to: RequestContext, request: messages.Stats, now: int, wall: int) -> None:
         """Describes the logs of a topic's partitions that this node leads."""
@@ -342,6 +355,20 @@ class AdminHandler:
 
         self._ask_controller(to, request, changed, now)
 
+    def validate_moves(self, to: RequestContext, request: messages.ValidateMoves, now: int, _wall: int) -> None:
+        """Answers with what a plan has to go by. Unlike the moves themselves, this needs no feature level."""
+
+        def validate(_result: ControllerResult) -> messages.Reply:
+            state = self._quorum.cluster_state
+            leaving = list(state.leaving)
+            if request.remove is not None:
+                node_removal.check_removal(state, request.remove)
+                leaving.append(request.remove)
+            after = voters.voters_without(state, leaving)
+            return messages.ValidateMovesReply(voters=after, metadata_offset=self._quorum.version)
+
+        self._ask_controller(to, ReadIndex(), validate, now)
+
     def describe_users(self, to: RequestContext, _: messages.DescribeUsers, now: int, _wall: int) -> None:
         """Answers with the users, including every change that was acknowledged before."""
 
@@ -389,7 +416,7 @@ class AdminHandler:
             response: Response
             try:
                 response = make_reply(result) if result.error is None else result.error
-            except InternalError as error:
+            except (InternalError, InvalidRequest) as error:
                 response = error
             self._reply(to, response)
 
@@ -407,6 +434,10 @@ def _describe_change(state: ClusterState, request: ClusterChange, result: Contro
             return messages.DrainNodeReply(leading=count_leaderships(state, request.node))
         case messages.ForgetNode():
             return messages.ForgetNodeReply()
+        case messages.StartMoves():
+            return messages.StartMovesReply()
+        case messages.CancelMoves():
+            return messages.CancelMovesReply()
         case messages.StopService():
             return messages.StopServiceReply()
         case messages.StartService():
@@ -425,7 +456,7 @@ def _describe_node(state: ClusterState, node: NodeRegistered, rack: str | None, 
         name=node.node, host=host, port=port, rack=rack,
         internal_address=str(Address(node.host, node.port)) if node.advertised else "",
         alive=alive, voter=node.node in state.voters,
-        drained=node.node in state.drained, kafka=node.kafka,
+        drained=node.node in state.drained, leaving=node.node in state.leaving, kafka=node.kafka,
     )  # fmt: skip
 
 

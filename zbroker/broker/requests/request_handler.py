@@ -68,6 +68,7 @@ from zbroker.errors import (
 from zbroker.kafka_shared.configs import unpacked_limit
 from zbroker.metadata.controller import partition_leaders, unclean_recovery
 from zbroker.metadata.controller.node_removal import forget_node
+from zbroker.metadata.controller.planned_moves import cancel_moves
 from zbroker.metadata.controller.queues import delete_queue
 from zbroker.metadata.controller.reassignment import drain_node, reassign_partitions
 from zbroker.metadata.controller.service_stops import stop_or_start
@@ -238,6 +239,11 @@ class RequestHandler:
             ),
             messages.ForgetNode: Api(
                 "admin", admin.change_cluster, lambda state, _, request: forget_node(state, request.node)
+            ),
+            messages.ValidateMoves: Api("admin", admin.validate_moves),
+            messages.StartMoves: Api("admin", admin.change_cluster, controller.start_moves),
+            messages.CancelMoves: Api(
+                "admin", admin.change_cluster, lambda state, _, request: cancel_moves(state, request)
             ),
             messages.ChangeVoters: Api("admin", admin.change_cluster, controller.change_voters),
             messages.FinishUpgrade: Api("admin", admin.change_cluster, controller.finish_upgrade),

@@ -15,6 +15,7 @@ import click
 
 from zbroker.cli.commands.cluster_deploy import deploy
 from zbroker.cli.commands.cluster_init import init
+from zbroker.cli.commands.cluster_moves import rebalance, remove
 from zbroker.cli.errors import CommandGroup, error_sentence
 from zbroker.cli.formatting import (
     align_facts,
@@ -31,6 +32,7 @@ from zbroker.cli.help import epilog
 from zbroker.cli.parsing import SECONDS, NodeName, check_exclusive, json_option, watch_option, with_admin
 from zbroker.cli.terminal import on_terminal, print_info, print_json, print_json_line, print_table, watch
 from zbroker.client.causes import group_by_cause, needs_services
+from zbroker.client.empty_nodes import rebalance_hint
 from zbroker.client.reachability import down_nodes, unreachable_nodes
 from zbroker.errors import InvalidRequest, ZBrokerError
 from zbroker.formats.times import now_ms
@@ -64,6 +66,8 @@ def cluster() -> None:
 
 cluster.add_command(init)
 cluster.add_command(deploy)
+cluster.add_command(rebalance)
+cluster.add_command(remove)
 
 
 # Status -------------------------------------------------------------------------------------------
@@ -251,6 +255,7 @@ def _cluster_facts(found: ClusterDescription) -> list[tuple[str, str]]:
         ("under-replicated", _count_partitions(found, lambda part: part.under_replicated) or "0 partitions"),
         ("without leader", _count_partitions(found, lambda part: part.leader is None)),
         ("moving", _count_partitions(found, lambda part: part.moving)),
+        ("balance", rebalance_hint(found)),
         ("unclean election", _count_partitions(found, lambda part: part.unclean)),
         ("disk full", ", ".join(node.name for node in nodes if node.disk_full)),
     ]
@@ -312,6 +317,7 @@ def _node_row(node: NodeDescription, controls: bool, *, is_down: bool) -> list[s
 
     state = ["down" if is_down else "up"]
     state += ["drained"] if node.drained else []
+    state += ["leaving"] if node.leaving else []
     state += ["disk full"] if node.disk_full else []
     return [
         node.name,
@@ -459,7 +465,9 @@ def finish_upgrade(admin: Admin) -> None:
 @click.argument("node", type=NodeName())
 @with_admin
 def forget_node(admin: Admin, node: str) -> None:
-    """Remove a node from the cluster permanently.
+    """Forget a stopped node that keeps nothing.
+
+    This is the last step of `zbroker cluster remove`, which does the other steps too.
 
     The node must be down, keep no partitions (see `zbroker topic move`) and not vote (see `zbroker cluster
     remove-voter`). Its data folder cannot be used any more, but the node can join again with an empty folder. A node

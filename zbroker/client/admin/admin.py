@@ -17,6 +17,7 @@ from typing import Any, Self, cast
 
 from zbroker.client.admin import (
     group_operations,
+    move_operations,
     operations,
     overview_operations,
     queue_operations,
@@ -41,6 +42,8 @@ from zbroker.client.records import (
     GroupDescription,
     GroupSummary,
     JobDescription,
+    MovePlan,
+    MoveProgress,
     OffsetChange,
     ProducerDescription,
     QueueDescription,
@@ -408,6 +411,49 @@ class Admin(BaseAdmin):
             UnsupportedVersion: a node is down or runs an older version; the error names it.
         """
         return self._run(operations.finish_upgrade())
+
+    def rebalance(self, *, dry_run: bool = False) -> MovePlan:
+        """Starts to spread all topics evenly over the nodes, and returns the plan.
+
+        The cluster finishes the moves by itself. `moves` shows the progress.
+
+        Args:
+            dry_run: only return the plan.
+
+        Raises:
+            InvalidRequest: a node is down, or a disk is too small; the error says what to change.
+        """
+        return self._run(move_operations.rebalance(dry_run), timeout_each_step=True)
+
+    def remove_node(self, node: str, *, dry_run: bool = False) -> MovePlan:
+        """Starts to remove a living or dead node, and returns the plan.
+
+        The cluster moves the node's replicas, hands over its vote, and forgets the node. A living node then stops, and
+        can join again only with an empty data folder. `moves` shows the progress.
+
+        Args:
+            dry_run: only return the plan.
+
+        Raises:
+            InvalidRequest: the remaining nodes, disks or voters would not suffice, or the node may have the only copy
+                of committed records; the error says what to change.
+        """
+        return self._run(move_operations.remove_node(node, dry_run), timeout_each_step=True)
+
+    def moves(self) -> MoveProgress:
+        """Returns what is left of all moves of partitions and removals of nodes."""
+        return self._run(move_operations.moves())
+
+    def cancel_moves(self, node: str | None = None) -> None:
+        """Returns moving partitions to their former replicas. Partitions that have moved stay where they are.
+
+        Args:
+            node: the node whose removal is cancelled. None cancels all moves that no removal needs.
+
+        Raises:
+            InvalidRequest: the node does not exist, or has been removed already.
+        """
+        return self._run(move_operations.cancel_moves(node))
 
     def forget_node(self, node: str) -> None:
         """Removes a node from the cluster permanently.

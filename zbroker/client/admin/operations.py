@@ -257,7 +257,7 @@ def cluster_description(reply: messages.MetadataReply, statuses: Mapping[str, Re
         nodes.append(
             NodeDescription(
                 node.name, node.host, node.port, own=node.internal_address or None, rack=node.rack, alive=node.alive,
-                voter=node.voter, drained=node.drained, **known,
+                voter=node.voter, drained=node.drained, leaving=node.leaving, **known,
             )
         )  # fmt: skip
     levels = [one.cluster_feature_level for one in statuses.values() if isinstance(one, messages.StatusReply)]

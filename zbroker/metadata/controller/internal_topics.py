@@ -56,6 +56,22 @@ def add_replicas(state: ClusterState) -> list[MetadataRecord]:
     ]
 
 
+def limit_replicas(state: ClusterState, nodes: int) -> list[MetadataRecord]:
+    """Lowers the settings of internal topics that have more replicas than nodes will remain."""
+    return [
+        _lower_settings(topic, nodes)
+        for name in SETTINGS
+        if (topic := state.topic_by_name(name)) is not None and topic.settings.replicas > nodes
+    ]
+
+
+def _lower_settings(topic: TopicState, replicas: int) -> TopicAltered:
+    min_insync = min(topic.settings.min_insync, replicas)
+    settings = msgspec.structs.replace(topic.settings, replicas=replicas, min_insync=min_insync)
+    pending = min(topic.pending_min_insync, replicas)
+    return TopicAltered(topic.topic_id, settings, pending_min_insync=pending if pending > min_insync else 0)
+
+
 def remove_node(state: ClusterState, node: str) -> list[MetadataRecord]:
     """Removes a node that is down from the replicas of internal topics. Other nodes take its place if there are any.
 

@@ -1,20 +1,123 @@
 """The controller's decisions to remove nodes from the cluster.
 
-A node can be removed once nothing depends on it: it is down, has no replicas and is not a voter. If an operator removes
-it by command, the cluster refuses its data folder from then on. So a machine that was taken out does not join again
-when somebody switches it on. Every function is pure, as in `topic_lifecycle`.
+A node is forgotten once nothing depends on it: it has no replicas and is not a voter. `zbroker cluster remove` marks a
+node as leaving and starts its moves (`planned_moves`). Any controller then finds the next step in the metadata. The vote
+goes last, so that a cancelled removal leaves the voters as they were.
+
+If an operator removes a node by command, the cluster refuses its data folder from then on. So a machine that was taken
+out does not join again when somebody switches it on. Every function is pure, as in `topic_lifecycle`.
 """
 
 from __future__ import annotations
 
+import contextlib
+from collections.abc import Collection, Iterator, Mapping, Sequence
+
 from zbroker._util.text import command_line
-from zbroker.errors import InvalidRequest
+from zbroker.errors import InvalidRequest, NotEnoughReplicas
 from zbroker.metadata.cluster_settings import NODES
-from zbroker.metadata.controller import internal_topics
-from zbroker.metadata.records import DiskTokenRenewed, MetadataRecord, NodeForgotten
+from zbroker.metadata.controller import internal_topics, voters
+from zbroker.metadata.controller.topic_lifecycle import all_partitions
+from zbroker.metadata.records import (
+    DiskTokenRenewed,
+    MetadataRecord,
+    NodeForgotten,
+    NodeLeaving,
+    ReplicasChanged,
+    TopicAltered,
+    TopicCreated,
+)
 from zbroker.metadata.rollback_protection import ABANDONED, FORGOTTEN
 from zbroker.metadata.state import ClusterState
+from zbroker.replication.high_watermark import is_majority
 from zbroker.topics import is_internal
+
+MAX_NAMES_SHOWN = 20
+
+
+def check_known(state: ClusterState, node: str) -> None:
+    """Raises `InvalidRequest` unless the cluster has this node."""
+    if node not in state.nodes:
+        raise InvalidRequest(f"there is no node {node[:100]!r}; the cluster has {', '.join(sorted(state.nodes))}")
+
+
+def check_removal(state: ClusterState, node: str) -> None:
+    """Checks that the cluster can do without a node, and without the nodes that are leaving already.
+
+    Raises:
+        InvalidRequest: it cannot; the sentence says what to change.
+    """
+    check_known(state, node)
+    for obstacle in _obstacles(state, node):
+        raise InvalidRequest(f"{node} cannot be removed: {obstacle}")
+
+
+def _obstacles(state: ClusterState, node: str) -> Iterator[str]:
+    leaving = [*state.leaving, node]
+    remaining = len(state.nodes.keys() - leaving)
+    if not remaining:
+        yield "no node would remain. Add a node first"
+    for topic, number, partition in all_partitions(state):
+        if partition.leader is None and node in partition.replicas:
+            yield (
+                f"{topic.name}/{number} has no leader, so {node} may have the only copy of committed records. Start "
+                f"the nodes that `{command_line('topic describe', topic.name)}` waits for. If their disks are lost, "
+                "see `zbroker topic accept-loss --help`"
+            )
+    too_wide = [topic.name for topic in state.topics.values() if topic.settings.replicas > remaining]
+    if names := sorted(name for name in too_wide if not is_internal(name)):
+        command = command_line("topic alter", *names[:MAX_NAMES_SHOWN], replicas=remaining)
+        more = f", and so for {len(names) - MAX_NAMES_SHOWN:,} more topics" if len(names) > MAX_NAMES_SHOWN else ""
+        yield f"topics would have more replicas than there are nodes. Add a node, or run `{command}`{more}"
+    if node in state.voters and state.replacing_voter is not None:
+        yield f"the voter {state.replacing_voter} is being replaced. Start it on its new disk, or remove it first"
+    after = voters.voters_without(state, leaving)
+    if not is_majority(list(filter(state.is_up, after)), after):
+        down = [each for each in after or sorted(state.nodes) if not state.is_up(each)]
+        yield f"too few voters would be up to elect a controller. First start or remove {', '.join(down)}"
+
+
+def check_no_replicas_return(state: ClusterState, records: Sequence[MetadataRecord]) -> None:
+    """Raises `InvalidRequest` if a decision places a replica on a leaving node, whose removal would then never end."""
+    for node in state.leaving:
+        if NodeLeaving(node, False) in records:
+            continue
+        if any(node in replicas for record in records for replicas in _final_replicas(record)):
+            raise InvalidRequest(
+                f"{node} is being removed, and takes no replicas: choose other nodes or fewer replicas, or run "
+                f"`zbroker cluster remove {node} --cancel`"
+            )
+
+
+def _final_replicas(record: MetadataRecord) -> Sequence[Sequence[str]]:
+    match record:
+        case TopicCreated():
+            return record.replicas
+        case TopicAltered():
+            return record.added_replicas
+        case ReplicasChanged():
+            return [record.target or record.replicas]
+    return ()
+
+
+def continue_removals(
+    state: ClusterState, disks: Mapping[str, str], caught_up: Collection[str]
+) -> list[MetadataRecord]:
+    """Does the next step for one leaving node whose replicas have moved. The controller calls this regularly.
+
+    Args:
+        disks, caught_up: as for `voters.change_voters`.
+    """
+    if not caught_up:
+        return []  # until a change of the voters is committed, the former voter may be needed again
+    for node in state.leaving:
+        if any(node in placement.present for placement in state.placements):
+            continue
+        if node not in state.voters and node != state.replacing_voter:
+            return _forget_with_disk(state, node)
+        if records := voters.hand_over_vote(state, node, disks, caught_up):
+            return records
+    return []
 
 
 def forget_node(state: ClusterState, node: str) -> list[MetadataRecord]:
@@ -23,9 +126,7 @@ def forget_node(state: ClusterState, node: str) -> list[MetadataRecord]:
     Raises:
         InvalidRequest: the cluster still needs the node, or does not know it; the sentence says what to do first.
     """
-    known = state.nodes.get(node)
-    if known is None:
-        raise InvalidRequest(f"there is no node {node!r}; the cluster has {', '.join(sorted(state.nodes))}")
+    check_known(state, node)
     if state.is_up(node):
         raise InvalidRequest(f"{node} is up: stop it first")
     if node in state.voters or state.replacing_voter == node:
@@ -35,9 +136,14 @@ def forget_node(state: ClusterState, node: str) -> list[MetadataRecord]:
         commands = " and ".join(f"`{_move_command(state, name, node)}`" for name in topics[:3])
         more = f", and so for {len(topics) - 3} more topics" if len(topics) > 3 else ""
         raise InvalidRequest(f"{node} keeps replicas of topics: {commands}{more} first")
+    return [*internal_topics.remove_node(state, node), *_forget_with_disk(state, node)]
+
+
+def _forget_with_disk(state: ClusterState, node: str) -> list[MetadataRecord]:
+    disk_id = state.nodes[node].disk_id
     # The metadata's version counts abandoned disks. If it fell, running clients would take no metadata any more.
-    token = ABANDONED if state.disk_tokens.get(known.disk_id) == ABANDONED else FORGOTTEN
-    return [*internal_topics.remove_node(state, node), DiskTokenRenewed(known.disk_id, token), NodeForgotten(node)]
+    token = ABANDONED if state.disk_tokens.get(disk_id) == ABANDONED else FORGOTTEN
+    return [DiskTokenRenewed(disk_id, token), NodeForgotten(node)]
 
 
 def _move_command(state: ClusterState, name: str, node: str) -> str:
@@ -49,21 +155,17 @@ def _move_command(state: ClusterState, name: str, node: str) -> str:
     return command_line("topic move", name, to=",".join(others))
 
 
-def forget_unconfigured_nodes(state: ClusterState) -> list[NodeForgotten]:
-    """Removes nodes that no other node's file names any more, if nothing depends on them.
+def forget_unconfigured_nodes(state: ClusterState) -> list[MetadataRecord]:
+    """Removes the next node that no running node's file names any more, if `forget_node` would remove it.
 
     The controller calls this regularly. Such a node can join again, since its own file still names it.
     """
-    down = [node for node in state.nodes if not state.is_up(node)]
-    if not down:
-        return []
-    files = [known.cluster_settings for node, known in state.nodes.items() if node not in down]
-    return [
-        NodeForgotten(node)
-        for node in down
-        if all(file and f"{NODES}{node}" not in file for file in files)
-        if node not in state.voters and node != state.replacing_voter and not topics_on(state, node)
-    ]
+    files = [known.cluster_settings for node, known in state.nodes.items() if state.is_up(node)]
+    for node in state.fenced:
+        if node not in state.leaving and all(file and f"{NODES}{node}" not in file for file in files):
+            with contextlib.suppress(InvalidRequest, NotEnoughReplicas):
+                return [record for record in forget_node(state, node) if not isinstance(record, DiskTokenRenewed)]
+    return []
 
 
 def topics_on(state: ClusterState, node: str) -> list[str]:

@@ -91,16 +91,26 @@ def _spread(
 def start_reassignment(
     topic: TopicState, number: int, partition: PartitionState, target: list[str]
 ) -> list[MetadataRecord]:
-    """The first step: adds the new replicas. New replicas of an earlier move that were never in sync are dropped."""
+    """Adds the new replicas after the old replicas, which is the first step of a move."""
     if target == (partition.target or partition.replicas):
         return []
-    staying = [
-        node
-        for node in partition.replicas
-        if partition.target is None or node in partition.isr or node in partition.last_known_isr or node in target
-    ]
+    needed = {*target, *needed_replicas(topic, partition)}
+    staying = [node for node in partition.replicas if node in needed]
     replicas = staying + [node for node in target if node not in staying]
     return [ReplicasChanged(topic.topic_id, number, replicas, target)]
+
+
+def former_replicas(topic: TopicState, partition: PartitionState) -> list[str]:
+    """Returns the replicas that a moving partition had before its move."""
+    return partition.replicas[: topic.settings.replicas]
+
+
+def needed_replicas(topic: TopicState, partition: PartitionState) -> list[str]:
+    """Returns the replicas that only the end of a move may delete: all but the unfinished copies of a living leader."""
+    if partition.target is None or partition.leader is None:
+        return partition.replicas
+    needed = {*former_replicas(topic, partition), *partition.isr, *partition.elr, *partition.last_known_isr}
+    return [node for node in partition.replicas if node in needed]
 
 
 def finish_reassignments(state: ClusterState) -> list[MetadataRecord]:

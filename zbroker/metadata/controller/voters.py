@@ -8,7 +8,7 @@ progress, so a new controller can continue. Each change must be committed before
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 
 from zbroker.errors import InvalidRequest, NotReady
 from zbroker.machines import spare_voter_machines
@@ -115,7 +115,8 @@ def missing_voters(state: ClusterState, named: Collection[str]) -> list[str]:
     Args:
         named: the voters in the files.
     """
-    missing = [node for node in named if node not in state.voters and node not in state.removed_voters]
+    excluded = {*state.voters, *state.removed_voters, *state.leaving}
+    missing = [node for node in named if node not in excluded]
     now = len(state.voters)
     if (now + len(missing) - 1) // 2 <= (now - 1) // 2:
         return []
@@ -148,6 +149,52 @@ def add_configured_voter(
     if not {*missing, *state.voters} <= set(caught_up):
         return []
     return [VotersChanged({**state.voters, missing[0]: disks[missing[0]]})]
+
+
+def voters_without(state: ClusterState, leaving: Sequence[str]) -> list[str]:
+    """Returns the voters once the leaving nodes have handed over their votes."""
+    voters = set(state.voters)
+    for node in leaving:
+        if node in voters and (successor := _successor(state, voters, node, leaving)):
+            voters.add(successor)
+        voters.discard(node)
+    return sorted(voters)
+
+
+def hand_over_vote(
+    state: ClusterState, node: str, disks: Mapping[str, str], caught_up: Collection[str]
+) -> list[MetadataRecord]:
+    """Adds a leaving voter's successor, or else removes the voter. Returns no records if that has to wait.
+
+    Args:
+        disks, caught_up: as for `change_voters`.
+    """
+    successor = _successor(state, state.voters, node, state.leaving)
+    request = ChangeVoters(node=successor, action="add") if successor else ChangeVoters(node=node, action="remove")
+    try:
+        return change_voters(state, request, disks, caught_up)
+    except (InvalidRequest, NotReady):
+        return []
+
+
+def _successor(state: ClusterState, voters: Collection[str], node: str, leaving: Collection[str]) -> str | None:
+    """Returns the node that gets a voter's vote: on a machine without another voter, and in the same rack if possible.
+
+    An even number of voters survives no more failures than one voter fewer, so it needs no successor. That also tells a
+    new controller that the successor has been added.
+    """
+    if node not in voters or len(voters) % 2 == 0:
+        return None
+    machines, racks = state.machines(), state.racks()
+    taken = {machines.get(voter) for voter in voters if voter != node}
+    candidates = [
+        each for each in state.nodes if state.is_up(each) and each not in leaving and machines[each] not in taken
+    ]
+
+    def order(each: str) -> tuple[bool, bool, int, str]:
+        return racks[each] != racks[node], each in state.removed_voters, state.leader_rank(each), each
+
+    return min(candidates, key=order, default=None)
 
 
 def _without(voters: Mapping[str, str], node: str) -> dict[str, str]:

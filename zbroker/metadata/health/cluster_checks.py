@@ -89,7 +89,9 @@ def nodes_down(facts: ClusterFacts) -> Iterator[Problem]:
             continue  # it is back on another disk, and reports itself what it waits for
         address = Address(state.nodes[node].host, state.nodes[node].port)
         sentence = f"{node} is down: {WHY_DOWN.get(reason, reason)} ({address})"
-        if reason == "stalled":
+        if node in state.leaving:
+            yield Problem(node, f"{sentence}. It is being removed", f"zbroker cluster remove {node} --wait")
+        elif reason == "stalled":
             yield Problem(node, f"{sentence}. The node comes back by itself once its disk works")
         elif node in state.voters or topics_on(state, node):
             yield Problem(node, f"{sentence}. Start it{_below_min_insync(state, node)}")

@@ -60,6 +60,7 @@ class SnapshotState(msgspec.Struct, forbid_unknown_fields=True, omit_defaults=Tr
     stopped_services: tuple[str, ...] = ()
     reserved_producer_id: int | None = None
     slow_nodes: dict[str, SlowPart] = {}
+    leaving: tuple[str, ...] = ()
 
 
 class Snapshot(msgspec.Struct, frozen=True):

@@ -1,0 +1,95 @@
+"""The admin client's operations that rebalance a cluster and remove nodes. `move_plans` makes their decisions."""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from zbroker.client.admin import move_plans, service_operations
+from zbroker.client.admin.move_plans import Survey
+from zbroker.client.admin.operations import Operation, ask, new_request_id, optional_request
+from zbroker.client.network.request_size import split_list
+from zbroker.client.records import MovePlan, MoveProgress
+from zbroker.errors import InvalidRequest, NotReady
+from zbroker.protocol import messages
+
+ATTEMPTS = 10
+PAUSE_S = 0.3
+STATUS_TIMEOUT_S = 3.0
+"""Seconds that a node has to list its logs, on a link that moves may fill."""
+
+
+def rebalance(dry_run: bool) -> Operation[MovePlan]:
+    """See `Admin.rebalance`."""
+    survey = yield from _complete_survey(None)
+    planned = move_plans.plan_moves(survey, None)
+    if planned and not dry_run:
+        yield from _start(planned, None)
+    return move_plans.describe_plan(survey, planned)
+
+
+def remove_node(node: str, dry_run: bool) -> Operation[MovePlan]:
+    """See `Admin.remove_node`."""
+    if not isinstance(node, str):
+        raise InvalidRequest(f"node is a node's name, not {node!r}")
+    copies = yield from service_operations.services()
+    survey = yield from _complete_survey(node)
+    planned = move_plans.plan_moves(survey, node)
+    if not dry_run:
+        yield from _start(planned, node)
+    return replace(
+        move_plans.describe_plan(survey, planned),
+        services=move_plans.sole_services(survey, copies, node),
+        mqtt_addresses=move_plans.sole_mqtt_addresses(survey, node),
+    )
+
+
+def moves() -> Operation[MoveProgress]:
+    """See `Admin.moves`."""
+    survey = yield from _survey(None)
+    return move_plans.describe_progress(survey)
+
+
+def cancel_moves(node: str | None) -> Operation[None]:
+    """See `Admin.cancel_moves`."""
+    yield from ask(messages.CancelMoves(node=node, request_id=new_request_id()), messages.CancelMovesReply)
+
+
+def _start(planned: list[messages.Move], remove: str | None) -> Operation[None]:
+    """Sends a plan. The removal comes last, with the first part, since it may lower the internal topics' replicas."""
+    first, *others = list(split_list(planned)) or [[]]
+    for part in others:
+        yield from ask(messages.StartMoves(moves=part, request_id=new_request_id()), messages.StartMovesReply)
+    last = messages.StartMoves(moves=first, remove=remove, request_id=new_request_id())
+    yield from ask(last, messages.StartMovesReply)
+
+
+def _complete_survey(remove: str | None) -> Operation[Survey]:
+    """Returns a survey with all sizes, without which a plan could fill a disk."""
+    for attempt in range(ATTEMPTS):
+        survey = yield from _survey(remove, PAUSE_S if attempt else 0)
+        silent = survey.unmeasured_nodes()
+        if not silent:
+            return survey
+    raise NotReady(
+        f"the sizes of the partitions on {', '.join(silent)} are unknown, so nothing was planned; see `zbroker cluster "
+        "status`, and try again"
+    )
+
+
+def _survey(remove: str | None, delay: float = 0) -> Operation[Survey]:
+    basis = yield from ask(messages.ValidateMoves(remove=remove), messages.ValidateMovesReply, delay=delay)
+    metadata = yield from _metadata_from(basis.metadata_offset)
+    requests = [optional_request(messages.Status(include_logs=True), node) for node in metadata.nodes if node.alive]
+    outcomes = yield [replace(request, timeout=STATUS_TIMEOUT_S) for request in requests]
+    statuses = {each.node: each for each in outcomes if isinstance(each, messages.StatusReply)}
+    return Survey(metadata, statuses, basis.voters)
+
+
+def _metadata_from(offset: int) -> Operation[messages.MetadataReply]:
+    """Returns metadata that are at least so new. In older metadata, a move that has just begun would seem finished."""
+    for attempt in range(ATTEMPTS):
+        request = messages.Metadata(include_internal=True)
+        reply = yield from ask(request, messages.MetadataReply, delay=PAUSE_S if attempt else 0)
+        if reply.metadata_offset >= offset:
+            return reply
+    raise NotReady("the node that answers is behind the controller; see `zbroker cluster status`, and try again")
