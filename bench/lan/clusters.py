@@ -65,7 +65,7 @@ class Cluster(ABC):
         self._wait_for_nodes()
 
     def kill(self, node: str) -> None:
-        """Ends a node's process for good."""
+        """Ends a removed node's process, unless the node has stopped by itself."""
         process = self._running.pop(node)
         process.kill()
         process.wait()

@@ -106,7 +106,8 @@ def arguments(argv: Sequence[str]) -> argparse.Namespace:
     args.systems = args.systems.split(",")
     if unknown := [name for name in args.systems if name not in CLUSTERS]:
         parser.error(f"there is no system {', '.join(unknown)}; there are {', '.join(CLUSTERS)}")
-    if not any(name in case.systems for case in args.cases for name in args.systems):
+    args.systems = [name for name in args.systems if any(name in case.systems for case in args.cases)]
+    if not args.systems:
         parser.error(f"only {', '.join(args.cases[0].systems)} takes part in that case; add it to --systems")
     if args.runs < 1 or args.seconds <= 0:
         parser.error("--runs and --seconds must be above 0")

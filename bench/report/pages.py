@@ -163,6 +163,13 @@ def lan(_published: Results) -> str:
     return lan_page.conditions(results) + "\n" + table(header, rows)
 
 
+def growth(_published: Results) -> str:
+    """Returns the figures of `python -m bench lan --case growth`, which has a file of its own."""
+    results = lan_page.publishable_growth(RESULTS)
+    header, *rows = lan_page.growth(results)
+    return lan_page.growth_conditions(results) + "\n" + table(header, rows)
+
+
 def sizing(_published: Results) -> str:
     """Returns the main figures of `python -m bench lan`."""
     header, *rows = lan_page.summary(lan_page.publishable(RESULTS))
@@ -170,7 +177,7 @@ def sizing(_published: Results) -> str:
 
 
 WRITERS: dict[str, Callable[[Results], str]] = {
-    **{writer.__name__: writer for writer in (headline, slower, conditions, medians, clients, lan, sizing)},
+    **{writer.__name__: writer for writer in (headline, slower, conditions, medians, clients, lan, growth, sizing)},
     "losses": lambda _: table(LOSS_HEADER, losses.rows(RESULTS)),
     "queues": lambda _: queues(RESULTS / "queues.json"),
     "mqtt": lambda _: mqtt(RESULTS / "mqtt.json"),

@@ -101,3 +101,17 @@ def test_an_import_and_a_move_are_limited_by_the_links(tmp_path, monkeypatch):
     assert (results.failed, figures[cases.ACKNOWLEDGED]) == ([], 100)
     assert figures[cases.SHARE] < 105
     assert figures[cases.DURATION] > 0.45
+
+
+@pytest.mark.processes
+@pytest.mark.slow
+@pytest.mark.timeout(300)
+def test_readers_get_each_record_once_while_a_cluster_grows_and_shrinks(tmp_path, monkeypatch):
+    if reason := lan.why_not():
+        pytest.skip(reason)
+    monkeypatch.setenv("ZBROKER_BENCH_PYTHON", "same")
+    options = ["--case=growth", "--runs=1", "--seconds=0.5", f"--json={tmp_path}/lan.json"]
+    subprocess.run([sys.executable, "-m", "bench", "lan", *options], cwd=ROOT, check=False)
+    results = Results.read(tmp_path / "lan.json")
+    assert results.failed == []
+    assert [row.values for row in results.rows if row.metric in (cases.LOST, cases.DOUBLED)] == [[0]] * 4

@@ -270,6 +270,8 @@ class PartitionDescription(msgspec.Struct, frozen=True):
     """The first offset at which an unclean election may have lost committed records. None if no records were lost."""
     held_back_at: int | None = None
     """The first offset of the oldest open transaction, or None if none is open. Readers wait at this offset."""
+    target: tuple[str, ...] = ()
+    """The replicas that the partition has after its move. Empty unless the partition is moving."""
 
     @property
     def missing(self) -> tuple[str, ...]:
@@ -558,6 +560,8 @@ class ClusterOverview(msgspec.Struct, frozen=True):
     """All consumer groups, sorted by name. Only `overview(groups=True)` sets this."""
     groups_missing: bool = False
     """Whether groups may be missing, because a coordinator did not answer."""
+    moves: MoveProgress | None = None
+    """What is left of all moves and removals. Only `overview` sets this."""
 
 
 class OffsetChange(msgspec.Struct, frozen=True):

@@ -14,7 +14,9 @@ import msgspec
 from msgspec.structs import asdict, replace
 
 from zbroker.client.catch_up import estimate_catch_up
+from zbroker.client.empty_nodes import rebalance_hint
 from zbroker.client.records import ClusterOverview, GroupDescription, PartitionDescription, TopicDescription
+from zbroker.console.moves import MovesView, describe_share
 from zbroker.mqtt_shared.routes import STATE_TOPIC
 from zbroker.protocol.messages import TopicSchema
 from zbroker.schemas.fields import schema_fields
@@ -69,6 +71,7 @@ class ClusterView:
 
     def __init__(self, meter: RateMeter) -> None:
         self._meter = meter
+        self._moves = MovesView()
         self.newest: ClusterOverview | None = None
         self._measured: ClusterOverview | None = None
         self._measured_at = 0.0
@@ -83,6 +86,7 @@ class ClusterView:
     def on_figures(self, found: ClusterOverview, now: float) -> None:
         """Takes sizes and offsets."""
         self.on_change(found)
+        self._moves.on_figures(found.moves, now)
         self._logs, self._measured, self._measured_at = self._meter.measure(found, now), found, now
 
     @property
@@ -105,13 +109,14 @@ class ClusterView:
             | {"rate": _rate(part for part in own if part.leader == node.name)}
             | {"leading": sum(part.leader == node.name for part in partitions)}
             | {"stored": sum(part.size or 0 for part in own if node.name in part.replicas)}
+            | {"leaving": node.leaving, "share": describe_share(node.name, topics)}
             | {"silent": bool(self._measured) and node.name in figures and figures[node.name].uptime is None}
             for node in cluster.nodes
         ]
         chosen = next((topic for topic in topics if topic.name == topic_name), None)
         return {
             "id": cluster.id, "name": cluster.name, "controller": _controller(cluster.controller, nodes),
-            "user": self.newest.user,
+            "user": self.newest.user, "moves": self._moves.describe(topics), "hint": rebalance_hint(measured.cluster),
             "nodes": nodes, "links": _links(own), "topics": [_summary(topic) for topic in topics],
             "topic": chosen, "fields": _labels(chosen.schema) if chosen else [],
             "schema_text": _indented(chosen.schema) if chosen and chosen.schema else "",
@@ -126,6 +131,7 @@ class ClusterView:
                 leader=part.leader,
                 isr=part.isr,
                 replicas=part.replicas,
+                target=part.target,
             )
             for part in topic.partitions
         )

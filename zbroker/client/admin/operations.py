@@ -399,7 +399,7 @@ def describe(topic: messages.Topic, stats: dict[int, messages.PartitionStats]) -
             PartitionDescription(
                 part.partition, part.leader, part.leader_epoch, tuple(part.replicas), tuple(part.isr),
                 unclean=part.unclean, waiting_for=tuple(part.waiting_for),
-                lost_disks=tuple(part.lost_disks), lost_from=_lost_from(part),
+                lost_disks=tuple(part.lost_disks), lost_from=_lost_from(part), target=tuple(part.target),
                 **known,
             )
         )  # fmt: skip

@@ -7,6 +7,7 @@ from collections import defaultdict
 from msgspec.structs import replace
 
 from zbroker.client.admin.group_operations import group_description
+from zbroker.client.admin.move_plans import Survey, describe_progress
 from zbroker.client.admin.operations import Operation, ask, cluster_description, describe, optional_request
 from zbroker.client.records import ClusterOverview, GroupDescription, TopicPartition
 from zbroker.errors import UnknownGroup
@@ -49,7 +50,9 @@ def overview(groups: bool) -> Operation[ClusterOverview]:
     """See `Admin.overview`."""
     reply = yield from ask(messages.Metadata(include_internal=True, include_findings=True), messages.MetadataReply)
     outcomes = yield [optional_request(messages.Status(include_logs=True), node) for node in reply.nodes]
-    found = _overview(reply, {one.node: one for one in outcomes if isinstance(one, messages.StatusReply)})
+    statuses = {one.node: one for one in outcomes if isinstance(one, messages.StatusReply)}
+    voters = [node.name for node in reply.nodes if node.voter]
+    found = replace(_overview(reply, statuses), moves=describe_progress(Survey(reply, statuses, voters)))
     return (yield from _with_groups(found, reply)) if groups else found
 
 

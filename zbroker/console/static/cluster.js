@@ -2,6 +2,7 @@
 import { html } from "./preact.js";
 import { count, duration, number, size, sum } from "./format.js";
 import { Badge, Card, Change, Empty, Form, Heading, Sentence, Table } from "./parts.js";
+import { MovesCard, SharesCard } from "./moves.js";
 import { post, state, toast, useFeed } from "./store.js";
 
 export const offline = (topic) => sum(topic.leaders, (leader) => !leader);
@@ -23,7 +24,7 @@ export function health({ topics, nodes, controller, findings, can_lose }) {
 export function NodeState({ node }) {
   const [, tone, text] = [
     [!node.alive, "bad", "down"], [node.silent, "warn", "no answer"], [node.disk_full, "bad", "disk full"],
-    [node.drained, "warn", "drained"], [true, "good", "up"],
+    [node.leaving, "warn", "leaving"], [node.drained, "warn", "drained"], [true, "good", "up"],
   ].find(([holds]) => holds);
   return html`<${Badge} tone="dot ${tone}">${text}<//>`;
 }
@@ -69,6 +70,7 @@ export function ClusterPage() {
           : "Only administrators see the cluster's findings and settings."}</p>
       </div>
     <//>
+    <${MovesCard} moves=${cluster.moves} />
     <${Card} title="Nodes">
       <${Table} rows=${cluster.nodes} columns=${{
         Node: (node) => html`<b>${node.name}</b><br /><small>${node.host}:${node.port}${node.rack && `, ${node.rack}`}</small>`,
@@ -81,6 +83,7 @@ export function ClusterPage() {
         ">": (node) => isAdmin && html`<${NodeActions} node=${node} />`,
       }} />
     <//>
+    <${SharesCard} cluster=${cluster} />
     ${isAdmin && html`
       <${Card} title="Settings" aside=${html`<small>To change them, edit the nodes' files and restart the nodes one by one.</small>`}>
         <dl class="settings">${Object.entries(cluster.settings).map(([name, value]) => html`<div><dt>${name}</dt><dd>${value}</dd></div>`)}</dl>

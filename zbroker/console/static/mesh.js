@@ -5,13 +5,14 @@ import { Badge, Card, Check, Empty, Figure, Sparkline, Time, TopicLink, topicCol
 import { state, useFeed } from "./store.js";
 import { SetAside } from "./groups.js";
 import { NodeState, health } from "./cluster.js";
+import { describeMoves } from "./moves.js";
 
 // In px. `HEAD` and `FOOT` are the room above and below a node's partitions.
 const [NODE_WIDTH, PADDING, HEAD, FOOT, CHIP, ARCS] = [256, 14, 88, 34, 19, 34];
 const CHIP_ROWS_MAX = 5;
 const TONES = {
   node_down: "bad", leaders_missing: "bad", topic_unclean: "bad", node_stopped: "warn", replicas_behind: "warn",
-  node_drained: "warn", node_slow: "warn", node_sound: "good", node_up: "good", replicas_in_sync: "good",
+  node_drained: "warn", node_leaving: "warn", node_slow: "warn", node_sound: "good", node_up: "good", replicas_in_sync: "good",
 };
 // Where up to six nodes stand: a share of the free width, and a row.
 const PLACES = [
@@ -147,6 +148,7 @@ export function MeshPage() {
         ${topics.every((one) => one.size) ? stored : topics.some((one) => one.size) ? `≥ ${stored}` : "–"}
       <//>
     </dl>
+    ${cluster.moves && html`<p class="notice"><a href="/cluster">${describeMoves(cluster.moves)}</a></p>`}
     ${state.apps?.map((app) => html`<${SetAside} key=${app.name} app=${app} named />`)}
     <div class="split">
       <${Card} title="Mesh" aside=${html`<small>A square is a partition, on its leader.${cluster.nodes.length > 1 && " Lines show replication."}</small>`}>
