@@ -388,6 +388,8 @@ def test_nodes_and_their_logs(cli: CommandLine, pair: ClusterProcesses, monkeypa
     cli("topic move moved --partition 0 --to node2 --wait")
     assert "2 of 2 up" in cli(f"cluster status --wait {PATIENCE}")
     assert "feature level" in cli("cluster finish-upgrade")
+    assert "nothing to cancel" in cli("cluster rebalance --cancel")
+    assert "node2 stays" in cli("cluster remove node2 --cancel")
     assert "voters are node1, node2" in cli("cluster add-voter node2")
     assert "no longer votes" in cli("cluster remove-voter node2")
     assert "drained node2" in cli("cluster drain node2")

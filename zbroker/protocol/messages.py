@@ -1476,6 +1476,7 @@ class Status(Message, tag_field="op", tag="status"):
 
     include_logs: Annotated[bool, Meta(description="asks for the logs of the partitions that it leads, too")] = False
     include_clients: Annotated[bool, Meta(description="asks for `client_list`, too")] = False
+    include_sizes: Annotated[bool, Meta(description="asks for `sizes`, too")] = False
 
 
 class Client(msgspec.Struct, omit_defaults=True, kw_only=True):
@@ -1522,7 +1523,10 @@ class StatusReply(Message, tag_field="op", tag="status"):
         list[Client] | None, Meta(description="all for an administrator, else the user's own; nil from an older node")
     ] = None
     slowed: Annotated[list[Slowed], Meta(description="in the last minute; others only for an administrator")] = []
-    copied: Annotated[int, Meta(description="with `logs`: bytes of its moving replicas that are not in sync")] = 0
+    sizes: Annotated[
+        dict[str, list[tuple[int, int]]],
+        Meta(description="by topic id, for readable topics: the partition and the bytes of each replica here"),
+    ] = {}
     mqtt: Annotated[list[tuple[str, int]], Meta(description="hosts and ports that its MQTT server listens on")] = []
 
 

@@ -34,7 +34,7 @@ from zbroker.errors import (
 )
 from zbroker.metadata.controller import log_comparison, node_removal, queues, unclean_recovery, voters
 from zbroker.metadata.controller.reassignment import count_leaderships
-from zbroker.metadata.controller.topic_lifecycle import all_partitions, find_topic
+from zbroker.metadata.controller.topic_lifecycle import find_topic
 from zbroker.metadata.quorum import MetadataQuorum
 from zbroker.metadata.records import NodeRegistered
 from zbroker.metadata.state import ClusterState, TopicState
@@ -182,7 +182,7 @@ class AdminHandler:
             disk_full=any(log.full for log in replica_manager.refused_logs),
             disk_free=self._disk_space.free, disk_full_in=self._disk_space.full_in,
             size=replica_manager.total_size() + self._quorum.replica.log.size,
-            copied=self._copied_bytes() if request.include_logs else 0, mqtt=list(self._settings.mqtt),
+            mqtt=list(self._settings.mqtt),
         )  # fmt: skip
         reply.slowed = self._authorizer.throttle.slowed(to.principal, now)
         if request.include_clients:
@@ -190,17 +190,10 @@ class AdminHandler:
         for each in partitions if request.include_logs else ():
             if each.leader is not None and each.leader.knows_end and may(to.principal, "read", each.topic):
                 reply.logs.setdefault(each.topic_id, []).append(log_stats(each, now))
+        for each in partitions if request.include_sizes else ():
+            if may(to.principal, "read", each.topic):
+                reply.sizes.setdefault(each.topic_id, []).append((each.number, each.log.size))
         self._reply(to, reply)
-
-    def _copied_bytes(self) -> int:
-        """Returns the bytes that this node has of moving partitions with which it is not in sync yet."""
-        node = self._settings.node
-        copies = (
-            self._replica_manager.find(topic.topic_id, number)
-            for topic, number, partition in all_partitions(self._quorum.cluster_state)
-            if partition.target and node in partition.target and node not in partition.isr
-        )
-        return sum(copy.log.size for copy in copies if copy is not None)
 
     def stats(self, to: RequestContext, request: messages.Stats, now: int, wall: int) -> None:
         """Describes the logs of a topic's partitions that this node leads."""

@@ -40,9 +40,9 @@ def rebalance(admin: Admin, yes: bool, wait: bool, cancel: bool) -> None:
     else:
         _start_rebalance(admin, asks=not yes and can_ask())
     progress = admin.moves()
-    if progress.partitions and wait:
+    if wait:
         _wait(admin, progress, lambda now: not now.partitions)
-        print_info("no partition is moving any more")
+        print_info("no partition is moving")
     elif progress.partitions:
         follow = "status --watch" if cancel else "rebalance --wait"
         print_info(f"{_describe(progress)}; follow the progress with `zbroker cluster {follow}`")
@@ -63,7 +63,7 @@ def _cancel_rebalance(admin: Admin) -> None:
     progress = admin.moves()
     if progress.partitions:
         admin.cancel_moves()
-    print_info("cancelled the moves" if progress.partitions else "no partition is moving")
+    print_info("cancelled the moves" if progress.partitions else "nothing to cancel")
     for node in progress.leaving:
         print_info(f"the removal of {node} goes on; `zbroker cluster remove {node} --cancel` stops it")
 
@@ -91,7 +91,7 @@ def remove(admin: Admin, node: str, yes: bool, wait: bool, cancel: bool) -> None
         return
     if node not in admin.moves().leaving:
         _start_removal(admin, node, asks=not yes and can_ask())
-    last_steps = "delete its line from cluster.yaml, deploy, and switch its machine or its systemd unit off"
+    last_steps = "delete it from cluster.yaml, deploy, and switch its machine or its systemd unit off"
     if not wait:
         print_info(f"{node} is being removed. Once `zbroker cluster status` no longer lists it, {last_steps}")
         return

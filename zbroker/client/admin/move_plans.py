@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 
 from zbroker.client.records import MovePlan, MoveProgress, NodeShare, ServiceDescription
@@ -23,7 +23,7 @@ class Survey:
     Attributes:
         topics: all topics, the internal topics first.
         voters: the voters after all removals.
-        logs: each partition's log at its leader.
+        logs: each partition's log at its leader, if they were asked for.
     """
 
     def __init__(
@@ -39,31 +39,36 @@ class Survey:
             for topic_id, logs in status.logs.items()
             for log in logs
         }
+        self._sizes: defaultdict[PartitionKey, dict[str, int]] = defaultdict(dict)
+        for name, status in statuses.items():
+            for topic_id, sizes in status.sizes.items():
+                for number, size in sizes:
+                    self._sizes[topic_id, number][name] = size
 
     def partitions(self) -> Iterator[tuple[PartitionKey, messages.Partition]]:
         """Yields the partitions of all topics."""
         return (((topic.topic_id, part.partition), part) for topic in self.topics for part in topic.partitions)
 
     def size(self, key: PartitionKey) -> int:
-        """Returns a partition's bytes, or 0 if no leader has reported them."""
-        return self.logs[key].size if key in self.logs else 0
+        """Returns the bytes of a partition's largest replica, or 0 if no node has reported it."""
+        return max(self._sizes[key].values(), default=0)
 
     def remaining(self, remove: str | None) -> list[str]:
         """Returns the nodes that stay in the cluster."""
         return [name for name, node in self.nodes.items() if name != remove and not node.leaving]
 
     def unmeasured_nodes(self) -> list[str]:
-        """Returns the living nodes that have not reported their disk, or a partition that they lead."""
-        silent = {name for name, node in self.nodes.items() if node.alive and name not in self.statuses}
-        leaders = {part.leader for key, part in self.partitions() if part.leader and key not in self.logs}
-        return sorted(silent | leaders)
+        """Returns the living nodes that have not answered."""
+        return [name for name, node in self.nodes.items() if node.alive and name not in self.statuses]
 
     def bytes_left(self) -> Counter[str]:
         """Returns the bytes that running moves have still to copy to each node."""
-        wanted: Counter[str] = Counter()
+        left: Counter[str] = Counter()
         for key, part in self.partitions():
-            wanted.update({node: self.size(key) for node in part.target if node not in part.isr})
-        return wanted - Counter({name: status.copied for name, status in self.statuses.items()})
+            for node in part.target:
+                if node not in part.isr:
+                    left[node] += self.size(key) - self._sizes[key].get(node, 0)
+        return left
 
 
 def plan_moves(survey: Survey, remove: str | None) -> list[messages.Move]:

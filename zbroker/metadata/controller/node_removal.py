@@ -1,8 +1,8 @@
 """The controller's decisions to remove nodes from the cluster.
 
 A node is forgotten once nothing depends on it: it has no replicas and is not a voter. `zbroker cluster remove` marks a
-node as leaving and starts its moves (`planned_moves`). Any controller then finds the next step in the metadata. The vote
-goes last, so that a cancelled removal leaves the voters as they were.
+node as leaving and starts its moves (`planned_moves`). Any controller then finds the next step in the metadata. The
+vote goes last, so that a cancelled removal leaves the voters as they were.
 
 If an operator removes a node by command, the cluster refuses its data folder from then on. So a machine that was taken
 out does not join again when somebody switches it on. Every function is pure, as in `topic_lifecycle`.

@@ -134,7 +134,7 @@ NODE_CHECKS = (
     Check("disk_full", True, "a node's disk has no room for records", disk_full),
     Check("two_of_one_name", False, "two machines were given one name", two_of_one_name),
     Check("other_cluster", True, "a node was in another cluster before", foreign_nodes),
-    Check("never_there", True, "a node of the file was never in the cluster", never_there),
+    Check("never_there", True, "a node of the file was never in the cluster, or was removed", never_there),
     Check(WRONG_ADDRESS, False, "a file has another node's address for a node", wrong_address),
     Check("limit_reached", True, "a system limit keeps a node from writing, or its disk fails to read", limit_reached),
     Check("disk_stalled", True, "a node's disk does not answer", disk_stalled),

@@ -57,7 +57,7 @@ EVENTS: dict[str, tuple[int, str]] = {
     ),
     "node_forgotten": (
         logging.INFO,
-        "{peer} was removed from the cluster: it is down, has no replicas, and no node's file names it",
+        "{peer} was removed from the cluster, by command or because it is down and no node's file names it",
     ),
     "recovery_began": (
         logging.WARNING,
