@@ -37,11 +37,13 @@ class Partition(msgspec.Struct, frozen=True):
         nodes: its replicas, the preferred leader first; its target if it is moving; empty if it is new.
         size: the bytes of one replica.
         is_fixed: whether it must stay as it is. It still counts for the spread of its topic.
+        holders: nodes that have its records now, so that a move back to them copies nothing.
     """
 
     nodes: Sequence[str] = ()
     size: int = 0
     is_fixed: bool = False
+    holders: Sequence[str] = ()
 
 
 class Topic(msgspec.Struct, frozen=True):
