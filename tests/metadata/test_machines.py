@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from collections import Counter
 
+import click
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -19,7 +20,7 @@ from zbroker.metadata.controller.topic_alteration import alter_topic
 from zbroker.metadata.controller.voters import missing_voters
 from zbroker.metadata.health.checks import CLUSTER_CHECKS, run_checks
 from zbroker.metadata.health.cluster_checks import ClusterFacts
-from zbroker.metadata.health.fault_tolerance import fault_tolerance
+from zbroker.metadata.health.fault_tolerance import fault_tolerance, rack_losses
 from zbroker.metadata.records import ClusterCreated
 from zbroker.metadata.state import ClusterState
 from zbroker.protocol.messages import AlterTopic, CreateTopic, ReassignPartitions
@@ -167,6 +168,27 @@ def test_a_machine_takes_all_its_nodes_with_it():
     assert fault_tolerance(state).machines == 1
     spare, reason = fault_tolerance(cluster(NINE, "a1 a2 a3 b1 b2"))
     assert (spare, reason.rpartition("; ")[2]) == (0, "a1, a2, a3 share the machine a")
+
+
+def test_the_room_with_most_voters_goes_on_alone_and_the_status_says_so():
+    racks = {"a1": "hall", "b1": "hall", "c1": "hall", "d1": "office", "e1": "office"}
+    state = cluster(" ".join(racks), " ".join(racks), racks)
+    for partition in create(state, partitions=10):
+        assert Counter(racks[node] for node in partition.replicas) == {"hall": 2, "office": 1}
+    found = ClusterDescription("id", "lab", "a1", 1, (), rack_losses=tuple(rack_losses(state).items()))
+    shown = " ".join(click.unstyle(" ".join(status_lines(found))).split())
+    assert (
+        "rack hall cannot be lost: 2 of 5 voters would be left, which is no majority rack office can be lost" in shown
+    )
+    request = CreateTopic(name="u", settings={"replicas": 1, "partitions": 5})
+    apply(state, topic_lifecycle.create_topic(state, request, "u"))
+    assert rack_losses(state)["office"] == "topic u would have too few replicas in sync"
+    stop(state, "a1")
+    assert rack_losses(state)["office"].startswith("2 of 5 voters")
+
+
+def test_a_single_rack_is_not_reported():
+    assert rack_losses(cluster("a1 b1 c1")) == rack_losses(cluster("a1 b1", racks={"a1": "x", "b1": "x"})) == {}
 
 
 def test_replicas_on_one_machine_are_lost_together():

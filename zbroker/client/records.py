@@ -180,6 +180,11 @@ class ClusterDescription(msgspec.Struct, frozen=True):
     """The id of the original cluster, if this cluster was restored from a backup. Otherwise equal to `id`."""
     has_unhealthy_finding: bool = False
     """Whether a finding is unhealthy. Every user is told this, although only administrators get the `findings`."""
+    rack_losses: tuple[tuple[str, str], ...] = ()
+    """Each rack's name, and why the cluster would not survive its loss now. The reason is empty if it would survive.
+
+    Only administrators are told this, and only if the nodes are not all in one rack.
+    """
 
 
 class PartitionDescription(msgspec.Struct, frozen=True):

@@ -295,6 +295,9 @@ class MetadataReply(Message, tag_field="op", tag="metadata"):
         Meta(description="with the findings: how many more machines can be lost now without anybody noticing; else -1"),
     ] = -1
     limited_by: Annotated[str, Meta(description="why it is not one more")] = ""
+    rack_losses: Annotated[
+        dict[str, str], Meta(description="with the findings, by rack: what its loss would stop now; empty for nothing")
+    ] = {}
     user: Annotated[str, Meta(description="with keys: the client's user")] = ""
     events: Annotated[list[ClusterEvent], Meta(description="those asked for, the oldest first")] = []
     settings: Annotated[
@@ -1216,6 +1219,19 @@ class CreateTopicReply(Message, tag_field="op", tag="create_topic"):
     topic: Annotated[Topic, Meta(description="the topic, every setting resolved")]
 
 
+ByteCount = Annotated[int, Meta(ge=0)]
+
+
+class DiskUsage(msgspec.Struct, omit_defaults=True, kw_only=True):
+    """What a client has learnt from `status` before it has a topic's replicas copied, so that no disk is filled."""
+
+    partitions: Annotated[list[ByteCount], Meta(description="bytes of each of the topic's partitions, in order")] = []
+    free: Annotated[
+        dict[str, ByteCount], Meta(description="by node: free bytes, less what it has yet to copy; absent: no limit")
+    ] = {}
+    other_topics: Annotated[dict[str, ByteCount], Meta(description="by node: bytes of all other topics")] = {}
+
+
 class AlterTopic(Message, tag_field="op", tag="alter_topic"):
     """Changes settings of a topic, or gives it more partitions."""
 
@@ -1230,6 +1246,7 @@ class AlterTopic(Message, tag_field="op", tag="alter_topic"):
     schema: Annotated[TopicSchema | None, Meta(description="the new schema; nil leaves it as it is")] = None
     remove_schema: Annotated[bool, Meta(description="the topic is to have no schema")] = False
     protobuf: Annotated[ProtobufSchema | None, Meta(description="the new schema, in place of `schema`")] = None
+    disk_usage: Annotated[DiskUsage | None, Meta(description="for a change of `replicas`; nil checks no disk")] = None
 
 
 class AlterTopicReply(Message, tag_field="op", tag="alter_topic"):
@@ -1277,6 +1294,7 @@ class ReassignPartitions(Message, tag_field="op", tag="reassign_partitions"):
     nodes: Annotated[
         list[str], Meta(description="node names, one partition's preferred leader first; empty: all nodes")
     ] = []
+    disk_usage: Annotated[DiskUsage | None, Meta(description="nil checks no disk")] = None
 
 
 class ReassignPartitionsReply(Message, tag_field="op", tag="reassign_partitions"):

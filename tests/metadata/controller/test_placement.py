@@ -25,15 +25,26 @@ from zbroker.metadata.controller import (
     topic_alteration,
     topic_lifecycle,
 )
-from zbroker.metadata.controller.placement import NodeLoad, place_replicas
 from zbroker.metadata.records import MetadataRecord
 from zbroker.metadata.state import ClusterState
-from zbroker.protocol.messages import AlterTopic, CreateTopic, ReassignPartitions
+from zbroker.placement.model import Node, Partition, Topic
+from zbroker.placement.planner import plan
+from zbroker.protocol.messages import AlterTopic, CreateTopic, DiskUsage, ReassignPartitions
 from zbroker.topics import GROUPS_TOPIC
 
 
-def loads(names: str, racks: str = "") -> dict[str, NodeLoad]:
-    return {name: NodeLoad(racks[at] if racks else None) for at, name in enumerate(names)}
+def loads(names: str, racks: str = "") -> dict[str, Node]:
+    return {name: Node(rack=racks[at] if racks else None) for at, name in enumerate(names)}
+
+
+def place_replicas(nodes, partitions, replicas, current=()):
+    """Plans one topic, and adds it to the nodes' counts."""
+    placed = plan(nodes, [Topic("t", [Partition(each) for each in current or [()] * partitions], replicas)])["t"]
+    for each in placed:
+        nodes[each[0]].leaderships += 1
+        for node in each:
+            nodes[node].replicas += 1
+    return placed
 
 
 @pytest.mark.slow
@@ -82,7 +93,8 @@ def test_what_nodes_have_already_counts() -> None:
     nodes = loads("abc")
     nodes["a"].leaderships, nodes["a"].replicas = 3, 9
     placed = place_replicas(nodes, 2, 2)
-    assert placed == [["b", "c"], ["c", "b"]]
+    assert [each[0] for each in placed] == ["b", "c"]
+    assert sum("a" in each for each in placed) == 1, "the least that spreads the topic over all nodes"
 
 
 @given(before=st.lists(st.permutations("abcd").map(lambda order: order[:2]), min_size=1, max_size=20))
@@ -408,6 +420,57 @@ def test_a_replica_that_is_down_may_stay_one() -> None:
     apply(state, partition_leaders.fence_node(state, "c", "gone"))
     move(state, "", partition=None)
     assert sorted(partition.target or ()) == [*"ab"], "who has a copy comes before who has none"
+
+
+def test_each_of_several_topics_is_spread_after_growth() -> None:
+    state = nodes("abcdef")
+    found = {name: topic(state, *["abc", "bca", "cab"] * 2, name=name) for name in "tuvw"}
+    for name, partitions in found.items():
+        apply(state, reassignment.reassign_partitions(state, ReassignPartitions(name=name)))
+        assert Counter(node for each in partitions for node in each.placement.final) == dict.fromkeys("abcdef", 3)
+        assert {each.placement.final[0] for each in partitions} == {*"abcdef"}
+
+
+def test_new_partitions_go_where_their_topic_is_not_yet() -> None:
+    state = nodes("abcd")
+    topic(state, "ab", "ba")
+    topic(state, *["cd", "dc"] * 5, name="u")
+    alter(state, "t", partitions=4)
+    assert sorted("".join(each.replicas) for each in state.topics["t"].partitions) == ["ab", "ba", "cd", "dc"]
+
+
+# Disks ---
+
+
+def test_a_small_disk_gets_what_fits_and_is_named_if_it_must_take_more() -> None:
+    state = nodes("abc")
+    topic(state, *["ab", "ba"] * 3)
+    usage = DiskUsage(partitions=[30 << 20] * 6, free={"c": 80 << 20})
+    records = reassignment.reassign_partitions(state, ReassignPartitions(name="t", disk_usage=usage))
+    assert sum("c" in each.target for each in records) == 1
+    with pytest.raises(InvalidRequest, match="c has room for 18"):
+        reassignment.reassign_partitions(state, ReassignPartitions(name="t", nodes=[*"ac"], disk_usage=usage))
+    with pytest.raises(InvalidRequest, match="c has room for 18"):
+        topic_alteration.alter_topic(state, AlterTopic(name="t", settings={"replicas": 3}, disk_usage=usage))
+
+
+def test_a_move_can_be_taken_back_to_a_full_disk_but_not_sent_to_one() -> None:
+    state = nodes("abc")
+    topic(state, "a")
+    move(state, "b")
+    usage = DiskUsage(partitions=[1 << 30], free={"a": 0, "c": 0})
+    request = ReassignPartitions(name="t", partition=0, nodes=["a"], disk_usage=usage)
+    assert [each.target for each in reassignment.reassign_partitions(state, request)] == [["a"]]
+    request.nodes = ["c"]
+    with pytest.raises(InvalidRequest, match="c has room for 0"):
+        reassignment.reassign_partitions(state, request)
+
+
+@pytest.mark.parametrize(("names", "used"), [("abcd", "bcd"), ("abc", "abc")])
+def test_a_new_topic_avoids_a_full_disk_if_it_can(names: str, used: str) -> None:
+    request = CreateTopic(name="t", settings={"partitions": 4})
+    created, *_ = topic_lifecycle.create_topic(nodes(names), request, "t", full_disks={"a"})
+    assert {node for each in created.replicas for node in each} == set(used)
 
 
 # Draining ---

@@ -513,7 +513,7 @@ class ControllerService:
         """A topic of the system's own is made, if it is not there."""
         if request.name not in internal_topics.SETTINGS:
             raise InvalidTopic(f"this controller knows no internal topic {request.name[:60]!r}")
-        return internal_topics.create_internal_topic(draft, request.name, self._new_id())
+        return internal_topics.create_internal_topic(draft, request.name, self._new_id(), self._full_disks())
 
     def raise_feature_level(
         self, draft: ClusterState, _node: str, request: RaiseFeatureLevel
@@ -533,11 +533,18 @@ class ControllerService:
 
     def create_topic(self, draft: ClusterState, _node: str, request: CreateTopic) -> Sequence[MetadataRecord]:
         """A topic is made, if the nodes carry it."""
-        return self._check_limits(draft, topic_lifecycle.create_topic(draft, request, self._new_id()))
+        return self._check_limits(
+            draft, topic_lifecycle.create_topic(draft, request, self._new_id(), self._full_disks())
+        )
 
     def alter_topic(self, draft: ClusterState, _node: str, request: AlterTopic) -> Sequence[MetadataRecord]:
         """A topic is changed, if the nodes carry that."""
-        return self._check_limits(draft, topic_alteration.alter_topic(draft, request))
+        return self._check_limits(draft, topic_alteration.alter_topic(draft, request, self._full_disks()))
+
+    def _full_disks(self) -> set[str]:
+        """Returns the nodes that report a full disk."""
+        reports = [self._peers.findings, *(handshake.findings for handshake in self._peers.handshakes.values())]
+        return {finding.subject for findings in reports for finding in findings if finding.code == "disk_full"}
 
     def declare_queue(self, draft: ClusterState, _node: str, request: DeclareQueue) -> Sequence[MetadataRecord]:
         """A queue is made or changed."""

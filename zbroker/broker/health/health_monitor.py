@@ -31,7 +31,7 @@ from zbroker.log.journal import frames
 from zbroker.log.lost_offsets import recent_losses
 from zbroker.metadata.health.checks import CLUSTER_CHECKS, NODE_CHECKS, for_other_nodes, run_checks
 from zbroker.metadata.health.cluster_checks import ClusterFacts
-from zbroker.metadata.health.fault_tolerance import FaultTolerance, fault_tolerance
+from zbroker.metadata.health.fault_tolerance import FaultTolerance, fault_tolerance, rack_losses
 from zbroker.metadata.health.node_checks import (
     ENOUGH_FREE,
     DamagedPartition,
@@ -111,6 +111,7 @@ class HealthMonitor:
         self._checked_at: tuple[object, ...] = ()
         self._cluster_findings: list[Finding] = []
         self._tolerance = FaultTolerance(0, "")
+        self._rack_losses: dict[str, str] = {}
         self._active: dict[tuple[str, str], _ActiveFinding] = {}
         self._can_lose = -1
         self._can_lose_line = Trouble(grace=REPORT_AFTER_MS)
@@ -142,6 +143,10 @@ class HealthMonitor:
         if self.facts.waiting_for:
             return FaultTolerance(0, f"{self.facts.node} does not serve yet")
         return self._tolerance
+
+    def rack_losses(self) -> dict[str, str]:
+        """Returns what the loss of each rack would stop, as of the last `findings`; nothing if that is unknown."""
+        return {} if self.facts.waiting_for else self._rack_losses
 
     def _check_node(self) -> list[Finding]:
         """What this node finds wrong by itself; the others hear at once of what is new or over."""
@@ -197,6 +202,7 @@ class HealthMonitor:
         self._cluster_findings = run_checks(CLUSTER_CHECKS, facts)
         self._peers.topic_count = sum(not is_internal(each.name) for each in quorum.cluster_state.topics.values())
         self._tolerance = fault_tolerance(quorum.cluster_state)
+        self._rack_losses = {} if controller is None else rack_losses(quorum.cluster_state)
         if controller is None:
             self._tolerance = FaultTolerance(0, "there is no controller")
 

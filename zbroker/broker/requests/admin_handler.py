@@ -276,6 +276,7 @@ class AdminHandler:
         if request.include_findings and user.admin:  # findings name topics
             reply.findings = findings
             reply.can_lose, reply.limited_by = self._health.tolerance()
+            reply.rack_losses = self._health.rack_losses()
             if own := state.nodes.get(self._settings.node):
                 reply.settings = own.cluster_settings
         if request.include_deleted:

@@ -245,6 +245,7 @@ def _cluster_facts(found: ClusterDescription) -> list[tuple[str, str]]:
         ("nodes", f"{up}; down: {', '.join(down)}" if down else up),
         ("voters", ", ".join(node.name for node in nodes if node.voter)),
         ("can lose", can_lose),
+        *((f"rack {rack}", f"cannot be lost: {why}" if why else "can be lost") for rack, why in found.rack_losses),
         ("findings", findings),
         ("feature level", _feature_level(found)),
         ("topics", f"{found.topics:,}"),

@@ -557,7 +557,8 @@ def move(name: str, partition: int | None, to: tuple[str, ...], wait: bool, serv
     """Move a topic's partitions to other nodes.
 
     The topic stays in use: new replicas are copied first, and old ones are deleted once the new ones are in sync. After
-    you have added a node, `zbroker topic move NAME` spreads the partitions over all nodes again.
+    you have added a node, `zbroker topic move NAME` spreads the partitions over all nodes again. A node gets only
+    what fits on its disk.
     """
     from zbroker.client.admin.suspension import retry_if_suspended
 

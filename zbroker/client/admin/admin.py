@@ -367,7 +367,7 @@ class Admin(BaseAdmin):
         Raises:
             UnknownTopic: the topic does not exist.
             UnknownPartition: the topic has no such partition.
-            InvalidRequest: the partitions cannot be moved to these nodes.
+            InvalidRequest: the partitions cannot be moved to these nodes, or do not fit on their disks.
         """
         require(not isinstance(to, str), f"nodes are a list of names, such as [{to!r}]")
         return self._run(operations.move_partitions(name, partition, list(to)))

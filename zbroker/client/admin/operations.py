@@ -11,6 +11,7 @@ from typing import Any, Literal, TypeVar, get_args
 
 import msgspec
 
+from zbroker.client.admin.disk_usage import disk_usage
 from zbroker.client.admin.requests import AdminRequest, Target
 from zbroker.client.logger import log
 from zbroker.client.network.network_client import ReplyOrError
@@ -51,6 +52,8 @@ OPTIONAL_TIMEOUT = 1.0
 """Seconds that a node has to answer a question that a description can do without."""
 OPTIONAL_TIMEOUT_DEAD = 0.25
 """The same for a node that is down according to the controller."""
+MEASURE_TIMEOUT = 5.0
+"""Seconds that a node has to report its disk before a move."""
 
 
 def expect_reply(outcome: ReplyOrError, kind: type[Kind]) -> Kind:
@@ -174,6 +177,8 @@ def alter_topic(name: str, settings: dict[str, Any]) -> Operation[TopicDescripti
     message = messages.AlterTopic(
         name=name, topic_id=topic.topic_id, request_id=new_request_id(), settings=encode_settings(settings)
     )
+    if "replicas" in settings:
+        message.disk_usage = yield from _measure_disks(topic)
     reply = yield from ask(message, messages.AlterTopicReply)
     for sentence in reply.warnings:
         log.warning("%s", sentence)
@@ -267,7 +272,7 @@ def cluster_description(reply: messages.MetadataReply, statuses: Mapping[str, Re
         can_lose=reply.can_lose if reply.can_lose >= 0 else None, limited_by=reply.limited_by,
         findings=tuple(Finding(**msgspec.structs.asdict(each)) for each in reply.findings),
         topics=sum(not is_internal(topic.name) for topic in reply.topics), feature_level=max(levels, default=None),
-        origin=reply.origin or reply.cluster_id,
+        origin=reply.origin or reply.cluster_id, rack_losses=tuple(reply.rack_losses.items()),
         has_unhealthy_finding=reply.has_unhealthy_finding or any(each.unhealthy for each in reply.findings),
     )  # fmt: skip
 
@@ -300,8 +305,23 @@ def move_partitions(name: str, partition: int | None, to: list[str]) -> Operatio
     message = messages.ReassignPartitions(
         name=name, topic_id=topic.topic_id, partition=partition, nodes=to, request_id=new_request_id()
     )
+    message.disk_usage = yield from _measure_disks(topic)
     reply = yield from ask(message, messages.ReassignPartitionsReply)
     return describe(reply.topic, {})
+
+
+def _measure_disks(topic: messages.Topic) -> Operation[messages.DiskUsage]:
+    """Asks the nodes that are up for their free space and their partitions' sizes."""
+    reply = yield from ask(messages.Metadata(include_internal=True), messages.MetadataReply)
+    addresses = [Address(node.host, node.port) for node in reply.nodes if node.alive]
+    outcomes = yield [
+        AdminRequest(messages.Status(include_logs=True), address, attempts=1, timeout=MEASURE_TIMEOUT)
+        for address in addresses
+    ]
+    for address, outcome in zip(addresses, outcomes, strict=True):
+        if isinstance(outcome, ZBrokerError):
+            log.warning("the move is planned without the sizes and the free space of %s: %s", address, outcome)
+    return disk_usage(topic, reply.topics, [each for each in outcomes if isinstance(each, messages.StatusReply)])
 
 
 def accept_loss(name: str, partition: int, node: str | None) -> Operation[TopicDescription]:

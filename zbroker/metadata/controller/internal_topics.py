@@ -7,12 +7,13 @@ Every function is pure, as in `topic_lifecycle`.
 
 from __future__ import annotations
 
+from collections.abc import Collection
+
 import msgspec
 
 from zbroker import topics
 from zbroker.errors import InvalidRequest
-from zbroker.metadata.controller.placement import place_replicas
-from zbroker.metadata.controller.placement_candidates import first_leaders, placement_candidates
+from zbroker.metadata.controller.placement import first_leaders, place_again, place_new
 from zbroker.metadata.controller.topic_alteration import change_topic
 from zbroker.metadata.records import MetadataRecord, ReplicasChanged, TopicAltered, TopicCreated
 from zbroker.metadata.state import ClusterState, TopicState
@@ -29,7 +30,9 @@ SETTINGS: dict[str, TopicSettings] = dict.fromkeys(
 """The internal topics and their settings, without the number of replicas."""
 
 
-def create_internal_topic(state: ClusterState, name: str, topic_id: str) -> list[MetadataRecord]:
+def create_internal_topic(
+    state: ClusterState, name: str, topic_id: str, full_disks: Collection[str] = ()
+) -> list[MetadataRecord]:
     """Creates an internal topic, unless it exists.
 
     Raises:
@@ -39,7 +42,7 @@ def create_internal_topic(state: ClusterState, name: str, topic_id: str) -> list
         return []
     replicas = max(1, _replicas_wanted(state))
     settings = _with_replicas(SETTINGS[name], replicas)
-    placed = place_replicas(placement_candidates(state, replicas), settings.partitions, replicas)
+    placed = place_new(state, name, settings, full_disks)
     return [
         TopicCreated(topic_id=topic_id, name=name, settings=settings, replicas=placed),
         *first_leaders(state, topic_id, 0, placed),
@@ -80,12 +83,8 @@ def _without_node(state: ClusterState, topic: TopicState, node: str) -> list[Met
             )
     others, before = [each for each in state.nodes if each != node], topic.settings
     replicas = min(before.replicas, len(others))
-    remaining = [
-        [each for each in partition.target or partition.replicas if each != node] for partition in topic.partitions
-    ]
-    loads = placement_candidates(state, replicas, among=others, without=topic.topic_id)
-    placed = place_replicas(loads, len(remaining), replicas, current=remaining)
     settings = msgspec.structs.replace(before, replicas=replicas, min_insync=min(before.min_insync, replicas))
+    placed = place_again(state, topic, settings, among=others)
     pending = min(topic.pending_min_insync, replicas)
     records: list[MetadataRecord] = [
         TopicAltered(

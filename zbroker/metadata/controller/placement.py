@@ -1,187 +1,167 @@
-"""Places replicas on nodes, so that replicas and leaderships are spread evenly.
+"""Gives the planner one topic and the nodes that may get its replicas, and chooses new partitions' first leaders.
 
-A partition's replicas go to different machines if there are enough, and among those to different racks.
-
-The same input always gives the same placement. If several nodes are equally suitable, the next one by name after the
-partition's preferred leader is chosen. This start moves on with each partition that the node leads, so that the
-followers of its partitions are spread over all other nodes.
+Replicas go to nodes that are up. If these are too few, drained nodes and nodes that are down get replicas too, as long
+as `min_insync` nodes are up. The nodes that are down join the ISR once they are back. So a topic can be created while a
+machine is down. The same holds for new partitions if the nodes that are up are on too few machines, since two replicas
+would otherwise share a machine. Existing partitions rather share one, because their move ends only once all new
+replicas are in sync. Every function is pure, as in `topic_lifecycle`.
 """
 
 from __future__ import annotations
 
-from collections import defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 
-import msgspec
-
-from zbroker.machines import count_machines, one_per_machine
-
-
-class NodeLoad(msgspec.Struct):
-    """A node's rack, its number of replicas, how often it is the preferred leader, and its machine.
-
-    A node without a machine counts as a machine of its own, and a machine without a rack as a rack of its own.
-    """
-
-    rack: str | None = None
-    replicas: int = 0
-    leaderships: int = 0
-    machine: str | None = None
+from zbroker.errors import NotEnoughReplicas
+from zbroker.machines import Machines, count_machines, one_per_machine
+from zbroker.metadata.records import LeaderChanged, MetadataRecord
+from zbroker.metadata.state import ClusterState, PartitionState, Placement, TopicState
+from zbroker.placement.model import Node, Partition, Topic, find_main_rack
+from zbroker.placement.planner import plan
+from zbroker.protocol.messages import DiskUsage
+from zbroker.topics import TopicSettings, default_min_insync
 
 
-def place_replicas(
-    nodes: Mapping[str, NodeLoad], partitions: int, replicas: int, *, current: Sequence[Sequence[str]] = ()
+def place_new(
+    state: ClusterState, name: str, settings: TopicSettings, full_disks: Collection[str] = ()
 ) -> list[list[str]]:
-    """Returns the replicas of each partition, the preferred leader first.
+    """Returns the replicas of a new topic's partitions, or of the partitions that the settings add to a topic.
 
     Args:
-        nodes: the nodes to choose from, each with its load from other partitions. The loads are updated.
-        partitions: how many partitions to place.
-        replicas: how many replicas each partition gets; at most the number of nodes.
-        current: the present replicas of the partitions, the leader first. As many as possible stay where they are,
-            but a replica that shares its machine with another moves to a machine that has none.
+        full_disks: nodes that get replicas only if the other usable nodes are on too few machines.
 
-    >>> place_replicas({"a": NodeLoad(), "b": NodeLoad(), "c": NodeLoad()}, 3, 2)
-    [['a', 'b'], ['b', 'c'], ['c', 'a']]
-    >>> place_replicas({"a": NodeLoad("x"), "b": NodeLoad("x"), "c": NodeLoad("y")}, 2, 2)
-    [['a', 'c'], ['c', 'b']]
+    Raises:
+        NotEnoughReplicas: fewer than `min_insync` nodes are up.
     """
-    assert replicas <= len(nodes), (replicas, nodes)
-    if len(nodes) == 1:
-        ((name, load),) = nodes.items()
-        load.replicas += partitions
-        load.leaderships += partitions
-        return [[name] for _ in range(partitions)]
-    machines = {name: load.machine or name for name, load in nodes.items()}
-    placed = [
-        _staying(machines, current[number], replicas) if number < len(current) else [] for number in range(partitions)
-    ]
-    for chosen in placed:
-        for position, node in enumerate(chosen):
-            nodes[node].replicas += 1
-            if position == 0:
-                nodes[node].leaderships += 1
-    for chosen in placed:
-        if not chosen:
-            chosen.append(_next_leader(nodes))
-            nodes[chosen[0]].replicas += 1
-            nodes[chosen[0]].leaderships += 1
-    turns = dict.fromkeys(nodes, 0)
-    for chosen in placed:
-        while len(chosen) < replicas:
-            chosen.append(_next_follower(nodes, chosen, turns[chosen[0]]))
-            nodes[chosen[-1]].replicas += 1
-        turns[chosen[0]] += 1
-    while _even_copies(nodes, placed) or _even_leaderships(nodes, placed):
-        pass
-    _even_successors(placed[len(current) :])
-    return placed
+    topic = state.topic_by_name(name)
+    present = [] if topic is None else [Partition(each.placement.final, is_fixed=True) for each in topic.partitions]
+    partitions = present + [Partition()] * (settings.partitions - len(present))
+    machines, racks = state.machines(), state.racks()
+    loads = _loads(state, machines, racks, topic)
+    nodes = {node: load for node, load in loads.items() if node not in full_disks and not state.why_unusable(node)}
+    if count_machines(machines, nodes) < settings.replicas:
+        nodes = _candidates(state, loads, settings.replicas, settings.min_insync)
+    wanted = Topic(name, partitions, settings.replicas, settings.min_insync)
+    return plan(nodes, [wanted], main_rack=find_main_rack(racks, state.voters))[name][len(present) :]
 
 
-def _staying(machines: Mapping[str, str], current: Sequence[str], replicas: int) -> list[str]:
-    """Returns the present replicas that stay: the first on each machine, and more only if machines are too few."""
-    present = [node for node in current if node in machines]
-    apart = one_per_machine(machines, present)[:replicas]
-    room = max(0, replicas - count_machines(machines, machines))
-    beside = [node for node in present if node not in apart][:room]
-    return [node for node in present if node in apart or node in beside]
+def place_again(
+    state: ClusterState,
+    topic: TopicState,
+    settings: TopicSettings,
+    *,
+    among: Collection[str] = (),
+    only: int | None = None,
+    usage: DiskUsage | None = None,
+) -> list[list[str]]:
+    """Returns where all partitions of a topic should be under these settings.
 
+    Args:
+        among: the nodes to choose from; all if empty.
+        only: the one partition that may move; all if None.
+        usage: what the client has measured. Without it, partitions count as empty.
 
-def _even_successors(placed: Sequence[list[str]]) -> None:
-    """Orders the followers so that a failed node's leaderships go to several nodes: the first follower succeeds it."""
-    successions: defaultdict[tuple[str, str], int] = defaultdict(int)
-    for chosen in placed:
-        if len(chosen) > 2:
-            counts = [successions[chosen[0], node] for node in chosen[1:]]
-            chosen.insert(1, chosen.pop(1 + counts.index(min(counts))))
-            successions[chosen[0], chosen[1]] += 1
-
-
-def _next_leader(nodes: Mapping[str, NodeLoad]) -> str:
-    """The node that leads the fewest partitions. Ties go to the rack that leads fewest, then to the fewest replicas."""
-    racks: defaultdict[str, int] = defaultdict(int)
-    for name, load in nodes.items():
-        racks[load.rack or load.machine or name] += load.leaderships
-
-    def order(name: str) -> tuple[int, int, int, str]:
-        load = nodes[name]
-        return load.leaderships, racks[load.rack or load.machine or name], load.replicas, name
-
-    return min(nodes, key=order)
-
-
-def _next_follower(nodes: Mapping[str, NodeLoad], chosen: Sequence[str], turn: int) -> str:
-    """A node apart from the other replicas, with the fewest replicas. Ties go to the next node after the leader."""
-    ring = sorted(nodes)
-    first = ring.index(chosen[0]) + 1 + turn % max(len(ring) - 1, 1)
-
-    def order(name: str) -> tuple[tuple[int, int], int, int]:
-        return _neighbours(nodes, name, chosen), nodes[name].replicas, (ring.index(name) - first) % len(ring)
-
-    return min((name for name in ring if name not in chosen), key=order)
-
-
-def _even_copies(nodes: Mapping[str, NodeLoad], placed: Sequence[list[str]]) -> bool:
-    """Moves one replica from a fuller node to an emptier one, if possible not the leader's. False if all are even."""
-    order = sorted(nodes, key=lambda name: (nodes[name].replicas, name))
-    for heavy, light in _pairs(order):
-        if nodes[heavy].replicas - nodes[light].replicas < 2:
-            continue
-        movable = (
-            chosen
-            for chosen in placed
-            if heavy in chosen and light not in chosen and _keeps_apart(nodes, chosen, heavy, light)
+    Raises:
+        InvalidRequest: a replica fits on no disk.
+        NotEnoughReplicas: no node is up.
+    """
+    usage = usage or DiskUsage()
+    sizes = dict(enumerate(usage.partitions))
+    partitions = [
+        Partition(
+            _best_first(state, each, settings.replicas), sizes.get(number, 0), only not in (None, number), each.replicas
         )
-        leads: list[str] = []
-        for chosen in movable:
-            at = chosen.index(heavy)
-            if at == 0:
-                leads = leads or chosen
-                continue
-            chosen[at] = light
-            nodes[heavy].replicas -= 1
-            nodes[light].replicas += 1
-            return True
-        if leads:
-            leads[0] = light
-            nodes[heavy].replicas -= 1
-            nodes[light].replicas += 1
-            nodes[heavy].leaderships -= 1
-            nodes[light].leaderships += 1
-            return True
-    return False
+        for number, each in enumerate(topic.partitions)
+    ]
+    partitions += [Partition()] * (settings.partitions - len(partitions))
+    racks = state.racks()
+    loads = _loads(state, state.machines(), racks, topic)
+    nodes = _candidates(state, {node: loads[node] for node in among or loads}, settings.replicas, moving=topic)
+    for name, node in nodes.items():
+        node.free = usage.free.get(name)
+        node.size = usage.other_topics.get(name, 0)
+    min_insync = min(settings.replicas, max(settings.min_insync, topic.pending_min_insync))
+    wanted = Topic(topic.name, partitions, settings.replicas, min_insync)
+    return plan(nodes, [wanted], main_rack=find_main_rack(racks, state.voters))[topic.name]
 
 
-def _even_leaderships(nodes: Mapping[str, NodeLoad], placed: Sequence[list[str]]) -> bool:
-    """Moves one leadership to a node that leads fewer partitions. False if all are even."""
-    order = sorted(nodes, key=lambda name: (nodes[name].leaderships, name))
-    for heavy, light in _pairs(order):
-        if nodes[heavy].leaderships - nodes[light].leaderships < 2:
-            continue
-        for chosen in placed:
-            if chosen[0] == heavy and light in chosen:
-                at = chosen.index(light)
-                chosen[0], chosen[at] = light, heavy
-                nodes[heavy].leaderships -= 1
-                nodes[light].leaderships += 1
-                return True
-    return False
+def _best_first(state: ClusterState, partition: PartitionState, replicas: int) -> list[str]:
+    """Returns a partition's replicas, the preferred leader first. If some must go, those out of sync come last."""
+    nodes = partition.target or partition.replicas
+    if replicas >= len(nodes):
+        return nodes
+    return sorted(nodes, key=lambda node: node not in partition.isr or not state.is_up(node))
 
 
-def _pairs(order: Sequence[str]) -> Iterator[tuple[str, str]]:
-    """All pairs of nodes, each with the later one in the order first."""
-    return ((heavy, light) for heavy in reversed(order) for light in order if heavy != light)
+def _candidates(
+    state: ClusterState, loads: Mapping[str, Node], replicas: int, min_insync: int = 1, moving: TopicState | None = None
+) -> dict[str, Node]:
+    """Returns those of the nodes that may get replicas, of new partitions or of a topic that moves."""
+    nodes = set(loads)
+    chosen = [node for node in nodes if state.why_unusable(node) is None]
+    up = sum(map(state.is_up, state.nodes))
+    if len(chosen) < replicas and up < min_insync:
+        raise _too_few(state, replicas, min_insync)
+    machines = state.machines()
+    usable_machines = count_machines(machines, chosen)
+    if usable_machines < replicas:
+        partitions = () if moving is None else moving.partitions
+        keeping = {node for partition in partitions for node in partition.replicas}
+
+        def order(node: str) -> tuple[bool, bool, int, str]:
+            return not state.is_up(node), node not in keeping, loads[node].replicas, node
+
+        others = sorted(nodes - set(chosen), key=order)
+        # With fewer usable machines, partitions that are spread over all machines could not be written.
+        if moving is None and usable_machines >= max(min_insync, default_min_insync(replicas)):
+            wanted = one_per_machine(machines, [*chosen, *others])[usable_machines:replicas]
+            added = {machines[node] for node in wanted}
+            chosen += [node for node in others if machines[node] in added]
+        missing = max(0, replicas - len(chosen))
+        chosen += [node for node in others if node not in chosen][:missing]
+    return {node: loads[node] for node in sorted(chosen)}
 
 
-def _keeps_apart(nodes: Mapping[str, NodeLoad], chosen: Sequence[str], old: str, new: str) -> bool:
-    """Whether a move to the new node does not put more replicas of the partition on one machine or into one rack."""
-    others = [each for each in chosen if each != old]
-    return _neighbours(nodes, new, others) <= _neighbours(nodes, old, others)
+def _too_few(state: ClusterState, replicas: int, min_insync: int) -> NotEnoughReplicas:
+    up = ", ".join(filter(state.is_up, sorted(state.nodes))) or "none"
+    down = ", ".join(f"{node} is down ({state.fenced[node]})" for node in sorted(state.nodes) if node in state.fenced)
+    return NotEnoughReplicas(
+        f"{replicas} replicas with min_insync {min_insync} require {min_insync} nodes that are up, and of the "
+        f"cluster's {len(state.nodes)} only these are: {up} ({down or 'no other is registered'}); start the others, "
+        "or ask for a smaller min_insync",
+        outcome_unknown=False,
+    )
 
 
-def _neighbours(nodes: Mapping[str, NodeLoad], name: str, others: Sequence[str]) -> tuple[int, int]:
-    """Returns how many of the other nodes are on a node's machine, and how many are in its rack."""
-    machine, rack = nodes[name].machine, nodes[name].rack
-    on_machine = 0 if machine is None else sum(nodes[each].machine == machine for each in others)
-    in_rack = 0 if rack is None else sum(nodes[each].rack == rack for each in others)
-    return on_machine, in_rack
+def _loads(
+    state: ClusterState, machines: Machines, racks: Mapping[str, str | None], without: TopicState | None
+) -> dict[str, Node]:
+    """Returns all nodes, each with its replicas and leaderships in the other topics."""
+    loads = {name: Node(machine=machines[name], rack=racks[name]) for name in state.nodes}
+    for placement, count in state.placements.items():
+        _add_load(loads, placement, count)
+    for partition in () if without is None else without.partitions:
+        _add_load(loads, partition.placement, -1)
+    return loads
+
+
+def _add_load(loads: Mapping[str, Node], placement: Placement, count: int) -> None:
+    """Adds partitions to the loads of their nodes."""
+    replicas = placement.final
+    for node in replicas:
+        if node in loads:
+            loads[node].replicas += count
+    if replicas[0] in loads:
+        loads[replicas[0]].leaderships += count
+
+
+def first_leaders(
+    state: ClusterState, topic_id: str, first: int, replicas: Sequence[Sequence[str]]
+) -> list[MetadataRecord]:
+    """The first leaders of new partitions. These are empty, so all replicas that are up are in sync."""
+    return [_first_leader(state, topic_id, number, nodes) for number, nodes in enumerate(replicas, first)]
+
+
+def _first_leader(state: ClusterState, topic_id: str, number: int, replicas: Sequence[str]) -> LeaderChanged:
+    up = [node for node in replicas if state.is_up(node)]
+    leader = min(up, key=state.leader_rank)
+    return LeaderChanged(topic_id=topic_id, partition=number, leader=leader, epoch=0, isr=up)

@@ -11,8 +11,7 @@ from collections.abc import Sequence
 
 from zbroker.errors import InvalidRequest, UnknownPartition
 from zbroker.metadata.controller.partition_leaders import leaderships, move_leader_off
-from zbroker.metadata.controller.placement import place_replicas
-from zbroker.metadata.controller.placement_candidates import add_load, placement_candidates
+from zbroker.metadata.controller.placement import place_again
 from zbroker.metadata.controller.topic_lifecycle import PartitionRef, all_partitions, find_topic
 from zbroker.metadata.records import IsrChanged, LeaderChanged, MetadataRecord, NodeDrained, ReplicasChanged
 from zbroker.metadata.state import DRAINED, ClusterState, PartitionState, TopicState
@@ -26,33 +25,32 @@ def reassign_partitions(state: ClusterState, request: ReassignPartitions) -> lis
 
     Raises:
         UnknownTopic, TopicChanged, UnknownPartition: the topic or partition does not exist.
-        InvalidRequest: a node is unknown, named twice or cannot get a replica, or the number of nodes is wrong.
+        InvalidRequest: a node is unknown, named twice or cannot get a replica, the number of nodes is wrong, or a
+            replica fits on no disk.
         NotEnoughReplicas: no node is up.
     """
     partition, to = request.partition, request.nodes
     topic = find_topic(state, request.name, request.topic_id)
-    moving, staying = topic.partitions, topic.partitions[:0]
+    moving = topic.partitions
     if partition is not None:
         if not 0 <= partition < len(topic.partitions):
             raise UnknownPartition(
                 f"topic {topic.name!r} has partitions 0 to {len(topic.partitions) - 1}, found {partition}"
             )
         moving = [topic.partitions[partition]]
-        staying = topic.partitions[:partition] + topic.partitions[partition + 1 :]
     _check_nodes(state, topic, moving, to)
-    if partition is not None and to:
-        if len(to) != topic.settings.replicas:
-            raise InvalidRequest(
-                f"topic {topic.name!r} keeps {topic.settings.replicas} replicas of each partition, and {len(to)} "
-                "nodes are named"
-            )
-        placed = [list(to)]
-    else:
-        placed = _spread(state, topic, moving, staying, to)
-    first = partition or 0
+    replicas = topic.settings.replicas
+    if 0 < len(to) < replicas or (partition is not None and len(to) > replicas):
+        raise InvalidRequest(
+            f"topic {topic.name!r} keeps {replicas} replicas of each partition, and {len(to)} nodes are named"
+        )
+    placed = place_again(state, topic, topic.settings, among=to, only=partition, usage=request.disk_usage)
+    if partition is not None:
+        # Named nodes leave the planner only the check of their disks, and keep their order.
+        return start_reassignment(topic, partition, moving[0], list(to) or placed[partition])
     return [
         record
-        for number, (each, target) in enumerate(zip(moving, placed, strict=True), first)
+        for number, (each, target) in enumerate(zip(moving, placed, strict=True))
         for record in start_reassignment(topic, number, each, target)
     ]
 
@@ -67,25 +65,6 @@ def _check_nodes(state: ClusterState, topic: TopicState, moving: Sequence[Partit
         why = state.why_unusable(node)
         if why is not None and not all(node in partition.replicas for partition in moving):
             raise InvalidRequest(f"{node} {why}, and cannot take a copy of topic {topic.name!r}")
-
-
-def _spread(
-    state: ClusterState,
-    topic: TopicState,
-    moving: Sequence[PartitionState],
-    staying: Sequence[PartitionState],
-    to: Sequence[str],
-) -> list[list[str]]:
-    replicas = topic.settings.replicas
-    if to and len(to) < replicas:
-        raise InvalidRequest(
-            f"topic {topic.name!r} keeps {replicas} replicas of each partition, and {len(to)} nodes are named"
-        )
-    loads = placement_candidates(state, replicas, among=to, without=topic.topic_id)
-    for each in staying:
-        add_load(loads, each.placement)
-    current = [each.target or each.replicas for each in moving]
-    return place_replicas(loads, len(moving), replicas, current=current)
 
 
 def start_reassignment(

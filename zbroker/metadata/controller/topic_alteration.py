@@ -7,27 +7,29 @@ partition has so many replicas in sync, because until then it would block produc
 
 from __future__ import annotations
 
+from collections.abc import Collection
+
 import msgspec
 
 from zbroker import topics
 from zbroker.errors import InvalidSetting
 from zbroker.kafka_shared.configs import altered_configs
-from zbroker.metadata.controller.placement import place_replicas
-from zbroker.metadata.controller.placement_candidates import first_leaders, placement_candidates
+from zbroker.metadata.controller.placement import first_leaders, place_again, place_new
 from zbroker.metadata.controller.reassignment import start_reassignment
 from zbroker.metadata.controller.schemas import change_schema
 from zbroker.metadata.controller.topic_lifecycle import find_topic
 from zbroker.metadata.records import KafkaConfigsChanged, MetadataRecord, TopicAltered
-from zbroker.metadata.state import ClusterState, PartitionState, TopicState
-from zbroker.protocol.messages import AlterTopic
+from zbroker.metadata.state import ClusterState, TopicState
+from zbroker.protocol.messages import AlterTopic, DiskUsage
 from zbroker.topics import TopicSettings
 
 
-def alter_topic(state: ClusterState, request: AlterTopic) -> list[MetadataRecord]:
+def alter_topic(state: ClusterState, request: AlterTopic, full_disks: Collection[str] = ()) -> list[MetadataRecord]:
     """Changes a topic's settings, and adds or removes partitions' replicas as these require.
 
     Raises:
         UnknownTopic, TopicChanged, InvalidSetting, InvalidTopic: the request is wrong; the sentence says what to do.
+        InvalidRequest: a new replica fits on no disk.
         NotEnoughReplicas: too few nodes are up, as for `create_topic`.
     """
     topics.check_not_internal(request.name)
@@ -45,7 +47,9 @@ def alter_topic(state: ClusterState, request: AlterTopic) -> list[MetadataRecord
     configs = altered_configs(topic.kafka_configs, request.kafka_configs, intended, settings)
     records = change_schema(state, topic, request)
     if settings != intended or (request.restored and topic.restoring):
-        records += change_topic(state, topic, settings, restored=request.restored)
+        records += change_topic(
+            state, topic, settings, restored=request.restored, usage=request.disk_usage, full_disks=full_disks
+        )
     if configs != topic.kafka_configs:
         records.append(KafkaConfigsChanged(topic.topic_id, configs))
     return records
@@ -69,7 +73,13 @@ def _check_fsync_change(topic: TopicState, settings: TopicSettings) -> None:
 
 
 def change_topic(
-    state: ClusterState, topic: TopicState, settings: TopicSettings, *, restored: bool = False
+    state: ClusterState,
+    topic: TopicState,
+    settings: TopicSettings,
+    *,
+    restored: bool = False,
+    usage: DiskUsage | None = None,
+    full_disks: Collection[str] = (),
 ) -> list[MetadataRecord]:
     """The records that give a topic new settings, which must be valid.
 
@@ -81,15 +91,12 @@ def change_topic(
     added: list[list[str]] = []
     reassigned: list[MetadataRecord] = []
     if settings.replicas != before.replicas:
-        loads = placement_candidates(state, settings.replicas, without=topic.topic_id)
-        current = [_current_replicas(state, partition, settings.replicas) for partition in topic.partitions]
-        placed = place_replicas(loads, settings.partitions, settings.replicas, current=current)
+        placed = place_again(state, topic, settings, usage=usage)
         added = placed[present:]
         for number, (partition, target) in enumerate(zip(topic.partitions, placed, strict=False)):
             reassigned += start_reassignment(topic, number, partition, target)
     elif more:
-        loads = placement_candidates(state, settings.replicas, settings.min_insync)
-        added = place_replicas(loads, more, settings.replicas)
+        added = place_new(state, topic.name, settings, full_disks)
     copying = settings.replicas > before.replicas or topic.pending_min_insync > 0
     pending = settings.min_insync if copying and settings.min_insync > before.min_insync else 0
     if pending:
@@ -98,14 +105,6 @@ def change_topic(
         topic_id=topic.topic_id, settings=settings, added_replicas=added, restored=restored, pending_min_insync=pending
     )
     return [altered, *first_leaders(state, topic.topic_id, present, added), *reassigned]
-
-
-def _current_replicas(state: ClusterState, partition: PartitionState, replicas: int) -> list[str]:
-    """A partition's replicas, the preferred leader first. If some must go, those out of sync come last."""
-    nodes = partition.target or partition.replicas
-    if replicas >= len(nodes):
-        return nodes
-    return sorted(nodes, key=lambda node: node not in partition.isr or not state.is_up(node))
 
 
 def raise_min_insync(state: ClusterState) -> list[MetadataRecord]:

@@ -7,14 +7,13 @@ committed them.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from functools import lru_cache
 
 from zbroker import topics
 from zbroker.errors import InvalidRequest, TopicChanged, TopicExists, UnknownTopic
 from zbroker.kafka_shared.configs import parse_config
-from zbroker.metadata.controller.placement import place_replicas
-from zbroker.metadata.controller.placement_candidates import first_leaders, placement_candidates
+from zbroker.metadata.controller.placement import first_leaders, place_new
 from zbroker.metadata.records import (
     ClusterCreated,
     KafkaConfigsChanged,
@@ -58,7 +57,9 @@ def save_run_time(state: ClusterState, run_time: int, led_for: int) -> list[RunT
     return [RunTimeAdvanced(run_time)] if run_time - state.run_time >= due else []
 
 
-def create_topic(state: ClusterState, request: CreateTopic, topic_id: str) -> list[MetadataRecord]:
+def create_topic(
+    state: ClusterState, request: CreateTopic, topic_id: str, full_disks: Collection[str] = ()
+) -> list[MetadataRecord]:
     """Creates a topic, unless the same request or a restore of the same backup has created it already.
 
     Raises:
@@ -78,8 +79,7 @@ def create_topic(state: ClusterState, request: CreateTopic, topic_id: str) -> li
         raise TopicExists(f"topic {name!r} exists{differs}")
     defaults = state.topic_defaults or {}
     settings = _new_settings(tuple(request.settings.items()), tuple(defaults.items()), len(state.nodes))
-    candidates = placement_candidates(state, settings.replicas, settings.min_insync)
-    replicas = place_replicas(candidates, settings.partitions, settings.replicas)
+    replicas = place_new(state, name, settings, full_disks)
     configs = {name: parse_config(name, text) for name, text in request.kafka_configs.items()}
     return [
         TopicCreated(

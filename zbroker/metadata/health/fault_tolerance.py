@@ -1,4 +1,4 @@
-"""Computes how many more machines can fail now without harm, and why not more.
+"""Computes how many more machines can fail now without harm, which racks, and why not more.
 
 A majority of the voters must remain, and each partition needs at least `min_insync` replicas in sync. A machine
 takes all its nodes with it.
@@ -38,11 +38,48 @@ def fault_tolerance(state: ClusterState) -> FaultTolerance:
     return min((each for each in found if each is not None), default=FaultTolerance(0, "it is starting"))
 
 
+def rack_losses(state: ClusterState) -> dict[str, str]:
+    """Returns why the cluster would not survive each rack's loss now; an empty reason if it would.
+
+    Nobody expects that of a cluster in a single rack, which gets no entry.
+    """
+    racks = state.racks()
+    names = set(racks.values())
+    if len(names) < 2:
+        return {}
+    return {
+        name: _why_not_enough(state, {node for node, rack in racks.items() if rack != name and state.is_up(node)})
+        for name in sorted(filter(None, names))
+    }
+
+
+def _why_not_enough(state: ClusterState, left: set[str]) -> str:
+    votes = len(left.intersection(_living_voters(state)))
+    if 2 * votes <= len(state.voters):
+        return f"{votes} of {len(state.voters)} voters would be left, which is no majority"
+    stopped = sorted(
+        topic.name
+        for topic in state.topics.values()
+        if any(
+            each.leader is None or len(left.intersection(each.isr)) < topic.settings.min_insync
+            for each in topic.partitions
+        )
+    )
+    if not stopped:
+        return ""
+    others = f" and {len(stopped) - 1:,} more" if len(stopped) > 1 else ""
+    return f"topic {stopped[0]}{others} would have too few replicas in sync"
+
+
+def _living_voters(state: ClusterState) -> list[str]:
+    return [node for node, disk in state.voters.items() if state.is_up(node) and state.nodes[node].disk_id == disk]
+
+
 def _of_voters(state: ClusterState, machines: Machines) -> FaultTolerance | None:
     voters = state.voters
     if not voters:
         return None
-    up = [node for node, disk in voters.items() if state.is_up(node) and state.nodes[node].disk_id == disk]
+    up = _living_voters(state)
     spare = spare_machines(machines, up, len(voters) // 2 + 1)
     if len(voters) == 1:
         alone = len(state.nodes) == 1
