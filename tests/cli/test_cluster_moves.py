@@ -10,6 +10,7 @@ from support.command_line import CommandLine
 from zbroker import Admin, MovePlan, MoveProgress, NodeDescription, NodeShare
 from zbroker.cli.commands import cluster_moves
 from zbroker.client.empty_nodes import rebalance_hint
+from zbroker.deploy.run import Deployment
 from zbroker.errors import NotReady
 
 cli = CommandLine()
@@ -60,6 +61,12 @@ def test_a_wait_fails_if_somebody_cancels_the_removal(admin):
     assert "was cancelled" in cli("cluster remove b --wait", status=1)
 
 
+def test_following_a_rebalance_starts_nothing(admin):
+    admin.moves.side_effect = [BUSY, BUSY, IDLE]
+    cli("cluster rebalance --wait")
+    admin.rebalance.assert_not_called()
+
+
 def test_ctrl_c_cancels_nothing(admin):
     admin.moves.side_effect = [BUSY, KeyboardInterrupt]
     assert "the cluster carries on" in cli("cluster rebalance --yes --wait", status=130)
@@ -80,3 +87,14 @@ def test_each_command_cancels_its_own_moves(admin):
 def test_the_hint_needs_an_empty_node_that_can_get_a_partition(kept, new, hints):
     nodes = [NodeDescription("a", "a", 1, partitions=kept), NodeDescription("b", "b", 1, partitions=0, **new)]
     assert bool(rebalance_hint(mock.Mock(nodes=nodes))) == hints
+
+
+def test_a_deployment_ends_with_both_hints():
+    nodes = [NodeDescription("a", "a", 1, partitions=2), NodeDescription("b", "b", 1, partitions=0)]
+    cluster = mock.Mock(nodes=nodes, feature_level=None)
+    health = mock.Mock(cluster=cluster, findings=[], services=[], live_nodes={"a", "b"})
+    rollout = mock.Mock(provision=None, before=health, plan=mock.Mock(rounds=[], steps=[]))
+    terminal = mock.Mock()
+    Deployment(mock.Mock(), terminal)._report(rollout, mock.Mock(nodes=["b"]))
+    assert "b has no partitions; `zbroker cluster rebalance`" in str(terminal.say.call_args_list)
+    assert "`zbroker cluster remove a`" in str(terminal.warn.call_args_list)

@@ -71,7 +71,8 @@ def grow(cluster):
 
 
 def remove(cluster, name):
-    assert f"removed {name}" in cli(f"cluster remove {name} --yes --wait")
+    servers = cluster.nodes[name].servers if cluster.nodes[name].running else cluster.servers
+    assert f"removed {name}" in cli(f"cluster remove {name} --yes --wait --servers {servers}")
     wait_for(lambda: not cluster.nodes[name].running, PATIENCE, f"{name} to stop")
     assert "Traceback" not in cluster.nodes[name].said()
 
@@ -110,6 +111,7 @@ def test_six_nodes_shrink_to_three_with_nothing_lost_or_doubled(tmp_path, monkey
     assert traffic.handled() == [traffic.sent] * 3
     voters = {node.name: node.voter for node in cluster.admin.cluster().nodes}
     assert voters == dict.fromkeys(["node4", "node5", "node6"], True)
+    assert not {"node_down", "not_voting"} & {finding.code for finding in cluster.admin.cluster().findings}
     assert "--replicas 2" in cli("cluster remove node4 --yes", status=1)
 
 

@@ -142,6 +142,8 @@ class MovePlan(msgspec.Struct, frozen=True):
     """The services that only the removed node has."""
     mqtt_addresses: tuple[str, ...] | None = ()
     """The MQTT addresses that only the removed node has; None if the node is down."""
+    short_of_space: tuple[str, ...] = ()
+    """The nodes that a rebalance gives less than their share, because their disks lack the space."""
 
 
 class MoveProgress(msgspec.Struct, frozen=True):

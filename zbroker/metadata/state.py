@@ -231,6 +231,11 @@ class ClusterState:
             self._placements = Counter(each.placement for topic in self.topics.values() for each in topic.partitions)
         return self._placements
 
+    @property
+    def staying_nodes(self) -> list[str]:
+        """The nodes that are not being removed."""
+        return [node for node in self.nodes if node not in self.leaving]
+
     def machines(self) -> dict[str, str]:
         """Returns each node's machine, by node name."""
         return group_by_host({name: node.host for name, node in sorted(self.nodes.items())})

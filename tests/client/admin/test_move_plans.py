@@ -1,6 +1,7 @@
 """What the admin client makes of the nodes' answers: refusals, progress, and what only a leaving node has."""
 
 import pytest
+from msgspec.structs import replace
 
 from zbroker import NodeShare, ServiceDescription
 from zbroker.client.admin import move_plans
@@ -58,3 +59,15 @@ def test_only_services_and_addresses_that_no_other_node_has_are_named():
     assert move_plans.sole_mqtt_addresses(found, "b") == ("b.lan:8883",)
     copies = [ServiceDescription(name, node, "running") for name, node in [("web", "a"), ("web", "b"), ("scale", "b")]]
     assert move_plans.sole_services(found, copies, "b") == ("scale",)
+
+
+@pytest.mark.parametrize(("free", "named"), [(9, ("c",)), (100, ())])
+def test_a_rebalance_names_a_node_whose_share_does_not_fit(free, named):
+    found = survey(RESTING, replace(RESTING, partition=1), c={"disk_free": free * GB})
+    assert move_plans.short_of_space(found, move_plans.plan_moves(found, None)) == named
+
+
+def test_progress_names_a_dead_voter_that_holds_up_the_last_step():
+    found = survey(dead="a")
+    found.nodes["b"].leaving = True
+    assert move_plans.describe_progress(found).waiting_for == {"a": "is down"}

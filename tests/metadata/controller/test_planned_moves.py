@@ -64,6 +64,15 @@ def test_a_node_keeps_its_replica_and_its_vote_until_the_replacement_is_in_sync(
     assert start(state, "abc>abd", remove="c") == []
 
 
+def test_a_dead_voter_hands_over_before_its_replicas_are_copied():
+    state = cluster("abcd", "abc")
+    topic(state, "abc")
+    kill(state, "c")
+    start(state, "abc>abd", remove="c")
+    carry_on(state)
+    assert (sorted(state.voters), state.leaving) == (list("abd"), ("c",))
+
+
 def test_a_snapshot_keeps_a_removal():
     state = cluster("ab")
     start(state, remove="b")

@@ -37,6 +37,8 @@ def rebalance(admin: Admin, yes: bool, wait: bool, cancel: bool) -> None:
     """
     if cancel:
         _cancel_rebalance(admin)
+    elif wait and not yes and admin.moves().partitions:
+        print_info("following the running moves, without a new plan")
     else:
         _start_rebalance(admin, asks=not yes and can_ask())
     progress = admin.moves()
@@ -50,6 +52,8 @@ def rebalance(admin: Admin, yes: bool, wait: bool, cancel: bool) -> None:
 
 def _start_rebalance(admin: Admin, *, asks: bool) -> None:
     plan = admin.rebalance(dry_run=asks)
+    for node in plan.short_of_space:
+        print_info(f"{node} gets less than its share, since more would not fit on its disk; free some space there")
     if not plan.partitions:
         print_info("nothing more to move")
         return
@@ -91,7 +95,7 @@ def remove(admin: Admin, node: str, yes: bool, wait: bool, cancel: bool) -> None
         return
     if node not in admin.moves().leaving:
         _start_removal(admin, node, asks=not yes and can_ask())
-    last_steps = "delete it from cluster.yaml, deploy, and switch its machine or its systemd unit off"
+    last_steps = "disable its systemd unit, delete it from cluster.yaml and from clients' servers, and deploy"
     if not wait:
         print_info(f"{node} is being removed. Once `zbroker cluster status` no longer lists it, {last_steps}")
         return

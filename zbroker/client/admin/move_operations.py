@@ -24,7 +24,7 @@ def rebalance(dry_run: bool) -> Operation[MovePlan]:
     planned = move_plans.plan_moves(survey, None)
     if planned and not dry_run:
         yield from _start(planned, None)
-    return move_plans.describe_plan(survey, planned)
+    return replace(move_plans.describe_plan(survey, planned), short_of_space=move_plans.short_of_space(survey, planned))
 
 
 def remove_node(node: str, dry_run: bool) -> Operation[MovePlan]:

@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 
+from msgspec.structs import replace
+
 from zbroker.client.records import MovePlan, MoveProgress, NodeShare, ServiceDescription
 from zbroker.errors import InvalidRequest
 from zbroker.machines import group_by_host
@@ -83,14 +85,36 @@ def plan_moves(survey: Survey, remove: str | None) -> list[messages.Move]:
         _check_undamaged(survey, remove)
     nodes = _planner_nodes(survey, remove)
     topics = [_planner_topic(survey, topic, len(nodes)) for topic in survey.topics]
-    main_rack = model.find_main_rack({name: node.rack for name, node in nodes.items()}, survey.voters)
-    placed = planner.plan(nodes, topics, main_rack=main_rack, rebalance=remove is None)
+    placed = planner.plan(nodes, topics, main_rack=_main_rack(survey, nodes), rebalance=remove is None)
     return [
         messages.Move(topic_id=topic.topic_id, partition=part.partition, source=_final(part), target=target)
         for topic in survey.topics
         for part, target in zip(topic.partitions, placed[topic.name], strict=True)
         if target != _final(part)
     ]
+
+
+def short_of_space(survey: Survey, moves: Sequence[messages.Move]) -> tuple[str, ...]:
+    """Returns the nodes that would get further replicas after a rebalance's moves, if disks set no limit."""
+    nodes = {name: replace(node, free=None) for name, node in _planner_nodes(survey, None).items()}
+    targets = {(move.topic_id, move.partition): move.target for move in moves}
+    topics = []
+    for topic in survey.topics:
+        given = _planner_topic(survey, topic, len(nodes))
+        # Without sizes, only counts and racks call for a move.
+        partitions = [
+            model.Partition(targets.get((topic.topic_id, number), part.nodes), is_fixed=part.is_fixed)
+            for number, part in enumerate(given.partitions)
+        ]
+        topics.append(replace(given, partitions=partitions))
+    placed = planner.plan(nodes, topics, main_rack=_main_rack(survey, nodes))
+    planned = Counter(node for topic in topics for part in topic.partitions for node in part.nodes)
+    unlimited = Counter(node for partitions in placed.values() for replicas in partitions for node in replicas)
+    return tuple(sorted(unlimited - planned))
+
+
+def _main_rack(survey: Survey, nodes: Mapping[str, model.Node]) -> str | None:
+    return model.find_main_rack({name: node.rack for name, node in nodes.items()}, survey.voters)
 
 
 def _final(part: messages.Partition) -> list[str]:
@@ -140,7 +164,12 @@ def _own_host(node: messages.Node) -> str:
 
 def _planner_topic(survey: Survey, topic: messages.Topic, nodes: int) -> model.Topic:
     partitions = [
-        model.Partition(_final(part), survey.size((topic.topic_id, part.partition)), is_fixed=part.leader is None)
+        model.Partition(
+            _final(part),
+            survey.size((topic.topic_id, part.partition)),
+            is_fixed=part.leader is None,
+            holders=part.replicas,
+        )
         for part in topic.partitions
     ]
     replicas = min(int(topic.settings["replicas"]), nodes)
@@ -169,6 +198,8 @@ def describe_progress(survey: Survey) -> MoveProgress:
     """Returns what is left of the running moves, and which nodes hold them up."""
     moving = [part for _, part in survey.partitions() if part.target]
     needed = {node for part in moving for node in (*part.target, *part.waiting_for)}
+    if not moving and any(node.leaving for node in survey.nodes.values()):
+        needed = set(survey.voters)
     troubles = {name: "has a full disk" for name, status in survey.statuses.items() if status.disk_full}
     troubles |= {name: "is down" for name, node in survey.nodes.items() if not node.alive}
     return MoveProgress(

@@ -97,17 +97,10 @@ def _without_node(state: ClusterState, topic: TopicState, node: str) -> list[Met
                 f"partition {number} of {topic.name!r} has no leader, and {node} may have what no other node has: see "
                 "`zbroker cluster status`"
             )
-    others, before = [each for each in state.nodes if each != node], topic.settings
-    replicas = min(before.replicas, len(others))
-    settings = msgspec.structs.replace(before, replicas=replicas, min_insync=min(before.min_insync, replicas))
-    placed = place_again(state, topic, settings, among=others)
-    pending = min(topic.pending_min_insync, replicas)
-    records: list[MetadataRecord] = [
-        TopicAltered(
-            topic_id=topic.topic_id, settings=settings,
-            pending_min_insync=pending if pending > settings.min_insync else 0,
-        )
-    ]  # fmt: skip
+    others = [each for each in state.staying_nodes if each != node]
+    lowered = _lower_settings(topic, min(topic.settings.replicas, len(others)))
+    placed = place_again(state, topic, lowered.settings, among=others)
+    records: list[MetadataRecord] = [lowered]
     for number, (partition, target) in enumerate(zip(topic.partitions, placed, strict=True)):
         staying = [each for each in partition.replicas if each != node]
         both = staying + [each for each in target if each not in staying]

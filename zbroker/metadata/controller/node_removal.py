@@ -1,8 +1,8 @@
 """The controller's decisions to remove nodes from the cluster.
 
 A node is forgotten once nothing depends on it: it has no replicas and is not a voter. `zbroker cluster remove` marks a
-node as leaving and starts its moves (`planned_moves`). Any controller then finds the next step in the metadata. The
-vote goes last, so that a cancelled removal leaves the voters as they were.
+node as leaving and starts its moves (`planned_moves`). Any controller then finds the next step in the metadata. A
+living node's vote goes last, so that a cancelled removal leaves the voters as they were.
 
 If an operator removes a node by command, the cluster refuses its data folder from then on. So a machine that was taken
 out does not join again when somebody switches it on. Every function is pure, as in `topic_lifecycle`.
@@ -103,7 +103,7 @@ def _final_replicas(record: MetadataRecord) -> Sequence[Sequence[str]]:
 def continue_removals(
     state: ClusterState, disks: Mapping[str, str], caught_up: Collection[str]
 ) -> list[MetadataRecord]:
-    """Does the next step for one leaving node whose replicas have moved. The controller calls this regularly.
+    """Does the next step of one removal, if it is possible. The controller calls this regularly.
 
     Args:
         disks, caught_up: as for `voters.change_voters`.
@@ -111,13 +111,20 @@ def continue_removals(
     if not caught_up:
         return []  # until a change of the voters is committed, the former voter may be needed again
     for node in state.leaving:
-        if any(node in placement.present for placement in state.placements):
-            continue
+        is_empty = not any(node in placement.present for placement in state.placements)
         if node not in state.voters and node != state.replacing_voter:
-            return _forget_with_disk(state, node)
-        if records := voters.hand_over_vote(state, node, disks, caught_up):
+            if is_empty:
+                return _forget_with_disk(state, node)
+            continue
+        is_due = is_empty or _weakens_quorum(state, node)
+        if is_due and (records := voters.hand_over_vote(state, node, disks, caught_up)):
             return records
     return []
+
+
+def _weakens_quorum(state: ClusterState, voter: str) -> bool:
+    """Returns whether a leaving voter is dead, and the voters after it could survive a failure during the copy."""
+    return not state.is_up(voter) and len(voters.voters_without(state, state.leaving)) > 2
 
 
 def forget_node(state: ClusterState, node: str) -> list[MetadataRecord]:
@@ -129,6 +136,8 @@ def forget_node(state: ClusterState, node: str) -> list[MetadataRecord]:
     check_known(state, node)
     if state.is_up(node):
         raise InvalidRequest(f"{node} is up: stop it first")
+    if state.staying_nodes == [node]:
+        raise InvalidRequest(f"all nodes but {node} are being removed: cancel a removal first")
     if node in state.voters or state.replacing_voter == node:
         raise InvalidRequest(f"{node} votes for the controller: `zbroker cluster remove-voter {node}` first")
     topics = [name for name in topics_on(state, node) if not is_internal(name)]

@@ -96,7 +96,7 @@ def _candidates(
     state: ClusterState, loads: Mapping[str, Node], replicas: int, min_insync: int = 1, moving: TopicState | None = None
 ) -> dict[str, Node]:
     """Returns those of the nodes that may get replicas, of new partitions or of a topic that moves."""
-    nodes = set(loads)
+    nodes = loads.keys() - state.leaving
     chosen = [node for node in nodes if state.why_unusable(node) is None]
     up = sum(map(state.is_up, state.nodes))
     if len(chosen) < replicas and up < min_insync:

@@ -89,7 +89,7 @@ def cancel_moves(state: ClusterState, request: CancelMoves) -> list[MetadataReco
         former = former_replicas(topic, partition)
         if partition.target in (None, former) or not leaving.isdisjoint(former):
             continue
-        if node is None or node in former:
+        if node is None or node in former:  # a leaving node is in no target
             replicas = needed_replicas(topic, partition)
             records.append(ReplicasChanged(topic.topic_id, number, replicas, None if replicas == former else former))
     return records

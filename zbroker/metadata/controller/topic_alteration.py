@@ -41,7 +41,7 @@ def alter_topic(state: ClusterState, request: AlterTopic, full_disks: Collection
     # The settings once all replicas are in place.
     intended = msgspec.structs.replace(topic.settings, min_insync=topic.pending_min_insync or topic.settings.min_insync)
     settings = topics.altered_settings(
-        intended, topics.parse_settings(request.settings), defaults, nodes=len(state.nodes)
+        intended, topics.parse_settings(request.settings), defaults, nodes=len(state.staying_nodes)
     )
     _check_fsync_change(topic, settings)
     configs = altered_configs(topic.kafka_configs, request.kafka_configs, intended, settings)

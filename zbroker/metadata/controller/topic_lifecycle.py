@@ -78,7 +78,7 @@ def create_topic(
         differs = "" if existing == name else f" (as {existing!r}; names may not differ only in case)"
         raise TopicExists(f"topic {name!r} exists{differs}")
     defaults = state.topic_defaults or {}
-    settings = _new_settings(tuple(request.settings.items()), tuple(defaults.items()), len(state.nodes))
+    settings = _new_settings(tuple(request.settings.items()), tuple(defaults.items()), len(state.staying_nodes))
     replicas = place_new(state, name, settings, full_disks)
     configs = {name: parse_config(name, text) for name, text in request.kafka_configs.items()}
     return [
