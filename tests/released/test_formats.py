@@ -26,6 +26,7 @@ NOT_STORED_AND_SAFE_TO_IGNORE = {
     "Handshake.late_drops",
     "Handshake.late_causes",
     "Handshake.frame_max",
+    "Handshake.mqtt",
 }
 
 

@@ -147,6 +147,8 @@ def test_the_controller_removes_itself_and_stops(nodes, voters):
     assert state.topic_by_name(GROUPS_TOPIC).settings.replicas == nodes - 1
     scenario.cluster.run_until(lambda: not controller.is_up, 20, "it stops")
     assert "was removed from the cluster" in str(controller.error)
+    with pytest.raises(InvalidRequest, match="there is no node"):
+        remove(scenario, controller.name)
 
 
 def test_a_dead_leader_is_removed_from_a_partition_that_cannot_commit():
@@ -157,7 +159,6 @@ def test_a_dead_leader_is_removed_from_a_partition_that_cannot_commit():
         perform(scenario.admin, move_operations.rebalance(False))
     plan = remove(scenario, dead.name)
     assert plan.size > 0
-    assert plan.mqtt_addresses is None
     wait_until_removed(scenario)
 
 

@@ -5,6 +5,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
+import yaml
 from support.command_line import CommandLine
 from support.patience import PATIENCE
 
@@ -115,7 +116,13 @@ def test_six_nodes_shrink_to_three_with_nothing_lost_or_doubled(tmp_path, monkey
     assert "--replicas 2" in cli("cluster remove node4 --yes", status=1)
 
 
-def test_a_plan_names_the_mqtt_address_of_a_real_node(tmp_path):
-    with ClusterProcesses(tmp_path, 2, mqtt={}) as cluster:
+def test_a_plan_names_the_service_and_the_mqtt_address_of_a_dead_node(tmp_path):
+    cluster = ClusterProcesses(tmp_path, 2, voters=["node1"], mqtt={})
+    node = cluster.nodes["node2"]
+    config = yaml.safe_load(node.config.read_text())
+    node.config.write_text(yaml.safe_dump(config | {"services": {"watcher": "zbroker cluster events --follow"}}))
+    with cluster:
+        wait_for(lambda: any(copy.pid and copy.age > 1 for copy in cluster.admin.services()), PATIENCE, "its report")
+        node.kill()
         plan = cluster.admin.remove_node("node2", dry_run=True)
-        assert plan.mqtt_addresses == (cluster.nodes["node2"].mqtt,)
+        assert (plan.services, plan.mqtt_addresses) == (("watcher",), (node.mqtt,))

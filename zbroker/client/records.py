@@ -141,7 +141,7 @@ class MovePlan(msgspec.Struct, frozen=True):
     services: tuple[str, ...] = ()
     """The services that only the removed node has."""
     mqtt_addresses: tuple[str, ...] | None = ()
-    """The MQTT addresses that only the removed node has; None if the node is down."""
+    """The MQTT addresses that only the removed node has; None if it died before the answering node started."""
     short_of_space: tuple[str, ...] = ()
     """The nodes that a rebalance gives less than their share, because their disks lack the space."""
 

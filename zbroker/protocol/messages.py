@@ -1340,6 +1340,10 @@ class ValidateMovesReply(Message, tag_field="op", tag="validate_moves"):
 
     voters: Annotated[list[str], Meta(description="the voters after all removals")] = []
     metadata_offset: Annotated[int, Meta(description="older metadata than these lack an acknowledged change")] = 0
+    mqtt: Annotated[
+        dict[str, list[tuple[str, int]]],
+        Meta(description="hosts and ports of the MQTT server, for each node that was heard since this node's start"),
+    ] = {}
 
 
 class Move(msgspec.Struct, kw_only=True):
@@ -1545,7 +1549,6 @@ class StatusReply(Message, tag_field="op", tag="status"):
         dict[str, list[tuple[int, int]]],
         Meta(description="by topic id, for readable topics: the partition and the bytes of each replica here"),
     ] = {}
-    mqtt: Annotated[list[tuple[str, int]], Meta(description="hosts and ports that its MQTT server listens on")] = []
 
 
 # Services ---

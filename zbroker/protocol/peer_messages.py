@@ -143,6 +143,7 @@ class Handshake(PeerMessage, tag="handshake"):
         late_causes: by app, a record that it has dropped, and why. Older versions ignore it.
         frame_max: the sender's `limits: frame`, in bytes. Older versions neither send nor read it.
         speeds: the sender's measurements, from which the controller finds slow nodes.
+        mqtt: the hosts and ports that the sender's MQTT server listens on. Older versions ignore it.
     """
 
     disk_id: str
@@ -165,6 +166,7 @@ class Handshake(PeerMessage, tag="handshake"):
     late_causes: dict[str, str] = {}
     frame_max: Number = 0
     speeds: Speeds | None = None
+    mqtt: tuple[tuple[str, int], ...] = ()
 
 
 class LinkProbe(PeerMessage, tag="link_probe"):

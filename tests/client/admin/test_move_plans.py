@@ -55,7 +55,9 @@ def test_progress_counts_what_is_copied_and_names_a_full_disk():
 
 def test_only_services_and_addresses_that_no_other_node_has_are_named():
     shared = ("192.168.1.10", 1883)
-    found = survey(a={"mqtt": [shared]}, b={"mqtt": [shared, ("0.0.0.0", 8883)]})
+    found = survey()
+    found.mqtt = {"a": [shared], "b": [shared, ("0.0.0.0", 8883)]}
+    assert move_plans.sole_mqtt_addresses(found, "c") is None
     assert move_plans.sole_mqtt_addresses(found, "b") == ("b.lan:8883",)
     copies = [ServiceDescription(name, node, "running") for name, node in [("web", "a"), ("web", "b"), ("scale", "b")]]
     assert move_plans.sole_services(found, copies, "b") == ("scale",)

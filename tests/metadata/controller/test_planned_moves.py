@@ -76,7 +76,7 @@ def test_a_dead_voter_hands_over_before_its_replicas_are_copied():
 def test_a_snapshot_keeps_a_removal():
     state = cluster("ab")
     start(state, remove="b")
-    _, _, restored = snapshot_file.decode(snapshot_file.encode(state, 1, 1), "snapshot")
+    restored = snapshot_file.decode(snapshot_file.encode(state, 1, 1), "snapshot").state
     carry_on(restored)
     assert list(restored.nodes) == ["a"]
 
@@ -118,7 +118,6 @@ def test_the_vote_avoids_the_machine_of_another_voter():
 @pytest.mark.parametrize(
     ("names", "voters", "replicas", "dead", "sentence"),
     [
-        ("ab", "a", "a", "", "there is no node 'c'"),
         ("c", "c", "c", "", "no node would remain"),
         ("abc", "a", "abc", "", "zbroker topic alter t --replicas 2"),
         ("abc", "abc", "a", "b", "too few voters .* start or remove b"),

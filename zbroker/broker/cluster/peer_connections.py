@@ -214,6 +214,7 @@ class PeerConnections:
             software=settings.software, feature_level=settings.feature_level, findings=self.findings,
             late_drops=self.late_drops, late_causes=self.late_causes, frame_max=settings.frame_max,
             expected_node=node, topic_count=self.topic_count, wall_time=self._wall(self._now), speeds=self.speeds,
+            mqtt=settings.mqtt,
         )  # fmt: skip
         self._peer_transport.send(node, "control", [self._envelope(node, peer), peer_messages.encode(handshake)])
 
@@ -358,6 +359,11 @@ class PeerConnections:
         """The newest feature level that each live node knows, this one included."""
         peers = {name: self.handshakes[name].feature_level for name in self.alive()}
         return peers | {self._settings.node: self._settings.feature_level}
+
+    def mqtt_addresses(self) -> dict[str, list[tuple[str, int]]]:
+        """Returns the MQTT addresses of this node, and of every node that it has heard, even if that node has died."""
+        heard = {name: list(peer.handshake.mqtt) for name, peer in self.by_name.items() if peer.handshake is not None}
+        return heard | {self._settings.node: list(self._settings.mqtt)}
 
     def reported_speeds(self) -> dict[str, Speeds]:
         """Returns the measurements of each live node that has any, this node included."""

@@ -15,6 +15,7 @@ from zbroker.broker.backlog import BATCH_US, ITEM_US, Backlog, Job
 from zbroker.broker.client_activity import ClientActivity
 from zbroker.broker.cluster.controller_channel import ControllerChannel
 from zbroker.broker.cluster.controller_service import ControllerResult
+from zbroker.broker.cluster.peer_connections import PeerConnections
 from zbroker.broker.cluster.producer_ids import ProducerIds
 from zbroker.broker.health.disk_space import DiskSpace
 from zbroker.broker.health.health_monitor import HealthMonitor
@@ -112,6 +113,7 @@ class AdminHandler:
         readiness: Readiness,
         backlog: Backlog,
         producer_ids: ProducerIds,
+        peers: PeerConnections,
     ) -> None:
         self.started_at = 0
         self.clients = ClientActivity(transport.client_addresses)
@@ -128,6 +130,7 @@ class AdminHandler:
         self._readiness = readiness
         self._backlog = backlog
         self._producer_ids = producer_ids
+        self._peers = peers
 
     # This node ---
 
@@ -182,7 +185,6 @@ class AdminHandler:
             disk_full=any(log.full for log in replica_manager.refused_logs),
             disk_free=self._disk_space.free, disk_full_in=self._disk_space.full_in,
             size=replica_manager.total_size() + self._quorum.replica.log.size,
-            mqtt=list(self._settings.mqtt),
         )  # fmt: skip
         reply.slowed = self._authorizer.throttle.slowed(to.principal, now)
         if request.include_clients:
@@ -359,7 +361,9 @@ class AdminHandler:
                 node_removal.check_removal(state, request.remove)
                 leaving.append(request.remove)
             after = voters.voters_without(state, leaving)
-            return messages.ValidateMovesReply(voters=after, metadata_offset=self._quorum.version)
+            return messages.ValidateMovesReply(
+                voters=after, metadata_offset=self._quorum.version, mqtt=self._peers.mqtt_addresses()
+            )
 
         self._ask_controller(to, ReadIndex(), validate, now)
 

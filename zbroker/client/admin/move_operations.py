@@ -83,7 +83,7 @@ def _survey(remove: str | None, delay: float = 0) -> Operation[Survey]:
     requests = [optional_request(replace(status), node) for node in metadata.nodes if node.alive]
     outcomes = yield [replace(request, timeout=STATUS_TIMEOUT_S) for request in requests]
     statuses = {each.node: each for each in outcomes if isinstance(each, messages.StatusReply)}
-    return Survey(metadata, statuses, basis.voters)
+    return Survey(metadata, statuses, basis.voters, basis.mqtt)
 
 
 def _metadata_from(offset: int) -> Operation[messages.MetadataReply]:

@@ -25,16 +25,22 @@ class Survey:
     Attributes:
         topics: all topics, the internal topics first.
         voters: the voters after all removals.
+        mqtt: the hosts and ports of each node's MQTT server, as far as they are known.
         logs: each partition's log at its leader, if they were asked for.
     """
 
     def __init__(
-        self, metadata: messages.MetadataReply, statuses: Mapping[str, messages.StatusReply], voters: Sequence[str]
+        self,
+        metadata: messages.MetadataReply,
+        statuses: Mapping[str, messages.StatusReply],
+        voters: Sequence[str],
+        mqtt: Mapping[str, Sequence[tuple[str, int]]] | None = None,
     ) -> None:
         self.nodes = {node.name: node for node in sorted(metadata.nodes, key=lambda node: node.name)}
         self.topics = sorted(metadata.topics, key=lambda topic: (not is_internal(topic.name), topic.name))
         self.statuses = statuses
         self.voters = voters
+        self.mqtt = mqtt or {}
         self.logs = {
             (topic_id, log.partition): log
             for status in statuses.values()
@@ -219,14 +225,14 @@ def sole_services(survey: Survey, copies: Sequence[ServiceDescription], node: st
 
 
 def sole_mqtt_addresses(survey: Survey, node: str) -> tuple[str, ...] | None:
-    """Returns a node's MQTT addresses that no remaining node has, or None if the node is down."""
-    if node not in survey.statuses:
+    """Returns a node's MQTT addresses that no remaining node has, or None if they are unknown."""
+    if node not in survey.mqtt:
         return None
-    others = [name for name in survey.remaining(node) if name in survey.statuses]
+    others = [name for name in survey.remaining(node) if name in survey.mqtt]
     elsewhere = {address for name in others for address in _mqtt_addresses(survey, name)}
     return tuple(sorted(_mqtt_addresses(survey, node) - elsewhere))
 
 
 def _mqtt_addresses(survey: Survey, node: str) -> set[str]:
     own = survey.nodes[node].host
-    return {str(Address(own if host in ("0.0.0.0", "::") else host, port)) for host, port in survey.statuses[node].mqtt}
+    return {str(Address(own if host in ("0.0.0.0", "::") else host, port)) for host, port in survey.mqtt[node]}
