@@ -141,7 +141,9 @@ class MovePlan(msgspec.Struct, frozen=True):
     services: tuple[str, ...] = ()
     """The services that only the removed node has."""
     mqtt_addresses: tuple[str, ...] | None = ()
-    """The MQTT addresses that only the removed node has; None if the node is down."""
+    """The MQTT addresses that only the removed node has; None if it died before the answering node started."""
+    short_of_space: tuple[str, ...] = ()
+    """The nodes that a rebalance gives less than their share, because their disks lack the space."""
 
 
 class MoveProgress(msgspec.Struct, frozen=True):
@@ -230,6 +232,11 @@ class ClusterDescription(msgspec.Struct, frozen=True):
     """The id of the original cluster, if this cluster was restored from a backup. Otherwise equal to `id`."""
     has_unhealthy_finding: bool = False
     """Whether a finding is unhealthy. Every user is told this, although only administrators get the `findings`."""
+    rack_losses: tuple[tuple[str, str], ...] = ()
+    """Each rack's name, and why the cluster would not survive its loss now. The reason is empty if it would survive.
+
+    Only administrators are told this, and only if the nodes are not all in one rack.
+    """
 
 
 class PartitionDescription(msgspec.Struct, frozen=True):

@@ -15,6 +15,7 @@ from zbroker.broker.backlog import BATCH_US, ITEM_US, Backlog, Job
 from zbroker.broker.client_activity import ClientActivity
 from zbroker.broker.cluster.controller_channel import ControllerChannel
 from zbroker.broker.cluster.controller_service import ControllerResult
+from zbroker.broker.cluster.peer_connections import PeerConnections
 from zbroker.broker.cluster.producer_ids import ProducerIds
 from zbroker.broker.health.disk_space import DiskSpace
 from zbroker.broker.health.health_monitor import HealthMonitor
@@ -34,7 +35,7 @@ from zbroker.errors import (
 )
 from zbroker.metadata.controller import log_comparison, node_removal, queues, unclean_recovery, voters
 from zbroker.metadata.controller.reassignment import count_leaderships
-from zbroker.metadata.controller.topic_lifecycle import all_partitions, find_topic
+from zbroker.metadata.controller.topic_lifecycle import find_topic
 from zbroker.metadata.quorum import MetadataQuorum
 from zbroker.metadata.records import NodeRegistered
 from zbroker.metadata.state import ClusterState, TopicState
@@ -112,6 +113,7 @@ class AdminHandler:
         readiness: Readiness,
         backlog: Backlog,
         producer_ids: ProducerIds,
+        peers: PeerConnections,
     ) -> None:
         self.started_at = 0
         self.clients = ClientActivity(transport.client_addresses)
@@ -128,6 +130,7 @@ class AdminHandler:
         self._readiness = readiness
         self._backlog = backlog
         self._producer_ids = producer_ids
+        self._peers = peers
 
     # This node ---
 
@@ -182,7 +185,6 @@ class AdminHandler:
             disk_full=any(log.full for log in replica_manager.refused_logs),
             disk_free=self._disk_space.free, disk_full_in=self._disk_space.full_in,
             size=replica_manager.total_size() + self._quorum.replica.log.size,
-            copied=self._copied_bytes() if request.include_logs else 0, mqtt=list(self._settings.mqtt),
         )  # fmt: skip
         reply.slowed = self._authorizer.throttle.slowed(to.principal, now)
         if request.include_clients:
@@ -190,17 +192,10 @@ class AdminHandler:
         for each in partitions if request.include_logs else ():
             if each.leader is not None and each.leader.knows_end and may(to.principal, "read", each.topic):
                 reply.logs.setdefault(each.topic_id, []).append(log_stats(each, now))
+        for each in partitions if request.include_sizes else ():
+            if may(to.principal, "read", each.topic):
+                reply.sizes.setdefault(each.topic_id, []).append((each.number, each.log.size))
         self._reply(to, reply)
-
-    def _copied_bytes(self) -> int:
-        """Returns the bytes that this node has of moving partitions with which it is not in sync yet."""
-        node = self._settings.node
-        copies = (
-            self._replica_manager.find(topic.topic_id, number)
-            for topic, number, partition in all_partitions(self._quorum.cluster_state)
-            if partition.target and node in partition.target and node not in partition.isr
-        )
-        return sum(copy.log.size for copy in copies if copy is not None)
 
     def stats(self, to: RequestContext, request: messages.Stats, now: int, wall: int) -> None:
         """Describes the logs of a topic's partitions that this node leads."""
@@ -289,6 +284,7 @@ class AdminHandler:
         if request.include_findings and user.admin:  # findings name topics
             reply.findings = findings
             reply.can_lose, reply.limited_by = self._health.tolerance()
+            reply.rack_losses = self._health.rack_losses()
             if own := state.nodes.get(self._settings.node):
                 reply.settings = own.cluster_settings
         if request.include_deleted:
@@ -365,7 +361,9 @@ class AdminHandler:
                 node_removal.check_removal(state, request.remove)
                 leaving.append(request.remove)
             after = voters.voters_without(state, leaving)
-            return messages.ValidateMovesReply(voters=after, metadata_offset=self._quorum.version)
+            return messages.ValidateMovesReply(
+                voters=after, metadata_offset=self._quorum.version, mqtt=self._peers.mqtt_addresses()
+            )
 
         self._ask_controller(to, ReadIndex(), validate, now)
 

@@ -24,7 +24,7 @@ def rebalance(dry_run: bool) -> Operation[MovePlan]:
     planned = move_plans.plan_moves(survey, None)
     if planned and not dry_run:
         yield from _start(planned, None)
-    return move_plans.describe_plan(survey, planned)
+    return replace(move_plans.describe_plan(survey, planned), short_of_space=move_plans.short_of_space(survey, planned))
 
 
 def remove_node(node: str, dry_run: bool) -> Operation[MovePlan]:
@@ -79,10 +79,11 @@ def _complete_survey(remove: str | None) -> Operation[Survey]:
 def _survey(remove: str | None, delay: float = 0) -> Operation[Survey]:
     basis = yield from ask(messages.ValidateMoves(remove=remove), messages.ValidateMovesReply, delay=delay)
     metadata = yield from _metadata_from(basis.metadata_offset)
-    requests = [optional_request(messages.Status(include_logs=True), node) for node in metadata.nodes if node.alive]
+    status = messages.Status(include_sizes=True, include_logs=remove is not None)
+    requests = [optional_request(replace(status), node) for node in metadata.nodes if node.alive]
     outcomes = yield [replace(request, timeout=STATUS_TIMEOUT_S) for request in requests]
     statuses = {each.node: each for each in outcomes if isinstance(each, messages.StatusReply)}
-    return Survey(metadata, statuses, basis.voters)
+    return Survey(metadata, statuses, basis.voters, basis.mqtt)
 
 
 def _metadata_from(offset: int) -> Operation[messages.MetadataReply]:

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping, Sequence
+
+from msgspec.structs import replace
 
 from zbroker.client.records import MovePlan, MoveProgress, NodeShare, ServiceDescription
 from zbroker.errors import InvalidRequest
@@ -23,47 +25,58 @@ class Survey:
     Attributes:
         topics: all topics, the internal topics first.
         voters: the voters after all removals.
-        logs: each partition's log at its leader.
+        mqtt: the hosts and ports of each node's MQTT server, as far as they are known.
+        logs: each partition's log at its leader, if they were asked for.
     """
 
     def __init__(
-        self, metadata: messages.MetadataReply, statuses: Mapping[str, messages.StatusReply], voters: Sequence[str]
+        self,
+        metadata: messages.MetadataReply,
+        statuses: Mapping[str, messages.StatusReply],
+        voters: Sequence[str],
+        mqtt: Mapping[str, Sequence[tuple[str, int]]] | None = None,
     ) -> None:
         self.nodes = {node.name: node for node in sorted(metadata.nodes, key=lambda node: node.name)}
         self.topics = sorted(metadata.topics, key=lambda topic: (not is_internal(topic.name), topic.name))
         self.statuses = statuses
         self.voters = voters
+        self.mqtt = mqtt or {}
         self.logs = {
             (topic_id, log.partition): log
             for status in statuses.values()
             for topic_id, logs in status.logs.items()
             for log in logs
         }
+        self._sizes: defaultdict[PartitionKey, dict[str, int]] = defaultdict(dict)
+        for name, status in statuses.items():
+            for topic_id, sizes in status.sizes.items():
+                for number, size in sizes:
+                    self._sizes[topic_id, number][name] = size
 
     def partitions(self) -> Iterator[tuple[PartitionKey, messages.Partition]]:
         """Yields the partitions of all topics."""
         return (((topic.topic_id, part.partition), part) for topic in self.topics for part in topic.partitions)
 
     def size(self, key: PartitionKey) -> int:
-        """Returns a partition's bytes, or 0 if no leader has reported them."""
-        return self.logs[key].size if key in self.logs else 0
+        """Returns the bytes of a partition's largest replica, or 0 if no node has reported it."""
+        return max(self._sizes[key].values(), default=0)
 
     def remaining(self, remove: str | None) -> list[str]:
         """Returns the nodes that stay in the cluster."""
         return [name for name, node in self.nodes.items() if name != remove and not node.leaving]
 
     def unmeasured_nodes(self) -> list[str]:
-        """Returns the living nodes that have not reported their disk, or a partition that they lead."""
-        silent = {name for name, node in self.nodes.items() if node.alive and name not in self.statuses}
-        leaders = {part.leader for key, part in self.partitions() if part.leader and key not in self.logs}
-        return sorted(silent | leaders)
+        """Returns the living nodes that have not answered."""
+        return [name for name, node in self.nodes.items() if node.alive and name not in self.statuses]
 
     def bytes_left(self) -> Counter[str]:
         """Returns the bytes that running moves have still to copy to each node."""
-        wanted: Counter[str] = Counter()
+        left: Counter[str] = Counter()
         for key, part in self.partitions():
-            wanted.update({node: self.size(key) for node in part.target if node not in part.isr})
-        return wanted - Counter({name: status.copied for name, status in self.statuses.items()})
+            for node in part.target:
+                if node not in part.isr:
+                    left[node] += self.size(key) - self._sizes[key].get(node, 0)
+        return left
 
 
 def plan_moves(survey: Survey, remove: str | None) -> list[messages.Move]:
@@ -78,14 +91,36 @@ def plan_moves(survey: Survey, remove: str | None) -> list[messages.Move]:
         _check_undamaged(survey, remove)
     nodes = _planner_nodes(survey, remove)
     topics = [_planner_topic(survey, topic, len(nodes)) for topic in survey.topics]
-    main_rack = model.find_main_rack({name: node.rack for name, node in nodes.items()}, survey.voters)
-    placed = planner.plan(nodes, topics, main_rack=main_rack, rebalance=remove is None)
+    placed = planner.plan(nodes, topics, main_rack=_main_rack(survey, nodes), rebalance=remove is None)
     return [
         messages.Move(topic_id=topic.topic_id, partition=part.partition, source=_final(part), target=target)
         for topic in survey.topics
         for part, target in zip(topic.partitions, placed[topic.name], strict=True)
         if target != _final(part)
     ]
+
+
+def short_of_space(survey: Survey, moves: Sequence[messages.Move]) -> tuple[str, ...]:
+    """Returns the nodes that would get further replicas after a rebalance's moves, if disks set no limit."""
+    nodes = {name: replace(node, free=None) for name, node in _planner_nodes(survey, None).items()}
+    targets = {(move.topic_id, move.partition): move.target for move in moves}
+    topics = []
+    for topic in survey.topics:
+        given = _planner_topic(survey, topic, len(nodes))
+        # Without sizes, only counts and racks call for a move.
+        partitions = [
+            model.Partition(targets.get((topic.topic_id, number), part.nodes), is_fixed=part.is_fixed)
+            for number, part in enumerate(given.partitions)
+        ]
+        topics.append(replace(given, partitions=partitions))
+    placed = planner.plan(nodes, topics, main_rack=_main_rack(survey, nodes))
+    planned = Counter(node for topic in topics for part in topic.partitions for node in part.nodes)
+    unlimited = Counter(node for partitions in placed.values() for replicas in partitions for node in replicas)
+    return tuple(sorted(unlimited - planned))
+
+
+def _main_rack(survey: Survey, nodes: Mapping[str, model.Node]) -> str | None:
+    return model.find_main_rack({name: node.rack for name, node in nodes.items()}, survey.voters)
 
 
 def _final(part: messages.Partition) -> list[str]:
@@ -135,7 +170,12 @@ def _own_host(node: messages.Node) -> str:
 
 def _planner_topic(survey: Survey, topic: messages.Topic, nodes: int) -> model.Topic:
     partitions = [
-        model.Partition(_final(part), survey.size((topic.topic_id, part.partition)), is_fixed=part.leader is None)
+        model.Partition(
+            _final(part),
+            survey.size((topic.topic_id, part.partition)),
+            is_fixed=part.leader is None,
+            holders=part.replicas,
+        )
         for part in topic.partitions
     ]
     replicas = min(int(topic.settings["replicas"]), nodes)
@@ -164,6 +204,8 @@ def describe_progress(survey: Survey) -> MoveProgress:
     """Returns what is left of the running moves, and which nodes hold them up."""
     moving = [part for _, part in survey.partitions() if part.target]
     needed = {node for part in moving for node in (*part.target, *part.waiting_for)}
+    if not moving and any(node.leaving for node in survey.nodes.values()):
+        needed = set(survey.voters)
     troubles = {name: "has a full disk" for name, status in survey.statuses.items() if status.disk_full}
     troubles |= {name: "is down" for name, node in survey.nodes.items() if not node.alive}
     return MoveProgress(
@@ -183,14 +225,14 @@ def sole_services(survey: Survey, copies: Sequence[ServiceDescription], node: st
 
 
 def sole_mqtt_addresses(survey: Survey, node: str) -> tuple[str, ...] | None:
-    """Returns a node's MQTT addresses that no remaining node has, or None if the node is down."""
-    if node not in survey.statuses:
+    """Returns a node's MQTT addresses that no remaining node has, or None if they are unknown."""
+    if node not in survey.mqtt:
         return None
-    others = [name for name in survey.remaining(node) if name in survey.statuses]
+    others = [name for name in survey.remaining(node) if name in survey.mqtt]
     elsewhere = {address for name in others for address in _mqtt_addresses(survey, name)}
     return tuple(sorted(_mqtt_addresses(survey, node) - elsewhere))
 
 
 def _mqtt_addresses(survey: Survey, node: str) -> set[str]:
     own = survey.nodes[node].host
-    return {str(Address(own if host in ("0.0.0.0", "::") else host, port)) for host, port in survey.statuses[node].mqtt}
+    return {str(Address(own if host in ("0.0.0.0", "::") else host, port)) for host, port in survey.mqtt[node]}
