@@ -31,10 +31,14 @@ class Administrator:
         return sum(node.alive for node in self._admin.cluster().nodes)
 
     def create(self, topic: str, partitions: int, is_pinned: bool) -> None:
-        """Creates a topic."""
+        """Creates a topic, and waits until its leaders are spread evenly, as the other systems' leaders are."""
         self._admin.create_topic(topic, partitions, REPLICAS)
         if is_pinned:
             self.move(topic, partitions, 0)
+        for overview in self._admin.watch():
+            parts = [part for each in overview.topics if each.name == topic for part in each.partitions]
+            if parts and all(not part.target and part.leader == part.replicas[0] for part in parts):
+                return
 
     def move(self, topic: str, partitions: int, replica_set: int) -> None:
         """Starts to move all partitions, with their preferred leaders spread evenly."""
