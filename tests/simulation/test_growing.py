@@ -34,7 +34,7 @@ def answer(admin, requests):
     for at, request in enumerate(requests):
         serving = [machine.name for machine in cluster.serving] or cluster.names
         node = cluster.machine_at(request.target).name if request.target else admin.rng.choice(serving)
-        patience = 0 if request.attempts else 3
+        patience = 0 if request.attempts else 1
         admin.request(request.message, lambda outcome, at=at: found.update({at: outcome}), patience=patience, node=node)
     cluster.run_until(lambda: len(found) == len(requests), 60, "answers")
     return [found[at] for at in range(len(requests))]
@@ -46,7 +46,6 @@ class Resizing(Simulation):
     def _make_topic(self, name, **settings):
         self._drain_new_nodes(undo=False)
         super()._make_topic(name, **settings)
-        self._drain_new_nodes(undo=True)
 
     def _drain_new_nodes(self, undo):
         for node in ("n4", "n5"):
@@ -55,6 +54,7 @@ class Resizing(Simulation):
     def _run_with_faults(self):
         self.leaving = self.rng.choice(self.cluster.names)
         self.cluster.run(1)
+        self._drain_new_nodes(undo=True)
         assert perform(self.admin, move_operations.rebalance(False)).partitions
         self.faults.begin()
         until = self.cluster.now + self.seconds
@@ -64,7 +64,7 @@ class Resizing(Simulation):
                 start = move_operations.remove_node(node, False) if node else move_operations.rebalance(False)
                 perform(self.admin, start)
                 self.faults.strike(self.rng.choice(list(self.cluster.machines.values())))
-                if self.rng.random() < 0.4:
+                if self.rng.random() < 0.6:
                     perform(self.admin, move_operations.cancel_moves(node))
             self.cluster.run(self.rng.uniform(0.05, 1))
         self.faults.end()
@@ -171,6 +171,7 @@ def test_two_dead_nodes_of_one_partition_are_removed():
     with pytest.raises(InvalidRequest, match=f"{first.name} is being removed"):
         scenario.admin.call(messages.ReassignPartitions(name="t", partition=0, nodes=scenario.state.replicas[:3]))
     scenario.admin.create_topic("new", replicas=4)
+    assert first.name not in scenario.invariants.metadata.topic_by_name("new").partitions[0].replicas
     scenario.admin.delete_topic("new")
     remove(scenario, second.name)
     wait_until_removed(scenario)
@@ -198,13 +199,15 @@ def test_a_cancel_gives_internal_topics_their_third_replica_back():
     perform(scenario.admin, move_operations.cancel_moves(node))
     scenario.heal()
     groups = scenario.invariants.metadata.topic_by_name(GROUPS_TOPIC)
+    scenario.cluster.run_until(lambda: groups.settings.replicas == 3, 20, "the setting is back")
     scenario.cluster.run_until(lambda: all(len(each.isr) == 3 for each in groups.partitions), 20, "three replicas")
-    assert groups.settings.replicas == len(scenario.invariants.metadata.voters) == 3
+    assert len(scenario.invariants.metadata.voters) == 3
 
 
 def test_a_plan_is_sent_in_parts(monkeypatch):
     monkeypatch.setattr("zbroker.client.network.request_size.LIST_BYTES_MAX", 700)
-    scenario = with_records(3, replicas=2, partitions=18)
+    scenario = with_records(3, replicas=2)
+    scenario.admin.create_topic("wide", replicas=2, partitions=18)
     assert remove(scenario, "n3").partitions >= 18
     wait_until_removed(scenario)
 

@@ -1,12 +1,13 @@
 """Three real nodes become six, and then three others, while a group, a queue and an app go on."""
 
+import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
 import yaml
-from support.command_line import CommandLine
+from support.command_line import CommandLine, serving
 from support.patience import PATIENCE
 
 from zbroker import Consumer, Producer, QueueWorker
@@ -92,7 +93,8 @@ def test_six_nodes_shrink_to_three_with_nothing_lost_or_doubled(tmp_path, monkey
     cluster.admin.create_topics(["numbers", "copies"], partitions=6)
     Path("copier.py").write_text(APP)
     traffic = Traffic()
-    with cli.serving("app run copier.py", ready=""), ThreadPoolExecutor(3) as pool:
+    app = serving([sys.executable, "-m", "zbroker", "app", "run", "copier.py"], "", tmp_path / "app.log")
+    with app, ThreadPoolExecutor(3) as pool:
         producing, *others = map(pool.submit, (traffic.produce, traffic.consume, traffic.work))
         try:
             traffic.wait_for(20)
@@ -120,7 +122,7 @@ def test_a_plan_names_the_service_and_the_mqtt_address_of_a_dead_node(tmp_path):
     cluster = ClusterProcesses(tmp_path, 2, voters=["node1"], mqtt={})
     node = cluster.nodes["node2"]
     config = yaml.safe_load(node.config.read_text())
-    node.config.write_text(yaml.safe_dump(config | {"services": {"watcher": "zbroker cluster events --follow"}}))
+    node.config.write_text(yaml.safe_dump(config | {"services": {"watcher": {"zbroker": "cluster events --follow"}}}))
     with cluster:
         wait_for(lambda: any(copy.pid and copy.age > 1 for copy in cluster.admin.services()), PATIENCE, "its report")
         node.kill()

@@ -190,7 +190,6 @@ class ControllerService:
         refusal: ZBrokerError | None = None
         try:
             decided = self.decisions[type(request)](draft, node, request)
-            node_removal.check_no_replicas_return(draft, decided)
             if spares_reserve:
                 self._check_reserve(draft, decided)
             records = decided

@@ -11,7 +11,7 @@ out does not join again when somebody switches it on. Every function is pure, as
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping
 
 from zbroker._util.text import command_line
 from zbroker.errors import InvalidRequest, NotEnoughReplicas
@@ -22,10 +22,6 @@ from zbroker.metadata.records import (
     DiskTokenRenewed,
     MetadataRecord,
     NodeForgotten,
-    NodeLeaving,
-    ReplicasChanged,
-    TopicAltered,
-    TopicCreated,
 )
 from zbroker.metadata.rollback_protection import ABANDONED, FORGOTTEN
 from zbroker.metadata.state import ClusterState
@@ -75,29 +71,6 @@ def _obstacles(state: ClusterState, node: str) -> Iterator[str]:
     if not is_majority(list(filter(state.is_up, after)), after):
         down = [each for each in after or sorted(state.nodes) if not state.is_up(each)]
         yield f"too few voters would be up to elect a controller. First start or remove {', '.join(down)}"
-
-
-def check_no_replicas_return(state: ClusterState, records: Sequence[MetadataRecord]) -> None:
-    """Raises `InvalidRequest` if a decision places a replica on a leaving node, whose removal would then never end."""
-    for node in state.leaving:
-        if NodeLeaving(node, False) in records:
-            continue
-        if any(node in replicas for record in records for replicas in _final_replicas(record)):
-            raise InvalidRequest(
-                f"{node} is being removed, and takes no replicas: choose other nodes or fewer replicas, or run "
-                f"`zbroker cluster remove {node} --cancel`"
-            )
-
-
-def _final_replicas(record: MetadataRecord) -> Sequence[Sequence[str]]:
-    match record:
-        case TopicCreated():
-            return record.replicas
-        case TopicAltered():
-            return record.added_replicas
-        case ReplicasChanged():
-            return [record.target or record.replicas]
-    return ()
 
 
 def continue_removals(

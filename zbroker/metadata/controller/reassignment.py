@@ -63,7 +63,8 @@ def _check_nodes(state: ClusterState, topic: TopicState, moving: Sequence[Partit
         if node not in state.nodes:
             raise InvalidRequest(f"there is no node {node!r}; the cluster has {', '.join(sorted(state.nodes))}")
         why = state.why_unusable(node)
-        if why is not None and not all(node in partition.replicas for partition in moving):
+        keeps_all = node not in state.leaving and all(node in partition.replicas for partition in moving)
+        if why is not None and not keeps_all:
             raise InvalidRequest(f"{node} {why}, and cannot take a copy of topic {topic.name!r}")
 
 
