@@ -17,7 +17,7 @@ from zbroker.placement.planner import plan
 MIB, GIB = 1 << 20, 1 << 30
 
 
-@pytest.fixture(params=range(40))
+@pytest.fixture(params=[0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, 40))])
 def rng(request):
     return random.Random(request.param)
 

@@ -14,18 +14,18 @@ class Role(NamedTuple):
     """What nodes pass to each other, replicas or leaderships. The functions take the old node, then the new node."""
 
     counts: Callable[[Tally], dict[str, int]]
-    candidates: Callable[[Sequence[Draft], str, str], list[Draft]]
+    candidates: Callable[[Layout, Sequence[Draft], str, str], list[Draft]]
     may_pass: Callable[[Layout, Draft, str, str], bool]
     pass_on: Callable[[Layout, Draft, str, str], None]
 
 
-def _replicas_to_move(drafts: Sequence[Draft], old: str, new: str) -> list[Draft]:
+def _replicas_to_move(layout: Layout, drafts: Sequence[Draft], old: str, new: str) -> list[Draft]:
     """Returns the cheapest moves first. Among partitions of about the same size, followers go before leaders."""
-    found = [draft for draft in drafts if old in draft.nodes and new not in draft.nodes]
+    found = layout.movable(drafts, old, new)
     return sorted(found, key=lambda each: (each.added_copies(old, new), each.size.bit_length(), each.nodes[0] == old))
 
 
-def _leaderships_to_move(drafts: Sequence[Draft], old: str, new: str) -> list[Draft]:
+def _leaderships_to_move(_layout: Layout, drafts: Sequence[Draft], old: str, new: str) -> list[Draft]:
     """Returns those partitions first that the plan changes anyway."""
     found = [draft for draft in drafts if draft.nodes[0] == old and new in draft.nodes]
     return sorted(found, key=lambda draft: not draft.is_changed)
@@ -82,7 +82,8 @@ class _Round:
         """Returns the best partition that one node can pass to another."""
         waiting = self._candidates.get((old, new))
         if waiting is None:
-            waiting = self._candidates[old, new] = self._role.candidates(self._tally.drafts, old, new)[::-1]
+            best_first = self._role.candidates(self._layout, self._tally.drafts, old, new)
+            waiting = self._candidates[old, new] = best_first[::-1]
         while waiting:
             draft = waiting[-1]
             in_topic = self._role.counts(draft.tally)

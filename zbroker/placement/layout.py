@@ -142,6 +142,18 @@ class Layout:
             return False
         if not self._rebalance and old in draft.given.nodes:
             return False
+        return self._keeps_apart(draft, old, new)
+
+    def movable(self, drafts: Iterable[Draft], old: str, new: str) -> list[Draft]:
+        """Returns the partitions that may pass `may_move`. Racks often rule out a pair of nodes for all of them."""
+        found = [draft for draft in drafts if old in draft.nodes and new not in draft.nodes]
+        if self.can_crowd:
+            kinds = {(draft.outside_max, *draft.nodes): draft for draft in found}
+            if not any(self._keeps_apart(draft, old, new) for draft in kinds.values()):
+                return []
+        return found
+
+    def _keeps_apart(self, draft: Draft, old: str, new: str) -> bool:
         return not self.can_crowd or self.crowding_after(draft, old, new) <= self.crowding(draft, draft.nodes)
 
     def move(self, draft: Draft, old: str, new: str) -> None:

@@ -59,10 +59,10 @@ def _exchanges(layout: Layout, heavy: str, light: str, *, margins: int) -> Itera
         margin = NODE_MARGIN * layout.sizes[heavy] + NODE_MARGIN_BYTES
         return layout.sizes[heavy] - layout.sizes[light] - margins * margin
 
-    if excess() <= 0:
+    kept = layout.movable(layout.total.drafts, heavy, light) if excess() > 0 else []
+    if not kept:
         return
     offers = _Offers(layout, light, heavy)
-    kept = [draft for draft in layout.total.drafts if heavy in draft.nodes]
     for large in sorted(kept, key=lambda draft: (draft.added_copies(heavy, light), -draft.size)):
         above = large.size - excess()
         below = large.size - margins * (REPLICA_MARGIN * large.size + REPLICA_MARGIN_BYTES)
@@ -86,10 +86,9 @@ class _Offers:
         self._light = light
         self._heavy = heavy
         self._by_size: defaultdict[tuple[int, Tally], list[Draft]] = defaultdict(list)
-        for draft in sorted(layout.total.drafts, key=_size):
-            if light in draft.nodes and heavy not in draft.nodes:
-                for tally in (draft.tally, layout.total):
-                    self._by_size[draft.added_copies(light, heavy), tally].append(draft)
+        for draft in sorted(layout.movable(layout.total.drafts, light, heavy), key=_size):
+            for tally in (draft.tally, layout.total):
+                self._by_size[draft.added_copies(light, heavy), tally].append(draft)
 
     def find(self, large: Draft, above: float, below: float) -> Draft | None:
         """Returns the cheapest replica between two sizes. It is of the same topic, unless both topics stay as even."""

@@ -60,8 +60,7 @@ def test_copies_and_leaderships_are_spread_evenly() -> None:
             assert max(keeps) - min(keeps) <= 1
             if max(leads) - min(leads) > 1:
                 uneven[count, partitions, replicas, topics] = max(leads) - min(leads)
-    # There, earlier topics have filled the one node that leads nothing. Even replicas come before even leaderships.
-    assert uneven == {(8, 2, 3, 4): 2}
+    assert uneven == {}
 
 
 @pytest.mark.parametrize("failed", "abc")
