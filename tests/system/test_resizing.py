@@ -114,7 +114,7 @@ def test_six_nodes_shrink_to_three_with_nothing_lost_or_doubled(tmp_path, monkey
     assert traffic.handled() == [traffic.sent] * 3
     voters = {node.name: node.voter for node in cluster.admin.cluster().nodes}
     assert voters == dict.fromkeys(["node4", "node5", "node6"], True)
-    assert not {"node_down", "not_voting"} & {finding.code for finding in cluster.admin.cluster().findings}
+    assert "3 of 3 up" in cli("cluster status --wait")
     assert "--replicas 2" in cli("cluster remove node4 --yes", status=1)
 
 

@@ -119,7 +119,7 @@ class NodeRegistration:
 
     def _register(self) -> None:
         settings, metadata = self._settings, self._quorum.cluster_state
-        if self._was_registered:
+        if self._was_registered and settings.node in metadata.nodes:
             self._report("fenced", reason=metadata.fenced.get(settings.node, ""))
         clean = self.had_clean_shutdown and not self._was_registered
 

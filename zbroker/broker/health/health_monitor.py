@@ -41,6 +41,7 @@ from zbroker.metadata.health.node_checks import (
     UnfinishedTransaction,
 )
 from zbroker.metadata.quorum import MetadataQuorum
+from zbroker.metadata.rollback_protection import FORGOTTEN
 from zbroker.protocol.messages import Finding
 from zbroker.protocol.peer_messages import Handshake
 from zbroker.topics import is_internal
@@ -190,7 +191,13 @@ class HealthMonitor:
             name: self._peer_transport.connection_problem(name)
             for name in self._settings.peers
             if nodes and name not in nodes and name not in handshakes and name not in conflicts.foreign_nodes
+            if not self._was_removed(name)
         }
+
+    def _was_removed(self, node: str) -> bool:
+        """Returns whether a command has removed the disk on which a node was last heard."""
+        handshake = self._peers.by_name[node].handshake
+        return handshake is not None and self._quorum.cluster_state.disk_tokens.get(handshake.disk_id) == FORGOTTEN
 
     def _check_cluster(self, controller: str | None, handshakes: Mapping[str, Handshake]) -> None:
         quorum = self._quorum

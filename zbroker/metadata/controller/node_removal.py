@@ -58,7 +58,7 @@ def _obstacles(state: ClusterState, node: str) -> Iterator[str]:
             yield (
                 f"{topic.name}/{number} has no leader, so {node} may have the only copy of committed records. Start "
                 f"the nodes that `{command_line('topic describe', topic.name)}` waits for. If their disks are lost, "
-                "see `zbroker topic accept-loss --help`"
+                "start them on empty data folders and run `zbroker topic accept-loss`, or delete the topic"
             )
     too_wide = [topic.name for topic in state.topics.values() if topic.settings.replicas > remaining]
     if names := sorted(name for name in too_wide if not is_internal(name)):
