@@ -27,6 +27,12 @@ NOT_STORED_AND_SAFE_TO_IGNORE = {
     "Handshake.late_causes",
     "Handshake.frame_max",
     "Handshake.mqtt",
+    "AlterTopic.disk_usage",
+    "ReassignPartitions.disk_usage",
+    "DiskUsage",
+    "DiskUsage.free",
+    "DiskUsage.other_topics",
+    "DiskUsage.partitions",
 }
 
 

@@ -158,7 +158,7 @@ class MoveProgress(msgspec.Struct, frozen=True):
     leaving: tuple[str, ...]
     """The nodes that are being removed."""
     waiting_for: dict[str, str]
-    """The nodes that hold up a move, each with the reason: `is down` or `has a full disk`."""
+    """The nodes that hold up a move, each with the reason: `is down`, `has a full disk` or `has damaged records`."""
 
     @property
     def is_done(self) -> bool:

@@ -73,3 +73,9 @@ def test_progress_names_a_dead_voter_that_holds_up_the_last_step():
     found = survey(dead="a")
     found.nodes["b"].leaving = True
     assert move_plans.describe_progress(found).waiting_for == {"a": "is down"}
+
+
+def test_progress_names_a_leader_whose_damage_stops_the_copy():
+    logs = {"t": [messages.PartitionStats(partition=1, damaged=[(3, 5)])]}
+    found = survey(RESTING, MOVING, a={"logs": logs})
+    assert move_plans.describe_progress(found).waiting_for == {"a": "has damaged records"}

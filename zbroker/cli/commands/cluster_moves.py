@@ -147,7 +147,7 @@ def _wait(admin: Admin, progress: MoveProgress, is_over: Callable[[MoveProgress]
         with progress_bar() as show:
             while not is_over(progress):
                 for node, reason in sorted(progress.waiting_for.items() - named.items()):
-                    print_info(f"waiting for {node}, which {reason}: repair or remove {node}, or use --cancel")
+                    print_info(f"waiting for {node}, which {reason}: see `zbroker cluster status`, or use --cancel")
                 named = progress.waiting_for
                 left = progress.bytes_left + progress.partitions  # empty partitions advance the bar too
                 total = max(total, left)

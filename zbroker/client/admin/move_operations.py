@@ -79,7 +79,7 @@ def _complete_survey(remove: str | None) -> Operation[Survey]:
 def _survey(remove: str | None, delay: float = 0) -> Operation[Survey]:
     basis = yield from ask(messages.ValidateMoves(remove=remove), messages.ValidateMovesReply, delay=delay)
     metadata = yield from _metadata_from(basis.metadata_offset)
-    status = messages.Status(include_sizes=True, include_logs=remove is not None)
+    status = messages.Status(include_sizes=True, include_logs=True)
     requests = [optional_request(replace(status), node) for node in metadata.nodes if node.alive]
     outcomes = yield [replace(request, timeout=STATUS_TIMEOUT_S) for request in requests]
     statuses = {each.node: each for each in outcomes if isinstance(each, messages.StatusReply)}

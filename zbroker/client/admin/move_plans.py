@@ -26,7 +26,7 @@ class Survey:
         topics: all topics, the internal topics first.
         voters: the voters after all removals.
         mqtt: the hosts and ports of each node's MQTT server, as far as they are known.
-        logs: each partition's log at its leader, if they were asked for.
+        logs: each partition's log at its leader.
     """
 
     def __init__(
@@ -143,8 +143,8 @@ def _check_undamaged(survey: Survey, dead: str) -> None:
             if dead in part.replicas and log is not None and log.damaged:
                 raise InvalidRequest(
                     f"{dead} cannot be removed: it may have the only copy of records of {topic.name}/{part.partition} "
-                    f"that are damaged on {part.leader}. Start {dead}, or give the records up by moving the partition "
-                    "with `zbroker topic move --to`"
+                    f"that are damaged on {part.leader}. Start {dead}, or give the records up with "
+                    "`zbroker topic delete-records`"
                 )
 
 
@@ -208,6 +208,10 @@ def describe_progress(survey: Survey) -> MoveProgress:
         needed = set(survey.voters)
     troubles = {name: "has a full disk" for name, status in survey.statuses.items() if status.disk_full}
     troubles |= {name: "is down" for name, node in survey.nodes.items() if not node.alive}
+    for key, part in survey.partitions():
+        if part.target and part.leader and key in survey.logs and survey.logs[key].damaged:
+            needed.add(part.leader)
+            troubles[part.leader] = "has damaged records"
     return MoveProgress(
         partitions=len(moving),
         bytes_left=survey.bytes_left().total(),
