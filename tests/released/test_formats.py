@@ -26,6 +26,13 @@ NOT_STORED_AND_SAFE_TO_IGNORE = {
     "Handshake.late_drops",
     "Handshake.late_causes",
     "Handshake.frame_max",
+    "Handshake.mqtt",
+    "AlterTopic.disk_usage",
+    "ReassignPartitions.disk_usage",
+    "DiskUsage",
+    "DiskUsage.free",
+    "DiskUsage.other_topics",
+    "DiskUsage.partitions",
 }
 
 

@@ -112,6 +112,58 @@ class NodeDescription(msgspec.Struct, frozen=True):
     """Seconds until the disk is full at the present rate; None if it is not filling up."""
     feature_level: int | None = None
     """The newest feature level that the node supports."""
+    leaving: bool = False
+    """Whether the node is being removed from the cluster."""
+
+
+class NodeShare(msgspec.Struct, frozen=True):
+    """What a node keeps, including internal topics."""
+
+    partitions: int = 0
+    leaders: int = 0
+    """Of how many partitions the node is the preferred leader."""
+    size: int = 0
+    """The size of the partitions, in bytes."""
+
+
+class MovePlan(msgspec.Struct, frozen=True):
+    """The plan of `Admin.rebalance` or `Admin.remove_node`."""
+
+    partitions: int
+    """How many partitions get other replicas or another preferred leader."""
+    size: int
+    """The bytes to copy."""
+    before: dict[str, NodeShare]
+    """Each node's share without this plan. Moves that are running count as finished."""
+    after: dict[str, NodeShare]
+    voters: tuple[str, ...]
+    """The voters afterwards."""
+    services: tuple[str, ...] = ()
+    """The services that only the removed node has."""
+    mqtt_addresses: tuple[str, ...] | None = ()
+    """The MQTT addresses that only the removed node has; None if it died before the answering node started."""
+    short_of_space: tuple[str, ...] = ()
+    """The nodes that a rebalance gives less than their share, because their disks lack the space."""
+
+
+class MoveProgress(msgspec.Struct, frozen=True):
+    """What is left of all moves and removals, as returned by `Admin.moves`."""
+
+    partitions: int
+    """How many partitions are moving."""
+    bytes_left: int
+    """The bytes still to copy, as far as the nodes have answered."""
+    nodes: tuple[str, ...]
+    """All nodes of the cluster, including the nodes that are being removed."""
+    leaving: tuple[str, ...]
+    """The nodes that are being removed."""
+    waiting_for: dict[str, str]
+    """The nodes that hold up a move, each with the reason: `is down`, `has a full disk` or `has damaged records`."""
+
+    @property
+    def is_done(self) -> bool:
+        """Whether no partition is moving, and no node is being removed."""
+        return not self.partitions and not self.leaving
 
 
 class UnhealthyPartition(msgspec.Struct, frozen=True):
@@ -180,6 +232,11 @@ class ClusterDescription(msgspec.Struct, frozen=True):
     """The id of the original cluster, if this cluster was restored from a backup. Otherwise equal to `id`."""
     has_unhealthy_finding: bool = False
     """Whether a finding is unhealthy. Every user is told this, although only administrators get the `findings`."""
+    rack_losses: tuple[tuple[str, str], ...] = ()
+    """Each rack's name, and why the cluster would not survive its loss now. The reason is empty if it would survive.
+
+    Only administrators are told this, and only if the nodes are not all in one rack.
+    """
 
 
 class PartitionDescription(msgspec.Struct, frozen=True):
@@ -220,6 +277,8 @@ class PartitionDescription(msgspec.Struct, frozen=True):
     """The first offset at which an unclean election may have lost committed records. None if no records were lost."""
     held_back_at: int | None = None
     """The first offset of the oldest open transaction, or None if none is open. Readers wait at this offset."""
+    target: tuple[str, ...] = ()
+    """The replicas that the partition has after its move. Empty unless the partition is moving."""
 
     @property
     def missing(self) -> tuple[str, ...]:
@@ -508,6 +567,8 @@ class ClusterOverview(msgspec.Struct, frozen=True):
     """All consumer groups, sorted by name. Only `overview(groups=True)` sets this."""
     groups_missing: bool = False
     """Whether groups may be missing, because a coordinator did not answer."""
+    moves: MoveProgress | None = None
+    """What is left of all moves and removals. Only `overview` sets this."""
 
 
 class OffsetChange(msgspec.Struct, frozen=True):

@@ -133,6 +133,7 @@ class Node(msgspec.Struct, omit_defaults=True, kw_only=True):
     alive: Annotated[bool, Meta(description="whether the controller takes it to be up")] = True
     voter: Annotated[bool, Meta(description="whether it votes for the controller")] = False
     drained: Annotated[bool, Meta(description="leads nothing that another can lead")] = False
+    leaving: Annotated[bool, Meta(description="it is being removed from the cluster")] = False
     kafka: Annotated[str, Meta(description="`HOST:PORT` at which Kafka's clients reach its gateway, if any")] = ""
 
 
@@ -295,6 +296,9 @@ class MetadataReply(Message, tag_field="op", tag="metadata"):
         Meta(description="with the findings: how many more machines can be lost now without anybody noticing; else -1"),
     ] = -1
     limited_by: Annotated[str, Meta(description="why it is not one more")] = ""
+    rack_losses: Annotated[
+        dict[str, str], Meta(description="with the findings, by rack: what its loss would stop now; empty for nothing")
+    ] = {}
     user: Annotated[str, Meta(description="with keys: the client's user")] = ""
     events: Annotated[list[ClusterEvent], Meta(description="those asked for, the oldest first")] = []
     settings: Annotated[
@@ -1216,6 +1220,19 @@ class CreateTopicReply(Message, tag_field="op", tag="create_topic"):
     topic: Annotated[Topic, Meta(description="the topic, every setting resolved")]
 
 
+ByteCount = Annotated[int, Meta(ge=0)]
+
+
+class DiskUsage(msgspec.Struct, omit_defaults=True, kw_only=True):
+    """What a client has learnt from `status` before it has a topic's replicas copied, so that no disk is filled."""
+
+    partitions: Annotated[list[ByteCount], Meta(description="bytes of each of the topic's partitions, in order")] = []
+    free: Annotated[
+        dict[str, ByteCount], Meta(description="by node: free bytes, less what it has yet to copy; absent: no limit")
+    ] = {}
+    other_topics: Annotated[dict[str, ByteCount], Meta(description="by node: bytes of all other topics")] = {}
+
+
 class AlterTopic(Message, tag_field="op", tag="alter_topic"):
     """Changes settings of a topic, or gives it more partitions."""
 
@@ -1230,6 +1247,7 @@ class AlterTopic(Message, tag_field="op", tag="alter_topic"):
     schema: Annotated[TopicSchema | None, Meta(description="the new schema; nil leaves it as it is")] = None
     remove_schema: Annotated[bool, Meta(description="the topic is to have no schema")] = False
     protobuf: Annotated[ProtobufSchema | None, Meta(description="the new schema, in place of `schema`")] = None
+    disk_usage: Annotated[DiskUsage | None, Meta(description="for a change of `replicas`; nil checks no disk")] = None
 
 
 class AlterTopicReply(Message, tag_field="op", tag="alter_topic"):
@@ -1277,6 +1295,7 @@ class ReassignPartitions(Message, tag_field="op", tag="reassign_partitions"):
     nodes: Annotated[
         list[str], Meta(description="node names, one partition's preferred leader first; empty: all nodes")
     ] = []
+    disk_usage: Annotated[DiskUsage | None, Meta(description="nil checks no disk")] = None
 
 
 class ReassignPartitionsReply(Message, tag_field="op", tag="reassign_partitions"):
@@ -1308,6 +1327,57 @@ class ForgetNode(Message, tag_field="op", tag="forget_node"):
 
 class ForgetNodeReply(Message, tag_field="op", tag="forget_node"):
     """The node is removed."""
+
+
+class ValidateMoves(Message, tag_field="op", tag="validate_moves"):
+    """Asks what a plan for `start_moves` has to go by, and whether a node can be removed. Changes nothing."""
+
+    remove: Annotated[str | None, Meta(description="the node to remove, if any")] = None
+
+
+class ValidateMovesReply(Message, tag_field="op", tag="validate_moves"):
+    """The metadata allow the removal. The client checks the disks."""
+
+    voters: Annotated[list[str], Meta(description="the voters after all removals")] = []
+    metadata_offset: Annotated[int, Meta(description="older metadata than these lack an acknowledged change")] = 0
+    mqtt: Annotated[
+        dict[str, list[tuple[str, int]]],
+        Meta(description="hosts and ports of the MQTT server, for each node that was heard since this node's start"),
+    ] = {}
+
+
+class Move(msgspec.Struct, kw_only=True):
+    """The move of one partition."""
+
+    topic_id: Annotated[str, Meta(description="the topic's id")]
+    partition: PartitionField
+    source: Annotated[list[str], Meta(description="its target, or else its replicas, when the plan was made")]
+    target: Annotated[list[str], Meta(description="its replicas afterwards, the preferred leader first")]
+
+
+class StartMoves(Message, tag_field="op", tag="start_moves"):
+    """Starts all of these moves, or none. The controller finishes them."""
+
+    moves: Annotated[list[Move], Meta(description="each partition at most once")] = []
+    remove: Annotated[str | None, Meta(description="a node to remove once its replicas have moved")] = None
+    request_id: RequestId = ""
+
+
+class StartMovesReply(Message, tag_field="op", tag="start_moves"):
+    """The moves have started."""
+
+
+class CancelMoves(Message, tag_field="op", tag="cancel_moves"):
+    """Returns moving partitions to their former replicas. Finished moves stay."""
+
+    node: Annotated[
+        str | None, Meta(description="the node whose removal ends; nil for all moves that no removal needs")
+    ] = None
+    request_id: RequestId = ""
+
+
+class CancelMovesReply(Message, tag_field="op", tag="cancel_moves"):
+    """The moves are cancelled."""
 
 
 class FinishUpgrade(Message, tag_field="op", tag="finish_upgrade"):
@@ -1428,6 +1498,7 @@ class Status(Message, tag_field="op", tag="status"):
 
     include_logs: Annotated[bool, Meta(description="asks for the logs of the partitions that it leads, too")] = False
     include_clients: Annotated[bool, Meta(description="asks for `client_list`, too")] = False
+    include_sizes: Annotated[bool, Meta(description="asks for `sizes`, too")] = False
 
 
 class Client(msgspec.Struct, omit_defaults=True, kw_only=True):
@@ -1474,6 +1545,10 @@ class StatusReply(Message, tag_field="op", tag="status"):
         list[Client] | None, Meta(description="all for an administrator, else the user's own; nil from an older node")
     ] = None
     slowed: Annotated[list[Slowed], Meta(description="in the last minute; others only for an administrator")] = []
+    sizes: Annotated[
+        dict[str, list[tuple[int, int]]],
+        Meta(description="by topic id, for readable topics: the partition and the bytes of each replica here"),
+    ] = {}
 
 
 # Services ---
@@ -1747,7 +1822,7 @@ class ClusterChange(msgspec.Struct, omit_defaults=True, kw_only=True):
 Request = (
     Hello | Metadata | InitProducerId | Produce | RestoreRecords | Fetch | ListOffsets
     | CreateTopic | AlterTopic | DeleteTopic | ReassignPartitions | DrainNode | ForgetNode | ChangeVoters
-    | RecoverQuorum | AcceptLoss | FinishUpgrade
+    | RecoverQuorum | AcceptLoss | FinishUpgrade | ValidateMoves | StartMoves | CancelMoves
     | ValidateTopic | DeleteRecords | Stats | Status
     | FindCoordinator | GroupHeartbeat | CommitOffsets | FetchOffsets
     | DescribeGroup | ListGroups | DeleteGroup | DescribeUsers | AlterUsers
@@ -1760,7 +1835,7 @@ Reply = (
     | FetchReply | ListOffsetsReply
     | CreateTopicReply | AlterTopicReply | DeleteTopicReply | ReassignPartitionsReply
     | DrainNodeReply | ForgetNodeReply | ChangeVotersReply | RecoverQuorumReply | AcceptLossReply
-    | FinishUpgradeReply
+    | FinishUpgradeReply | ValidateMovesReply | StartMovesReply | CancelMovesReply
     | ValidateTopicReply | DeleteRecordsReply | StatsReply | StatusReply
     | FindCoordinatorReply | GroupHeartbeatReply | CommitOffsetsReply | FetchOffsetsReply
     | DescribeGroupReply | ListGroupsReply | DeleteGroupReply | DescribeUsersReply | AlterUsersReply

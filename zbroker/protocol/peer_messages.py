@@ -26,6 +26,7 @@ from zbroker.protocol.messages import (
     AcceptLoss,
     AlterTopic,
     AlterUsers,
+    CancelMoves,
     ChangeVoters,
     CreateTopic,
     DeclareQueue,
@@ -42,6 +43,7 @@ from zbroker.protocol.messages import (
     ListOffsetsReply,
     ReassignPartitions,
     ReserveProducerId,
+    StartMoves,
     StartService,
     StopService,
 )
@@ -141,6 +143,7 @@ class Handshake(PeerMessage, tag="handshake"):
         late_causes: by app, a record that it has dropped, and why. Older versions ignore it.
         frame_max: the sender's `limits: frame`, in bytes. Older versions neither send nor read it.
         speeds: the sender's measurements, from which the controller finds slow nodes.
+        mqtt: the hosts and ports that the sender's MQTT server listens on. Older versions ignore it.
     """
 
     disk_id: str
@@ -163,6 +166,7 @@ class Handshake(PeerMessage, tag="handshake"):
     late_causes: dict[str, str] = {}
     frame_max: Number = 0
     speeds: Speeds | None = None
+    mqtt: tuple[tuple[str, int], ...] = ()
 
 
 class LinkProbe(PeerMessage, tag="link_probe"):
@@ -576,7 +580,7 @@ ControllerRequest = (
     RegisterNode | RenewDiskToken | ChangeIsr | ReplaceLeader | ControlledShutdown | ReportLogEnds
     | AllocateProducerIds | ReadIndex | CreateInternalTopic | RaiseFeatureLevel
     | CreateTopic | AlterTopic | DeleteTopic | ReassignPartitions | DrainNode | ForgetNode | ChangeVoters | AcceptLoss
-    | FinishUpgrade | StopService | StartService | ReserveProducerId
+    | FinishUpgrade | StopService | StartService | ReserveProducerId | StartMoves | CancelMoves
     | AlterUsers | DeclareQueue | DeleteQueue
 )  # fmt: skip
 """Requests that only the controller decides, from nodes and from clients."""

@@ -15,6 +15,7 @@ from zbroker.broker.backlog import BATCH_US, ITEM_US, Backlog, Job
 from zbroker.broker.client_activity import ClientActivity
 from zbroker.broker.cluster.controller_channel import ControllerChannel
 from zbroker.broker.cluster.controller_service import ControllerResult
+from zbroker.broker.cluster.peer_connections import PeerConnections
 from zbroker.broker.cluster.producer_ids import ProducerIds
 from zbroker.broker.health.disk_space import DiskSpace
 from zbroker.broker.health.health_monitor import HealthMonitor
@@ -32,7 +33,7 @@ from zbroker.errors import (
     UnsupportedVersion,
     ZBrokerError,
 )
-from zbroker.metadata.controller import log_comparison, queues, unclean_recovery
+from zbroker.metadata.controller import log_comparison, node_removal, queues, unclean_recovery, voters
 from zbroker.metadata.controller.reassignment import count_leaderships
 from zbroker.metadata.controller.topic_lifecycle import find_topic
 from zbroker.metadata.quorum import MetadataQuorum
@@ -61,6 +62,8 @@ ClusterChange = (
     | messages.DeleteQueue
     | messages.DrainNode
     | messages.ForgetNode
+    | messages.StartMoves
+    | messages.CancelMoves
     | messages.ChangeVoters
     | messages.FinishUpgrade
     | messages.StopService
@@ -110,6 +113,7 @@ class AdminHandler:
         readiness: Readiness,
         backlog: Backlog,
         producer_ids: ProducerIds,
+        peers: PeerConnections,
     ) -> None:
         self.started_at = 0
         self.clients = ClientActivity(transport.client_addresses)
@@ -126,6 +130,7 @@ class AdminHandler:
         self._readiness = readiness
         self._backlog = backlog
         self._producer_ids = producer_ids
+        self._peers = peers
 
     # This node ---
 
@@ -187,6 +192,9 @@ class AdminHandler:
         for each in partitions if request.include_logs else ():
             if each.leader is not None and each.leader.knows_end and may(to.principal, "read", each.topic):
                 reply.logs.setdefault(each.topic_id, []).append(log_stats(each, now))
+        for each in partitions if request.include_sizes else ():
+            if may(to.principal, "read", each.topic):
+                reply.sizes.setdefault(each.topic_id, []).append((each.number, each.log.size))
         self._reply(to, reply)
 
     def stats(self, to: RequestContext, request: messages.Stats, now: int, wall: int) -> None:
@@ -276,6 +284,7 @@ class AdminHandler:
         if request.include_findings and user.admin:  # findings name topics
             reply.findings = findings
             reply.can_lose, reply.limited_by = self._health.tolerance()
+            reply.rack_losses = self._health.rack_losses()
             if own := state.nodes.get(self._settings.node):
                 reply.settings = own.cluster_settings
         if request.include_deleted:
@@ -342,6 +351,22 @@ class AdminHandler:
 
         self._ask_controller(to, request, changed, now)
 
+    def validate_moves(self, to: RequestContext, request: messages.ValidateMoves, now: int, _wall: int) -> None:
+        """Answers with what a plan has to go by. Unlike the moves themselves, this needs no feature level."""
+
+        def validate(_result: ControllerResult) -> messages.Reply:
+            state = self._quorum.cluster_state
+            leaving = list(state.leaving)
+            if request.remove is not None:
+                node_removal.check_removal(state, request.remove)
+                leaving.append(request.remove)
+            after = voters.voters_without(state, leaving)
+            return messages.ValidateMovesReply(
+                voters=after, metadata_offset=self._quorum.version, mqtt=self._peers.mqtt_addresses()
+            )
+
+        self._ask_controller(to, ReadIndex(), validate, now)
+
     def describe_users(self, to: RequestContext, _: messages.DescribeUsers, now: int, _wall: int) -> None:
         """Answers with the users, including every change that was acknowledged before."""
 
@@ -389,7 +414,7 @@ class AdminHandler:
             response: Response
             try:
                 response = make_reply(result) if result.error is None else result.error
-            except InternalError as error:
+            except (InternalError, InvalidRequest) as error:
                 response = error
             self._reply(to, response)
 
@@ -407,6 +432,10 @@ def _describe_change(state: ClusterState, request: ClusterChange, result: Contro
             return messages.DrainNodeReply(leading=count_leaderships(state, request.node))
         case messages.ForgetNode():
             return messages.ForgetNodeReply()
+        case messages.StartMoves():
+            return messages.StartMovesReply()
+        case messages.CancelMoves():
+            return messages.CancelMovesReply()
         case messages.StopService():
             return messages.StopServiceReply()
         case messages.StartService():
@@ -425,7 +454,7 @@ def _describe_node(state: ClusterState, node: NodeRegistered, rack: str | None, 
         name=node.node, host=host, port=port, rack=rack,
         internal_address=str(Address(node.host, node.port)) if node.advertised else "",
         alive=alive, voter=node.node in state.voters,
-        drained=node.node in state.drained, kafka=node.kafka,
+        drained=node.node in state.drained, leaving=node.node in state.leaving, kafka=node.kafka,
     )  # fmt: skip
 
 
