@@ -8,7 +8,7 @@ from simulation.run import Simulation
 from simulation.scenario import Scenario
 from support.seeds import seeds
 
-from zbroker.client.admin import move_operations
+from zbroker.client.admin import move_operations, overview_operations
 from zbroker.errors import InvalidRequest, ZBrokerError
 from zbroker.protocol import messages
 from zbroker.protocol.features import LINKS_LEVEL
@@ -202,6 +202,24 @@ def test_a_cancel_gives_internal_topics_their_third_replica_back():
     scenario.cluster.run_until(lambda: groups.settings.replicas == 3, 20, "the setting is back")
     scenario.cluster.run_until(lambda: all(len(each.isr) == 3 for each in groups.partitions), 20, "three replicas")
     assert len(scenario.invariants.metadata.voters) == 3
+
+
+def test_a_cancel_without_moves_raises_no_feature_level():
+    scenario = with_records(4, feature_level=LINKS_LEVEL - 1)
+    for node in (None, "n1"):
+        perform(scenario.admin, move_operations.cancel_moves(node))
+    with pytest.raises(InvalidRequest, match="there is no node 'n9'"):
+        perform(scenario.admin, move_operations.cancel_moves("n9"))
+    assert scenario.invariants.metadata.feature_level == LINKS_LEVEL - 1
+
+
+def test_the_overview_has_the_bytes_that_moves_have_left():
+    scenario = with_records(3, replicas=2)
+    (spare,) = (each for each in scenario.cluster.up if each.name not in scenario.state.replicas)
+    spare.disk_slowness = 500
+    remove(scenario, scenario.leader.name)
+    left = perform(scenario.admin, move_operations.moves()).bytes_left
+    assert perform(scenario.admin, overview_operations.overview(groups=False)).moves.bytes_left == left > 0
 
 
 def test_a_plan_is_sent_in_parts(monkeypatch):

@@ -1220,7 +1220,7 @@ class CreateTopicReply(Message, tag_field="op", tag="create_topic"):
     topic: Annotated[Topic, Meta(description="the topic, every setting resolved")]
 
 
-ByteCount = Annotated[int, Meta(ge=0)]
+ByteCount = Annotated[int, Meta(ge=0, le=2**63 - 1)]
 
 
 class DiskUsage(msgspec.Struct, omit_defaults=True, kw_only=True):

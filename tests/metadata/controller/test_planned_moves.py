@@ -4,16 +4,17 @@ import pytest
 from metadata.states import apply, nodes, register, set_isr, topic
 from msgspec.structs import replace
 
-from zbroker.errors import InvalidRequest
+from zbroker.errors import InvalidRequest, NotEnoughReplicas
 from zbroker.metadata.controller import node_removal
 from zbroker.metadata.controller.partition_leaders import fence_node
+from zbroker.metadata.controller.placement import place_new
 from zbroker.metadata.controller.planned_moves import cancel_moves, start_moves
 from zbroker.metadata.controller.reassignment import finish_reassignments
 from zbroker.metadata.controller.voters import voters_without
 from zbroker.metadata.raft import snapshot_file
 from zbroker.metadata.records import IsrChanged
 from zbroker.protocol.messages import CancelMoves, Move, StartMoves
-from zbroker.topics import GROUPS_TOPIC
+from zbroker.topics import GROUPS_TOPIC, TopicSettings
 
 
 def cluster(names, voters="a", racks=None):
@@ -71,6 +72,14 @@ def test_a_dead_voter_hands_over_before_its_replicas_are_copied():
     start(state, "abc>abd", remove="c")
     carry_on(state)
     assert (sorted(state.voters), state.leaving) == (list("abd"), ("c",))
+
+
+def test_a_leaving_node_does_not_count_as_up_for_a_new_topic():
+    state = cluster("ab")
+    start(state, remove="a")
+    kill(state, "b")
+    with pytest.raises(NotEnoughReplicas, match="b is down"):
+        place_new(state, "t", TopicSettings(), ())
 
 
 def test_a_snapshot_keeps_a_removal():

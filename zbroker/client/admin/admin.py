@@ -233,7 +233,7 @@ class Admin(BaseAdmin):
             UnknownTopic: the topic does not exist.
             InvalidSetting: a setting is unknown or has an invalid value.
         """
-        return self._run(operations.alter_topic(name, settings))
+        return self._run(operations.alter_topic(name, settings), timeout_each_step="replicas" in settings)
 
     def delete_topic(self, name: str) -> None:
         """Deletes a topic and its records."""
@@ -373,7 +373,7 @@ class Admin(BaseAdmin):
             InvalidRequest: the partitions cannot be moved to these nodes, or do not fit on their disks.
         """
         require(not isinstance(to, str), f"nodes are a list of names, such as [{to!r}]")
-        return self._run(operations.move_partitions(name, partition, list(to)))
+        return self._run(operations.move_partitions(name, partition, list(to)), timeout_each_step=True)
 
     def accept_loss(self, name: str, partition: int, node: str | None = None) -> TopicDescription:
         """Makes an out-of-sync replica the partition's leader (unclean election). This cannot be undone.

@@ -51,7 +51,14 @@ def moves() -> Operation[MoveProgress]:
 
 def cancel_moves(node: str | None) -> Operation[None]:
     """See `Admin.cancel_moves`."""
-    yield from ask(messages.CancelMoves(node=node, request_id=new_request_id()), messages.CancelMovesReply)
+    # The request raises the feature level for good, so it is sent only if there is something to cancel.
+    survey = yield from _survey(None)
+    progress = move_plans.describe_progress(survey)
+    names = sorted(each.name for each in survey.metadata.nodes)
+    if node is not None and node not in names:
+        raise InvalidRequest(f"there is no node {node!r}; the cluster has {', '.join(names)}")
+    if progress.partitions if node is None else node in progress.leaving:
+        yield from ask(messages.CancelMoves(node=node, request_id=new_request_id()), messages.CancelMovesReply)
 
 
 def _start(planned: list[messages.Move], remove: str | None) -> Operation[None]:

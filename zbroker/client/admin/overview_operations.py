@@ -49,7 +49,9 @@ class ClusterWatch:
 def overview(groups: bool) -> Operation[ClusterOverview]:
     """See `Admin.overview`."""
     reply = yield from ask(messages.Metadata(include_internal=True, include_findings=True), messages.MetadataReply)
-    outcomes = yield [optional_request(messages.Status(include_logs=True), node) for node in reply.nodes]
+    is_moving = any(partition.target for topic in reply.topics for partition in topic.partitions)
+    status = messages.Status(include_logs=True, include_sizes=is_moving)
+    outcomes = yield [optional_request(replace(status), node) for node in reply.nodes]
     statuses = {one.node: one for one in outcomes if isinstance(one, messages.StatusReply)}
     voters = [node.name for node in reply.nodes if node.voter]
     found = replace(_overview(reply, statuses), moves=describe_progress(Survey(reply, statuses, voters)))

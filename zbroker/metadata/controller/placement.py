@@ -98,7 +98,7 @@ def _candidates(
     """Returns those of the nodes that may get replicas, of new partitions or of a topic that moves."""
     nodes = loads.keys() - state.leaving
     chosen = [node for node in nodes if state.why_unusable(node) is None]
-    up = sum(map(state.is_up, state.nodes))
+    up = sum(map(state.is_up, state.staying_nodes))
     if len(chosen) < replicas and up < min_insync:
         raise _too_few(state, replicas, min_insync)
     machines = state.machines()
@@ -122,12 +122,12 @@ def _candidates(
 
 
 def _too_few(state: ClusterState, replicas: int, min_insync: int) -> NotEnoughReplicas:
-    up = ", ".join(filter(state.is_up, sorted(state.nodes))) or "none"
+    up = ", ".join(filter(state.is_up, sorted(state.staying_nodes))) or "none"
     down = ", ".join(f"{node} is down ({state.fenced[node]})" for node in sorted(state.nodes) if node in state.fenced)
     return NotEnoughReplicas(
         f"{replicas} replicas with min_insync {min_insync} require {min_insync} nodes that are up, and of the "
-        f"cluster's {len(state.nodes)} only these are: {up} ({down or 'no other is registered'}); start the others, "
-        "or ask for a smaller min_insync",
+        f"cluster's {len(state.staying_nodes)} only these are: {up} ({down or 'no other is registered'}); "
+        "start the others, or ask for a smaller min_insync",
         outcome_unknown=False,
     )
 
