@@ -54,7 +54,7 @@ def cancel_moves(node: str | None) -> Operation[None]:
     # The request raises the feature level for good, so it is sent only if there is something to cancel.
     survey = yield from _survey(None)
     progress = move_plans.describe_progress(survey)
-    names = sorted(each.name for each in survey.metadata.nodes)
+    names = sorted(survey.nodes)
     if node is not None and node not in names:
         raise InvalidRequest(f"there is no node {node!r}; the cluster has {', '.join(names)}")
     if progress.partitions if node is None else node in progress.leaving:
