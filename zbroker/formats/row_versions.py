@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import pickle
 import tempfile
+from binascii import hexlify
 from collections.abc import Iterable, Iterator, Sequence
 from hashlib import blake2b
 from typing import NamedTuple
@@ -142,10 +143,14 @@ def is_plain(record: Record) -> bool:
     return record.key is not None and not (headers and (row_in(headers) or FAILED_HEADER in dict(headers)))
 
 
+def key_name(key: bytes) -> bytes:
+    """Returns the end of the ids of a key's rows. Hashing is slow, so a short key is spelt out."""
+    return hexlify(key) if len(key) <= SPELT_KEY_MAX else b"-" + hexlify(blake2b(key, digest_size=12).digest())
+
+
 def key_row(key: bytes) -> bytes:
-    """Returns the id of a key's row in a table of the kind `KEYS`. Hashing is slow, so a short key is spelt out."""
-    name = key.hex() if len(key) <= SPELT_KEY_MAX else "-" + blake2b(key, digest_size=12).hexdigest()
-    return f"key-{name}".encode()
+    """Returns the id of a key's row in a table of the kind `KEYS`."""
+    return b"key-" + key_name(key)
 
 
 def implied_row(key: bytes, timestamp: int, kind: bytes) -> bytes:

@@ -68,7 +68,7 @@ def later_steps(stage: Stage, target: int) -> Iterator[tuple[Stage, PlannedStep]
 def next_with_state(stage: Stage, target: int) -> Step | None:
     """Returns the first step from an index on that keeps something of its events."""
     steps = (planned.step for _, planned in later_steps(stage, target))
-    return next((step for step in steps if step.state not in ("", "table join")), None)
+    return next((step for step in steps if step.keeps_records), None)
 
 
 def taker_of(stage: Stage, planned: StageInput) -> Step | None:
@@ -159,7 +159,7 @@ def join_cautions(node: Node, topics: Collection[str]) -> Iterator[str]:
 
 def origins_of(node: Node) -> Iterator[Source | Step]:
     """Yields the topics and the steps with state whose records reach a stream through no other step with state."""
-    if isinstance(node, Source) or (isinstance(node, Step) and node.state not in ("", "table join")):
+    if isinstance(node, Source) or (isinstance(node, Step) and node.keeps_records):
         yield node
         return
     is_join = isinstance(node, Step) and node.is_join

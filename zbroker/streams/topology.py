@@ -107,6 +107,11 @@ class Step(msgspec.Struct, frozen=True, eq=False):
     has_key_parts: bool = False
 
     @property
+    def keeps_records(self) -> bool:
+        """Whether a stream's records change the step's state. A lookup in a table changes none."""
+        return self.state not in ("", "table join")
+
+    @property
     def takes_rows(self) -> bool:
         """Whether the step is an aggregate in which an update replaces its row's earlier update."""
         return self.needs_rows and self.takes_withdrawals
@@ -124,9 +129,7 @@ class Step(msgspec.Struct, frozen=True, eq=False):
     @property
     def follows_no_state(self) -> bool:
         """Whether a record has changed no state in its stage when it comes here. A lookup in a table changes none."""
-        return all(
-            node.follows_no_state and node.state in ("", "table join") for node in self.inputs if isinstance(node, Step)
-        )
+        return all(node.follows_no_state and not node.keeps_records for node in self.inputs if isinstance(node, Step))
 
 
 class Repartition(msgspec.Struct, frozen=True, eq=False):

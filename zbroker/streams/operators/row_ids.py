@@ -1,26 +1,21 @@
 """The ids by which readers and later steps know the versions of a row (`formats.row_versions`).
 
-An id outlasts restarts, resets, and a change in the number of tasks. Hashing is slow, so short keys are spelt out.
+An id outlasts restarts, resets, and a change in the number of tasks.
 """
 
 from __future__ import annotations
 
-from binascii import hexlify
 from functools import lru_cache
 from hashlib import blake2b
 
+from zbroker.formats.row_versions import key_name as key_name
+
 DIGEST_BYTES = 12
-KEY_BYTES_MAX = 32
 
 
 def digest(name: bytes) -> bytes:
     """Returns a name's hash as text."""
     return blake2b(name, digest_size=DIGEST_BYTES).hexdigest().encode()
-
-
-def key_name(key: bytes) -> bytes:
-    """Returns the end of the ids of a key's rows."""
-    return hexlify(key) if len(key) <= KEY_BYTES_MAX else b"-" + digest(key)
 
 
 @lru_cache(1024)

@@ -132,7 +132,7 @@ def _receiving_windows(stage: Stage) -> Windows | None:
     """Returns the windows in which a stage's records end, if the next stage has no result before a window closes."""
     for receiver in stage.pipeline.stages:
         for index in [planned.target for planned in receiver.inputs if planned.sender is stage]:
-            while index != SINK and receiver.steps[index].step.state in ("", "table join"):
+            while index != SINK and not receiver.steps[index].step.keeps_records:
                 index = receiver.steps[index].target
             return None if index == SINK else receiver.steps[index].step.final_windows
     return None

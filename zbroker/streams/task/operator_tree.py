@@ -189,7 +189,7 @@ class OperatorTree:
         """Withdraws the earlier versions of the updates for a step."""
         withdrawals = updates.where(lambda origin: origin.corrects or origin.withdraws)
         keeper = target
-        while keeper != SINK and self._stage.steps[keeper].step.state in ("", "table join"):
+        while keeper != SINK and not self._stage.steps[keeper].step.keeps_records:
             keeper = self._stage.steps[keeper].target
         if (operator := self._routes if keeper == SINK else self._operators[keeper]) is not None:
             operator.withdraw_rows(withdrawals)

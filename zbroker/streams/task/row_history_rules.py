@@ -35,7 +35,7 @@ def has_row_history(stage: Stage, index: int, settings: TaskSettings, context: C
 
 def _takes_old_records(step: Step) -> bool:
     """Returns whether a step does nothing that an older record would have to undo, or can undo it."""
-    if step.is_window or step.takes_withdrawals or step.state in ("", "table join"):
+    if step.is_window or step.takes_withdrawals or not step.keeps_records:
         return True
     operator = step.make()
     return isinstance(operator, StreamJoin) and not operator.keeps_left

@@ -99,7 +99,7 @@ def can_take_back(stage: Stage, index: int) -> bool:
     for later_stage, planned in later_steps(stage, stage.steps[index].target):
         if planned.step.takes_withdrawals:
             is_replaced = not later_stage.repartitions
-        elif planned.step.state not in ("", "table join"):
+        elif planned.step.keeps_records:
             return False
         elif type(planned.step.make()) not in KEEP_ROWS:
             is_replaced = False
@@ -145,6 +145,6 @@ def plan(stage: Stage, index: int, rule: Rule, context: Context, pace: Pace | No
         pace=None if rule == "shared" else pace,
         budget=budget_for(context, step)._replace(entries=entries),
         members_budget=budget_for(context, *step.inputs)._replace(entries=entries),
-        names_results=any(one.step.state not in ("", "table join") for _, one in later_steps(stage, planned.target)),
+        names_results=any(one.step.keeps_records for _, one in later_steps(stage, planned.target)),
         takes_any_order=rule == "history",
     )
