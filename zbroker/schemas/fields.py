@@ -5,12 +5,17 @@ from __future__ import annotations
 from functools import lru_cache
 from typing import Any, Literal, NamedTuple
 
-from zbroker.protocol.messages import TopicSchema
+from zbroker.errors import ConfigError, InvalidSchema
+from zbroker.protocol.messages import ProtobufSchema, TopicSchema
 from zbroker.schemas.checker import parse_document
 from zbroker.schemas.cost import Analysis, resolve
+from zbroker.schemas.protobuf import decoder_of
 
 ColumnType = Literal["boolean", "integer", "float", "text", "time", "date", "json"]
 """`time` and `date` are text in the format of RFC 3339. `json` is an array, an object, or one of several types."""
+
+ProtobufType = Literal["unsigned", "timestamp"]
+"""`unsigned` is an integer from 0 to 2⁶⁴ - 1. `timestamp` is text of RFC 3339 in UTC, with up to nine decimals."""
 
 WHOLE_VALUE = "_value"
 """The field of a value that is no object, as in `zbroker.formats.record_json`."""
@@ -48,6 +53,26 @@ def column_types(schema: TopicSchema | None) -> dict[str, ColumnType]:
     {'celsius': 'float'}
     """
     return {name: field.type for name, field in schema_fields(schema).items() if field.type is not None}
+
+
+def protobuf_types(schema: TopicSchema | None) -> dict[str, ProtobufType]:
+    """Returns the fields that are an unsigned 64-bit number or a `Timestamp`, named as in `column_types`.
+
+    The result is empty unless the schema is a Protobuf schema whose values can be decoded here.
+    """
+    if not isinstance(schema, ProtobufSchema):
+        return {}
+    try:
+        decoder = decoder_of(schema)
+    except (ConfigError, InvalidSchema):  # a reader reports these when it decodes a value
+        return {}
+    types: dict[str, ProtobufType] = {}
+    for name in (*decoder.field_names, *schema_fields(schema)):  # the text of a very wide message lists no fields
+        if decoder.is_uint64(name):
+            types[name] = "unsigned"
+        elif decoder.is_timestamp(name):
+            types[name] = "timestamp"
+    return types
 
 
 def schema_fields(schema: TopicSchema | None) -> dict[str, Field]:

@@ -27,6 +27,7 @@ from zbroker.schemas.descriptors import find_message, messages_in, pool_of, read
 _Convert = Callable[[Any], Any]
 
 _TIMESTAMP = "google.protobuf.Timestamp"
+_UINT64_WRAPPER = "google.protobuf.UInt64Value"
 _WRAPPERS = frozenset(
     f"google.protobuf.{kind}Value"
     for kind in ("Double", "Float", "Int64", "UInt64", "Int32", "UInt32", "Bool", "String", "Bytes")
@@ -101,16 +102,33 @@ class Decoder:
             return json.dumps(fields, ensure_ascii=False, separators=(",", ":")).encode()
         return text
 
+    @property
+    def field_names(self) -> list[str]:
+        """The names of the message's own fields, without those of nested messages."""
+        return list(self._descriptor.fields_by_name)
+
     def is_uint64(self, name: str) -> bool:
-        """Returns whether a field, such as `oven.serial`, may exceed a signed integer of 64 bits."""
+        """Returns whether a field, such as `oven.serial`, is one number that may exceed a signed 64-bit integer."""
+        field = self._single_field(name)
+        if field is None:
+            return False
+        return field.cpp_type == FieldDescriptor.CPPTYPE_UINT64 or _message_name(field) == _UINT64_WRAPPER
+
+    def is_timestamp(self, name: str) -> bool:
+        """Returns whether a field, such as `oven.opened`, is one `Timestamp`."""
+        field = self._single_field(name)
+        return field is not None and _message_name(field) == _TIMESTAMP
+
+    def _single_field(self, name: str) -> FieldDescriptor | None:
+        """Returns the field with a name such as `oven.serial`, or None if it is unknown or repeated."""
         message: Descriptor | None = self._descriptor
         field = None
         for part in name.split("."):
             field = None if message is None else message.fields_by_name.get(part)
-            message = None if field is None else field.message_type
-        if message is not None and message.full_name in _WRAPPERS:
-            field = message.fields[0]
-        return field is not None and field.cpp_type == FieldDescriptor.CPPTYPE_UINT64
+            if field is None or field.is_repeated:
+                return None
+            message = field.message_type
+        return field
 
     def _reader_of(self, descriptor: Descriptor) -> _Convert:
         """Returns the function that gives all fields of a message."""
@@ -193,6 +211,10 @@ def _adapt_for_parsing(files: FileDescriptorSet) -> None:
 def _attribute_of(field: FieldDescriptor | FieldDescriptorProto) -> str:
     """Returns a field's attribute in a parsed message. A name such as `HasField` would hide a method."""
     return field.name if field.name[0].islower() else f"renamed_field_{field.number}"
+
+
+def _message_name(field: FieldDescriptor) -> str | None:
+    return None if field.message_type is None else field.message_type.full_name
 
 
 def _map_entry_of(field: FieldDescriptor) -> Descriptor | None:
