@@ -13,7 +13,7 @@ from support.protobuf import OVEN_FILE, OVEN_SCHEMA, OVENS, descriptor_set, enco
 from support.tools import need
 
 from zbroker.errors import ConfigError, InvalidSchema
-from zbroker.schemas.fields import column_types
+from zbroker.schemas.fields import column_types, protobuf_types
 from zbroker.schemas.protobuf import decoder_of, protobuf_schema
 
 ZEROS = {"name": "", "celsius": 0.0, "cycles": 0, "state": "OFF", "zones": []}
@@ -260,3 +260,64 @@ def test_what_protoc_writes_for_public_imports_options_and_groups(tmp_path):
     schema = protobuf_schema((tmp_path / "kiln.desc").read_bytes(), "Kiln")
     assert decoder_of(schema).decode(b"\x08\x01\x13\x18\x01\x14") == {"unit_of": "F", "zone": [{"celsius": -1}]}
     assert len(schema.descriptors) < 250
+
+
+TRIP_FILE = """
+    name: "trip.proto"
+    message_type {
+        name: "M" field { name: "route" number: 1 type: TYPE_STRING } extension_range { start: 10 end: 99 }
+    }
+"""
+TRIPS = descriptor_set(
+    TRIP_FILE,
+    f"""
+    name: "city.proto" dependency: ["trip.proto", "google/protobuf/timestamp.proto"] {ENUM}
+    message_type {{ name: "Train" field {{ name: "serial" number: 1 type: TYPE_FIXED64 }} }}
+    message_type {{ name: "Scope" extension {{ name: "track" number: 10 {OF_ENUM} extendee: ".M" }} }}
+    extension {{ name: "train" number: 11 {of_message("Train")} extendee: ".M" }}
+    extension {{ name: "next" number: 12 {of_message("M")} extendee: ".M" }}
+    extension {{ name: "cars" number: 13 label: LABEL_REPEATED type: TYPE_UINT64 extendee: ".M" }}
+    extension {{ name: "seats" number: 14 type: TYPE_INT32 default_value: "40" extendee: ".M" }}
+    extension {{ name: "left" number: 15 {of_message("google.protobuf.Timestamp")} extendee: ".M" }}
+    """,
+    """name: "bus.proto" package: "bus" dependency: "trip.proto"
+    extension { name: "route" number: 20 type: TYPE_INT32 extendee: ".M" }""",
+)
+UNSET = {"cars": [], "seats": 40}
+
+
+@pytest.mark.parametrize(
+    ("value", "fields"),
+    [
+        ("", {}),
+        ("[train] { serial: 7 } [cars]: [1, 2] [seats]: 0", {"train": {"serial": 7}, "cars": [1, 2], "seats": 0}),
+        ("[next] { [Scope.track]: B }", {"next": UNSET | {"track": "B"}}),
+        ('route: "red" [bus.route]: 5', {"route": "red", "route_20": 5}),
+        ("[left] {}", {"left": "1970-01-01T00:00:00Z"}),
+        (b"\x50\x07", {"track": "7"}),
+    ],
+)
+def test_extensions_are_fields(value, fields):
+    assert decoded(TRIPS, value) == UNSET | fields
+
+
+def test_extensions_have_types():
+    schema = protobuf_schema(TRIPS, "M")
+    assert protobuf_schema(schema.descriptors, "M") == schema
+    assert column_types(schema).items() >= {"route": "text", "route_20": "integer", "train.serial": "integer"}.items()
+    assert protobuf_types(schema) == {"train.serial": "unsigned", "left": "timestamp"}
+    with pytest.raises(ValueError, match="field 11 does not have the type of train"):
+        decoded(TRIPS, b"\x58\x01")
+
+
+def test_room_for_extensions_does_not_change_a_stored_schema():
+    without_room = descriptor_set(TRIP_FILE.replace("extension_range { start: 10 end: 99 }", ""))
+    assert protobuf_schema(descriptor_set(TRIP_FILE), "M") == protobuf_schema(without_room, "M")
+
+
+def test_only_single_numbers_of_64_bits_are_unsigned():
+    def types(field):
+        return protobuf_types(protobuf_schema(set_with(field), "M"))
+
+    assert types("type: TYPE_UINT64") == types(of_message("google.protobuf.UInt64Value")) == {"x": "unsigned"}
+    assert types("type: TYPE_UINT32") == types("label: LABEL_REPEATED type: TYPE_UINT64") == {}

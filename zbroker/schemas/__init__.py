@@ -9,6 +9,7 @@
 - `foreign_values`: the advice for values in a format that readers do not take apart.
 - `inference`: a schema from values.
 - `protobuf`: a Protobuf schema and its decoder, from `descriptors` and `protobuf_decoder`. Only clients use these.
+- `protobuf_size`: the limit on the memory of a decoded value.
 
 Importing these modules does not import `jsonschema_rs`. The first `Checker` does.
 """

@@ -1,7 +1,7 @@
 """Protobuf's descriptor sets: from protoc's file to a topic's schema, and from the schema to a message's type.
 
-Every metadata reply about a topic has its schema. So a schema keeps only the types that its message uses, without
-comments, services and the options of code generators.
+Every metadata reply about a topic has its schema. So a schema keeps only the types and extensions that its message
+uses, without comments, services and the options of code generators.
 
 Needs the extra `protobuf`. Import this module through `zbroker.schemas.protobuf`, which says so.
 """
@@ -9,9 +9,10 @@ Needs the extra `protobuf`. Import this module through `zbroker.schemas.protobuf
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
+from collections import Counter
+from collections.abc import Iterable, Iterator
 
-from google.protobuf.descriptor import Descriptor
+from google.protobuf.descriptor import Descriptor, FieldDescriptor
 from google.protobuf.descriptor_pb2 import DescriptorProto, FieldDescriptorProto, FileDescriptorProto, FileDescriptorSet
 from google.protobuf.descriptor_pool import DescriptorPool
 from google.protobuf.message import DecodeError
@@ -103,9 +104,43 @@ def messages_in(files: FileDescriptorSet) -> Iterator[tuple[str, DescriptorProto
             yield from inside(file.package, message)
 
 
+def named_fields(message: Descriptor) -> dict[str, FieldDescriptor]:
+    """Returns a message's fields and then its extensions, by the names that readers see.
+
+    An extension that shares its name with a field or another extension gets its number appended: `train_1001`.
+    """
+    fields = {field.name: field for field in message.fields}
+    extensions = sorted(message.file.pool.FindAllExtensions(message), key=lambda extension: extension.number)
+    uses = Counter(field.name for field in (*message.fields, *extensions))
+    for extension in extensions:
+        name = extension.name
+        if uses[name] > 1:
+            while name in uses:
+                name += f"_{extension.number}"
+        fields[name] = extension
+    return fields
+
+
+def used_messages(message: Descriptor) -> dict[str, Descriptor]:
+    """Returns a message and all messages that can be inside it, by their full names."""
+    used: dict[str, Descriptor] = {}
+    waiting = [message]
+    while waiting:
+        current = waiting.pop()
+        if current.full_name not in used:
+            used[current.full_name] = current
+            waiting += [field.message_type for field in named_fields(current).values() if field.message_type]
+    return used
+
+
 def reduced_set(files: FileDescriptorSet, message: Descriptor) -> bytes:
     """Returns a descriptor set with only what it takes to decode a message."""
-    used = _used_types(message)
+    messages = used_messages(message)
+    fields = [field for each in messages.values() for field in named_fields(each).values()]
+    used = set(messages)
+    used.update(field.enum_type.full_name for field in fields if field.enum_type)
+    used.update(field.full_name for field in fields if field.is_extension)
+    extended = {name for name, each in messages.items() if each.file.pool.FindAllExtensions(each)}
     reduced = FileDescriptorSet()
     for file in files.file:
         kept = FileDescriptorProto(name=file.name, package=file.package or None, syntax=file.syntax or None)
@@ -115,8 +150,9 @@ def reduced_set(files: FileDescriptorSet, message: Descriptor) -> bytes:
             kept.options.features.CopyFrom(file.options.features)
         kept.enum_type.extend(enum for enum in file.enum_type if _full_name(file.package, enum.name) in used)
         for each in file.message_type:
-            kept.message_type.extend(_reduced_message(each, file.package, used))
-        if kept.enum_type or kept.message_type:
+            kept.message_type.extend(_reduced_message(each, file.package, used, extended))
+        kept.extension.extend(_used_extensions(file.extension, file.package, used))
+        if kept.enum_type or kept.message_type or kept.extension:
             # A type may have come through the public import of a file that is left out.
             kept.dependency.extend(earlier.name for earlier in reduced.file)
             reduced.file.append(kept)
@@ -124,33 +160,30 @@ def reduced_set(files: FileDescriptorSet, message: Descriptor) -> bytes:
     return reduced.SerializeToString(deterministic=True)
 
 
-def _used_types(message: Descriptor) -> set[str]:
-    """Returns the full names of a message and of all messages and enums that can be inside it."""
-    used: set[str] = set()
-    waiting = [message]
-    while waiting:
-        current = waiting.pop()
-        if current.full_name not in used:
-            used.add(current.full_name)
-            used.update(field.enum_type.full_name for field in current.fields if field.enum_type)
-            waiting += [field.message_type for field in current.fields if field.message_type]
-    return used
+def _used_extensions(
+    extensions: Iterable[FieldDescriptorProto], scope: str, used: set[str]
+) -> list[FieldDescriptorProto]:
+    return [extension for extension in extensions if _full_name(scope, extension.name) in used]
 
 
-def _reduced_message(message: DescriptorProto, scope: str, used: set[str]) -> list[DescriptorProto]:
+def _reduced_message(message: DescriptorProto, scope: str, used: set[str], extended: set[str]) -> list[DescriptorProto]:
     """Returns a message without unused types, or nothing. An unused message stays, empty, around a used type."""
     name = _full_name(scope, message.name)
     kept = DescriptorProto(name=message.name)
     kept.enum_type.extend(enum for enum in message.enum_type if _full_name(name, enum.name) in used)
     for nested in message.nested_type:
-        kept.nested_type.extend(_reduced_message(nested, name, used))
-    if name not in used and not kept.enum_type and not kept.nested_type:
+        kept.nested_type.extend(_reduced_message(nested, name, used, extended))
+    kept.extension.extend(_used_extensions(message.extension, name, used))
+    if not (name in used or kept.enum_type or kept.nested_type or kept.extension):
         return []
     if message.HasField("options"):
         kept.options.CopyFrom(message.options)
     if name in used:
         kept.field.extend(message.field)
         kept.oneof_decl.extend(message.oneof_decl)
+    if name in extended:
+        for numbers in message.extension_range:
+            kept.extension_range.add(start=numbers.start, end=numbers.end)
     for field in kept.field:
         if field.json_name == _usual_json_name(field):
             field.ClearField("json_name")

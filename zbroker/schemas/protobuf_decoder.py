@@ -12,7 +12,7 @@ import json
 import struct
 from base64 import b64encode
 from collections.abc import Callable
-from functools import partial
+from functools import cache, partial
 from typing import Any, NamedTuple
 
 import msgspec
@@ -22,7 +22,8 @@ from google.protobuf.message import DecodeError
 from google.protobuf.message_factory import GetMessageClass
 from google.protobuf.unknown_fields import UnknownFieldSet
 
-from zbroker.schemas.descriptors import find_message, messages_in, pool_of, read_set
+from zbroker.schemas.descriptors import find_message, messages_in, named_fields, pool_of, read_set
+from zbroker.schemas.protobuf_size import SizeLimit, TooLarge
 
 _Convert = Callable[[Any], Any]
 
@@ -75,18 +76,25 @@ class Decoder:
         descriptor = find_message(files, message)
         self._descriptor = descriptor
         self._name = descriptor.full_name
+        self._limit = SizeLimit(descriptor)
+        self._fields_in = cache(named_fields)
+        _adapt_for_parsing(files)
+        self._parsing_pool = pool_of(files)
+        self._parse = GetMessageClass(self._parsing_pool.FindMessageTypeByName(self._name)).FromString
         self._readers: dict[str, _Convert] = {}
         self._read = self._reader_of(descriptor)
-        _adapt_for_parsing(files)
-        self._parse = GetMessageClass(pool_of(files).FindMessageTypeByName(self._name)).FromString
 
     def decode(self, value: bytes) -> dict[str, Any]:
-        """Returns a value's fields. Raises `ValueError` with a sentence if the value is no such message."""
+        """Returns a value's fields. Raises `ValueError` with a sentence if it is no such message, or too large."""
         try:
+            if len(value) > self._limit.safe_length:
+                self._limit.check(value)
             message = self._parse(value)
             if len(UnknownFieldSet(message)) and not message.ListFields() and _is_json(value):
                 raise ValueError("it is text")  # `55.49` parses as an unknown field, and all known fields would be 0
             fields: dict[str, Any] = self._read(message)
+        except TooLarge:
+            raise
         except (DecodeError, UnicodeDecodeError, RecursionError):
             cause = "it is JSON" if _is_json(value) else "it does not parse"
             raise ValueError(f"the value is no Protobuf message {self._name}: {cause}") from None
@@ -105,7 +113,7 @@ class Decoder:
     @property
     def field_names(self) -> list[str]:
         """The names of the message's own fields, without those of nested messages."""
-        return list(self._descriptor.fields_by_name)
+        return list(self._fields_in(self._descriptor))
 
     def is_uint64(self, name: str) -> bool:
         """Returns whether a field, such as `oven.serial`, is one number that may exceed a signed 64-bit integer."""
@@ -124,7 +132,7 @@ class Decoder:
         message: Descriptor | None = self._descriptor
         field = None
         for part in name.split("."):
-            field = None if message is None else message.fields_by_name.get(part)
+            field = None if message is None else self._fields_in(message).get(part)
             if field is None or field.is_repeated:
                 return None
             message = field.message_type
@@ -132,16 +140,25 @@ class Decoder:
 
     def _reader_of(self, descriptor: Descriptor) -> _Convert:
         """Returns the function that gives all fields of a message."""
-        if descriptor.full_name not in self._readers:
-            fields: list[_Field] = []
-            names = {field.number: field.name for field in descriptor.fields}
-            # The reader is stored before its fields are known, since a message can contain itself.
-            self._readers[descriptor.full_name] = partial(_read_message, fields, names)
-            fields += map(self._field_of, descriptor.fields)
-        return self._readers[descriptor.full_name]
+        if descriptor.full_name in self._readers:
+            return self._readers[descriptor.full_name]
+        named = self._fields_in(descriptor)
+        fields: list[_Field] = []
+        extensions: dict[FieldDescriptor, _Field] = {}
+        read = partial(_read_message, fields, {field.number: name for name, field in named.items()})
+        if any(field.is_extension for field in named.values()):
+            read = partial(_read_extended, read, extensions)
+        # The reader is stored before its fields are known, since a message can contain itself.
+        self._readers[descriptor.full_name] = read
+        for name, field in named.items():
+            if field.is_extension:
+                extensions[self._parsing_pool.FindExtensionByName(field.full_name)] = self._field_of(name, field)
+            else:
+                fields.append(self._field_of(name, field))
+        return read
 
-    def _field_of(self, field: FieldDescriptor) -> _Field:
-        names = field.name, _attribute_of(field)
+    def _field_of(self, name: str, field: FieldDescriptor) -> _Field:
+        names = name, _attribute_of(field)
         if entry := _map_entry_of(field):
             convert = self._converter_of(entry.fields_by_name["value"])
             return _Field(*names, False, partial(_read_map, convert), None, False)
@@ -178,7 +195,7 @@ def json_schema(message: Descriptor, depth: int, outer: tuple[str, ...] = ()) ->
     if depth == 0 or message.full_name in outer:
         return {"type": "object"}
     path = (*outer, message.full_name)
-    properties = {field.name: _field_schema(field, depth - 1, path) for field in message.fields}
+    properties = {name: _field_schema(field, depth - 1, path) for name, field in named_fields(message).items()}
     return {"type": "object", "properties": properties}
 
 
@@ -199,13 +216,16 @@ def _field_schema(field: FieldDescriptor, depth: int, outer: tuple[str, ...]) ->
 
 def _adapt_for_parsing(files: FileDescriptorSet) -> None:
     """Gives fields their attributes' names, and changes enums to integers. The bytes of a message stay the same."""
+    fields = [extension for file in files.file for extension in file.extension]
     for _, message in messages_in(files):
+        fields += (*message.field, *message.extension)
         for field in message.field:
             field.name = _attribute_of(field)
-            if field.type == FieldDescriptorProto.TYPE_ENUM:  # in proto2, the parser would drop unknown numbers
-                field.type = FieldDescriptorProto.TYPE_INT32
-                field.ClearField("type_name")
-                field.ClearField("default_value")
+    for field in fields:
+        if field.type == FieldDescriptorProto.TYPE_ENUM:  # in proto2, the parser would drop unknown numbers
+            field.type = FieldDescriptorProto.TYPE_INT32
+            field.ClearField("type_name")
+            field.ClearField("default_value")
 
 
 def _attribute_of(field: FieldDescriptor | FieldDescriptorProto) -> str:
@@ -237,6 +257,18 @@ def _read_message(fields: list[_Field], names: dict[int, str], message: Any) -> 
             raise ValueError(f"it lacks the required field {name}")
         elif default is not None:
             found[name] = default
+    return found
+
+
+def _read_extended(read: _Convert, extensions: dict[FieldDescriptor, _Field], message: Any) -> dict[str, Any]:
+    """Returns a message's fields and its extensions, which the library does not offer as attributes."""
+    found: dict[str, Any] = read(message)
+    for extension, field in extensions.items():
+        if not field.has_presence or message.HasExtension(extension):
+            value = message.Extensions[extension]
+            found[field.name] = value if field.convert is None else field.convert(value)
+        elif field.default is not None:
+            found[field.name] = field.default
     return found
 
 
