@@ -85,6 +85,13 @@ def test_recent_misfits_need_force(run, servers, admin, plain, file):
     assert run("schema", "set", plain, file, *OPTIONS, "--force")[0] == 0
 
 
+def test_a_wrong_message_is_refused_for_large_records(servers, admin, plain):
+    fill(servers, plain, [oven(f'name: "{"x" * 150_000}"')] * 3)
+    with pytest.raises(InvalidSchema, match=r"3 of the last 3 records.*does not have the type of open"):
+        admin.set_schema(plain, OVENS, encoding="protobuf", message="Door")
+    assert str(admin.check_schema(plain, OVENS, **PROTOBUF)).endswith("fit (3 tried)")
+
+
 def test_old_misfits_do_not_keep_a_field_from_being_added(run, servers, admin, plain, file):
     admin.set_schema(plain, file, **PROTOBUF)
     fill(servers, plain, [oven("cycles: 1"), b"SENSOR ERROR"], [b"p1", b"p4"])

@@ -9,10 +9,20 @@ from zbroker.protocol.messages import Topic
 
 
 def test_the_kept_records_are_read_if_retention_has_just_deleted_the_first():
-    operation = schema_operations._read(Topic(name="readings"), 0, 0, 10)
+    operation = schema_operations._read(Topic(name="readings"), 0, 0, 10, [].append)
     next(operation)
     (request,) = operation.send([OffsetOutOfRange("deleted", start=4, end=10)])
     assert request.message.offset == 4
+
+
+def test_all_small_records_are_tried_and_the_newest_large_records():
+    sample = schema_operations.Sample()
+    half = bytes(schema_operations.LARGE_BYTES_MAX // 2)
+    for partition, (time, value) in enumerate([(1, b"1"), (5, half), (3, half), (4, half), (2, None)]):
+        sample.add(Record("t", partition, 0, time, None, value, ()))
+    assert [record.timestamp for record in sample.records] == [1, 5, 4, 2]
+    sample.add(Record("t", 0, 1, 6, None, 3 * half, ()))
+    assert [record.timestamp for record in sample.records] == [1, 2, 6]
 
 
 NUMBERS = TopicSchema('{"type": "number"}')

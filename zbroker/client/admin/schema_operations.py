@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import heapq
 import os
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Literal, get_args
 
@@ -29,6 +30,8 @@ from zbroker.schemas.models import model_schema
 from zbroker.schemas.protobuf import ProtobufChecker, protobuf_schema
 
 RECENT_RECORDS = 1000
+LARGE_BYTES_MAX = 8 << 20
+"""Of the recent values over `VALUE_BYTES_MAX` together. A thousand would fill the memory, and decode for minutes."""
 EXAMPLES = 3
 KEY_BYTES_SHOWN = 100
 
@@ -152,8 +155,7 @@ def check_schema(name: str, schema: TopicSchema) -> Operation[SchemaCheck]:
 def try_records(name: str, records: Sequence[Record], schema: TopicSchema, present: TopicSchema | None) -> SchemaCheck:
     """Returns how a topic's records fit a schema that is to replace the topic's `present` schema."""
     checker = _checker_for(schema)
-    tried = [record for record in records if _can_judge(schema, record)]
-    misfits = [tried[index] for index in checker.misfits([record.value for record in tried])]
+    misfits = [records[index] for index in checker.misfits([record.value for record in records])]
     old = _old_misfits(misfits, schema, present)
     new = [record for index, record in enumerate(misfits) if index not in old]
     examples = []
@@ -164,7 +166,7 @@ def try_records(name: str, records: Sequence[Record], schema: TopicSchema, prese
             None if record.key is None else escape_text(record.key[:KEY_BYTES_SHOWN].decode(errors="backslashreplace"))
         )
         examples.append(SchemaMisfit(record.partition, record.offset, violation.field, violation.cause, key))
-    return SchemaCheck(name, len(tried), len(misfits), tuple(examples), len(old))
+    return SchemaCheck(name, len(records), len(misfits), tuple(examples), len(old))
 
 
 def _old_misfits(misfits: Sequence[Record], schema: TopicSchema, present: TopicSchema | None) -> set[int]:
@@ -175,8 +177,7 @@ def _old_misfits(misfits: Sequence[Record], schema: TopicSchema, present: TopicS
         checker = _checker_for(present)
     except (InvalidSchema, ConfigError):  # this client cannot read it, which must not keep it from being replaced
         return set()
-    found = checker.misfits([record.value for record in misfits])
-    return {index for index in found if _can_judge(present, misfits[index])}
+    return set(checker.misfits([record.value for record in misfits]))
 
 
 def _ends_trial(schema: TopicSchema, present: TopicSchema) -> bool:
@@ -190,11 +191,6 @@ def _checker_for(schema: TopicSchema) -> Checker | ProtobufChecker:
     return ProtobufChecker(schema) if isinstance(schema, ProtobufSchema) else checker_of(schema)
 
 
-def _can_judge(schema: TopicSchema, record: Record) -> bool:
-    """Returns False for a Protobuf value that was cut, and so would not parse."""
-    return not isinstance(schema, ProtobufSchema) or len(record.value or b"") <= VALUE_BYTES_MAX
-
-
 def infer_schema(name: str, encoding: SchemaEncoding) -> Operation[dict[str, Any]]:
     """See `Admin.infer_schema`."""
     require(encoding in get_args(SchemaEncoding), f"a schema is inferred from 'json' or 'msgpack', not {encoding!r}")
@@ -205,16 +201,43 @@ def infer_schema(name: str, encoding: SchemaEncoding) -> Operation[dict[str, Any
     return inference.infer_schema(values, encoding)
 
 
+class Sample:
+    """The records that a schema is tried on: all small records, and the newest large records, at least one."""
+
+    def __init__(self) -> None:
+        self._records: dict[tuple[int, int], Record] = {}
+        self._large: list[tuple[int, tuple[int, int]]] = []
+        """A heap of the large records' timestamps and places."""
+        self._large_bytes = 0
+
+    @property
+    def records(self) -> list[Record]:
+        """The kept records, in the order in which they were added."""
+        return list(self._records.values())
+
+    def add(self, record: Record) -> None:
+        """Keeps a record, and drops the oldest large records beyond `LARGE_BYTES_MAX`."""
+        place = record.partition, record.offset
+        self._records[place] = record
+        if record.value is None or len(record.value) <= VALUE_BYTES_MAX:
+            return
+        heapq.heappush(self._large, (record.timestamp, place))
+        self._large_bytes += len(record.value)
+        while self._large_bytes > LARGE_BYTES_MAX and len(self._large) > 1:
+            _, oldest = heapq.heappop(self._large)
+            self._large_bytes -= len(self._records.pop(oldest).value)
+
+
 def _recent_records(topic: messages.Topic) -> Operation[list[Record]]:
-    """Returns the records at the last `RECENT_RECORDS` offsets, to which all partitions contribute alike."""
+    """Returns a `Sample` of the last `RECENT_RECORDS` offsets, to which all partitions contribute alike."""
     starts = yield from operations.offsets(topic.name, "earliest", None)
     ends = yield from operations.offsets(topic.name, "latest", None, "committed")
     numbers = sorted(starts)
     shares = _shares([max(0, ends[number] - starts[number]) for number in numbers], RECENT_RECORDS)
-    records = []
+    sample = Sample()
     for number, share in zip(numbers, shares, strict=True):
-        records += yield from _read(topic, number, ends[number] - share, ends[number])
-    return records
+        yield from _read(topic, number, ends[number] - share, ends[number], sample.add)
+    return sample.records
 
 
 def _shares(sizes: Sequence[int], total: int) -> list[int]:
@@ -230,8 +253,9 @@ def _shares(sizes: Sequence[int], total: int) -> list[int]:
     return shares
 
 
-def _read(topic: messages.Topic, partition: int, offset: int, end: int) -> Operation[list[Record]]:
-    records: list[Record] = []
+def _read(
+    topic: messages.Topic, partition: int, offset: int, end: int, take: Callable[[Record], None]
+) -> Operation[None]:
     while offset < end:
         message = messages.Fetch(topic=topic.name, topic_id=topic.topic_id, partition=partition, offset=offset)
         try:
@@ -240,15 +264,9 @@ def _read(topic: messages.Topic, partition: int, offset: int, end: int) -> Opera
             offset = gap.offsets.stop if (gap := find_gap(error, offset)) else end
             continue
         for batch in batches:
-            records += (_cut(one) for one in records_of(batch, topic.name, partition, offset) if one.offset < end)
+            for record in records_of(batch, topic.name, partition, offset):
+                if record.offset < end:
+                    take(record)
         if reply.next_offset <= offset:
             break
         offset = reply.next_offset
-    return records
-
-
-def _cut(record: Record) -> Record:
-    """Returns a record without the part of its value that no schema takes, so that 1,000 fit into memory."""
-    if record.value is None or len(record.value) <= VALUE_BYTES_MAX:
-        return record
-    return msgspec.structs.replace(record, value=record.value[: VALUE_BYTES_MAX + 1])
