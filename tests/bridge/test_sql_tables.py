@@ -215,6 +215,16 @@ def test_postgresql_keeps_protobufs_unsigned_numbers(servers, admin, topic, post
     assert rows == [(1, "bigint"), (2**64 - 1, "bigint")]
 
 
+def test_an_existing_table_of_sqlite_keeps_unsigned_numbers_apart_as_keys(servers, topic, sqlite_url, run):
+    query(sqlite_url, "create table t (eui numeric primary key, n integer)")
+    euis = [2**63, 10**19, 7, 2**63 + 1]
+    bridge = (f"topic:{topic}", f"sql:{sqlite_url}", "--table", "t", "--group", topic, "--until-end")
+    for n in (1, 2):
+        fill(servers, topic, as_json(*({"eui": eui, "n": n} for eui in euis)))
+        assert run(*bridge, "--upsert", "eui")[0] == 0
+    assert query(sqlite_url, "select trim(eui), n from t order by eui") == [(str(eui), 2) for eui in sorted(euis)]
+
+
 def test_a_strict_table_takes_any_value_where_it_says_so(servers, topic, sqlite_url, run):
     query(sqlite_url, "create table t (_timestamp integer, v any) strict")
     query(sqlite_url, "alter table t add _partition integer")

@@ -175,9 +175,9 @@ def from_cells(rows):
 
     def field(name, cell):
         if name == "at":
-            is_same = datetime.fromisoformat(cell).replace(tzinfo=UTC) == AT
+            is_same = datetime.fromisoformat(str(cell)).replace(tzinfo=UTC) == AT
             return FULL["at"] if is_same else cell
-        return json.loads(cell) if isinstance(cell, str) and name != "state" else cell
+        return json.loads(cell) if isinstance(cell, str) and name not in ("state", "_value") else cell
 
     own = re.compile("_(?!value|misfits)")
     return [
@@ -406,6 +406,19 @@ def test_the_sql_sink_stops_at_a_misfit_or_sets_it_aside(plant):
     plant.admin.create_topic("sql-errors", partitions=1)
     assert sql_sink(plant, "misfits", "--errors-to", "sql-errors") == [FULL]
     assert [record.value for record in stored(plant.servers, "sql-errors")] == [CUT_OFF, b"\n"]
+
+
+def test_readers_go_on_behind_a_value_that_would_become_too_large(plant):
+    empty_tags = b"\x42\0" * 500_000
+    plant.add_topic("swollen", {"first": b"", "faulty": empty_tags, "last": READINGS["full"][1]})
+    assert "offset 1: the value would take more than" in plant.consume("swollen", "--decode").said
+    for reader in (consume_as_parquet, data_frame, live_query, archive_without_cluster):
+        assert [row.get("state") for row in reader(plant, "swollen")] == ["OFF", None, "HEATING"]
+    errors = plant.admin.create_topic("swollen-errors", partitions=1).name
+    assert sql_sink(plant, "swollen", "--errors-to", errors) == [ZEROS, FULL]
+    app = App("swollen", on_error=errors, tasks=1)
+    assert results_of(plant, app, app.stream("swollen")) == [ZEROS, FULL]
+    assert [record.value for record in stored(plant.servers, errors)] == [empty_tags] * 2
 
 
 def test_an_app_stops_at_a_misfit_or_sets_it_aside(plant):

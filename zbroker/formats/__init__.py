@@ -15,6 +15,6 @@ modules                             own
 `file_text`, `rows`, `row_times`    a file's text, its rows, and the time of each row
 `csv_…`, `cells`, `columns`         CSV, in and out
 `json_input`, `json_splitter`       JSON objects in a file
-`parquet_output`                    records as a Parquet file
+`parquet_output`, `parquet_types`   records as a Parquet file
 =================================== ==========================================================
 """

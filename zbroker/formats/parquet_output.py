@@ -19,18 +19,21 @@ import pyarrow.parquet as pq
 
 from zbroker.client.records import Record
 from zbroker.formats.message_parts import FRAMES, frames_column, further_parts
+from zbroker.formats.parquet_types import PREFERRED_TYPES, CellType, plain_type
+from zbroker.formats.record_json import rename_reserved
 from zbroker.formats.record_table import (
     OWN_COLUMNS,
+    RESERVED,
     SchemaOf,
     as_text,
     fields_of,
     kind_of,
     no_schema,
     schema_types,
-    text_of,
 )
 from zbroker.formats.row_versions import shown_key
 from zbroker.protocol.messages import TopicSchema
+from zbroker.schemas.fields import ProtobufType, protobuf_types
 
 GROUP_CELLS, GROUP_BYTES = 250_000, 16 << 20
 """A row group ends at whichever comes first."""
@@ -46,20 +49,6 @@ Row = tuple[tuple[Any, ...], dict[str, bytes], list[bytes] | None]
 
 class TooManyColumns(ValueError):
     """The fields are data, not columns."""
-
-
-def _type_of(found: set[str], declared: set[str]) -> tuple[Any, Any]:
-    """Returns the type that holds the values' and the schemas' kinds without a loss, and what converts JSON to it."""
-    kinds = found | declared
-    if "long" in found:  # a double would round these numbers
-        kinds = found | (declared - {"float"})
-    if kinds == {"boolean"}:
-        return pa.bool_(), b"true".__eq__
-    if kinds and kinds <= {"integer", "long"}:
-        return pa.int64(), int
-    if kinds and kinds <= {"integer", "float"}:
-        return pa.float64(), float
-    return pa.string(), text_of
 
 
 class ParquetWriter:
@@ -80,6 +69,7 @@ class ParquetWriter:
         self._is_chosen = bool(fields)
         self._kinds: dict[str, set[str]] = {name: set() for name in fields}
         self._declared: defaultdict[str, set[str]] = defaultdict(set)
+        self._preferred: dict[str, ProtobufType] = {}
         self._with_nan: set[str] = set()
         self.takes_parts = not fields or FRAMES in fields
         self._has_parts = False
@@ -94,6 +84,7 @@ class ParquetWriter:
                 self._kinds.setdefault(name, set())
             if column_type in _KIND_IN_SCHEMA:
                 self._declared[name].add(_KIND_IN_SCHEMA[column_type])
+        self._preferred |= rename_reserved(protobuf_types(schema), RESERVED)
 
     def __call__(self, records: Iterable[Record]) -> bytes:
         """Keeps records. There is nothing for standard output."""
@@ -106,9 +97,12 @@ class ParquetWriter:
                     kinds = self._kinds.setdefault(name, set())
                     if (data := bytes(raw)) != b"null":
                         fields[name] = data
-                        kinds.add(kind_of(data))
+                        kind = "json" if data[0] in b"{[" else kind_of(data)
+                        kinds.add(kind)
                         if data == b"NaN":
                             self._with_nan.add(name)
+                        elif kind == "text" and data.isdigit():  # too large for a signed integer
+                            self._preferred[name] = "unsigned"
             parts = None
             if record.headers and self.takes_parts:
                 parts = further_parts(record.headers) or None
@@ -139,9 +133,9 @@ class ParquetWriter:
 
     def finish(self) -> None:
         """Writes the file."""
-        types = {name: _type_of(kinds, self._declared[name]) for name, kinds in self._field_kinds().items()}
+        types = self._types()
         own = list(zip(OWN_COLUMNS, _OWN_TYPES, strict=True))[self._first_own :]
-        schema = pa.schema([*own, *((name, kind) for name, (kind, _) in types.items())])
+        schema = pa.schema([*own, *(pa.field(name, one.arrow, metadata=one.metadata) for name, one in types.items())])
         if self._has_parts:
             schema = schema.append(pa.field(frames_column(types), pa.list_(pa.binary())))
         unfinished = self._path.with_name(f".{self._path.name}.{os.getpid()}")
@@ -151,7 +145,7 @@ class ParquetWriter:
             with pq.ParquetWriter(unfinished, schema, compression="zstd", write_statistics=without_nan) as writer:
                 for rows in self._groups():
                     columns: list[Any] = list(zip(*(row[0] for row in rows), strict=True))[self._first_own :]
-                    for name, (_, convert) in types.items():
+                    for name, (_, convert, _) in types.items():
                         columns.append([convert(fields[name]) if name in fields else None for _, fields, _ in rows])
                     if self._has_parts:
                         columns.append([parts for _, _, parts in rows])
@@ -159,6 +153,18 @@ class ParquetWriter:
             unfinished.replace(self._path)
         finally:
             unfinished.unlink(missing_ok=True)
+
+    def _types(self) -> dict[str, CellType]:
+        """Returns the type of each field's column. It reads the rows once more if a field has preferred types."""
+        types = {name: plain_type(kinds, self._declared[name]) for name, kinds in self._field_kinds().items()}
+        choices = {name: PREFERRED_TYPES[kind] for name, kind in self._preferred.items() if name in types}
+        if not choices:
+            return types
+        for rows in self._groups():
+            for name, remaining in choices.items():
+                values = [fields[name] for _, fields, _ in rows if name in fields]
+                choices[name] = [choice for choice in remaining if choice.holds(values)]
+        return types | {name: remaining[0] for name, remaining in choices.items() if remaining}
 
     def _groups(self) -> Iterator[list[Row]]:
         self._spool.seek(0)

@@ -17,11 +17,11 @@ SchemaOf = Callable[[str], TopicSchema | None]
 """Returns the schema of the topic with a name."""
 
 OWN_COLUMNS = ("_topic", "_key", "_timestamp", "_partition", "_offset")
+RESERVED = frozenset((*OWN_COLUMNS, VALUE))
 EXACT_IN_FLOAT = 2**53
 
 _NOT_FINITE = (b"NaN", b"Infinity", b"-Infinity")
 _text_of = msgspec.json.Decoder(str).decode
-_RESERVED = frozenset((*OWN_COLUMNS, VALUE))
 
 
 def as_text(data: bytes | None) -> str | None:
@@ -45,7 +45,7 @@ def fields_of(record: Record, schema: TopicSchema | None = None, *, flatten: boo
     if schema is not None:
         value = as_json(value, schema)
     found = record_json.raw_object_of(value, schema)
-    fields = record_json.rename_reserved(found or {}, _RESERVED)
+    fields = record_json.rename_reserved(found or {}, RESERVED)
     if found is None:
         fields[VALUE] = msgspec.Raw(msgspec.json.encode(plain_text(value, schema)))
     elif value[:1] in MESSAGEPACK_MAPS:
@@ -61,7 +61,7 @@ def schema_types(schema: TopicSchema | None, *, flatten: bool) -> dict[str, Colu
     parents = {name: {name[:at] for at, one in enumerate(name) if one == "."} & fields.keys() for name in fields}
     left_out = set().union(*parents.values()) if flatten else {name for name in fields if parents[name]}
     types = {name: kind for name, kind in column_types(schema).items() if name not in left_out and name != VALUE}
-    return record_json.rename_reserved(types, _RESERVED)
+    return record_json.rename_reserved(types, RESERVED)
 
 
 def text_of(raw: bytes) -> str:

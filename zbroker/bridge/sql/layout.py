@@ -107,7 +107,7 @@ def rules_of(dialect: sa.Dialect) -> Rules:
     name_max = dialect.max_identifier_length
     if dialect.name == "postgresql":
         return Rules(name_max, 1600, ignores_case=False, system_columns=_SYSTEM_COLUMNS, has_long_numbers=True)
-    return Rules(name_max, 2000, ignores_case=True, has_nan=False)
+    return Rules(name_max, 2000, ignores_case=True, has_nan=False, has_blob_numbers=dialect.name == "sqlite")
 
 
 def read_layout(connection: sa.Connection, name: str, schema: str | None, *, for_updates: bool) -> Layout:

@@ -42,6 +42,7 @@ OWN_COLUMNS: dict[str, Kind] = {KEY: "text", TIMESTAMP: "time", PARTITION: "inte
 EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 MS_IN_1970 = range(365 * 86_400_000)
 INT64 = range(-(2**63), 2**63)
+ONLY_UNSIGNED = range(2**63, 2**64)
 DIMENSIONS_MAX = 6
 """PostgreSQL's limit for an array."""
 
@@ -91,6 +92,7 @@ class Rules:
         system_columns: names that no column can have.
         has_nan: whether it can store NaN.
         has_long_numbers: whether a column of the kind `number` holds whole numbers of more than 64 bits.
+        has_blob_numbers: whether such a column also takes a BLOB, and sorts it behind all numbers.
     """
 
     name_max: int
@@ -99,6 +101,7 @@ class Rules:
     system_columns: frozenset[str] = frozenset()
     has_nan: bool = True
     has_long_numbers: bool = False
+    has_blob_numbers: bool = False
 
 
 class Row(NamedTuple):
@@ -307,6 +310,8 @@ class Columns:
         cell = value
         is_exact = found is int and kind == "number" and (self._rules.has_long_numbers or value in INT64)
         if not is_exact and not (found is str and column.parses_text):
+            if found is int and kind == "number" and self._rules.has_blob_numbers and value in ONLY_UNSIGNED:
+                return b"%20d" % value  # SQLite would round text to a double. With one width, BLOBs sort by value.
             cell = _convert(field, value, kind)
             if kind == "text" and field == VALUE and (word := _WORD.fullmatch(record.value)) and found is float:
                 cell = word[1].decode()  # a text column keeps the difference between `ovf` and `nan`

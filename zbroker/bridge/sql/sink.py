@@ -54,10 +54,9 @@ from zbroker.errors import UnknownTopic
 from zbroker.formats.message_parts import USE_ARCHIVE, OmittedParts
 from zbroker.formats.row_versions import has_rows, is_removable
 from zbroker.formats.values import are_json, escaped_text
-from zbroker.protocol.messages import ProtobufSchema, TopicSchema
-from zbroker.schemas.fields import ColumnType, column_types, schema_fields
+from zbroker.protocol.messages import TopicSchema
+from zbroker.schemas.fields import ColumnType, column_types, protobuf_types, schema_fields
 from zbroker.schemas.foreign_values import ADVICE, JSON_NULL, NULL_ADVICE, looks_like, with_advice
-from zbroker.schemas.protobuf import decoder_of
 
 COLUMNS_TRUSTED_S = 1.0
 """Older columns are read again before a record is found not to fit, since the owner may have changed them."""
@@ -275,10 +274,12 @@ class SqlSink(Sink):
     def _schema_types(self, topic: str) -> dict[str, ColumnType]:
         schema = self._schema_of(topic)
         types = column_types(schema)
-        if not isinstance(schema, ProtobufSchema):
-            return types
-        # Without a type, a whole number gets a numeric column, which in PostgreSQL holds more than 63 bits.
-        return {name: kind for name, kind in types.items() if not decoder_of(schema).is_uint64(name)}
+        for name, protobuf_type in protobuf_types(schema).items():
+            if protobuf_type == "timestamp":
+                types[name] = "time"
+            else:  # without a type, a whole number gets a numeric column, which holds more than 63 bits
+                types.pop(name, None)
+        return types
 
     def _find_schema(self, topic: str) -> TopicSchema | None:
         with suppress(UnknownTopic):  # it was deleted after its records were read
