@@ -11,10 +11,11 @@ from zbroker.broker.broker import Broker
 from zbroker.broker.partitions.partition import partition_folder
 from zbroker.broker.requests.transaction_markers import TransactionMarkers
 from zbroker.broker.requests.transaction_sweep import SWEEP_MS
+from zbroker.broker.requests.transactional_produce import append_marker
 from zbroker.errors import InvalidRequest, TransactionAborted, TransactionBusy, UnknownPartition, UnknownTransaction
 from zbroker.groups.records import partition_of
 from zbroker.protocol import messages as m
-from zbroker.protocol.peer_messages import MarkersWritten, WriteMarkers
+from zbroker.protocol.peer_messages import Marker, MarkersWritten, WriteMarkers
 
 
 class LogInvariants(Invariants):
@@ -397,3 +398,27 @@ def test_a_transaction_outlasts_crashes_of_one_node_after_another():
     site.finish()
     site.becomes_idle()
     assert site.values() == [b"a"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("told_by", ["a marker", "the sweep"])
+def test_a_deposed_leader_reports_no_loss_of_a_marker_that_its_successor_has(told_by):
+    site = Site()
+    site.write(b"a")
+    deposed = site.leader
+    partition = deposed.broker.partitions[site.topic_id][0]
+    for name in site.cluster.machines.keys() - {deposed.name}:
+        site.cluster.network.cut(name, deposed.name)
+        site.cluster.network.cut(deposed.name, name)
+    if told_by == "a marker":
+        of_a_later_transaction = Marker(site.id, site.epoch + 2, True, 1 << 40)
+        append_marker(partition, of_a_later_transaction, lambda _: None, partition.now, 0)
+    else:
+        sweep = deposed.broker._sweep
+        sweep._end(list(sweep._find_open()), {}, partition.now, all_answered=True)
+    site.cluster.run(10)
+    site.cluster.network.mend()
+    site.finish()
+    site.becomes_idle()
+    assert site.values() == [b"a"]
+    assert "records_lost" not in {each.code for each in deposed.broker.health.findings()}

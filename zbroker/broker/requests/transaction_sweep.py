@@ -93,14 +93,32 @@ class TransactionSweep:
     def _end(self, old: list[_Open], known: dict[int, Marker | None], now: int, *, all_answered: bool) -> None:
         still_open = self._find_open()  # a marker that has come meanwhile voids the answers
         for place, each in enumerate(old):
-            (producer_id, epoch, target), marker = each.unfinished, known.get(place)
+            marker = known.get(place)
             if each not in still_open or (place in known and marker is None):
                 continue
-            if marker is None or not each.is_ended_by(marker):
-                if not all_answered:
-                    continue
-                marker = Marker(producer_id, epoch, False, each.decision)
-                self._report("transaction_lost", producer_id=producer_id, place=still_open[each])
-                if target[1] != GROUP and (partition := self._replica_manager.find(*target)) is not None:
-                    record_lost_transaction(partition, producer_id)
-            self._markers.write(marker, [target], lambda _: None, now)
+            if marker is not None and each.is_ended_by(marker):
+                self._markers.write(marker, [each.unfinished.target], lambda _: None, now)
+            elif all_answered:
+                self._abort_as_lost(each, still_open[each], now)
+
+    def _abort_as_lost(self, lost: _Open, place: str, now: int) -> None:
+        producer_id, epoch, target = lost.unfinished
+        partition = None if target[1] == GROUP else self._replica_manager.find(*target)
+
+        def abort(now: int) -> None:
+            self._report("transaction_lost", producer_id=producer_id, place=place)
+            self._markers.write(Marker(producer_id, epoch, False, lost.decision), [target], lambda _: None, now)
+
+        if partition is None:
+            abort(now)
+            return
+
+        def on_confirmed(error: ZBrokerError | None) -> None:
+            state = partition.log.producers.transactions.get(producer_id)
+            if error is None and state is not None and state.decision < lost.decision:
+                record_lost_transaction(partition, producer_id)
+                abort(partition.now)
+
+        # A deposed leader lacks the markers that its successor has.
+        partition.wake(now)
+        partition.when_leadership_confirmed(on_confirmed)

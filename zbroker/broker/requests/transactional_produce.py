@@ -69,8 +69,20 @@ def _refusal(
     return None
 
 
-def append_marker(partition: Partition, marker: Marker, on_done: OnMarked, now: int, wall: int) -> None:
-    """Appends a marker, unless the log has it or a later one. Calls back once that is committed, or with an error."""
+def append_marker(
+    partition: Partition, marker: Marker, on_done: OnMarked, now: int, wall: int, *, is_confirmed: bool = False
+) -> None:
+    """Appends a marker, unless the log has it or a later one. Calls back once that is committed, or with an error.
+
+    Args:
+        is_confirmed: this node has confirmed its leadership since the marker came.
+    """
+
+    def on_confirmed(error: ZBrokerError | None) -> None:
+        if error is None:
+            append_marker(partition, marker, on_done, partition.now, wall + partition.now - now, is_confirmed=True)
+        else:
+            on_done(error)
 
     def on_committed(response: Response, body: Buffer | None = None) -> None:  # noqa: ARG001
         on_done(response if isinstance(response, ZBrokerError) else None)
@@ -91,6 +103,9 @@ def append_marker(partition: Partition, marker: Marker, on_done: OnMarked, now: 
     if is_needed:
         # An end raises the epoch by one at most. So this ends a later transaction, and the open one's marker is lost.
         if state is not None and state.is_open and state.epoch + 1 < producer_epoch:
+            if not is_confirmed:  # a deposed leader lacks the markers that its successor has
+                partition.when_leadership_confirmed(on_confirmed)
+                return
             commit = False
             partition.reporter.on_transaction_lost(producer_id)
             record_lost_transaction(partition, producer_id)
