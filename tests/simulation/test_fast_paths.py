@@ -20,6 +20,7 @@ from zbroker.client.consumer.fetcher import Fetcher
 from zbroker.client.consumer.partition_fetcher import PartitionFetcher
 from zbroker.client.producer.direct_sender import DirectSender
 from zbroker.client.producer.producer_loop import ProducerLoop
+from zbroker.log.journal.requests import CreateJournal
 from zbroker.log.storage import Completion
 from zbroker.log.write_requests import Maintenance
 from zbroker.replication.leader import Leader
@@ -27,7 +28,7 @@ from zbroker.testing.simulator.clients import SimulatedProducer
 from zbroker.testing.simulator.cluster import DelayedStorage, Process
 from zbroker.testing.simulator.network import Network
 
-SHARED = ("_storage", "_transport", "_context", "owner", "_lock", "cluster_clock", "throttle", "reporter")
+SHARED = ("_storage", "_transport", "_context", "owner", "_lock", "cluster_clock", "link", "reporter")
 """Attributes that lead out of the part that is compared."""
 OF_OPEN_BATCHES = ("max_bytes", "size", "must_check", "next_tick", "timestamp_marks")
 """What only a batch's appender needs, and the fast path has none."""
@@ -72,7 +73,7 @@ class Recording:
         self._patch, self._fast = patch, fast
         self._written: tuple[Any, ...] | None = None
         self._request: Any = None
-        self._upkeep: list[Maintenance] | None = None
+        self._upkeep: list[Maintenance | CreateJournal] | None = None
         self._wrap(Network, "send", self._send)
         self._wrap(DelayedStorage, "write_now", self._write_now)
         self._wrap(DelayedStorage, "submit", self._submit)
@@ -107,7 +108,7 @@ class Recording:
         return self._fast
 
     def _submit(self, real: Any, storage: DelayedStorage, request: Any) -> None:
-        if self._upkeep is not None and isinstance(request, Maintenance):
+        if self._upkeep is not None and isinstance(request, Maintenance | CreateJournal):
             self._upkeep.append(request)
             return
         if self._fast or self._written is None or self._request is not None:
@@ -127,7 +128,7 @@ class Recording:
 
     def _complete(self, process: Process, write: Any) -> None:
         # A log's upkeep and the reads of waiting fetches may run in any order. But the simulated disk draws its delays
-        # in the order of submission, so the two runs would get different disks.
+        # in the order of submission, so the two runs would get different disks. A flush may bring on the journal.
         self._upkeep = []
         process.completed(Completion(write))
         upkeep, self._upkeep = self._upkeep, None
