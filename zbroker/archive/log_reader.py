@@ -7,21 +7,22 @@ from functools import partial
 
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.admin.partition_history import run_operation
-from zbroker.client.batch_records import records_of
+from zbroker.client.batch_records import records_of, records_of_run
 from zbroker.client.expiry import find_arrival
 from zbroker.client.periods import ALWAYS, Period
 from zbroker.client.records import Record
 from zbroker.errors import ZBrokerError
 from zbroker.protocol import messages
-from zbroker.protocol.batch import BatchHeader, iter_batches
+from zbroker.protocol.batch import BatchHeader, Buffer, iter_batches
 from zbroker.protocol.chunks import Batch
 from zbroker.protocol.markers import is_blank
+from zbroker.protocol.runs import Run, join_runs
 from zbroker.protocol.unreadable import unreadable_offsets
 
 FETCH_BYTES = 1 << 20
 PIECE_RECORDS = 10_000
 PIECE_BYTES = 4 << 20
-"""A piece ends with the batch that reaches one of these limits."""
+"""A piece ends with the batch or the run of small batches that reaches one of these limits."""
 
 
 class LogReader:
@@ -125,32 +126,59 @@ class LogReader:
         if fetched.next_offset <= first:
             return
         expected = first
-        for at, header in iter_batches(fetched.batches):
+        for header, batch in self._decode_runs(fetched.batches, first, end):
             if header.base_offset >= end:
                 break
             self.offset = max(first, header.base_offset)
             self._note_removed(expected, header.base_offset)
             expected = min(header.next_offset, end)
-            batch = Batch(fetched.batches, at, header)
-            if not self._period.needs(batch):
+            if not isinstance(batch, Batch):
+                records = batch
+            elif self._period.needs(batch):
+                records = self._decode(batch, expected)
+            else:
                 continue
-            try:
-                records = records_of(batch, self._topic.name, self._partition, first)
-            except ZBrokerError:
-                self.malformed = header
-                raise
-            if header.next_offset > end:
-                records = [record for record in records if record.offset < end]
-            if len(records) < expected - self.offset and not header.is_control and not is_blank(header):
-                absent = set(range(self.offset, expected)).difference(record.offset for record in records)
-                self._note_removed(min(absent), max(absent) + 1)
             self.size += header.size
             if records and self.arrival is None:
-                self.arrival = header.append_time
+                self.arrival = records[0].arrival
             yield records, header.uncompressed_size
         self.offset = min(fetched.next_offset, end)
         self._epoch = fetched.next_epoch if fetched.next_offset <= end else -1
         self._note_removed(expected, self.offset)
+
+    def _decode_runs(self, chunk: Buffer, first: int, end: int) -> Iterator[tuple[BatchHeader, Batch | list[Record]]]:
+        """Yields the records of each run that is wanted as a whole, and all other batches as they are."""
+        for found in join_runs(chunk, iter_batches(chunk)):
+            if not isinstance(found, Run):
+                yield found.header, found
+            elif records := self._decode_run(found, first, end):
+                yield found.header, records
+            else:
+                yield from ((batch.header, batch) for batch in found.batches())
+
+    def _decode_run(self, run: Run, first: int, end: int) -> list[Record]:
+        """Returns a run's records if its batches lie between two offsets and begin in the period; else no record."""
+        if run.header.base_offset < first or run.header.next_offset > end:
+            return []
+        if self._period != ALWAYS and not all(header.timestamp_of(0) in self._period for header in run.headers):
+            return []
+        columns = run.decode()
+        return [] if columns is None else records_of_run(columns, self._topic.name, self._partition)
+
+    def _decode(self, batch: Batch, end: int) -> list[Record]:
+        """Returns a batch's records from `offset` to before `end`, and notes those that compaction has removed."""
+        header = batch.header
+        try:
+            records = records_of(batch, self._topic.name, self._partition, self.offset)
+        except ZBrokerError:
+            self.malformed = header
+            raise
+        if header.next_offset > end:
+            records = [record for record in records if record.offset < end]
+        if len(records) < end - self.offset and not header.is_control and not is_blank(header):
+            absent = set(range(self.offset, end)).difference(record.offset for record in records)
+            self._note_removed(min(absent), max(absent) + 1)
+        return records
 
     def _note_removed(self, first: int, end: int) -> None:
         if first < end and (self._compacts or first < self.compacted_below):

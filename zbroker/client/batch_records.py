@@ -7,6 +7,7 @@ from collections.abc import Iterable
 from zbroker.client.records import Record
 from zbroker.protocol.batch import APPEND_TIME, BatchHeader, PayloadRecord
 from zbroker.protocol.chunks import Batch
+from zbroker.protocol.runs import Columns
 
 
 def records_of(batch: Batch, topic: str, partition: int, first: int) -> list[Record]:
@@ -15,6 +16,14 @@ def records_of(batch: Batch, topic: str, partition: int, first: int) -> list[Rec
         return []
     offsets, rows = batch.records(first)
     return to_records(batch.header, topic, partition, offsets, rows)
+
+
+def records_of_run(columns: Columns, topic: str, partition: int) -> list[Record]:
+    """Converts a decoded run to records."""
+    return [
+        Record(topic, partition, offset, timestamp, row.key, row.value, row.headers, arrival)
+        for offset, timestamp, row, arrival in zip(*columns, strict=True)
+    ]
 
 
 def to_records(

@@ -19,6 +19,7 @@ from zbroker.kafka.client.tails import BATCH_OVERHEAD, FRESH, Tail, TailBatch, e
 from zbroker.kafka.pacing import paced
 from zbroker.protocol import messages
 from zbroker.protocol.batch import Buffer, iter_batches
+from zbroker.protocol.runs import Run, join_runs
 
 PARTITIONS_MAX = 4
 """Partitions that are read ahead at a time, for all consumers. More than that keep the gateway's core busy anyway."""
@@ -122,11 +123,16 @@ class ReadAhead:
     async def _keep(self, chunk: Buffer, end: int, room: int) -> None:
         """Keeps batches up to a gap. The partition's last batch is left to a fetch, which then subscribes to pushes."""
         view = memoryview(chunk)
-        async for at, header in paced(iter_batches(view)):
+        async for batch in paced(join_runs(view, iter_batches(view), room // 2)):
+            header = batch.header
             room -= max(header.uncompressed_size, BATCH_OVERHEAD)
             if header.base_offset != self._read_up_to or header.next_offset >= end or room < 0:
                 return
-            self._tail.batches[header.base_offset] = TailBatch(header, view[at : at + header.size])
+            if isinstance(batch, Run):
+                kept = TailBatch(header, b"", run=batch)
+            else:
+                kept = TailBatch(header, view[batch.at : batch.at + header.size])
+            self._tail.batches[header.base_offset] = kept
             self._read_up_to = header.next_offset
 
 

@@ -1,4 +1,4 @@
-"""Turns Kafka's record batches into zbroker's and back, one for one. aiokafka and msgspec do it in compiled code."""
+"""Turns Kafka's record batches into zbroker's and back. aiokafka and msgspec do it in compiled code."""
 
 from __future__ import annotations
 
@@ -20,6 +20,7 @@ from zbroker.protocol.batch import BatchHeader, Buffer, crc32c
 from zbroker.protocol.chunks import HEADERS_MAX, SLICE_BYTES, Batch
 from zbroker.protocol.markers import is_blank
 from zbroker.protocol.messages import LeasedJob
+from zbroker.protocol.runs import Columns, Run
 from zbroker.protocol.timestamps import TIMESTAMP_MAX, check_timestamp_max
 
 HEADER = struct.Struct(">qiibIhiqqqhii")
@@ -30,7 +31,11 @@ RECORD_ERRORS_MAX = 1000
 ANY_TIME = range(TIMESTAMP_MAX + 1)
 SHORT_BYTES = 64 << 10
 """Of records, uncompressed, that are transcoded within a turn of the event loop."""
+JOINED_MS_MAX = 2**31 - 1
+"""How far apart the timestamps of joined batches may be, so that their deltas need no more than 32 bits."""
 
+_LENGTH = struct.Struct(">8xi")
+"""Of a header: the bytes that follow this field."""
 _OFFSETS = struct.Struct(">q15xi")
 """Of a header: the base offset and the last offset's delta."""
 _TIME_AND_COUNT = struct.Struct(">27xq22xi")
@@ -251,6 +256,42 @@ def to_kafka(chunk: Buffer, at: int, header: BatchHeader, codec: int = codecs.NO
     return _finish(builder, header.base_offset, header.span, header.visible_max_timestamp, attributes, codec)
 
 
+def run_to_kafka(run: Run, codec: int) -> bytearray | None:
+    """Returns Kafka's batches for a run, back to back; None if `to_kafka` has to take the batches one by one.
+
+    A run usually becomes one batch. But a batch of Kafka has only one append time, and a blank needs a control batch.
+    """
+    columns = run.decode()
+    if columns is None:
+        return None
+    oldest, newest = min(columns.timestamps), max(columns.timestamps)
+    if oldest < 0 or newest > TIMESTAMP_MAX:
+        return None
+    has_blanks = len(columns.rows) < run.header.span
+    if has_blanks or newest - oldest > JOINED_MS_MAX or any(header.stamp_attributes for header in run.headers):
+        return bytearray().join(_each_to_kafka(run.headers, columns, codec))
+    builder = _new_builder()
+    append = builder.append
+    for index, (timestamp, row) in enumerate(zip(columns.timestamps, columns.rows, strict=True)):
+        append(index, timestamp, row.key, row.value, [*row.headers])
+    return _finish(builder, run.header.base_offset, run.header.span, newest, 0, codec)
+
+
+def _each_to_kafka(headers: list[BatchHeader], columns: Columns, codec: int) -> Iterator[bytearray]:
+    """Yields a Kafka batch for each batch of a decoded run."""
+    records = zip(columns.timestamps, columns.rows, strict=True)
+    for header in headers:
+        if not header.max_timestamp and is_blank(header):
+            yield control_batch(header.next_offset - 1)
+            continue
+        builder = _new_builder()
+        for index in range(header.span):
+            timestamp, row = next(records)
+            builder.append(index, timestamp, row.key, row.value, [*row.headers])
+        attributes = APPEND_TIME if header.stamp_attributes & native.APPEND_TIME else 0
+        yield _finish(builder, header.base_offset, header.span, header.visible_max_timestamp, attributes, codec)
+
+
 def to_kafka_within(chunk: Buffer, at: int, header: BatchHeader, limit: int, *, reads_zstd: bool) -> bytearray:
     """Returns Kafka's batch for a batch that is stored compressed, compressed again to fit into `limit` if it can.
 
@@ -317,9 +358,12 @@ def lacks_records(batch: Buffer) -> bool:
     return bool(record_count <= last_offset_delta)
 
 
-def next_offset(batch: Buffer) -> int:
-    """The offset behind a Kafka batch."""
-    base_offset, last_offset_delta = _OFFSETS.unpack_from(batch)
+def next_offset(batches: Buffer) -> int:
+    """Returns the offset behind one Kafka batch, or several that lie back to back."""
+    at = 0
+    while (behind := at + LENGTH_END + _LENGTH.unpack_from(batches, at)[0]) < len(batches):
+        at = behind
+    base_offset, last_offset_delta = _OFFSETS.unpack_from(batches, at)
     return int(base_offset + last_offset_delta + 1)
 
 

@@ -17,7 +17,7 @@ from zbroker.log.damage import damaged_error, merge_ranges
 from zbroker.log.derived_state import build_index, iter_headers, load_or_build_index
 from zbroker.log.index import Index
 from zbroker.log.outcomes import Outcomes
-from zbroker.log.segment import DamagedRange, ScanCursor, Segment, read_leniently, scan, valid_header_at
+from zbroker.log.segment import DamagedRange, ScanCursor, Segment, pass_intact, read_leniently, scan, valid_header_at
 from zbroker.log.storage import Files, StorageRequest
 from zbroker.protocol.batch import (
     APPEND_TIME,
@@ -174,22 +174,11 @@ class Read(StorageRequest):
         return self._collect(data, start, at, header, bounds)
 
     def _collect(
-        self, data: bytes, start: int, first: int, header: BatchHeader | None, bounds: ScanCursor
+        self, data: bytes, start: int, first: int, header: BatchHeader, bounds: ScanCursor
     ) -> ReadResult | None:
         """The whole, intact batches in a buffer that the request asks for, beginning with the one at `first`."""
-        assert header is not None
-        base, at, stamps = min(header.base_offset, self.offset), first, 0
-        room = min(len(data), first + max(self.max_bytes, header.size))
-        while (
-            header is not None
-            and at + header.size <= room
-            and header.base_offset + header.span <= self.limit
-            and payload_intact(data, at, header)
-        ):
-            bounds.advance(header)
-            at += header.size
-            stamps |= header.stamp_attributes
-            header = valid_header_at(data, at, bounds, exact=True)
+        base = min(header.base_offset, self.offset)
+        at, stamps = pass_intact(data, first, first + max(self.max_bytes, header.size), bounds, self.limit)
         if at == first:
             return None
         chunk: Buffer = data

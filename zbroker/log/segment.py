@@ -12,7 +12,7 @@ from typing import Protocol
 
 import msgspec
 
-from zbroker.errors import InvalidBatch, UnsupportedAttribute, UnsupportedVersion
+from zbroker.errors import CorruptBatch, InvalidBatch, UnsupportedAttribute, UnsupportedVersion
 from zbroker.log import unused_space
 from zbroker.log.index import Index
 from zbroker.log.storage import Files
@@ -199,6 +199,36 @@ def valid_header_at(data: bytes, at: int, bounds: ScanCursor, *, exact: bool) ->
     if exact:
         _refuse_other_format(data[at : at + HEADER_SIZE], bounds)
     return None
+
+
+def pass_intact(data: bytes, start: int, end: int, bounds: ScanCursor, limit: int) -> tuple[int, int]:
+    """Moves `bounds` past the whole, intact batches between two positions of a buffer, up to the offset `limit`.
+
+    `valid_header_at` has accepted the header at `start`. Raises as that function does.
+
+    Returns:
+        The position behind these batches, and the union of their stamp attributes.
+    """
+    limit = min(limit, bounds.limit)
+    last = None
+    last_at = offset = stamps = 0
+    try:
+        for at, header in batch.iter_batches(memoryview(data)[start:end]):
+            if at and header.base_offset != offset and not header.continues(offset):
+                break
+            offset = header.base_offset + header.span
+            if offset > limit:
+                break
+            stamps |= header.stamp_attributes
+            last_at, last = at, header
+    except (CorruptBatch, InvalidBatch, UnsupportedAttribute):
+        pass  # the read that begins there reports it
+    if last is None:
+        return start, 0
+    bounds.advance(last)
+    behind = start + last_at + last.size
+    valid_header_at(data, behind, bounds, exact=True)  # refuses another release's format
+    return behind, stamps
 
 
 def _refuse_other_format(head: bytes, bounds: ScanCursor) -> None:

@@ -458,29 +458,35 @@ def iter_batches(chunk: Buffer) -> Iterator[tuple[int, BatchHeader]]:
         CorruptBatch: a CRC is wrong, or a batch does not continue the one before it.
         InvalidBatch: there is something else where a batch should begin.
     """
+    # A sensor's topic passes here once for each record, so `header_intact` and `payload_intact` are written out.
+    view = memoryview(chunk)
+    unpack = _HEADER.unpack_from
     at, end = 0, len(chunk)
-    last: BatchHeader | None = None
-    while end - at >= HEADER_SIZE:
-        header = read_header(chunk, at)
-        if not header_intact(chunk, at, header):
+    offset = epoch = run_time = 0
+    while (start := at + HEADER_SIZE) <= end:
+        header = BatchHeader(*unpack(chunk, at))
+        if header.magic != MAGIC or header.version != VERSION:
+            read_header(chunk, at)  # raises
+        first = header.base_offset
+        following = first + header.span
+        is_in_range = 0 <= first < following <= MAX_INT64 and header.span <= MAX_SPAN
+        if not is_in_range or crc32c(chunk[at : at + HEADER_CRC_AT]) != header.header_crc:
             raise CorruptBatch(f"the batch header at byte {at} of the chunk does not match its CRC-32C")
-        behind = at + HEADER_SIZE + header.payload_length
+        behind = start + header.payload_length
         if behind > end:
             return
-        if last is not None and not _continues(last, header):
+        if at and (first < offset or header.leader_epoch < epoch or header.run_time < run_time):
             raise CorruptBatch(
-                f"the batch at offset {header.base_offset} does not continue the one before it, "
-                f"which ends at offset {last.next_offset}",
-                first=header.base_offset, next=header.next_offset,
+                f"the batch at offset {first} does not continue the one before it, which ends at offset {offset}",
+                first=first, next=following,
             )  # fmt: skip
-        if not payload_intact(chunk, at, header):
-            raise CorruptBatch(
-                f"the batch at offset {header.base_offset} does not match its CRC-32C",
-                first=header.base_offset, next=header.next_offset,
-            )  # fmt: skip
+        if crc32c(view[start:behind], crc32c(chunk[at : at + CRC_AT])) != header.crc:
+            raise CorruptBatch(f"the batch at offset {first} does not match its CRC-32C", first=first, next=following)
         yield at, header
         at = behind
-        last = header
+        offset = following
+        epoch = header.leader_epoch
+        run_time = header.run_time
 
 
 def split_batches(chunks: Iterable[Buffer]) -> tuple[list[Buffer], list[BatchHeader]]:
@@ -523,15 +529,6 @@ def are_as_stamped(headers: Sequence[BatchHeader]) -> bool:
         offset += header.span
         run_time = header.run_time
     return True
-
-
-def _continues(last: BatchHeader, header: BatchHeader) -> bool:
-    """Whether a stamped batch may follow another one in a log."""
-    return (
-        header.base_offset >= last.next_offset
-        and header.leader_epoch >= last.leader_epoch
-        and header.run_time >= last.run_time
-    )
 
 
 # Records ---

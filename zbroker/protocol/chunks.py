@@ -34,6 +34,8 @@ HEADERS_MAX = 50_000
 """Headers of a record that a server decodes. A few hundred compressed bytes can hold a million."""
 
 T = TypeVar("T")
+Grouping = Callable[[Buffer, Iterable[tuple[int, BatchHeader]]], Iterable[T]]
+"""`single_batches` or `runs.join_runs`."""
 
 
 class Batch(NamedTuple):
@@ -75,6 +77,11 @@ class Batch(NamedTuple):
                     yield offsets.start, decode_with_strings(decode, b"".join((array_head(len(offsets)), part)))
         except (InvalidBatch, ValueError, msgpack.UnpackException, *DECODE_ERRORS) as error:
             raise malformed_records(header, error) from None
+
+
+def single_batches(chunk: Buffer, batches: Iterable[tuple[int, BatchHeader]]) -> list[Batch]:
+    """Returns a `Batch` for each position and header from `iter_batches`."""
+    return [Batch(chunk, at, header) for at, header in batches]
 
 
 class Timed(msgspec.Struct, array_like=True, gc=False):
@@ -141,18 +148,20 @@ class ChunkReader:
         self._attempts_left = READ_ATTEMPTS
 
     def take(self, chunk: Buffer | None, next_offset: int) -> list[Batch] | None:
-        """The batches between the offset and a reply's `next_offset`; None if the fetch is to be sent again.
+        """Returns the batches between the offset and a reply's `next_offset`; None if the fetch is to be sent again.
 
         Raises:
             CorruptBatch: too many replies were damaged.
         """
+        return self.take_as(single_batches, chunk, next_offset)
+
+    def take_as(self, group: Grouping[T], chunk: Buffer | None, next_offset: int) -> list[T] | None:
+        """Does what `take` does, and returns what a function makes of the batches."""
         chunk = chunk or b""
+        first = self._offset
+        wanted = ((at, one) for at, one in iter_batches(chunk) if first < one.base_offset + one.span <= next_offset)
         try:
-            return [
-                Batch(chunk, at, header)
-                for at, header in iter_batches(chunk)
-                if self._offset < header.next_offset <= next_offset
-            ]
+            return list(group(chunk, wanted))
         except CorruptBatch:
             self._attempts_left -= 1
             if not self._attempts_left:

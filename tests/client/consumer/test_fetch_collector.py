@@ -74,7 +74,8 @@ def begin(consumer: Consumer | AsyncConsumer, items: int) -> None:
 
     def ready() -> bool:
         found = consumer._fetcher.ready.copy()
-        return sum(item.batch is not None or item.error is not None for item in found) >= items
+        batches = sum(len(item.batch.run.headers) if item.batch.run else 1 for item in found if item.batch)
+        return batches + sum(item.error is not None for item in found) >= items
 
     wait_for(ready, PATIENCE, "what is to be ready")
 

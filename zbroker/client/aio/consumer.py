@@ -29,6 +29,8 @@ class AsyncConsumer(BaseConsumer):
     _new_waiter = staticmethod(task_waiter)
     _cursor = NO_RECORDS
     """The records of the batch that an iteration is at."""
+    _is_in_run = False
+    """Whether that batch is a run. Other tasks may have their turn between any two of the batches that it joins."""
     _yield_at = 0.0
     """When the loop is to run others, though there are records."""
 
@@ -50,7 +52,7 @@ class AsyncConsumer(BaseConsumer):
 
     async def __anext__(self) -> Any:
         """Returns the next record. No record is skipped if the call times out or is cancelled."""
-        if not self._subscription.interrupted:
+        if not (self._subscription.interrupted or (self._is_in_run and monotonic() >= self._yield_at)):
             for record in self._cursor:
                 return record
         await self._let_others_run()
@@ -58,6 +60,7 @@ class AsyncConsumer(BaseConsumer):
         if batch is None:
             raise StopAsyncIteration
         self._cursor = batch.cursor
+        self._is_in_run = batch.is_run
         return next(batch.cursor)
 
     async def _let_others_run(self) -> None:

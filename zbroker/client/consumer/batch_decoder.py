@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from zbroker.client.batch_records import records_of_run
 from zbroker.client.consumer.fetch_merger import BatchSlice
 from zbroker.client.consumer.prefetch_buffer import CompletedFetch
 from zbroker.client.records import Record, TopicPartition
@@ -19,10 +20,14 @@ def with_way_past(error: ZBrokerError, tp: TopicPartition) -> ZBrokerError:
     return error
 
 
-def decode_batch(fetch: CompletedFetch, batch: BatchSlice) -> list[Record]:
-    """The records of a batch that count: from its first offset that does to the position behind it."""
+def decode_batch(fetch: CompletedFetch, batch: BatchSlice) -> list[Record] | None:
+    """Returns the records from `batch.first_offset` to `fetch.position`; None for a run that has to be split."""
     header = batch.header
     topic, partition = fetch.tp
+    if batch.run is not None:
+        if (columns := batch.run.decode()) is None:
+            return None
+        return records_of_run(columns.between(batch.first_offset, fetch.position), topic, partition)
     base = header.base_offset
     try:
         rows: list[Any] = decode_payload_records(batch.data, batch.byte_offset, header)

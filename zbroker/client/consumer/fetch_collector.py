@@ -152,12 +152,15 @@ class FetchCollector:
                 continue
             part = fetch.batch
             records = [] if part is None else self._decode(fetch, part)
+            if records is None:
+                self._buffer.split_first()
+                continue
             if part is None or not records:
                 self._take_position(fetch)
                 self._remove_first()
                 continue
             end = OffsetAndEpoch(fetch.position, part.header.leader_epoch)
-            batch = BatchInHand(fetch.tp, partition, records, end, fetch.fetched_for)
+            batch = BatchInHand(fetch.tp, partition, records, end, fetch.fetched_for, part.run is not None)
             if subscription.take_in_hand(batch, self._clock(), iterate=iterate) is not None:
                 self._unpacked_bytes += part.header.uncompressed_size
                 self._remove_first()
@@ -223,18 +226,22 @@ class FetchCollector:
 
     # Decoding ---
 
-    def _decode(self, fetch: CompletedFetch, batch: BatchSlice) -> list[Record]:
-        """A batch's records, up to one that cannot be deserialized: that one, and what follows it, waits as before.
+    def _decode(self, fetch: CompletedFetch, batch: BatchSlice) -> list[Record] | None:
+        """Returns a batch's records, up to the first that cannot be deserialized. The rest stays in the buffer.
+
+        Returns None for a run that has to be split.
 
         Raises:
             InvalidRecord, SerializationError, …: details give the offsets `first` to `next` to step over.
         """
         first = batch.first_offset
         period = fetch.period
-        if period is not None and not period.needs(Batch(batch.data, batch.byte_offset, batch.header)):
+        if period and batch.run is None and not period.needs(Batch(batch.data, batch.byte_offset, batch.header)):
             return []
         try:
             records = decode_batch(fetch, batch)
+            if records is None:
+                return None
             if period is not None:
                 records = period.select(records)
             if self._value_of is None and self._key_of is None:
@@ -248,7 +255,7 @@ class FetchCollector:
             raise
         if len(found) < len(records):
             first = records[len(found)].offset
-            rest = BatchSlice(batch.data, batch.byte_offset, batch.header, first)
+            rest = msgspec.structs.replace(batch, first_offset=first)
             behind = msgspec.structs.replace(fetch, batch=rest)
             # Ctrl-C comes between calls: there is none before both halves are where they belong.
             fetch.position = first

@@ -27,6 +27,7 @@ import msgspec
 
 from zbroker.protocol.batch import CONTROL, BatchHeader, Buffer, iter_batches, single_batch
 from zbroker.protocol.messages import FetchReply, Push
+from zbroker.protocol.runs import Run, join_runs
 
 MAX_BUFFERED_BYTES = 4 << 20
 """Most bytes of pushed batches, decompressed, that wait behind a gap."""
@@ -43,6 +44,8 @@ class BatchSlice(msgspec.Struct, gc=False):
     byte_offset: int
     header: BatchHeader
     first_offset: int
+    run: Run | None = None
+    """The small batches for which this stands. `header` is then the run's."""
 
 
 class FetchMerger:
@@ -88,7 +91,7 @@ class FetchMerger:
         Raises:
             CorruptBatch: the chunk was damaged; what came before the damage is lost to this call.
         """
-        batches = list(iter_batches(chunk))
+        batches = list(join_runs(chunk, iter_batches(chunk)))
         if reply.epochs and self.lacks_earlier_epochs:
             (oldest, first), *later = reply.epochs
             self._epoch_starts = [(oldest, first + 1), *later]  # as if reading had started behind that record
@@ -98,9 +101,15 @@ class FetchMerger:
             self.validated_epoch, reply.leader_epoch if reply.leader_epoch >= 0 else self.leader_epoch
         )
         out: list[BatchSlice] = []
-        for at, header in batches:
-            if header.next_offset > self.position:
-                self._accept(BatchSlice(chunk, at, header, max(self.position, header.base_offset)), out)
+        for batch in batches:
+            header = batch.header
+            if header.next_offset <= self.position:
+                continue
+            first = max(self.position, header.base_offset)
+            if isinstance(batch, Run):
+                self._accept(BatchSlice(chunk, batch.positions[0], header, first, batch), out)
+            else:
+                self._accept(BatchSlice(chunk, batch.at, header, first), out)
         if reply.next_offset > self.position:
             self.position = reply.next_offset
             if reply.last_fetched_epoch >= 0:

@@ -14,6 +14,7 @@ from zbroker.client.consumer.subscription import FetchPosition
 from zbroker.client.periods import Period
 from zbroker.client.records import TopicPartition
 from zbroker.errors import ZBrokerError
+from zbroker.protocol.markers import is_blank
 
 
 class CompletedFetch(msgspec.Struct, gc=False):
@@ -53,6 +54,25 @@ class PrefetchBuffer:
         if fetch.batch is not None:
             self.bytes_in += fetch.batch.header.uncompressed_size
         self.ready.append(fetch)
+
+    def split_first(self) -> None:
+        """Replaces the run at the front by its batches; called by the application's thread alone."""
+        whole = self.ready[0]
+        assert whole.batch is not None
+        assert whole.batch.run is not None
+        parts: list[CompletedFetch] = []
+        for chunk, at, header in whole.batch.run.batches():
+            first = max(header.base_offset, whole.batch.first_offset)
+            end = min(header.next_offset, whole.position)
+            if parts and is_blank(header):
+                parts[-1].position = end
+            elif first < end:
+                parts.append(msgspec.structs.replace(whole, position=end, batch=BatchSlice(chunk, at, header, first)))
+        last, *earlier = reversed(parts)
+        last.position = whole.position  # blanks may follow the run
+        # Ctrl-C comes between calls: there is none before all parts are in the buffer.
+        self.ready[0] = last
+        self.ready.extendleft(earlier)
 
     @property
     def waiting_bytes(self) -> int:

@@ -146,6 +146,7 @@ class BatchInHand(msgspec.Struct, eq=False):
     end: OffsetAndEpoch
     """The partition's position once all of it is handed out."""
     fetched_for: FetchPosition | None
+    is_run: bool = False
     cursor: Iterator[Record] = iter(())
     in_iteration: bool = False
     """Whether an iteration takes its records. Then each record makes those before it processed."""

@@ -11,7 +11,7 @@ not: kafka-go and older releases of kafka-python hand control records to the app
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import partial
 from time import monotonic
 from typing import TypeVar
@@ -28,6 +28,8 @@ from zbroker.kafka.read_ahead import ReadAhead, Reader
 from zbroker.kafka.wire import Fields, Message
 from zbroker.protocol import messages
 from zbroker.protocol.batch import BatchHeader, Buffer, iter_batches
+from zbroker.protocol.chunks import Batch
+from zbroker.protocol.runs import Run, join_runs
 from zbroker.protocol.unreadable import unreadable_offsets
 
 RESPONSE_MAX, RESPONSE_SHORT = 8 << 20, 256 << 10
@@ -251,6 +253,8 @@ class _Fetch:
             return False
         if found and self._has_outgrown(part, found[0], tail.batches[part.offset].header):
             return False  # the tail has only what it has transcoded for all consumers
+        if found and tail.batches[part.offset].run is not None and len(found[0]) > self._room(part):
+            return False  # only a single batch may exceed a limit
         part.set_ends(tail.last, self._isolation)
         for batch in found:
             if not self._has_room(part, len(batch)):
@@ -286,21 +290,10 @@ class _Fetch:
         assert isinstance(reply, messages.FetchReply)
         part.set_ends(reply, self._isolation)
         asked_for = part.offset
+        chunk = chunk or b""
         try:
-            async for at, header in paced(iter_batches(chunk or b"")):
-                if not self._has_room(part, int(header.uncompressed_size * self._ratio * ESTIMATE)):
-                    return
-                batch = await self._transcode(partial(records.to_kafka, chunk or b"", at, header, self._codec), header)
-                self._ratio = len(batch) / header.uncompressed_size
-                if self._has_outgrown(part, batch, header):
-                    compress = partial(
-                        records.to_kafka_within, chunk or b"", at, header, self._room(part), reads_zstd=self._reads_zstd
-                    )
-                    batch = min(batch, await self._transcode(compress, header), key=len)
-                if not self._has_room(part, len(batch)):
-                    return
-                self._unpacked += header.uncompressed_size
-                self._add(part, batch)
+            if not await self._add_stored(part, join_runs(chunk, iter_batches(chunk), self._room(part))):
+                return
         except ZBrokerError as error:
             self._fail(part, CorruptBatch(str(error)), error)
             return
@@ -312,6 +305,42 @@ class _Fetch:
         elif self._request.max_wait_ms > 0:
             self._client.tails.follow(part.name, part.topic_id, part.number, monotonic())
 
+    async def _add_stored(self, part: _Part, batches: Iterable[Batch | Run]) -> bool:
+        """Transcodes and adds batches. Returns whether all had room. Raises `ZBrokerError`."""
+        async for stored in paced(batches):
+            if not isinstance(stored, Run):
+                fits = await self._add_batch(part, stored)
+            else:
+                fits = await self._add_run(part, stored) or await self._add_stored(part, stored.batches())
+            if not fits:
+                return False
+        return True
+
+    async def _add_run(self, part: _Part, run: Run) -> bool:
+        """Adds a run as a whole. Returns False if its batches have to be added one by one."""
+        batches = await self._transcode(partial(records.run_to_kafka, run, self._codec), run.header)
+        if batches is None or not self._fits(part, len(batches)):
+            return False
+        self._unpacked += run.header.uncompressed_size
+        self._add(part, batches)
+        return True
+
+    async def _add_batch(self, part: _Part, stored: Batch) -> bool:
+        """Adds a batch. Returns whether it had room."""
+        header = stored.header
+        if not self._has_room(part, int(header.uncompressed_size * self._ratio * ESTIMATE)):
+            return False
+        batch = await self._transcode(partial(records.to_kafka, *stored, self._codec), header)
+        self._ratio = len(batch) / header.uncompressed_size
+        if self._has_outgrown(part, batch, header):
+            compress = partial(records.to_kafka_within, *stored, self._room(part), reads_zstd=self._reads_zstd)
+            batch = min(batch, await self._transcode(compress, header), key=len)
+        if not self._has_room(part, len(batch)):
+            return False
+        self._unpacked += header.uncompressed_size
+        self._add(part, batch)
+        return True
+
     def _has_outgrown(self, part: _Part, batch: Buffer, header: BatchHeader) -> bool:
         """Returns whether a response's first batch exceeds a limit, perhaps only because the gateway has unpacked it.
 
@@ -319,9 +348,12 @@ class _Fetch:
         """
         return not self._size and bool(header.compression) and len(batch) > self._room(part)
 
+    def _fits(self, part: _Part, size: int) -> bool:
+        return size <= self._room(part) and self._unpacked <= 2 * RESPONSE_MAX
+
     def _has_room(self, part: _Part, size: int) -> bool:
         """Only the first batch of a response may exceed a limit (KIP-74). Clients take their partitions in turn."""
-        fits = not self._size or (size <= self._room(part) and self._unpacked <= 2 * RESPONSE_MAX)
+        fits = not self._size or self._fits(part, size)
         self._is_urgent |= not fits
         self._is_full |= not (fits or part.batches)
         return fits

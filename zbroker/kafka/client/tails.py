@@ -12,10 +12,11 @@ from collections.abc import Callable, Iterator
 
 import msgspec
 
-from zbroker.errors import ZBrokerError
-from zbroker.kafka.records import to_kafka
+from zbroker.errors import InvalidRecord, ZBrokerError
+from zbroker.kafka.records import run_to_kafka, to_kafka
 from zbroker.protocol.batch import BatchHeader, Buffer, iter_batches
 from zbroker.protocol.messages import FetchReply, Isolation, Push
+from zbroker.protocol.runs import Run
 
 FRESH = 1.5
 """Seconds for which a push counts. Leaders send a beacon every half second."""
@@ -31,16 +32,21 @@ def end_of(said: Push | FetchReply, isolation: Isolation) -> int:
 
 
 class TailBatch(msgspec.Struct):
-    """A batch as it is stored, and later as Kafka's."""
+    """A batch or a run as it is stored, and later as Kafka's."""
 
     header: BatchHeader
     data: Buffer
     is_transcoded: bool = False
+    run: Run | None = None
 
     def transcode(self, codec: int) -> None:
         """Makes `data` Kafka's batch, once for all consumers. Raises `ZBrokerError`."""
-        if not self.is_transcoded:
-            self.data, self.is_transcoded = to_kafka(self.data, 0, self.header, codec), True
+        if self.is_transcoded:
+            return
+        data = to_kafka(self.data, 0, self.header, codec) if self.run is None else run_to_kafka(self.run, codec)
+        if data is None:
+            raise InvalidRecord(f"the batches from offset {self.header.base_offset} on have to be read one by one")
+        self.data, self.is_transcoded = data, True
 
 
 class Tail:

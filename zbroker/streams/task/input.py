@@ -17,9 +17,10 @@ import msgspec
 from zbroker.client.held_back import open_transaction
 from zbroker.errors import AppFailed, Diverged, InvalidRecord, OffsetOutOfRange, ZBrokerError
 from zbroker.formats.values import as_json, is_protobuf
-from zbroker.protocol.batch import APPEND_TIME, PayloadRecord
-from zbroker.protocol.chunks import Batch, complete_end
+from zbroker.protocol.batch import APPEND_TIME, BatchHeader, PayloadRecord
+from zbroker.protocol.chunks import Batch, Grouping, complete_end, single_batches
 from zbroker.protocol.messages import ProtobufSchema
+from zbroker.protocol.runs import Run, join_runs
 from zbroker.protocol.timestamps import LIKELY_SECONDS, TIMESTAMP_MAX
 from zbroker.protocol.unreadable import find_gap
 from zbroker.schemas.encodings import check_encoding, contradicts
@@ -33,6 +34,7 @@ from zbroker.streams.task.partition import FETCH_BYTES, RemotePartition
 from zbroker.streams.task.progress import Position, Skip, StateFormat, failure
 from zbroker.streams.task.scheduler import TOPIC_GONE, Scheduler
 from zbroker.streams.task.sink import SERIAL_HEADER, Serial
+from zbroker.streams.task.table_rows import may_have_rows
 from zbroker.streams.task.watermarks import Marker
 from zbroker.streams.topology import Source, StageInput
 from zbroker.streams.values import decode_all, decode_message
@@ -61,7 +63,7 @@ class Input:
         has_gaps: whether the records of the last `peek` include `NO_VALUE`.
         known_time: an event time that the task had seen before the records behind `position` were written.
         active_at: when records last moved the partition's clock.
-        convert: is applied to each batch, before its values are decoded.
+        convert: is applied to each batch or run, before its values are decoded.
         error: why nothing can be read behind the buffered records.
     """
 
@@ -91,7 +93,7 @@ class Input:
         self.convert: Callable[[Events], Events] | None = None
         self.buffer_limit = FETCH_BYTES
         self._decoders = decoders
-        self._batches: deque[Batch] = deque()
+        self._batches: deque[Batch | Run] = deque()
         self._buffered = 0
         self._rows = Events()
         """Unpacked records, with their offsets as values."""
@@ -129,7 +131,9 @@ class Input:
     async def _fetch(self, scheduler: Scheduler) -> None:
         wait_ms = FETCH_WAIT_MS if self.end >= 0 else 0
         size = min(FETCH_BYTES, self.buffer_limit)
-        reply, batches = await self.partition.fetch(self.fetched, self._fetched_epoch, size=size, wait_ms=wait_ms)
+        # Each batch of a repartition topic has its own serial number.
+        group: Grouping[Batch | Run] = join_runs if self.planned.sender is None else single_batches
+        reply, batches = await self.partition.fetch_as(group, self.fetched, self._fetched_epoch, size, wait_ms)
         if self._takes_deletions and self.end < 0 and 0 < self.fetched < reply.tombstones_removed_below:
             scheduler.host.warn(
                 f"results may still count keys that were deleted from {self.partition.name}, as the app was away for "
@@ -221,8 +225,7 @@ class Input:
         if self._taken - self._decoded_from >= len(self._decoded):
             room = self.buffer_limit
             while self._batches and len(self._rows) - self._taken < (count if room > 0 else 1):
-                room -= self._batches[0].header.uncompressed_size
-                self._unpack_next()
+                room -= self._unpack_next()
             end = min(self._taken + count, bisect_left(self._rows.values, self.limit))
             rows = self._rows.select(lambda column: column[self._taken : end])
             self._decoded, self._decoded_from = self._decode(rows, errors), self._taken
@@ -264,22 +267,46 @@ class Input:
 
     # Decoding ---
 
-    def _unpack_next(self) -> None:
+    def _unpack_next(self) -> int:
+        """Unpacks the first batch or run, or splits that run. Returns the unpacked bytes."""
         batch = self._batches.popleft()
         header = batch.header
-        self._buffered -= header.uncompressed_size
         try:
-            rows = self._unpack(batch)
+            if not isinstance(batch, Run):
+                self._append(header, self._unpack(batch))
+            elif (rows := self._unpack_run(batch)) is not None:
+                self._append(header, rows)
+            else:
+                self._batches.extendleft(reversed(batch.batches()))
+                return 0
         except (ZBrokerError, msgspec.DecodeError) as error:
             self._batches.clear()
             self.fetched, self._fetched_epoch = max(self.position.offset, header.base_offset), -1
             self._fail(InvalidRecord(str(error), next=header.next_offset))
-            return
+        self._buffered -= header.uncompressed_size
+        return header.uncompressed_size
+
+    def _append(self, header: BatchHeader, rows: Events) -> None:
         self._epochs.append((header.base_offset, header.leader_epoch))
         self._rows.keys += rows.keys
         self._rows.values += rows.values
         self._rows.times += rows.times
         self._rows.origins += rows.origins
+
+    def _unpack_run(self, run: Run) -> Events | None:
+        """Returns a run's records; None if its batches have to be unpacked one by one."""
+        if (columns := run.decode()) is None:
+            return None
+        columns = columns.between(self.position.offset, run.header.next_offset)
+        topic, number = self.position.topic, self.position.partition
+        rows = Events([record.key for record in columns.rows], list(columns.offsets), columns.timestamps)
+        rows.origins = [
+            Origin(topic, number, offset, time, record.key, record.value, record.headers, appended)
+            for offset, time, record, appended in zip(*columns, strict=True)
+        ]
+        if self.convert is None or not rows.origins:
+            return rows
+        return None if may_have_rows(rows) else self.convert(rows)
 
     def _unpack(self, batch: Batch) -> Events:
         offsets, records = batch.records(self.position.offset)

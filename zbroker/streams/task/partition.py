@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Collection
-from typing import Any
+from typing import Any, TypeVar
 
 from zbroker.errors import Forbidden, InvalidApp, InvalidBatch, InvalidRequest
 from zbroker.protocol import messages
 from zbroker.protocol.batch import Buffer, PayloadRecord
-from zbroker.protocol.chunks import Batch, ChunkReader
+from zbroker.protocol.chunks import Batch, ChunkReader, Grouping, single_batches
+from zbroker.protocol.runs import Run
 from zbroker.security.read_probes import read_probes, refused_topics
 from zbroker.security.rights import ADMIN, ANONYMOUS, Right, forbidden
 from zbroker.streams.task.scheduler import Scheduler
@@ -22,6 +23,8 @@ RECORD_OVERHEAD = 16
 """What a record counts as, beside its bytes."""
 CATCH_UP_WAIT_MS = 200
 """A deposed leader may not have the records that its successor has confirmed. Fetches must not spin there."""
+
+Fetched = TypeVar("Fetched", bound=Batch | Run)
 
 
 class RemotePartition:
@@ -42,13 +45,19 @@ class RemotePartition:
         self, offset: int, epoch: int = -1, *, size: int = FETCH_BYTES, wait_ms: int = 0
     ) -> tuple[messages.FetchReply, list[Batch]]:
         """The batches from an offset on; `epoch` is the leader epoch of the record before it."""
+        return await self.fetch_as(single_batches, offset, epoch, size, wait_ms)
+
+    async def fetch_as(
+        self, group: Grouping[Fetched], offset: int, epoch: int, size: int, wait_ms: int
+    ) -> tuple[messages.FetchReply, list[Fetched]]:
+        """Does what `fetch` does, and returns what a function makes of the batches."""
         message = messages.Fetch(
             **self._place, offset=offset, last_fetched_epoch=epoch, max_bytes=size, max_wait=wait_ms
         )
         reader, batches = ChunkReader(offset), None
         while batches is None:
             reply, chunk = await self._scheduler.exchange(message)
-            batches = reader.take(chunk, reply.next_offset)
+            batches = reader.take_as(group, chunk, reply.next_offset)
         return reply, [batch for batch in batches if not batch.header.is_control]
 
     async def read(self, first: int, end: int, on_batch: Callable[[Batch], object]) -> None:

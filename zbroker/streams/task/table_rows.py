@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from operator import attrgetter
 
 import msgspec
 
@@ -110,7 +109,7 @@ class TableReader:
     def convert(self, records: Events) -> Events:
         """Returns a batch's records, with those of a table as updates. Warns of updates that count as records."""
         topic, progress = self._topic, self._progress
-        names = {name for headers in filter(None, map(attrgetter("headers"), records.origins)) for name, _ in headers}
+        names = _header_names(records)
         are_deletions = topic in progress.read_as_rows and all(origin.value is None for origin in records.origins)
         if (TABLE_HEADER in names or are_deletions) and self._feeds_total and progress.first_format >= ROWS_FORMAT:
             if topic in progress.read_as_records:
@@ -125,6 +124,15 @@ class TableReader:
         elif names & {TABLE_HEADER, UPDATE_HEADER} and topic not in self._stage.pipeline.updated_topics:
             self._context.warn((PLAIN_UPDATES if self._feeds_total else NO_ROWS).format(topic=topic))
         return records
+
+
+def may_have_rows(records: Events) -> bool:
+    """Returns whether `TableReader.convert`, which judges a batch as a whole, may take some records for a table's."""
+    return TABLE_HEADER in _header_names(records) or any(origin.value is None for origin in records.origins)
+
+
+def _header_names(records: Events) -> set[str]:
+    return {name for origin in records.origins if origin.headers for name, _ in origin.headers}
 
 
 def _as_updates(records: Events, reader: bytes) -> Events:

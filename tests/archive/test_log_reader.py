@@ -1,0 +1,40 @@
+"""The archive's reader gives the same records and notes, whether it joins small batches to runs or not."""
+
+from types import SimpleNamespace
+
+import msgspec
+import pytest
+from support.untidy_logs import TIME, same_without_runs, untidy_batches
+
+from zbroker.archive.log_reader import LogReader
+from zbroker.client.periods import Period
+from zbroker.protocol.batch import read_header
+
+TOPIC = SimpleNamespace(name="t", settings={"cleanup": "compact"})
+
+
+def read(batches, first, end, **options):
+    log_end = read_header(batches[-1]).next_offset
+
+    def fetch(_topic, _partition, offset, _epoch, **_):
+        chunk = b"".join(batch for batch in batches if read_header(batch).next_offset > offset)
+        ends = {"next_offset": log_end, "high_watermark": log_end}
+        return SimpleNamespace(batches=chunk, compacted_below=0, next_epoch=-1, **ends)
+
+    damage = []
+    client = SimpleNamespace(read=fetch)
+    reader = LogReader(client, TOPIC, 0, first, lambda offsets: damage.append((offsets, reader.malformed)), **options)
+    records = [msgspec.structs.astuple(record) for piece in reader.pieces(end) for record in piece]
+    return records, damage, {name: value for name, value in vars(reader).items() if not name.startswith("_")}
+
+
+@pytest.mark.parametrize("seed", range(34))
+def test_untidy_and_malformed_batches(seed):
+    batches = untidy_batches(seed)
+    same_without_runs(
+        lambda: [
+            read(batches, 0, 1000),
+            read(batches, seed, 100 + seed, stops_at_damage=True),
+            read(batches, 0, 1000, period=Period(TIME + 1000 * seed, TIME + 90_000)),
+        ]
+    )

@@ -1,0 +1,172 @@
+"""Lets a reader take a run of small batches in one step. Pure.
+
+A sensor's topic has one record in each batch, and a reader spends far more on a batch than on a record. Runs are made
+of batches that `iter_batches` has checked. A run reports no errors: if it cannot be decoded, the reader takes its
+batches one by one.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import chain, compress, repeat
+from typing import Any, NamedTuple
+
+import msgspec
+
+from zbroker.errors import ZBrokerError
+from zbroker.protocol.batch import (
+    APPEND_TIME,
+    COMPRESSION_MASK,
+    DECODE_ERRORS,
+    HEADER_SIZE,
+    BatchHeader,
+    Buffer,
+    PayloadRecord,
+    decode_payload_records,
+)
+from zbroker.protocol.chunks import Batch
+from zbroker.protocol.markers import is_blank
+
+SMALL_BYTES = 4 << 10
+"""The largest payload, uncompressed, of a batch that joins a run."""
+RUN_BYTES = 64 << 10
+"""The largest run, uncompressed. It is decoded within about a millisecond."""
+RUN_MIN = 8
+"""The fewest batches of a run, which has a fixed cost of its own."""
+
+_decode_payload = msgspec.msgpack.Decoder(list[PayloadRecord | None]).decode
+
+
+class Columns(NamedTuple):
+    """Decoded records, with the timestamps that consumers see, and the append times of their batches."""
+
+    offsets: Sequence[int]
+    timestamps: list[int]
+    rows: list[PayloadRecord]
+    arrivals: list[int]
+
+    def between(self, first: int, end: int) -> Columns:
+        """Returns the records from the offset `first` to before `end`."""
+        part = slice(bisect_left(self.offsets, first), bisect_left(self.offsets, end))
+        return Columns(self.offsets[part], self.timestamps[part], self.rows[part], self.arrivals[part])
+
+
+class Run(msgspec.Struct, gc=False):
+    """Small batches of one leader epoch, with consecutive offsets. None is compacted or a control batch.
+
+    Attributes:
+        header: has the offsets and the sizes of the whole run, and the append time and run time of its last batch.
+            It serves a reader's bookkeeping, and cannot decode anything.
+        positions, headers: where each batch begins in `chunk`, and its header.
+    """
+
+    chunk: Buffer
+    header: BatchHeader
+    positions: list[int]
+    headers: list[BatchHeader]
+
+    def batches(self) -> list[Batch]:
+        """Returns the run's batches."""
+        return list(map(Batch, repeat(self.chunk), self.positions, self.headers))
+
+    def decode(self) -> Columns | None:
+        """Returns the records; None if a batch is malformed, or lacks records and is no blank."""
+        headers = self.headers
+        try:
+            payloads = self._decode_plain() or [decode_payload_records(*batch) for batch in self.batches()]
+        except ZBrokerError:
+            return None
+        rows: list[Any] = list(chain.from_iterable(payloads))
+        offsets: Sequence[int] = range(self.header.base_offset, self.header.next_offset)
+        if len(rows) > len(headers):
+            headers = list(chain.from_iterable(map(repeat, headers, map(len, payloads))))
+        if not all(rows):
+            if not all(row or is_blank(header) for row, header in zip(rows, headers, strict=True)):
+                return None
+            offsets = list(compress(offsets, rows))
+            headers = list(compress(headers, rows))
+            rows = list(filter(None, rows))
+        timestamps = [
+            header.append_time if header.stamp_attributes else header.base_timestamp + row.timestamp_delta
+            for header, row in zip(headers, rows, strict=True)
+        ]
+        return Columns(offsets, timestamps, rows, [header.append_time for header in headers])
+
+    def _decode_plain(self) -> list[list[PayloadRecord | None]] | None:
+        """Returns each batch's records, if all payloads decode as they are, and agree with their headers."""
+        chunk = self.chunk
+        payloads = []
+        try:
+            for at, header in zip(self.positions, self.headers, strict=True):
+                start = at + HEADER_SIZE
+                length = header.payload_length
+                rows = _decode_payload(chunk[start : start + length])
+                if header.attributes or length != header.uncompressed_length or len(rows) != header.span:
+                    return None
+                payloads.append(rows)
+        except DECODE_ERRORS:
+            return None
+        return payloads
+
+
+def join_runs(
+    chunk: Buffer, batches: Iterable[tuple[int, BatchHeader]], max_bytes: int = RUN_BYTES
+) -> Iterator[Batch | Run]:
+    """Yields a chunk's batches, with small batches joined to runs. What precedes an error of `batches` comes first.
+
+    A run never begins with a blank, which belongs to the records before it.
+
+    Args:
+        batches: positions and headers from `iter_batches`.
+        max_bytes: a lower limit than `RUN_BYTES`.
+    """
+    max_bytes = min(max_bytes, RUN_BYTES)
+    positions: list[int] = []
+    headers: list[BatchHeader] = []
+    size = offset = epoch = 0
+    try:
+        for at, header in batches:
+            length = header.uncompressed_length
+            may_join = (
+                header.payload_length <= length <= SMALL_BYTES
+                and header.attributes <= COMPRESSION_MASK
+                and header.stamp_attributes <= APPEND_TIME
+            )
+            length += HEADER_SIZE
+            continues = may_join and header.base_offset == offset and header.leader_epoch == epoch
+            if headers and (not continues or size + length > max_bytes):
+                yield from _join(chunk, positions, headers, size)
+                positions, headers, size = [], [], 0
+            if not headers:
+                if not (may_join and header.max_timestamp):
+                    yield Batch(chunk, at, header)
+                    continue
+                offset = header.base_offset
+                epoch = header.leader_epoch
+            positions.append(at)
+            headers.append(header)
+            size += length
+            offset += header.span
+    except ZBrokerError:
+        yield from _join(chunk, positions, headers, size)
+        raise
+    yield from _join(chunk, positions, headers, size)
+
+
+def _join(
+    chunk: Buffer, positions: list[int], headers: list[BatchHeader], uncompressed_size: int
+) -> Iterable[Batch | Run]:
+    if len(headers) < RUN_MIN:
+        return map(Batch, repeat(chunk), positions, headers)
+    first, last = headers[0], headers[-1]
+    header = msgspec.structs.replace(
+        first,
+        attributes=0,
+        span=last.next_offset - first.base_offset,
+        payload_length=positions[-1] - positions[0] + last.payload_length,
+        uncompressed_length=uncompressed_size - HEADER_SIZE,
+        append_time=last.append_time,
+        run_time=last.run_time,
+    )
+    return [Run(chunk, header, positions, headers)]
