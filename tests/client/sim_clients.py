@@ -194,7 +194,7 @@ class SimConsumer(SimClient):
                 continue
             assert item.batch.first_offset == len(got), (item.tp, item.batch.first_offset, len(got))
             header = item.batch.header
-            rows = decode_records(item.batch.data, item.batch.byte_offset, header)
+            rows = [row for stored in item.batch.batches() for row in decode_records(*stored)]
             got += [row[2] for row in rows[item.batch.first_offset - header.base_offset :] if row]
             self.got_at.append(self.world.now)
 

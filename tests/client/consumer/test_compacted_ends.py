@@ -41,7 +41,7 @@ class SlowReader(FetcherHarness):
         return self.core.ended and not self.core.ready
 
     def hand_over(self, tp: Any, batch: Any, end: int) -> None:
-        rows = decode_records(batch.data, batch.byte_offset, batch.header)
+        rows = [row for stored in batch.batches() for row in decode_records(*stored)]
         for offset, row in enumerate(rows, batch.header.base_offset):
             if row is not None and batch.first_offset <= offset < end:
                 self.values[row[1]] = row[2]

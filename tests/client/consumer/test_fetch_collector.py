@@ -74,7 +74,7 @@ def begin(consumer: Consumer | AsyncConsumer, items: int) -> None:
 
     def ready() -> bool:
         found = consumer._fetcher.ready.copy()
-        batches = sum(len(item.batch.run.headers) if item.batch.run else 1 for item in found if item.batch)
+        batches = sum(len(item.batch.batches()) for item in found if item.batch)
         return batches + sum(item.error is not None for item in found) >= items
 
     wait_for(ready, PATIENCE, "what is to be ready")

@@ -167,8 +167,8 @@ class FetcherHarness:
             batch.first_offset,
             expected,
         )
-        header = batch.header
-        for offset, row in enumerate(decode_records(batch.data, batch.byte_offset, header), header.base_offset):
+        rows = [row for stored in batch.batches() for row in decode_records(*stored)]
+        for offset, row in enumerate(rows, batch.header.base_offset):
             if batch.first_offset <= offset < end:
                 assert row is not None
                 self.got.setdefault(tp, []).append((offset, row[2]))

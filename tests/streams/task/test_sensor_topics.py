@@ -46,7 +46,7 @@ def test_a_deletion_between_plain_records_still_removes_a_row_of_a_table():
     writer.stream("in").aggregate(n=total()).to_table("totals")
     with writer.simulate() as test:
         test.send("in", 100, "a")
-        (row,) = test.read("totals")
+        _, (row,) = test.broker.logs["totals"][0].batches[-1].records(0)
 
     def read():
         app = App("app")

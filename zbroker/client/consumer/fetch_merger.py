@@ -26,6 +26,7 @@ from __future__ import annotations
 import msgspec
 
 from zbroker.protocol.batch import CONTROL, BatchHeader, Buffer, iter_batches, single_batch
+from zbroker.protocol.chunks import Batch
 from zbroker.protocol.messages import FetchReply, Push
 from zbroker.protocol.runs import Run, join_runs
 
@@ -46,6 +47,10 @@ class BatchSlice(msgspec.Struct, gc=False):
     first_offset: int
     run: Run | None = None
     """The small batches for which this stands. `header` is then the run's."""
+
+    def batches(self) -> list[Batch]:
+        """Returns the batch, or the batches of the run."""
+        return [Batch(self.data, self.byte_offset, self.header)] if self.run is None else self.run.batches()
 
 
 class FetchMerger:

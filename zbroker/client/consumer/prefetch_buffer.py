@@ -59,9 +59,8 @@ class PrefetchBuffer:
         """Replaces the run at the front by its batches; called by the application's thread alone."""
         whole = self.ready[0]
         assert whole.batch is not None
-        assert whole.batch.run is not None
         parts: list[CompletedFetch] = []
-        for chunk, at, header in whole.batch.run.batches():
+        for chunk, at, header in whole.batch.batches():
             first = max(header.base_offset, whole.batch.first_offset)
             end = min(header.next_offset, whole.position)
             if parts and is_blank(header):

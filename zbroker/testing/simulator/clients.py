@@ -457,7 +457,8 @@ class SimulatedConsumer(SimulatedClient):
 
     def _on_records(self, place: TopicPartition, batch: Any, position: int) -> None:
         header, rows = batch.header, []
-        for offset, record in enumerate(decode_records(batch.data, batch.byte_offset, header), header.base_offset):
+        records = [record for stored in batch.batches() for record in decode_records(*stored)]
+        for offset, record in enumerate(records, header.base_offset):
             if record is not None and offset >= batch.first_offset:
                 rows.append((offset, record[2] or b""))
         start = self.positions.get(place)
