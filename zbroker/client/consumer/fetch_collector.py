@@ -263,21 +263,25 @@ class FetchCollector:
         return found
 
     def _deserialize(self, records: list[Record]) -> list[Record]:
-        """The records with what the application's deserializers make of them, up to the first that they refuse."""
-        value_of, key_of = self._value_of or bytes, self._key_of or bytes  # these are bytes already
+        """Deserializes records in place. Returns those before the first record that a deserializer refuses."""
+        value_of, key_of = self._value_of, self._key_of
+        set_field = msgspec.structs.force_setattr  # nobody has seen these records yet, and copies would cost more
         found: list[Record] = []
         schema = self._schema_of(records[0].topic) if records else None
         may_misread = contradicts(self._encoding, schema)
         for record in records:
-            topic, partition, offset = record.topic, record.partition, record.offset
             try:
                 if may_misread:
                     check_encoding(record.value, self._encoding, schema, "deserializer")
-                value = None if record.value is None else value_of(record.value)
-                key = None if record.key is None else key_of(record.key)
+                value = record.value
+                if value_of is not None and value is not None:
+                    value = value_of(value)
+                if key_of is not None and record.key is not None:
+                    set_field(record, "key", key_of(record.key))
             except Exception as problem:
                 if found:
                     break  # they are handed out first
+                topic, partition, offset = record.topic, record.partition, record.offset
                 cause = f"{type(problem).__name__}: {problem}"
                 if isinstance(self._encoding, str):  # else the application's own function knows the format
                     cause = with_advice(cause, [record.value], schema)
@@ -285,5 +289,6 @@ class FetchCollector:
                     f"the record at offset {offset} of {topic}/{partition} cannot be deserialized: {cause}",
                     topic=topic, partition=partition, first=offset, next=offset + 1,
                 ) from problem  # fmt: skip
-            found.append(Record(topic, partition, offset, record.timestamp, key, value, record.headers, record.arrival))
+            set_field(record, "value", value)
+            found.append(record)
         return found

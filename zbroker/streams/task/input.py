@@ -93,6 +93,7 @@ class Input:
         self.convert: Callable[[Events], Events] | None = None
         self.buffer_limit = FETCH_BYTES
         self._decoders = decoders
+        self._has_converted = False
         self._batches: deque[Batch | Run] = deque()
         self._buffered = 0
         self._rows = Events()
@@ -216,6 +217,11 @@ class Input:
             self.end < 0 or self.fetched < max(self.end, self.required)
         )
 
+    @property
+    def may_have_updates(self) -> bool:
+        """Whether events may be updates or withdrawals. Only an earlier stage and `convert` make such events."""
+        return self.planned.sender is not None or self._has_converted
+
     def has_reached(self, offset: int) -> bool:
         """Whether all records before an offset are processed."""
         return self.position.offset >= offset
@@ -322,7 +328,9 @@ class Input:
                 Origin(topic, number, offset, time, record.key, record.value, record.headers, appended)
                 for offset, time, record in zip(offsets, times, records, strict=True)
             ]
-            return self.convert(rows) if self.convert and records else rows
+            converted = self.convert(rows) if self.convert and records else rows
+            self._has_converted |= converted is not rows
+            return converted
         if not records or self._is_repeated(batch.header.base_offset, records[-1]):
             return Events()
         sent: list[Any] = [_decode_row(record.value or b"") for record in records]

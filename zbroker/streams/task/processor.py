@@ -387,7 +387,7 @@ class Processor:
         events, target = _for_one_step(source.planned, events)
         self._given = (source, events)
         self._indexes = {}
-        count = self.tree.count_alike(events)
+        count = self.tree.count_alike(events) if source.may_have_updates else len(events)
         if errors:
             count = next((index for index, origin in enumerate(events.origins[:count]) if origin in errors), count)
         if events.values and not count:
