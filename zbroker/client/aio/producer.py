@@ -169,7 +169,7 @@ class AsyncProducer:
         servers: str | Iterable[str] | None = None,
         *,
         acks: Literal["all", "leader", "none"] = "all",
-        linger_ms: float = 5,
+        linger_ms: float | None = None,
         batch_bytes: int = BATCH_BYTES,
         compression: Compression = "none",
         buffer_bytes: int = BUFFER_BYTES,

@@ -32,6 +32,7 @@ from zbroker.client.producer.batch_appender import (
     closed_appender,
 )
 from zbroker.client.producer.delivery import Appender, Delivery, OnDelivery, ProducerBatch
+from zbroker.client.producer.lone_records import LoneRecords
 from zbroker.client.producer.partitioner import crc32
 from zbroker.client.records import Headers
 from zbroker.errors import (
@@ -101,6 +102,7 @@ class Accumulator:
         delivery_timeout: float,
         record_max: int,
         first_partition: int = 0,
+        expedites_lone: bool = False,
         clock: Callable[[], float] = monotonic,
         wall_clock: Callable[[], float] = time,
     ) -> None:
@@ -132,6 +134,9 @@ class Accumulator:
         self.batch_bytes = batch_bytes
         self.buffer_bytes = buffer_bytes
         self.linger = linger
+        self.expedites_lone = expedites_lone
+        """Whether a record does not linger if no other record is expected to follow it."""
+        self._lone_records = LoneRecords(linger)
         self._clock = clock
         self._wall_clock = wall_clock
         self.delivery_timeout = delivery_timeout
@@ -236,11 +241,7 @@ class Accumulator:
             batch = batches.by_partition[index]
             appender = batch.appender
             if batch.sealed or appender is None:
-                is_lone = not (self._open_batches or self.sealed) and len(records.values) == 1
-                delivery = None
-                if is_lone and self.send_directly is not None and batches.partitions_known:
-                    delivery = self.send_directly(batches.topic, index, records)
-                delivery = delivery or self._open_batch(batches, index, records)
+                delivery = self._begin_batch(batches, index, records)
                 if delivery is None and not batches.by_partition[index].sealed:
                     continue  # a signal's handler has opened one meanwhile
                 return delivery
@@ -253,6 +254,16 @@ class Accumulator:
             self._seal(batch)
             self.wake(0.0)
 
+    def _begin_batch(self, batches: TopicBatches, partition: int, records: PreparedRecords) -> Delivery | None:
+        """Sends a lone record as soon as the linger allows, or opens a batch. Returns the same as `_open_batch`."""
+        is_due = self._lone_records.on_batch(self._clock()) if self.expedites_lone else not self.linger
+        is_lone = not (self._open_batches or self.sealed) and len(records.values) == 1
+        goes_at_once = is_due and is_lone and batches.partitions_known
+        delivery = None
+        if goes_at_once and self.send_directly is not None:
+            delivery = self.send_directly(batches.topic, partition, records)
+        return delivery or self._open_batch(batches, partition, records, 0.0 if goes_at_once else self.linger)
+
     def contains(self, delivery: Delivery) -> bool:
         """Whether a batch that was sealed during an append has the record."""
         with self.lock:
@@ -260,12 +271,14 @@ class Accumulator:
 
     def expedite(self, batch: ProducerBatch) -> None:
         """Has a batch sent without lingering, because somebody waits for it."""
+        self._lone_records.on_wait()
         batch.expedited = True
         self._expedited = True
         self.wake(0.0)
 
     def expedite_all(self) -> list[ProducerBatch]:
         """Has every unfinished batch sent without lingering; returns them."""
+        self._lone_records.on_wait()
         with self.lock:
             for batch in list(self._open_batches):
                 batch.expedited = True
@@ -369,8 +382,10 @@ class Accumulator:
         batch.deadline = batch.opened_at + self.delivery_timeout
         return batch
 
-    def _open_batch(self, batches: TopicBatches, partition: int, records: PreparedRecords) -> Delivery | None:
-        """Opens a batch with its first records.
+    def _open_batch(
+        self, batches: TopicBatches, partition: int, records: PreparedRecords, linger: float
+    ) -> Delivery | None:
+        """Opens a batch with its first records. The batch waits `linger` seconds for more.
 
         Returns:
             The delivery of the first record; None if the buffer is full, or if another batch was opened meanwhile.
@@ -379,6 +394,7 @@ class Accumulator:
         limit = max(min(self.batch_bytes, max(share, BATCH_BYTES_MIN), batches.record_max + 1), records.size + 1)
         batch = self.new_batch(batches.topic, partition if batches.partitions_known else UNKNOWN_PARTITION, limit)
         batch.reserved_bytes = min(limit, self.buffer_bytes)
+        batch.due_at = batch.opened_at + linger
         batch.appender = BatchAppender(batch)
         delivery = batch.appender.append_prepared(records)
         # From here until the batch is registered everywhere nothing is called, so no signal's handler can run.
@@ -392,7 +408,7 @@ class Accumulator:
         self.incomplete[batch] = None
         try:
             self._publish_appender(batches, partition)
-            self.wake(batch.opened_at + self.linger)
+            self.wake(batch.due_at)
         except BaseException:
             # The client's thread may not know when the linger ends.
             self._seal(batch)
@@ -469,7 +485,7 @@ class Accumulator:
             all_due = bool(self._waiters) or self.closed_reason is not None
             expedited, self._expedited = self._expedited or all_due, False
             for batch in list(self._open_batches):
-                due = batch.opened_at + self.linger
+                due = batch.due_at
                 if batch.expedited or all_due or due <= now:
                     if ready(batch) or now >= batch.opened_at + self._max_open_time:
                         self._seal(batch)
@@ -630,6 +646,8 @@ class Accumulator:
         if batch in self._open_batches:
             del self._open_batches[batch]
             self.sealed.append(batch)
+            if batch.count > 1:
+                self._lone_records.on_burst()
 
 
 def record_size(value: bytes | None, key: bytes | None, headers: Headers) -> int:

@@ -108,10 +108,10 @@ class ProducerBatch:
 
     __slots__ = (
         "__weakref__", "append_time", "appender", "attempts", "base_offset", "callbacks",
-        "chosen_partitions", "clock_ms", "coarse_clock", "count", "deadline", "done", "durability", "encoded", "epoch",
-        "error", "expedited", "headers", "keys", "latch", "listeners", "max_bytes", "maybe_appended", "mixed_lengths",
-        "moved_to", "must_check", "next_tick", "opened_at", "owner", "partition", "reserved_bytes", "sealed",
-        "send_order", "sequence", "size", "timestamp_marks", "timestamp_runs", "topic", "unreported", "values",
+        "chosen_partitions", "clock_ms", "coarse_clock", "count", "deadline", "done", "due_at", "durability", "encoded",
+        "epoch", "error", "expedited", "headers", "keys", "latch", "listeners", "max_bytes", "maybe_appended",
+        "mixed_lengths", "moved_to", "must_check", "next_tick", "opened_at", "owner", "partition", "reserved_bytes",
+        "sealed", "send_order", "sequence", "size", "timestamp_marks", "timestamp_runs", "topic", "unreported", "values",
         "wall_clock",
     )  # fmt: skip
 
@@ -151,6 +151,8 @@ class ProducerBatch:
         self.next_tick: float | None = None
         """Wall clock time, in seconds, from which on the last mark is out of date; None if no clock made that mark."""
         self.opened_at = opened_at
+        self.due_at = opened_at
+        """When its linger ends."""
         self.deadline = 0.0
         self.reserved_bytes = 0
         """Bytes of the buffer that it reserves."""

@@ -60,6 +60,7 @@ from zbroker.security.keys import KeyOption, find_key
 if TYPE_CHECKING:
     from zbroker.client.outbox.outbox import Outbox
 
+LINGER_MS = 5
 BATCH_BYTES = 512 * 1024
 BUFFER_BYTES = 64 << 20
 OUTBOX_BYTES = 1 << 30
@@ -89,7 +90,8 @@ class Producer(BaseClient):
         linger_ms: milliseconds that a batch waits for more records. Must be less than `delivery_timeout`. A batch is
             sent earlier if it is full, or if you wait for it with `Delivery.result` or `flush`. A batch is sent later
             if five batches of its partition are still unacknowledged, or the link is full. With `linger_ms=0` and
-            `acks="all"`, a single record is sent immediately.
+            `acks="all"`, a single record is sent immediately. By default, a batch waits 5 ms, but a producer whose
+            records come one at a time sends them without waiting, unless it has an `outbox` or a `transactional_id`.
         batch_bytes: approximate size of a batch; a larger record is sent alone.
         compression: `"none"`, `"lz4"` or `"zstd"`, for each batch as a whole.
         buffer_bytes: the size of the buffer for unacknowledged records. `send` waits while it is full.
@@ -128,7 +130,7 @@ class Producer(BaseClient):
         servers: str | Iterable[str] | None = None,
         *,
         acks: Literal["all", "leader", "none"] = "all",
-        linger_ms: float = 5,
+        linger_ms: float | None = None,
         batch_bytes: int = BATCH_BYTES,
         compression: Compression = "none",
         buffer_bytes: int = BUFFER_BYTES,
@@ -145,6 +147,9 @@ class Producer(BaseClient):
         outbox: str | PathLike[str] | None = None,
         outbox_bytes: int = OUTBOX_BYTES,
     ) -> None:
+        expedites_lone = linger_ms is None and outbox is None and transactional_id is None
+        if linger_ms is None:
+            linger_ms = LINGER_MS
         if transactional_id is not None:
             check_transactional_id(transactional_id)
             require(acks == "all", f'transactions need acks="all", not {acks!r}')
@@ -180,7 +185,7 @@ class Producer(BaseClient):
         self._accumulator = accumulator = Accumulator(
             batch_bytes=batch_bytes, buffer_bytes=buffer_bytes, linger=linger_ms / 1000,
             delivery_timeout=delivery_timeout, record_max=record_max,
-            first_partition=int(random_float() * 4096),
+            first_partition=int(random_float() * 4096), expedites_lone=expedites_lone,
         )  # fmt: skip
         network = NetworkClient()
         on_schema = partial(_warn_of_other_encoding, serializer) if isinstance(serializer, str) else None
