@@ -14,14 +14,13 @@ from zbroker.errors import InvalidRecord, MessageTooLarge, ZBrokerError, is_sche
 from zbroker.mqtt.clock import AFTERMATH_S
 from zbroker.mqtt.snapshot import Claim
 from zbroker.mqtt.store.order import Run, Track
+from zbroker.mqtt.store.pauses import Pauses
 from zbroker.mqtt.store.requests import Place, Requests
 from zbroker.mqtt.tasks import Resignation, Signal
 from zbroker.protocol.batch import HEADER_SIZE, Buffer, Headers, encode_batch
 from zbroker.protocol.markers import encode_fence
 from zbroker.protocol.messages import ListOffsets, Produce, ProduceReply
 
-PAUSE_S = 0.01
-"""From one batch to the next, unless that one is full or urgent. Fewer batches cost less CPU time and disk wear."""
 BATCH_BYTES = 512 << 10
 BATCH_OVERHEAD = HEADER_SIZE + 5
 PRODUCE_TIMEOUT_MS = 3000
@@ -128,21 +127,26 @@ class Writer:
 
     async def run(self) -> None:
         """Writes batches. Raises the error with which the server ends, such as `ProducerFenced`."""
+        pauses = Pauses()
+        was_held = False
         while True:
             if not self._waiting:
                 self.is_busy = False
                 self.on_idle()
             await self._has_work.until(self._waiting.__len__)
-            began = self._host.clock()
             writes, is_full = self._take_batch()
+            pauses.on_batch(self._host.clock(), len(writes), was_held=was_held)
             is_lone = len(writes) == 1 and not self.is_urgent
             self.is_urgent = False
             await self._write(writes)
             if is_lone and not self._waiting:
                 self.is_busy = False
                 self.on_idle()
-            if not is_full and not self.is_urgent:
-                await self._pause_until(began + PAUSE_S)
+            was_held = False
+            # A record that came during the write is no answer to it, so more records may follow.
+            if not is_full and not self.is_urgent and (self._waiting or not pauses.may_omit):
+                await self._pause_until(pauses.end)
+                was_held = bool(self._waiting) and not self.is_urgent
 
     async def _pause_until(self, end: float) -> None:
         """Waits until a time, or until `skip_pause` is called."""
