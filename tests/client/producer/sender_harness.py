@@ -65,7 +65,7 @@ class SenderHarness:
     def __init__(
         self, partitions: int = 1, *, seed: int = 0, acks: Any = "all", delivery_timeout: float = 30.0,
         batch_bytes: int = 2000, linger: float = 0.0, codec: int = 0, known: bool = True, request_timeout: float = 1.0,
-        batch_max: int = 1 << 20, buffer_bytes: int = 1 << 20, transactional_id: str = "",
+        batch_max: int = 1 << 20, buffer_bytes: int = 1 << 20, transactional_id: str = "", expedites_lone: bool = False,
     ) -> None:  # fmt: skip
         self.now = 100.0
         self.random = random.Random(seed)
@@ -79,6 +79,7 @@ class SenderHarness:
         self.accumulator = Accumulator(
             batch_bytes=batch_bytes, buffer_bytes=buffer_bytes, linger=linger, delivery_timeout=delivery_timeout,
             record_max=1 << 20, clock=lambda: self.now, wall_clock=lambda: 1_700_000_000 + self.now,
+            expedites_lone=expedites_lone,
         )  # fmt: skip
         self.network = NetworkClient()
         random_float = self.random.random

@@ -12,6 +12,7 @@ import pytest
 from client.tracing import interrupted
 
 from zbroker import Admin, Consumer, DeliveryTimeout, Producer, Record
+from zbroker._util.gil_send import CAN_KEEP_GIL
 from zbroker.client.network import sockets
 from zbroker.testing.nodes import ClusterProcesses, wait_for
 
@@ -28,7 +29,7 @@ class Lone(Producer):
     """A producer with a new topic."""
 
     def __init__(self, cluster: ClusterProcesses, partitions: int = 1, **options: Any) -> None:
-        super().__init__(cluster.servers, linger_ms=0, **options)
+        super().__init__(cluster.servers, **{"linger_ms": 0} | options)
         self.servers, self.topic = cluster.servers, next(_topics)
         self.direct = self._connection.handler.direct_sender
         with Admin(self.servers) as admin:
@@ -47,9 +48,10 @@ class Lone(Producer):
 
 
 @pytest.mark.parametrize("compression", ["none", "zstd"])
-def test_a_record_arrives_whole(cluster: ClusterProcesses, compression: str) -> None:
+@pytest.mark.parametrize("linger_ms", [0, None] if CAN_KEEP_GIL else [0])
+def test_a_record_arrives_whole(cluster: ClusterProcesses, compression: str, linger_ms: float | None) -> None:
     told: list[Any] = []
-    with Lone(cluster, compression=compression) as producer:
+    with Lone(cluster, compression=compression, linger_ms=linger_ms) as producer:
         for value in (b"v" * 500, None, b""):
             producer.calm_down()
             producer.send(
@@ -87,7 +89,7 @@ def test_ctrl_c_at_each_call(cluster: ClusterProcesses) -> None:
 
 @pytest.mark.parametrize("frames", [1, 2])
 def test_ctrl_c_behind_a_frame(cluster: ClusterProcesses, monkeypatch: pytest.MonkeyPatch, frames: int) -> None:
-    real, sent = sockets.send, []
+    real, sent = sockets.send_keeping_gil, []
 
     def send(*frame: Any) -> None:
         real(*frame)
@@ -100,7 +102,7 @@ def test_ctrl_c_behind_a_frame(cluster: ClusterProcesses, monkeypatch: pytest.Mo
         producer.calm_down()
         values.append(b"%d" % len(values))
         with monkeypatch.context() as patch:
-            patch.setattr(sockets, "send", send)
+            patch.setattr(sockets, "send_keeping_gil", send)
             return interrupted(lambda: producer.send(producer.topic, values[-1]), -1)
 
     values: list[bytes] = []

@@ -212,11 +212,11 @@ def send_from_tasks(changes, seed, **options):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("send", [send_from_threads, send_from_tasks])
-@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.parametrize("seed", range(24))
 def test_records_keep_their_order_through_every_change(seed, send):
     changes = Changes(random.Random(seed))
     with changes.cluster, holding_up_the_client(random.Random(seed)):
-        calls = send(changes, seed, linger_ms=5 * (seed % 2))
+        calls = send(changes, seed, linger_ms=(0, 5, None)[seed % 3])
     changes.check(calls)
 
 

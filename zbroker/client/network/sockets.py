@@ -13,8 +13,8 @@ The thread waits for the sockets' descriptors, not for the sockets, so that anot
 descriptor signals only new events, and any call on its socket may swallow the signal. So a socket is read until it is
 empty, and is queried before the next wait if it was `used` in any other way.
 
-While the application computes, each call that releases the GIL (a send, a receive, a poll) costs this thread 5 ms.
-Querying a socket keeps the GIL, so it is queried rather than read in vain.
+While the application computes, each call that releases the GIL (a large send, a receive, a poll) costs this thread
+5 ms. Querying a socket keeps the GIL, so it is queried rather than read in vain.
 """
 
 from __future__ import annotations
@@ -33,6 +33,7 @@ from time import monotonic
 import zmq
 
 from zbroker._util.dns import has_route, is_numeric, resolve_host
+from zbroker._util.gil_send import send_keeping_gil
 from zbroker._util.tcp_progress import TcpProgress
 from zbroker._util.zmq_calls import EVENTS, MORE, NOBLOCK, POLLIN, POLLOUT, send
 from zbroker.client.logger import log
@@ -626,9 +627,9 @@ def _receive(sock: zmq.Socket[bytes]) -> list[frames.Frame]:
 def _send(dealer: zmq.Socket[bytes], head: bytes, body: Body) -> bool:
     """Whether a socket has taken a message."""
     try:
-        send(dealer, head, NOBLOCK if body is None else MORE)
+        send_keeping_gil(dealer, head, NOBLOCK if body is None else MORE)
         if body is not None and len(body) < ZERO_COPY_MIN:
-            send(dealer, body, NOBLOCK)
+            send_keeping_gil(dealer, body, NOBLOCK)
         elif body is not None:
             try:
                 dealer.send(body, NOBLOCK, copy=False)

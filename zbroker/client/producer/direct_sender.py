@@ -1,7 +1,7 @@
 """The fast path for a lone record: the application's thread sends it itself, while the client's thread sleeps.
 
-That saves waking a thread. It applies with `linger_ms=0` and `acks="all"`, to a small record that no other record waits
-before. The application's thread only *predicts* the request that the `Sender` would send, and changes nothing in the
+That saves waking a thread. It applies with `acks="all"`, to a small record that does not linger and waits behind no
+other. The application's thread only *predicts* the request that the `Sender` would send, and changes nothing in the
 `Sender` or the `NetworkClient`. The client's thread then begins its next turn by handing the batch to the `Sender` as
 usual, and drops the request that results, since the node has it already. So Ctrl-C cannot leave those two half changed.
 

@@ -11,6 +11,7 @@ from collections import deque
 from collections.abc import Callable, Collection, Sequence
 from types import CoroutineType
 
+from zbroker._util.gil_send import CAN_KEEP_GIL
 from zbroker.client.logger import log
 from zbroker.client.network.backoff import earliest
 from zbroker.client.network.loop_handler import LoopHandler, SendFrames
@@ -71,7 +72,9 @@ class ProducerLoop(LoopHandler):
         if self.transactions is not None:
             self.transactions.on_end = self._end_senders
         self.direct_sender: DirectSender | None = None
-        if settings.idempotent and not accumulator.linger and self.transactions is None:
+        # Only a program that asks for no linger accepts a `send` that may have to wait for the GIL twice.
+        sends_directly = CAN_KEEP_GIL if accumulator.expedites_lone else not accumulator.linger
+        if settings.idempotent and sends_directly and self.transactions is None:
             self.direct_sender = DirectSender(self._context, self.queues, self._active)
             accumulator.send_directly = self.direct_sender.send
 

@@ -1,0 +1,58 @@
+"""A send that keeps the GIL does the same as pyzmq's send."""
+
+from __future__ import annotations
+
+import sys
+import threading
+
+import pytest
+import zmq
+
+from zbroker._util import gil_send
+from zbroker._util.gil_send import send_keeping_gil
+from zbroker._util.zmq_calls import MORE, NOBLOCK
+
+
+@pytest.fixture
+def ends():
+    with zmq.Context() as context, context.socket(zmq.PAIR) as near, context.socket(zmq.PAIR) as far:
+        near.linger = 0
+        far.rcvtimeo = 20_000
+        far.bind("inproc://far")
+        near.connect("inproc://far")
+        yield near, far
+
+
+@pytest.mark.parametrize("finds_libzmq", [True, False])
+def test_frames_and_errors_are_the_same_on_both_paths(ends, monkeypatch, finds_libzmq):
+    if not finds_libzmq:
+        monkeypatch.setattr(gil_send, "_zmq_send", None)
+    near, far = ends
+    frames = [b"", b"\0a\0", bytearray(range(256)) * 200, memoryview(b"abcd")[1:3]]
+    for frame in frames:
+        send_keeping_gil(near, frame, MORE)
+    send_keeping_gil(near, b"last", NOBLOCK)
+    assert far.recv_multipart() == [*frames, b"last"]
+    with near.context.socket(zmq.DEALER) as unconnected, pytest.raises(zmq.Again):
+        send_keeping_gil(unconnected, b"x", 0)
+    with pytest.raises(zmq.ZMQError) as raised:
+        send_keeping_gil(unconnected, b"x", NOBLOCK)
+    assert raised.value.errno == zmq.ENOTSOCK
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="ctypes may not find libzmq here")
+@pytest.mark.skipif(not getattr(sys, "_is_gil_enabled", lambda: True)(), reason="this Python has no GIL")
+def test_no_other_thread_runs_during_a_send(ends):
+    may_run, ran = threading.Event(), []
+    other = threading.Thread(target=lambda: ran.append(may_run.wait()))
+    interval = sys.getswitchinterval()
+    sys.setswitchinterval(100)
+    try:
+        other.start()
+        may_run.set()
+        for _ in range(20_000):
+            send_keeping_gil(ends[0], b"x", MORE)
+        assert not ran
+    finally:
+        sys.setswitchinterval(interval)
+        other.join()
