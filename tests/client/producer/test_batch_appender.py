@@ -16,6 +16,7 @@ from types import FrameType
 from typing import Any
 
 import pytest
+from client.tracing import traced_by
 from hypothesis import example, given
 from hypothesis import strategies as st
 
@@ -31,7 +32,16 @@ from zbroker.client.producer.batch_appender import (
 from zbroker.client.producer.delivery import Delivery, ProducerBatch
 from zbroker.client.producer.producer_loop import run_callbacks
 from zbroker.client.serializers import make_serializer
-from zbroker.errors import BufferFull, ClientClosed, InvalidRequest, InvalidTimestamp, InvalidTopic, SerializationError
+from zbroker.errors import (
+    BufferFull,
+    ClientClosed,
+    InvalidRequest,
+    InvalidTimestamp,
+    InvalidTopic,
+    MessageTooLarge,
+    SerializationError,
+    UnknownPartition,
+)
 
 START = 1_700_000_000.0
 LIMIT = 1 << 20
@@ -125,7 +135,7 @@ def test_a_pen_puts_in_whatever_it_is_given(given_to: list[Any]) -> None:
     expected: list[tuple[Any, ...]] = []
     for record in given_to:
         delivery = (
-            batch.appender.append(*record, None)
+            batch.appender.append(*record, None, ())
             if isinstance(record, tuple)
             else batch.appender.append_prepared(record)
         )
@@ -152,7 +162,8 @@ def test_a_pen_puts_in_whatever_it_is_given(given_to: list[Any]) -> None:
 
 @pytest.mark.parametrize("serializer", [None, "json"])
 @pytest.mark.parametrize("batch_bytes", [300, 100_000])
-def test_records_are_the_same_with_and_without_the_lock(serializer, batch_bytes, monkeypatch) -> None:
+@pytest.mark.parametrize("topic", ["t", "not-known-yet"])
+def test_records_are_the_same_with_and_without_the_lock(serializer, batch_bytes, topic, monkeypatch) -> None:
     def outcome() -> list[Any]:
         rng, told = random.Random(1), []
         producer = a_producer(Clock(), batch_bytes=batch_bytes)
@@ -160,11 +171,12 @@ def test_records_are_the_same_with_and_without_the_lock(serializer, batch_bytes,
         producer._accumulator.set_partitions("t", 3, LIMIT)
         for number in range(600):
             producer.send(
-                "t",
+                topic,
                 rng.choice([b"bytes", "text", "Zürich", "", bytearray(b"x"), None]),
                 key=rng.choice([None, b"", b"k", "oven-1", "Öfen", memoryview(b"m")]),
                 timestamp=rng.choice([None, None, 0, 1_600_000_000_000 + number, datetime(2026, 3, 2, tzinfo=UTC)]),
-                headers=rng.choice([(), (), (), {"unit": "K"}]),
+                headers=rng.choice([(), None, {}, {"unit": "K"}, [("ö", None), ["ö", b""]], iter([("h", b"1")])]),
+                partition=rng.choice([None, None, 0, 2, type("Number", (int,), {})(1)]),
                 on_delivery=rng.choice([None, lambda metadata, _, number=number: told.append((number, metadata))]),
             )
         batches = sealed(producer._accumulator)
@@ -173,7 +185,7 @@ def test_records_are_the_same_with_and_without_the_lock(serializer, batch_bytes,
             batch.base_offset = 7
             run_callbacks(producer._accumulator, batch)
         assert len(told) > 200
-        return [told, [(batch.partition, batch.encoded) for batch in batches]]
+        return [told, [(batch.partition, batch.chosen_partitions, batch.encoded) for batch in batches]]
 
     without_lock = outcome()
     monkeypatch.setattr(accumulating, "LOCK_FREE", False)
@@ -187,6 +199,21 @@ def test_the_usual_send_takes_no_lock() -> None:
     producer._accumulator.lock = None
     delivery = producer.send("t", {"celsius": 181}, key="oven-1", timestamp=1_600_000_000_000, on_delivery=void2)
     assert content(delivery._batch, delivery._index) == (b'{"celsius":181}', b"oven-1", ())
+    delivery = producer.send("t", 182, partition=0, headers={"unit": "C"})
+    assert content(delivery._batch, delivery._index) == (b"182", None, (("unit", b"C"),))
+
+
+def test_headers_are_copied_and_count_towards_the_size_of_a_record() -> None:
+    producer = a_producer(Clock())
+    producer.send("t", b"first")
+    headers = [("h", bytearray(b"1"))]
+    delivery = producer.send("t", b"second", headers=headers)
+    headers[0][1].extend(bytes(LIMIT))
+    producer._max_block = 0.0
+    with pytest.raises(MessageTooLarge):
+        producer.send("t", b"third", headers=headers)
+    assert sealed(producer._accumulator) == [delivery._batch]
+    assert delivery._batch.headers == [(), (("h", b"1"),)]
 
 
 @pytest.mark.parametrize(
@@ -199,6 +226,14 @@ def test_the_usual_send_takes_no_lock() -> None:
         ({"timestamp": 1_700_000_000_000_000}, InvalidTimestamp),
         ({"timestamp": 1_700_000_000_000.0}, InvalidRequest),
         ({"topic": ["t"]}, InvalidTopic),
+        ({"topic": ["t"], "partition": 0}, InvalidTopic),
+        ({"partition": -1}, InvalidRequest),
+        ({"partition": False}, InvalidRequest),
+        ({"partition": 0.0}, InvalidRequest),
+        ({"partition": 1}, UnknownPartition),
+        ({"partition": 1 << 70}, UnknownPartition),
+        ({"headers": [("h", b"1"), ("h", 5)]}, SerializationError),
+        ({"headers": "h"}, SerializationError),
     ],
 )
 def test_a_refused_record_leaves_the_open_batch_unchanged(arguments, error) -> None:
@@ -280,18 +315,23 @@ def test_a_second_sender_that_comes_between_gets_another_batch() -> None:
 
 
 @pytest.mark.parametrize("set_hook", [sys.settrace, sys.setprofile])
-@pytest.mark.parametrize("options", [{}, {"key": b"k"}, {"partition": 0}])
+@pytest.mark.parametrize("options", [{}, {"key": b"k"}, {"partition": 0}, {"headers": {"h": b"1"}}, None])
 def test_another_thread_may_send_wherever_a_debugger_stops_an_appender(set_hook, options) -> None:
-    """The other thread takes the lock if it names the partition."""
+    """The other thread takes the lock if there are no `options`."""
 
     def try_at(nth: int) -> bool:
         producer = a_producer(Clock())
         made = {b"before": producer.send("t", b"before")}
         events = itertools.count(1)
 
+        def send_inner():
+            if options is None:
+                return append(producer._accumulator, b"inner")
+            return producer.send("t", b"inner", **options)
+
         def hook(frame, _event, _argument):
             if frame.f_code.co_filename.endswith("batch_appender.py") and next(events) == nth:
-                in_time(lambda: made.update({b"inner": producer.send("t", b"inner", **options)}))
+                in_time(lambda: made.update({b"inner": send_inner()}))
             return hook
 
         set_hook(hook)
@@ -361,6 +401,38 @@ def test_a_timestamp_and_a_callback_stay_with_their_record_wherever_the_batch_is
     while try_at(nth):
         nth += 1
     assert nth > 15
+
+
+@pytest.mark.parametrize("interrupts", [False, True])
+@pytest.mark.parametrize("first_headers", [(), (("first", None),)])
+def test_headers_stay_with_their_record_wherever_the_batch_is_sealed(interrupts, first_headers) -> None:
+    records = [(b"first", first_headers), (b"before", ()), (b"own", (("h", b"1"),)), (b"after", ())]
+
+    def try_at(nth: int) -> bool:
+        producer, lines = a_producer(Clock()), itertools.count(1)
+
+        def hook(frame, _event, _argument):
+            if frame.f_code.co_filename.endswith("batch_appender.py") and next(lines) == nth:
+                if interrupts:
+                    raise KeyboardInterrupt
+                sealed(producer._accumulator)
+            return hook
+
+        for value, headers in records:
+            with contextlib.suppress(KeyboardInterrupt), traced_by(hook if value == b"own" else None):
+                producer.send("t", value, headers=headers)
+        found = []
+        for batch in sealed(producer._accumulator):
+            batch.encode(0, 1, with_crc=True)
+            batch.decode()
+            found += zip(batch.values, batch.headers, strict=True)
+        assert found == records or (interrupts and found == [*records[:2], records[3]])
+        return next(lines) > nth
+
+    nth = 1
+    while try_at(nth):
+        nth += 1
+    assert nth > 25
 
 
 class Sealing(list[Any]):
@@ -540,7 +612,7 @@ def test_a_handler_does_not_wait_for_the_send_that_it_interrupts() -> None:
 
     def send() -> None:
         clock.interrupts = wait
-        producer.send("t", b"interrupted", partition=0)
+        producer.send("t", None)  # a tombstone takes the lock
 
     in_time(send)
     assert [type(error) for error in raised] == [InvalidRequest, InvalidRequest, BufferFull]

@@ -24,6 +24,7 @@ from time import monotonic, time
 from zbroker.client.base_client import FORKED
 from zbroker.client.latch import ON_CLIENT_THREAD, Latch, on_client_thread, wait_for
 from zbroker.client.producer.batch_appender import (
+    HEADER_OVERHEAD,
     LOCK_FREE,
     RECORD_OVERHEAD,
     BatchAppender,
@@ -658,7 +659,7 @@ def record_size(value: bytes | None, key: bytes | None, headers: Headers) -> int
     if key is not None:
         size += len(key)
     for name, content in headers:
-        size += len(name) + 8 + (0 if content is None else len(content))
+        size += len(name) + HEADER_OVERHEAD + (0 if content is None else len(content))
     return size
 
 

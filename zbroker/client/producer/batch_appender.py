@@ -29,6 +29,8 @@ from zbroker.client.records import Headers
 
 RECORD_OVERHEAD = 16
 """Bytes that a record takes in addition to its key, value and headers, by estimate."""
+HEADER_OVERHEAD = 8
+"""The same for a header, in addition to its name and content."""
 EXACT_CLOCK_RECORDS = 64
 """For so many records of a batch the clock is read each time."""
 COARSE_CLOCK_BYTES = 8192
@@ -77,13 +79,15 @@ class BatchAppender:
     """
 
     __slots__ = (
-        "_batch", "_callbacks", "_index", "_keys", "_length", "_marks", "_next_check", "_size", "_token", "_values",
+        "_batch", "_callbacks", "_headers", "_index", "_keys", "_length", "_marks", "_next_check", "_size", "_token",
+        "_values",
     )  # fmt: skip
 
     def __init__(self, batch: ProducerBatch) -> None:
         self._batch = batch
         self._values = batch.values
         self._keys = batch.keys
+        self._headers = batch.headers
         self._marks = batch.timestamp_marks
         self._callbacks = batch.callbacks
         self._index = 0
@@ -95,15 +99,22 @@ class BatchAppender:
         self._token = True
 
     def append(
-        self, value: bytes, key: bytes | None, timestamp: int | None, on_delivery: OnDelivery | None
+        self, value: bytes, key: bytes | None, timestamp: int | None, on_delivery: OnDelivery | None, headers: Headers
     ) -> Delivery:
-        """Appends a record without headers. The caller has checked the arguments, and need not hold the lock."""
+        """Appends a record. The caller has checked the arguments, and need not hold the lock."""
         try:
             del self._token
         except AttributeError:
             raise BatchEnded from None
         batch = self._batch
         index = self._index
+        if headers:
+            for name, content in headers:
+                self._size += len(name) + HEADER_OVERHEAD + (0 if content is None else len(content))
+            column = self._headers
+            if column is None or len(column) < index:
+                column = self._padded_headers()
+            column.append(headers)
         added = len(value) if key is None else len(value) + len(key)
         self._size += added + RECORD_OVERHEAD
         if self._size >= self._next_check:
@@ -135,6 +146,13 @@ class BatchAppender:
         self._index = index + 1
         self._token = True
         return Delivery(batch, index)
+
+    def _padded_headers(self) -> list[Headers]:
+        """Returns the column of headers, with an entry for each record so far."""
+        if self._headers is None:
+            self._headers = self._batch.headers = [()] * self._index  # complete at once, as the batch may be sealed
+        self._headers += [()] * (self._index - len(self._headers))
+        return self._headers
 
     def _check_size(self) -> None:
         """Raises `BatchEnded` if the new record does not fit. Otherwise sets the size at which to check again."""
@@ -173,9 +191,7 @@ class BatchAppender:
         if self._keys is not None:
             self._keys += [None] * count if records.keys is None else records.keys
         if records.headers:
-            headers = batch.headers = batch.headers or []
-            headers += [()] * (index - len(headers))
-            headers += [records.headers] * count
+            self._padded_headers().extend(repeat(records.headers, count))
         self._values.extend(records.values)
         if batch.sealed:
             raise BatchEnded(Delivery(batch, index))

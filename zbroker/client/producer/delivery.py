@@ -39,8 +39,8 @@ from zbroker.protocol.batch import NO_PRODUCER, decode_records, finish_batch, re
 from zbroker.protocol.column_encoder import TimestampRuns, encode_columns
 
 OnDelivery = Callable[[RecordMetadata | None, ZBrokerError | None], Any]
-Appender = Callable[[bytes, bytes | None, int | None, OnDelivery | None], "Delivery | None"]
-"""Appends a value with its key, timestamp and callback to one batch; see `batch_appender`."""
+Appender = Callable[[bytes, bytes | None, int | None, OnDelivery | None, Headers], "Delivery | None"]
+"""Appends a value with its key, timestamp, callback and headers to one batch; see `batch_appender`."""
 
 _NO_RUNS = TimestampRuns((), ())
 
@@ -111,8 +111,8 @@ class ProducerBatch:
         "chosen_partitions", "clock_ms", "coarse_clock", "count", "deadline", "done", "due_at", "durability", "encoded",
         "epoch", "error", "expedited", "headers", "keys", "latch", "listeners", "max_bytes", "maybe_appended",
         "mixed_lengths", "moved_to", "must_check", "next_tick", "opened_at", "owner", "partition", "reserved_bytes",
-        "sealed", "send_order", "sequence", "size", "timestamp_marks", "timestamp_runs", "topic", "unreported", "values",
-        "wall_clock",
+        "sealed", "send_order", "sequence", "size", "timestamp_marks", "timestamp_runs", "topic", "unreported",
+        "values", "wall_clock",
     )  # fmt: skip
 
     def __init__(
@@ -226,7 +226,9 @@ class ProducerBatch:
         self.callbacks = self.callbacks.copy()
         self.callbacks.pop(count, None)
         if self.headers is not None:
-            self.headers += [()] * (count - len(self.headers))
+            headers = self.headers[:count]
+            headers += [()] * (count - len(headers))
+            self.headers = headers
         self.appender = None
 
     def select(self, partition: int, indexes: Sequence[int]) -> ProducerBatch:

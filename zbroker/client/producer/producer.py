@@ -39,7 +39,7 @@ from zbroker.client.producer.arguments import (
     to_bytes_list,
     warn_of_unordered,
 )
-from zbroker.client.producer.batch_appender import BatchEnded
+from zbroker.client.producer.batch_appender import BatchEnded, closed_appender
 from zbroker.client.producer.bulk_send import BulkSend
 from zbroker.client.producer.delivery import Appender, Delivery, DeliveryGroup, OnDelivery, unsettled
 from zbroker.client.producer.late_attempts import LateAttempts
@@ -284,28 +284,35 @@ class Producer(BaseClient):
                 key = to_bytes(key, "key")
         if timestamp is not None:
             timestamp = checked_timestamp(timestamp)
-        if partition is None and value is not None and not headers:
+        if headers:
+            headers = checked_headers(headers)
+        if value is not None:
             try:
-                if key is None:
+                if partition is not None:
+                    batches = self._topics[topic]
+                    if type(partition) is int and partition >= 0 and batches.partitions_known:
+                        append = batches.appenders[partition]
+                    else:
+                        append = closed_appender
+                elif key is None:
                     append = self._appenders[topic]
                 else:
                     batches = self._topics[topic]
                     append = batches.appenders[crc32(key) % batches.partition_count]
-                delivery = append(value, key, timestamp, on_delivery)
+                delivery = append(value, key, timestamp, on_delivery, headers)
                 if delivery is not None:
                     return delivery
             except BatchEnded as end:
                 if end.delivery is not None and self._accumulator.contains(end.delivery):
                     return end.delivery
-            except (KeyError, TypeError):
-                pass  # the topic has no open batch, or is not a str
+            except (LookupError, TypeError):
+                pass  # the topic has no open batch or no such partition, or is not a str
         # The slower path, which handles every case.
         self._check_open()
         partition = check_destination(topic, partition)
         self._start()
-        headers = checked_headers(headers) if headers else ()
         return self._accumulator.append(
-            topic, value, key, partition, timestamp, headers, on_delivery, block=self._max_block
+            topic, value, key, partition, timestamp, headers or (), on_delivery, block=self._max_block
         )
 
     def send_many(
