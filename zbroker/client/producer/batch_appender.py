@@ -68,8 +68,9 @@ class BatchEnded(Exception):
         self.delivery = delivery
 
 
-def closed_appender(*_record: object) -> None:
-    """Appends nothing, in place of the appender of a sealed batch."""
+def closed_appender(*_record: object) -> Delivery:
+    """Raises `LookupError`, in place of the appender of a sealed batch."""
+    raise LookupError("no batch is open")
 
 
 class BatchAppender:
@@ -116,8 +117,8 @@ class BatchAppender:
                 column = self._padded_headers()
             column.append(headers)
         added = len(value) if key is None else len(value) + len(key)
-        self._size += added + RECORD_OVERHEAD
-        if self._size >= self._next_check:
+        size = self._size = self._size + (added + RECORD_OVERHEAD)
+        if size >= self._next_check:
             self._check_size()
             if timestamp is None:
                 batch.mark_time(index)

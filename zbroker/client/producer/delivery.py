@@ -39,7 +39,7 @@ from zbroker.protocol.batch import NO_PRODUCER, decode_records, finish_batch, re
 from zbroker.protocol.column_encoder import TimestampRuns, encode_columns
 
 OnDelivery = Callable[[RecordMetadata | None, ZBrokerError | None], Any]
-Appender = Callable[[bytes, bytes | None, int | None, OnDelivery | None, Headers], "Delivery | None"]
+Appender = Callable[[bytes, bytes | None, int | None, OnDelivery | None, Headers], "Delivery"]
 """Appends a value with its key, timestamp, callback and headers to one batch; see `batch_appender`."""
 
 _NO_RUNS = TimestampRuns((), ())

@@ -39,7 +39,7 @@ from zbroker.client.producer.arguments import (
     to_bytes_list,
     warn_of_unordered,
 )
-from zbroker.client.producer.batch_appender import BatchEnded, closed_appender
+from zbroker.client.producer.batch_appender import BatchEnded
 from zbroker.client.producer.bulk_send import BulkSend
 from zbroker.client.producer.delivery import Appender, Delivery, DeliveryGroup, OnDelivery, unsettled
 from zbroker.client.producer.late_attempts import LateAttempts
@@ -272,7 +272,8 @@ class Producer(BaseClient):
             ClientClosed: the producer was closed, or the process has forked.
         """
         if self._serialize is not None:
-            value = self._serialize(value)
+            serialize = self._serialize  # Python calls a local faster than an instance's attribute
+            value = serialize(value)
         elif type(value) is not bytes:
             value = to_bytes(value)
         if key is not None:
@@ -288,20 +289,15 @@ class Producer(BaseClient):
             headers = checked_headers(headers)
         if value is not None:
             try:
-                if partition is not None:
-                    batches = self._topics[topic]
-                    if type(partition) is int and partition >= 0 and batches.partitions_known:
-                        append = batches.appenders[partition]
-                    else:
-                        append = closed_appender
-                elif key is None:
-                    append = self._appenders[topic]
-                else:
+                if partition is None:
+                    if key is None:
+                        return self._appenders[topic](value, key, timestamp, on_delivery, headers)
                     batches = self._topics[topic]
                     append = batches.appenders[crc32(key) % batches.partition_count]
-                delivery = append(value, key, timestamp, on_delivery, headers)
-                if delivery is not None:
-                    return delivery
+                    return append(value, key, timestamp, on_delivery, headers)
+                batches = self._topics[topic]
+                if type(partition) is int and partition >= 0 and batches.partitions_known:
+                    return batches.appenders[partition](value, key, timestamp, on_delivery, headers)
             except BatchEnded as end:
                 if end.delivery is not None and self._accumulator.contains(end.delivery):
                     return end.delivery
