@@ -1,7 +1,8 @@
-"""A send that keeps the GIL does the same as pyzmq's send."""
+"""A send that keeps the GIL does the same as a send that releases it."""
 
 from __future__ import annotations
 
+import socket
 import sys
 import threading
 
@@ -9,7 +10,7 @@ import pytest
 import zmq
 
 from zbroker._util import gil_send
-from zbroker._util.gil_send import send_keeping_gil
+from zbroker._util.gil_send import WakeupWriter, send_keeping_gil
 from zbroker._util.zmq_calls import MORE, NOBLOCK
 
 
@@ -40,9 +41,32 @@ def test_frames_and_errors_are_the_same_on_both_paths(ends, monkeypatch, finds_l
     assert raised.value.errno == zmq.ENOTSOCK
 
 
+@pytest.fixture
+def wakeup():
+    reader, end = socket.socketpair()
+    with reader, end:
+        end.setblocking(False)
+        yield reader, WakeupWriter(end)
+
+
+@pytest.mark.parametrize("method", ["wake", "wake_keeping_gil"])
+def test_a_wakeup_writes_a_byte_but_never_to_a_reused_descriptor(wakeup, method):
+    reader, writer = wakeup
+    wake = getattr(writer, method)
+    wake()
+    assert reader.recv(10) == b"\0"
+    writer.close()
+    first, second = socket.socketpair()
+    with first, second:
+        wake()
+        first.send(b"1")
+        second.send(b"2")
+        assert (second.recv(10), first.recv(10)) == (b"1", b"2")
+
+
 @pytest.mark.skipif(sys.platform != "linux", reason="ctypes may not find libzmq here")
 @pytest.mark.skipif(not getattr(sys, "_is_gil_enabled", lambda: True)(), reason="this Python has no GIL")
-def test_no_other_thread_runs_during_a_send(ends):
+def test_no_other_thread_runs_during_a_send(ends, wakeup):
     may_run, ran = threading.Event(), []
     other = threading.Thread(target=lambda: ran.append(may_run.wait()))
     interval = sys.getswitchinterval()
@@ -52,6 +76,7 @@ def test_no_other_thread_runs_during_a_send(ends):
         may_run.set()
         for _ in range(20_000):
             send_keeping_gil(ends[0], b"x", MORE)
+            wakeup[1].wake_keeping_gil()
         assert not ran
     finally:
         sys.setswitchinterval(interval)

@@ -47,8 +47,7 @@ class Lone(Producer):
             return [record for record in consumer if record.value != b"calm"]
 
 
-@pytest.mark.parametrize("compression", ["none", "zstd"])
-@pytest.mark.parametrize("linger_ms", [0, None] if CAN_KEEP_GIL else [0])
+@pytest.mark.parametrize(("compression", "linger_ms"), [("none", 0), ("zstd", 0), *[("none", None)] * CAN_KEEP_GIL])
 def test_a_record_arrives_whole(cluster: ClusterProcesses, compression: str, linger_ms: float | None) -> None:
     told: list[Any] = []
     with Lone(cluster, compression=compression, linger_ms=linger_ms) as producer:

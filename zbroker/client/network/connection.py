@@ -15,6 +15,7 @@ from collections import deque
 from collections.abc import Callable
 from time import monotonic
 
+from zbroker._util.gil_send import WakeupWriter
 from zbroker._util.zmq_calls import POLLIN, poll
 from zbroker.client.latch import WAIT_MAX, Latch, check_real_threads, client_threads
 from zbroker.client.logger import log
@@ -68,7 +69,7 @@ class Connection:
         self._stopping = False
         self._linger = 0
         self._wakeup_reader: socket.socket | None = None
-        self._wakeup_writer: socket.socket | None = None
+        self._wakeup_writer: WakeupWriter | None = None
 
     # Any thread ---
 
@@ -98,7 +99,7 @@ class Connection:
             ends = socket.socketpair()
             for end in ends:
                 end.setblocking(False)
-            self._wakeup_reader, self._wakeup_writer = ends
+            self._wakeup_reader, self._wakeup_writer = ends[0], WakeupWriter(ends[1])
         thread = threading.Thread(target=self._run, name=self.name, daemon=True)
         try:
             thread.start()
@@ -119,12 +120,15 @@ class Connection:
         return self._thread is not None and not self._stopping and os.getpid() == self._pid
 
     def wake(self, by: float = 0.0) -> None:
-        """Wakes the thread, unless it will wake by itself before the monotonic time `by`."""
+        """Wakes the thread, unless it will wake by itself before the monotonic time `by`.
+
+        With such a time, the caller keeps the GIL, since it does not wait for the thread.
+        """
         self._woken = True
         if self._sleep_until > by:
             self._sleep_until = AWAKE
             try:
-                self._send_wakeup()
+                self._send_wakeup(keeps_gil=by > 0)
             except BaseException:  # Ctrl-C has come before it, and nobody else would do it now
                 self._send_wakeup()
                 raise
@@ -206,13 +210,14 @@ class Connection:
         self._woken = True
         self._send_wakeup()
 
-    def _send_wakeup(self) -> None:
-        wakeup_socket = self._wakeup_writer
-        if wakeup_socket is not None:
-            try:
-                wakeup_socket.send(b"\0")
-            except OSError:
-                return  # full: it is being woken already; closed: it has ended
+    def _send_wakeup(self, *, keeps_gil: bool = False) -> None:
+        writer = self._wakeup_writer
+        if writer is None:
+            return
+        if keeps_gil:
+            writer.wake_keeping_gil()
+        else:
+            writer.wake()
 
     # The thread ---
 

@@ -72,8 +72,9 @@ class ProducerLoop(LoopHandler):
         if self.transactions is not None:
             self.transactions.on_end = self._end_senders
         self.direct_sender: DirectSender | None = None
-        # Only a program that asks for no linger accepts a `send` that may have to wait for the GIL twice.
-        sends_directly = CAN_KEEP_GIL if accumulator.expedites_lone else not accumulator.linger
+        # Only a program that asks for no linger accepts a `send` that releases the GIL, as compression does.
+        keeps_gil = CAN_KEEP_GIL and not settings.codec
+        sends_directly = keeps_gil if accumulator.expedites_lone else not accumulator.linger
         if settings.idempotent and sends_directly and self.transactions is None:
             self.direct_sender = DirectSender(self._context, self.queues, self._active)
             accumulator.send_directly = self.direct_sender.send
