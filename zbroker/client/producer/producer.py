@@ -279,10 +279,11 @@ class Producer(BaseClient):
         if key is not None:
             if self._serialize_key is not None:
                 key = self._serialize_key(key)
-            elif type(key) is str and key.isascii():  # saves a call, and cannot fail
-                key = key.encode()
-            elif type(key) is not bytes:
-                key = to_bytes(key, "key")
+            elif (key_type := type(key)) is not bytes:
+                try:
+                    key = key.encode() if key_type is str else to_bytes(key, "key")  # saves a call
+                except UnicodeEncodeError:
+                    key = to_bytes(key, "key")  # raises the error that names the key
         if timestamp is not None:
             timestamp = checked_timestamp(timestamp)
         if headers:
