@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 import msgspec
 
 from zbroker._util.encodings import ODD_SPACES
+from zbroker.formats.json_outline import outline_of
 from zbroker.formats.rows import shown
 
 _BETWEEN = re.compile(rf"(?:[\s,\x1e\ufeff]|{ODD_SPACES.pattern})*+")
@@ -52,6 +53,39 @@ class Pieces:
     elements: dict[int, int] = field(default_factory=dict)
 
 
+class _Pending:
+    """The text behind the last piece. Adding a chunk takes time in proportion to that chunk."""
+
+    def __init__(self, text: str = "") -> None:
+        self.size = len(text)
+        self._chunks = [text]
+        self._outline = [text]
+        """The outline of the first chunks, and then the other chunks."""
+
+    def add(self, chunk: str) -> None:
+        self.size += len(chunk)
+        self._chunks.append(chunk)
+        self._outline.append(chunk)
+
+    def text(self) -> str:
+        return "".join(self._chunks)
+
+    def is_open_object(self) -> bool:
+        """Returns whether the text is an object that cannot be judged before more text has come."""
+        text = "".join(self._outline)
+        if not text.startswith("{"):
+            return False
+        try:
+            _skip_object(_with_plain_indents(text))
+        except json.JSONDecodeError as error:
+            if _is_in_last_line(error):
+                self._outline = [outline_of(error)]
+                return True
+        except (ValueError, RecursionError):
+            pass
+        return False
+
+
 class Splitter:
     """Cuts text into objects.
 
@@ -68,7 +102,7 @@ class Splitter:
     def __init__(self, limit: int, *, compact: bool) -> None:
         self._limit = limit
         self._compact = compact
-        self._pending = ""
+        self._pending = _Pending()
         self._line = 1
         self._list_line = 0
         """Where the list that is open began."""
@@ -79,22 +113,31 @@ class Splitter:
     @property
     def unfinished_line(self) -> int:
         """The line of an object that has begun and not ended, or 0."""
-        return self._line if self._pending.strip() and not self._resume else 0
+        return self._line if self._pending.text().strip() and not self._resume else 0
 
     def feed(self, more: str | None) -> Pieces:
         """Returns the pieces that are complete. None is the end of the input."""
-        text = self._pending + (more or "")
-        if more and "}" not in more and "\n" not in more and len(text) <= self._limit:
-            self._pending = text  # parsing a large object again and again would take quadratic time
+        self._pending.add(more or "")
+        if more is not None and self._needs_more(more):
             return Pieces()
-        if not self._list_line and not self._resume and (pieces := self._one_on_each_line(text)):
-            return pieces
-        if not text.isascii() and "\n" in text and ("\ufeff" in text or ODD_SPACES.search(text)):
-            text = _ODD_INDENT.sub(lambda found: " " * len(found[0].replace("\ufeff", "")), text)
-        return self._any_form(text, is_end=more is None)
-
-    def _one_on_each_line(self, text: str) -> Pieces | None:
+        text = self._pending.text()
         whole, _, rest = text.rpartition("\n")
+        if self._list_line or self._resume or not (pieces := self._one_on_each_line(whole)):
+            return self._any_form(_with_plain_indents(text), Pieces(), is_end=more is None)
+        if "}" in rest:  # a pipe may pause before the line's end
+            return self._any_form(rest, pieces, is_end=more is None)
+        self._pending = _Pending(rest)
+        return pieces
+
+    def _needs_more(self, chunk: str) -> bool:
+        """Returns whether no piece ends in the chunk that was just added."""
+        if self._pending.size > self._limit:
+            return False
+        if chunk and "}" not in chunk and "\n" not in chunk:
+            return True
+        return not self._resume and self._pending.is_open_object()
+
+    def _one_on_each_line(self, whole: str) -> Pieces | None:
         if not whole.startswith("{"):
             return None
         objects = _encode(whole).split(b"\n")
@@ -110,17 +153,16 @@ class Splitter:
             return None
         first = self._line
         self._line += len(objects)
-        self._pending = rest
         return Pieces(list(range(first, self._line)), objects)
 
-    def _any_form(self, text: str, *, is_end: bool) -> Pieces:
-        pieces = Pieces()
+    def _any_form(self, text: str, pieces: Pieces, *, is_end: bool) -> Pieces:
         at = counted = 0
         while True:
             if self._resume:
                 found = self._resume.search(text, at)
                 if not found:
-                    at = max(at, text.rfind("\n", -200))
+                    last = text.rfind("\n", at)
+                    at = last if last >= 0 and text[last:].isspace() else len(text)  # an object may follow an indent
                     break
                 at = found.start()
                 self._resume = None
@@ -146,7 +188,7 @@ class Splitter:
                     break  # the end may be in the next chunk
                 at = self._reject(pieces, str(problem), text, at, end)
         self._line += text.count("\n", counted, at)
-        self._pending = text[at:]
+        self._pending = _Pending(text[at:])
         if is_end and self._list_line and not self._resume:
             pieces.problems[len(pieces.lines)] = f"the list of line {self._list_line} has no end; is the input cut off?"
             self._list_line = 0
@@ -198,7 +240,7 @@ class Splitter:
         except RecursionError:
             raise ValueError("the object is nested too deeply") from None
         except json.JSONDecodeError as error:
-            if text.find("\n", error.pos) < 0 and not is_end:
+            if _is_in_last_line(error) and not is_end:
                 if len(text) - at <= self._limit:
                     return None
                 if not _end_of_braces(text, at):
@@ -213,6 +255,17 @@ class Splitter:
         where = f" in line {line}" if line > self._line else ""
         advice = next((advice for form, advice in _NOT_JSON if form.match(near)), "is a quote or a comma missing?")
         return f"the object is not JSON at {near!r}{where}; {advice}"
+
+
+def _is_in_last_line(error: json.JSONDecodeError) -> bool:
+    """Returns whether the parser has stopped in a line without an end, which may only be incomplete."""
+    return error.doc.find("\n", error.pos) < 0
+
+
+def _with_plain_indents(text: str) -> str:
+    if not text.isascii() and "\n" in text and ("\ufeff" in text or ODD_SPACES.search(text)):
+        return _ODD_INDENT.sub(lambda found: " " * len(found[0].replace("\ufeff", "")), text)
+    return text
 
 
 def _encode(text: str) -> bytes:
