@@ -211,13 +211,28 @@ def _create_engine(job: BridgeRun) -> sa.Engine:
             raise ValueError
         if "@" in (url.host or ""):  # the driver's error would show that part of the password
             raise BridgeError(f"found {sink} with a @ in its password; write it as %40")
-        return sa.create_engine(url, connect_args=_connect_options(url, job.settings.timeout))
+        engine = sa.create_engine(url, connect_args=_connect_options(url, job.settings.timeout))
     except ImportError as error:
         raise BridgeError(f"{sink} needs the driver {error.name}; install it with pip") from None
     except (exc.ArgumentError, ValueError):
         raise BridgeError(
             f"found {sink}, expected a URL such as sql:sqlite:///plant.db or sql:postgresql://USER@HOST/DATABASE"
         ) from None
+    sa.event.listen(engine, "do_executemany", _run_copy)
+    return engine
+
+
+def _run_copy(cursor: Any, statement: str, rows: Sequence[Sequence[Any]], _context: object) -> bool:
+    """Runs a statement with several rows if it is a COPY, and returns whether it is.
+
+    SQLAlchemy has no COPY. In this hook, it still wraps the driver's errors and notices a lost connection.
+    """
+    if not statement.startswith("COPY "):
+        return False
+    with cursor.copy(statement.replace("%%", "%")) as copy:  # without parameters, psycopg leaves `%%` as it is
+        for row in rows:
+            copy.write_row(row)
+    return True
 
 
 def _connect_options(url: sa.URL, timeout: float) -> dict[str, Any]:

@@ -46,6 +46,14 @@ _POSTGRES_TABLE = sa.text("""
         oid,
         EXISTS (SELECT FROM pg_trigger WHERE tgrelid = pg_class.oid AND NOT tgisinternal) AS has_triggers,
         row_security_active(oid) AS has_policies,
+        relkind = 'r' AND NOT relhasrules AS is_ordinary,
+        EXISTS (SELECT FROM pg_constraint WHERE conrelid = pg_class.oid AND confrelid = conrelid) AS refers_to_itself,
+        ARRAY(
+            SELECT CAST(attname AS text)
+            FROM pg_attribute
+            WHERE attrelid = pg_class.oid  -- attgenerated exists only from PostgreSQL 12 on
+                AND (attidentity = 'a' OR atthasdef AND to_jsonb(pg_attribute) ->> 'attgenerated' <> '')
+        ) AS generated_columns,
         has_any_column_privilege(oid, 'SELECT') AND has_any_column_privilege(oid, 'UPDATE') AS may_update
     FROM pg_class
     WHERE oid = CAST(concat_ws('.', quote_ident(:schema), quote_ident(:name)) AS regclass)
@@ -93,6 +101,7 @@ class Layout:
         has_triggers: whether the table has triggers, which see the order in which rows arrive.
         has_policies: whether row-level security applies, which skips the rows that the user may not change.
         may_update: whether the user has the rights to find and update rows.
+        copyable: the columns in which PostgreSQL's COPY has the same result as an INSERT for each row.
     """
 
     columns: dict[str, Column] = field(default_factory=dict)
@@ -100,6 +109,7 @@ class Layout:
     has_triggers: bool = False
     has_policies: bool = False
     may_update: bool = True
+    copyable: frozenset[str] = frozenset()
 
 
 def rules_of(dialect: sa.Dialect) -> Rules:
@@ -144,8 +154,26 @@ def _read_postgres(connection: sa.Connection, name: str, schema: str | None, rig
         # Then either a trigger writes the view's rows, or no record can be written, which is no record's fault.
         columns = {name: replace(column, is_writable=True) for name, column in columns.items()}
     return Layout(
-        columns, has_triggers=table.has_triggers, has_policies=table.has_policies, may_update=table.may_update
+        columns,
+        has_triggers=table.has_triggers,
+        has_policies=table.has_policies,
+        may_update=table.may_update,
+        copyable=_copyable(table, columns) if connection.dialect.driver == "psycopg" else frozenset(),
     )
+
+
+def _copyable(table: Any, columns: dict[str, Column]) -> frozenset[str]:
+    """Returns the columns for `Layout.copyable`.
+
+    COPY ignores rules, refuses views and policies, and runs triggers and checks references only after its last row. It
+    overrides generated values. And it sends numbers as text, which matters where the database judges or rounds a float.
+    """
+    if not table.is_ordinary or table.has_triggers or table.has_policies or table.refers_to_itself:
+        return frozenset()
+    checked = frozenset(
+        name for name, one in columns.items() if one.kind not in ("other", "date") and not one.is_single
+    )
+    return checked.difference(table.generated_columns)
 
 
 def _describe_postgres(found: Any) -> Column:

@@ -34,6 +34,7 @@ REMOVED_MAX = 100_000
 
 RowId = tuple[str, str]
 """A topic, and the id of a row."""
+Changes = dict[RowId, bool]
 
 
 class Version(NamedTuple):
@@ -89,13 +90,13 @@ class Plan(NamedTuple):
         ]
 
 
-def plan(rows: Sequence[Row], stored: Mapping[RowId, Version], *, is_retry: bool) -> Plan:
-    """Returns what some rows change."""
+def plan(rows: Sequence[Row], changes: Sequence[Changes], stored: Mapping[RowId, Version], *, is_retry: bool) -> Plan:
+    """Returns what some rows change, given the `_changes` of each row."""
     found = Plan([], {}, {}, [])
     writers: dict[RowId, int | None] = {}
     for index, row in enumerate(rows):
         record = row.record
-        for row_id, is_present in _changes(record).items():
+        for row_id, is_present in changes[index].items():
             known = found.versions.get(row_id) or stored.get(row_id)
             if known is not None and _is_older(record, known, is_retry=is_retry):
                 continue
@@ -105,7 +106,7 @@ def plan(rows: Sequence[Row], stored: Mapping[RowId, Version], *, is_retry: bool
             if not is_present:
                 found.removed[row_id] = stored.get(row_id)
     written = set(writers.values())
-    found.rows.extend(row for index, row in enumerate(rows) if index in written or not is_removable(row.record.headers))
+    found.rows.extend(row for index, row in enumerate(rows) if index in written or not changes[index])
     for row_id, writer in writers.items():
         earlier = stored.get(row_id)
         if writer is not None and earlier and earlier.is_present and kind_in(rows[writer].record.headers):
@@ -123,7 +124,7 @@ def _is_older(record: Record, known: Version, *, is_retry: bool) -> bool:
     return not is_newer(record, known.partition, known.offset, known.arrival)
 
 
-def _changes(record: Record) -> dict[RowId, bool]:
+def _changes(record: Record) -> Changes:
     """Returns the removable rows that a record changes, and whether each is present afterwards."""
     if not is_removable(record.headers):
         return {}
@@ -172,10 +173,11 @@ class Removals:
         """Enters some rows into the list, and returns what they change in the table."""
         if self.is_stored is None:
             return Plan(rows, {}, {}, [])
+        changes = [_changes(row.record) for row in rows]
         if not self.is_stored:
-            return plan(rows, {}, is_retry=self._is_retry)
-        stored = self._take(connection, sorted({row_id for row in rows for row_id in _changes(row.record)}))
-        found = plan(rows, stored, is_retry=self._is_retry)
+            return plan(rows, changes, {}, is_retry=self._is_retry)
+        stored = self._take(connection, sorted(set().union(*changes)))
+        found = plan(rows, changes, stored, is_retry=self._is_retry)
         self._insert(connection, stored | found.versions)
         self._untrimmed += sum(earlier is None or earlier.is_present for earlier in found.removed.values())
         if self._untrimmed > REMOVED_MAX // 10:

@@ -45,6 +45,7 @@ INT64 = range(-(2**63), 2**63)
 DIMENSIONS_MAX = 6
 """PostgreSQL's limit for an array."""
 
+_MILLISECOND = timedelta(milliseconds=1)
 _KINDS: dict[type, Kind] = {bool: "boolean", int: "number", float: "float"}
 _SCHEMA_KINDS: dict[ColumnType, Kind] = {"boolean": "boolean", "integer": "integer", "float": "float", "time": "time"}
 """The others are text."""
@@ -158,6 +159,7 @@ class Columns:
         own = OWN_COLUMNS.copy()
         if with_topic:
             own[TOPIC] = "text"
+        self._with_topic = with_topic
         self._with_row = with_row
         self._needs_key = KEY in map(fold, (*key, *primary_key))
         self.missing = {name: Column(kind) for name, kind in own.items() if name not in self._by_folded_name}
@@ -205,11 +207,16 @@ class Columns:
         return row
 
     def _own_values(self, record: Record) -> Row:
-        time_name = self._own_names[1]
-        time = self._cell(record, TIMESTAMP, record.timestamp, self._columns[time_name])
-        key = record.key if self._needs_key else shown_key(record.key)
-        own_values = (key_text(key), time, record.partition, record.offset, record.topic)
-        return Row(record, dict(zip(self._own_names, own_values, strict=False)), {})
+        names = self._own_names
+        values = {
+            names[0]: key_text(record.key if self._needs_key else shown_key(record.key)),
+            names[1]: self._cell(record, TIMESTAMP, record.timestamp, self._columns[names[1]]),
+            names[2]: record.partition,
+            names[3]: record.offset,
+        }
+        if self._with_topic:
+            values[names[4]] = record.topic
+        return Row(record, values, {})
 
     def row(self, record: Record) -> Row:
         """Converts a record. Raises `Misfit`."""
@@ -360,7 +367,7 @@ class Columns:
         if type(value) is str:
             if not _has_at_most(6, value):
                 self._warn(record, field, f"is {_shown(value)}, which is rounded down to microseconds")
-        elif value in MS_IN_1970 and field != TIMESTAMP:
+        elif field != TIMESTAMP and value in MS_IN_1970:
             self._warn(
                 record, field, f"is {value}, which is read as milliseconds and so as {time:%Y-%m-%d}; is it in seconds?"
             )
@@ -416,7 +423,7 @@ def _time(value: Any) -> datetime | None:
     """Reads milliseconds since the epoch, or a time in text. A time with a zone is converted to UTC."""
     try:
         if type(value) is int:
-            return EPOCH + timedelta(milliseconds=value)
+            return EPOCH + value * _MILLISECOND
         if not isinstance(value, str):
             return None
         time = parse_datetime(value)

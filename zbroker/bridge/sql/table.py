@@ -41,6 +41,8 @@ VERSIONS_NAME = "zbroker_row_versions"
 TIME_INDEX = "zbroker_times"
 """Begins the name of a new table's index, and so marks a table that may get `ROW`. Up to 0.9.5, it lacked the `s`."""
 KEYS_AT_ONCE = 100
+COPY_ROWS_MIN = 50
+"""Fewer rows are not worth the further round trip of a COPY."""
 _PLACEHOLDERS = {"qmark": "?", "format": "%s", "pyformat": "%s", "numeric_dollar": "${}"}
 
 
@@ -217,9 +219,12 @@ class Table:
     def insert(self, connection: sa.Connection, rows: Sequence[Row]) -> None:
         """Adds rows. A column that a row lacks gets its default."""
         for names, alike in self._by_columns(rows):
-            marks = ", ".join(itertools.islice(self._placeholders(), len(names)))
-            statement = f"INSERT INTO {self._sql_name} ({self._list(names)}) VALUES ({marks})"
-            connection.exec_driver_sql(statement, self._parameters(alike, names))
+            target = f"{self._sql_name} ({self._list(names)})"
+            if len(alike) >= COPY_ROWS_MIN and self._layout.copyable.issuperset(names):
+                connection.exec_driver_sql(f"COPY {target} FROM STDIN", [tuple(row.values.values()) for row in alike])
+            else:
+                marks = ", ".join(itertools.islice(self._placeholders(), len(names)))
+                connection.exec_driver_sql(f"INSERT INTO {target} VALUES ({marks})", self._parameters(alike, names))
 
     def upsert(
         self,
