@@ -6,6 +6,7 @@ modules                             own
 `values`                            what the bytes of a value mean
 `page_values`                       a value in a page's JSON, and back
 `record_json`, `record_table`       a record as JSON, and as a row with a column for each field
+`table_columns`                     a block of such rows, column by column
 `message_parts`                     the parts of a ZeroMQ message after the second
 `row_versions`                      which version of a table's row or a window's result is the newest
 `fields`, `filters`                 the fields of a value, and the filter language
@@ -14,7 +15,7 @@ modules                             own
 `datetimes`                         the one parser of a date and time in text
 `file_text`, `rows`, `row_times`    a file's text, its rows, and the time of each row
 `csv_…`, `cells`, `columns`         CSV, in and out
-`json_input`, `json_splitter`       JSON objects in a file
+`json_…`                            JSON objects in a file
 `parquet_output`                    records as a Parquet file
 =================================== ==========================================================
 """

@@ -12,17 +12,22 @@ from zbroker._util.text import escape_text
 from zbroker.client.records import Record
 from zbroker.formats.cells import FORMULA
 from zbroker.formats.record_json import VALUE, RawFields
-from zbroker.formats.record_table import OWN_COLUMNS, SchemaOf, as_text, fields_of, no_schema, text_of
-from zbroker.formats.row_versions import shown_key
+from zbroker.formats.record_table import OWN_COLUMNS, SchemaOf, fields_of, key_cell, no_schema, text_of
 from zbroker.formats.rows import Note, shown
+from zbroker.formats.table_columns import NULL, SEPARATOR, field_names, json_column, map_distinct
 from zbroker.formats.values import is_protobuf, plain_text
 
 WARNINGS_MAX = 20
+CELLS_AT_ONCE = 100_000
+"""Bounds the memory for a table with thousands of columns."""
 
 _NEGATIVE_NUMBER = re.compile(r" *-(?:[0-9]+(?:[.,][0-9]*)?|[.,][0-9]+)(?:[eE][-+]?[0-9]+)?\s*", re.ASCII)
 _PLAIN_NUMBER = re.compile(r"\s*+(-?[0-9]++(?:\.[0-9]++)?(?:[eE][-+]?[0-9]++)?)\s*+", re.ASCII)
 _NEEDS_QUOTES = re.compile(r'[,;"\t\r\n]|^\s|\s$|^$')
+_TEXT_STARTS = b'"{['
 _EPOCH = datetime(1970, 1, 1)
+_TWO_DIGITS = [f"{number:02}" for number in range(60)]
+_THREE_DIGITS = [f"{number:03}" for number in range(1000)]
 
 
 def text_cell(text: str) -> str:
@@ -68,26 +73,20 @@ class CsvWriter:
         self._schema_of = schema_of
 
     def __call__(self, records: Iterable[Record]) -> bytes:
-        """The rows, behind the header if they are the first."""
-        rows = [(record, self._fields_of(record)) for record in records]
-        if not rows:
+        """Returns the records' rows, behind the header if they are the first."""
+        listed = list(records)
+        if not listed:
             return b""
-        names = dict.fromkeys(name for _, fields in rows for name in fields)
-        header = self.header(names)
+        rows = [self._fields_of(record) for record in listed]
+        names = field_names(rows)
+        parts = [self.header(names)]
         self._warn_of(names)
-        lines = []
-        for record, fields in rows:
-            key = as_text(shown_key(record.key))
-            cells = [record.topic] if self._with_topic else []
-            cells += (
-                "" if key is None else self._text(key),
-                _time(record.timestamp),
-                str(record.partition),
-                str(record.offset),
-            )
-            cells += [self._cell(bytes(fields.get(name, b"null"))) for name in self._fields]
-            lines.append(",".join(cells) + "\n")
-        return header + "".join(lines).encode()
+        size = max(1, CELLS_AT_ONCE // (len(OWN_COLUMNS) + len(self._fields)))
+        for at in range(0, len(rows), size):
+            columns = self._own_columns(listed[at : at + size]) + self._field_columns(rows[at : at + size])
+            lines = map(",".join, zip(*columns, strict=True))
+            parts += "\n".join(lines).encode(), b"\n"
+        return b"".join(parts)
 
     def header(self, names: Iterable[str] = ()) -> bytes:
         """The header, unless it was given before."""
@@ -122,17 +121,52 @@ class CsvWriter:
                     "with --field, or use --parquet"
                 )
 
+    def _own_columns(self, records: Sequence[Record]) -> list[list[str]]:
+        columns = [
+            map_distinct(self._key, [record.key for record in records]),
+            _times([record.timestamp for record in records]),
+            map_distinct(str, [record.partition for record in records]),
+            [f"{record.offset}" for record in records],
+        ]
+        return [[record.topic for record in records], *columns] if self._with_topic else columns
+
+    def _field_columns(self, rows: Sequence[RawFields]) -> list[list[str]]:
+        present = set().union(*rows)
+        empty = [""] * len(rows)
+        return [self._cells(json_column(rows, name)) if name in present else empty for name in self._fields]
+
+    def _cells(self, column: bytes) -> list[str]:
+        if any(map(column.__contains__, _TEXT_STARTS)):
+            return map_distinct(self._cell, column.split(SEPARATOR))
+        return _literals(column).split(SEPARATOR.decode())
+
     def _cell(self, raw: bytes) -> str:
-        if raw[:1] in b'"{[':
-            return self._text(text_of(raw))
-        return "" if raw == b"null" else raw.decode()
+        return self._text(text_of(raw)) if raw[0] in _TEXT_STARTS else _literals(raw)
+
+    def _key(self, key: bytes | None) -> str:
+        text = key_cell(key)
+        return "" if text is None else self._text(text)
 
     def _text(self, text: str) -> str:
         return text_cell(escape_text(text) if self._terminal else text)
 
 
-def _time(timestamp: int) -> str:
+def _literals(raw: bytes) -> str:
+    """Returns numbers and booleans as they were written, and nothing for null."""
+    return raw.replace(NULL, b"").decode()
+
+
+def _times(timestamps: Sequence[int]) -> list[str]:
+    """Returns timestamps in ISO 8601, or as numbers outside the years 1 to 9999. Neighbours share their minute."""
+    minutes = map_distinct(_minute, [ms // 60_000 for ms in timestamps])
+    return [
+        f"{minute}:{_TWO_DIGITS[ms % 60_000 // 1000]}.{_THREE_DIGITS[ms % 1000]}Z" if minute else str(ms)
+        for minute, ms in zip(minutes, timestamps, strict=True)
+    ]
+
+
+def _minute(since_epoch: int) -> str | None:
     try:
-        return (_EPOCH + timedelta(milliseconds=timestamp)).isoformat(timespec="milliseconds") + "Z"
+        return (_EPOCH + timedelta(minutes=since_epoch)).isoformat(timespec="minutes")
     except OverflowError:
-        return str(timestamp)
+        return None

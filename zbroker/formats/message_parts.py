@@ -40,6 +40,11 @@ def further_parts(headers: Headers) -> list[bytes]:
     return [content or b"" for name, content in headers if name == FRAME_HEADER]
 
 
+def parts_column(messages: Iterable[Message]) -> list[list[bytes] | None]:
+    """Returns each message's further parts, or None for a message without any."""
+    return [(further_parts(message.headers) or None) if message.headers else None for message in messages]
+
+
 def frames_column(fields: Iterable[object]) -> str:
     """Returns the name of the column for further parts. A field keeps its column, whatever its letter case.
 

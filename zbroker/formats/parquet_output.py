@@ -10,26 +10,28 @@ import os
 import pickle
 import tempfile
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import cache
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import pyarrow as pa
 import pyarrow.parquet as pq
 
 from zbroker.client.records import Record
-from zbroker.formats.message_parts import FRAMES, frames_column, further_parts
+from zbroker.formats.message_parts import FRAMES, frames_column, parts_column
+from zbroker.formats.record_json import RawFields
 from zbroker.formats.record_table import (
     OWN_COLUMNS,
     SchemaOf,
-    as_text,
     fields_of,
-    kind_of,
+    key_cell,
+    kinds_in,
     no_schema,
     schema_types,
     text_of,
 )
-from zbroker.formats.row_versions import shown_key
+from zbroker.formats.table_columns import NULL, SEPARATOR, field_names, json_column, map_distinct
 from zbroker.protocol.messages import TopicSchema
 
 GROUP_CELLS, GROUP_BYTES = 250_000, 16 << 20
@@ -40,8 +42,55 @@ _OWN_TYPES = (pa.string(), pa.string(), pa.timestamp("ms", "UTC"), pa.int32(), p
 _KIND_IN_SCHEMA = {"boolean": "boolean", "integer": "integer", "float": "float", "text": "text"}
 _KIND_IN_SCHEMA |= {"time": "text", "date": "text"}
 
-Row = tuple[tuple[Any, ...], dict[str, bytes], list[bytes] | None]
-"""A record's own cells, the JSON of its fields, and its further parts."""
+
+class _Block(NamedTuple):
+    """Some records: their own columns, the `json_column` of each field that they have, and their further parts."""
+
+    own: list[list[Any]]
+    fields: dict[str, bytes]
+    parts: list[list[bytes] | None]
+
+
+class _Group:
+    """The cells of a row group. A field's column ends with the last block that has the field."""
+
+    def __init__(self) -> None:
+        self.own: list[list[Any]] = [[] for _ in OWN_COLUMNS]
+        self.fields: dict[str, list[bytes]] = {}
+        self.parts: list[list[bytes] | None] = []
+
+    def __len__(self) -> int:
+        return len(self.parts)
+
+    def add(self, block: _Block) -> None:
+        for cells, more in zip(self.own, block.own, strict=True):
+            cells.extend(more)
+        for name, column in block.fields.items():
+            self._padded(name).extend(column.split(SEPARATOR))
+        self.parts += block.parts
+
+    def cut(self, size: int) -> _Group:
+        """Keeps so many rows, and returns the others."""
+        rest = _Group()
+        rest.own = [cells[size:] for cells in self.own]
+        rest.fields = {name: cells[size:] for name, cells in self.fields.items() if len(cells) > size}
+        rest.parts = self.parts[size:]
+        for cells in (*self.own, *self.fields.values(), self.parts):
+            del cells[size:]
+        return rest
+
+    def values(self, name: str, convert: Callable[[bytes], Any]) -> list[Any]:
+        """Returns a field's value in each row."""
+        if name not in self.fields:
+            return [None] * len(self)
+        if convert is text_of:  # it is slow, and texts repeat
+            convert = cache(convert)
+        return [None if cell == NULL else convert(cell) for cell in self._padded(name)]
+
+    def _padded(self, name: str) -> list[bytes]:
+        cells = self.fields.setdefault(name, [])
+        cells += [NULL] * (len(self) - len(cells))
+        return cells
 
 
 class TooManyColumns(ValueError):
@@ -97,31 +146,41 @@ class ParquetWriter:
 
     def __call__(self, records: Iterable[Record]) -> bytes:
         """Keeps records. There is nothing for standard output."""
-        rows: list[Row] = []
-        for record in records:
-            fields = {}
-            schema = self._schema_of(record.topic)
-            for name, raw in fields_of(record, schema, flatten=self._flatten).items():
-                if not self._is_chosen or name in self._kinds:
-                    kinds = self._kinds.setdefault(name, set())
-                    if (data := bytes(raw)) != b"null":
-                        fields[name] = data
-                        kinds.add(kind_of(data))
-                        if data == b"NaN":
-                            self._with_nan.add(name)
-            parts = None
-            if record.headers and self.takes_parts:
-                parts = further_parts(record.headers) or None
-                self._has_parts |= parts is not None
-            own = record.topic, as_text(shown_key(record.key)), record.timestamp, record.partition, record.offset
-            rows.append((own, fields, parts))
+        listed = list(records)
+        rows = [fields_of(record, self._schema_of(record.topic), flatten=self._flatten) for record in listed]
+        if not self._is_chosen:
+            self._kinds |= {name: set() for name in field_names(rows) if name not in self._kinds}
         if len(self._kinds) > COLUMNS_MAX:
             raise TooManyColumns(
                 f"the records have more than {COLUMNS_MAX:,} different fields; choose some with --field"
             )
-        self._spool.write(pickle.dumps(rows))
-        self._pieces += 1
+        size = self._group_size()
+        for at in range(0, len(rows), size):
+            self._keep(self._block_of(listed[at : at + size], rows[at : at + size]))
         return b""
+
+    def _group_size(self) -> int:
+        return max(1, GROUP_CELLS // (len(OWN_COLUMNS) + len(self._kinds)))
+
+    def _block_of(self, records: Sequence[Record], rows: Sequence[RawFields]) -> _Block:
+        own: list[list[Any]] = [
+            [record.topic for record in records],
+            map_distinct(key_cell, [record.key for record in records]),
+            [record.timestamp for record in records],
+            [record.partition for record in records],
+            [record.offset for record in records],
+        ]
+        fields = {name: json_column(rows, name) for name in set().union(*rows) if name in self._kinds}
+        return _Block(own, fields, parts_column(records) if self.takes_parts else [None] * len(records))
+
+    def _keep(self, block: _Block) -> None:
+        for name, column in block.fields.items():
+            self._kinds[name] |= kinds_in(column)
+            if b"NaN" in column and b"NaN" in column.split(SEPARATOR):
+                self._with_nan.add(name)
+        self._has_parts |= any(block.parts)
+        self._spool.write(pickle.dumps(block))
+        self._pieces += 1
 
     @property
     def empty_fields(self) -> list[str]:
@@ -149,26 +208,26 @@ class ParquetWriter:
         without_nan = [name for name in schema.names if name not in self._with_nan]
         try:
             with pq.ParquetWriter(unfinished, schema, compression="zstd", write_statistics=without_nan) as writer:
-                for rows in self._groups():
-                    columns: list[Any] = list(zip(*(row[0] for row in rows), strict=True))[self._first_own :]
-                    for name, (_, convert) in types.items():
-                        columns.append([convert(fields[name]) if name in fields else None for _, fields, _ in rows])
+                for group in self._groups():
+                    columns = group.own[self._first_own :]
+                    columns += [group.values(name, convert) for name, (_, convert) in types.items()]
                     if self._has_parts:
-                        columns.append([parts for _, _, parts in rows])
+                        columns.append(group.parts)
                     writer.write_table(pa.table(columns, schema=schema))
             unfinished.replace(self._path)
         finally:
             unfinished.unlink(missing_ok=True)
 
-    def _groups(self) -> Iterator[list[Row]]:
+    def _groups(self) -> Iterator[_Group]:
         self._spool.seek(0)
-        most = max(1, GROUP_CELLS // (len(OWN_COLUMNS) + len(self._kinds)))
-        rows: list[Row] = []
+        size = self._group_size()
+        group = _Group()
         start = 0
         for _ in range(self._pieces):
-            rows += pickle.load(self._spool)  # it has no name, and only this process wrote it
-            while len(rows) >= most or (rows and self._spool.tell() - start > GROUP_BYTES):
-                yield rows[:most]
-                rows, start = rows[most:], self._spool.tell()
-        if rows:
-            yield rows
+            group.add(pickle.load(self._spool))  # it has no name, and only this process wrote it
+            while len(group) >= size or (group and self._spool.tell() - start > GROUP_BYTES):
+                rest = group.cut(size)
+                yield group
+                group, start = rest, self._spool.tell()
+        if group:
+            yield group

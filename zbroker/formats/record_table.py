@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
 
 import msgspec
@@ -9,6 +10,9 @@ import msgspec
 from zbroker.client.records import Record
 from zbroker.formats import record_json
 from zbroker.formats.record_json import VALUE, RawFields
+from zbroker.formats.row_versions import shown_key
+from zbroker.formats.rows import DIGITS_AS_ZEROS
+from zbroker.formats.table_columns import NULL, SEPARATOR
 from zbroker.formats.values import MESSAGEPACK_MAPS, UNREADABLE, as_json, escaped_text, plain_text, repaired_json
 from zbroker.protocol.messages import TopicSchema
 from zbroker.schemas.fields import ColumnType, column_types, schema_fields
@@ -20,6 +24,7 @@ OWN_COLUMNS = ("_topic", "_key", "_timestamp", "_partition", "_offset")
 EXACT_IN_FLOAT = 2**53
 
 _NOT_FINITE = (b"NaN", b"Infinity", b"-Infinity")
+_MAY_BE_LARGE = re.compile(rb"-?(?:0{16}|[0.]++[eE]\+?000)")
 _text_of = msgspec.json.Decoder(str).decode
 _RESERVED = frozenset((*OWN_COLUMNS, VALUE))
 
@@ -27,6 +32,11 @@ _RESERVED = frozenset((*OWN_COLUMNS, VALUE))
 def as_text(data: bytes | None) -> str | None:
     r"""Returns a key as text. Bytes that are not UTF-8 become `\xNN`."""
     return None if data is None else escaped_text(data)
+
+
+def key_cell(key: bytes | None) -> str | None:
+    """Returns what the column `_key` has for a stored key."""
+    return as_text(shown_key(key))
 
 
 def no_schema(_topic: str) -> None:
@@ -90,3 +100,11 @@ def kind_of(raw: bytes) -> str:
     if len(raw) > 20 or not -(2**63) <= (number := int(raw)) < 2**63:
         return "text"
     return "integer" if abs(number) <= EXACT_IN_FLOAT else "long"
+
+
+def kinds_in(column: bytes) -> set[str]:
+    """Returns the results of `kind_of` in a `json_column`. Only a large number's kind depends on its digits."""
+    cells = set(column.translate(DIGITS_AS_ZEROS).split(SEPARATOR))
+    if any(map(_MAY_BE_LARGE.match, cells)):
+        cells = set(column.split(SEPARATOR))
+    return set(map(kind_of, cells - {NULL}))

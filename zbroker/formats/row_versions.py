@@ -62,9 +62,10 @@ def row_in(headers: Headers) -> bytes | None:
     >>> row_in((("zbroker.row", b"7"),)), row_in((("zbroker.row", b"7"), ("zbroker.error", b"no"))), row_in(())
     (b'7', None, None)
     """
-    if not headers:
-        return None
-    named = dict(headers)
+    return _row_in(dict(headers)) if headers else None
+
+
+def _row_in(named: dict[str, bytes | None]) -> bytes | None:
     return None if FAILED_HEADER in named else named.get(ROW_HEADER) or None
 
 
@@ -79,20 +80,19 @@ def replaced_in(headers: Headers) -> list[bytes]:
     >>> replaced_in((("zbroker.row", b"7"), replaces_header([b"5", b"6"]))), replaced_in((replaces_header([b"5"]),))
     ([b'5', b'6'], [])
     """
-    if not is_removable(headers):
-        return []
-    named = dict(headers)[REPLACES_HEADER] or b""
-    return [row for row in named.split(b" ") if row]
+    named = dict(headers)
+    rows = named.get(REPLACES_HEADER)
+    return list(filter(None, rows.split(b" "))) if rows and _row_in(named) else []
 
 
 def is_removable(headers: Headers) -> bool:
     """Returns whether a record with these headers is a row that a later record may remove."""
-    return len(headers) > 1 and REPLACES_HEADER in dict(headers) and row_in(headers) is not None
+    return len(headers) > 1 and REPLACES_HEADER in (named := dict(headers)) and _row_in(named) is not None
 
 
 def is_withdrawal(headers: Headers) -> bool:
     """Returns whether a record with these headers removes its own row, and so shows in no table."""
-    return is_removable(headers) and row_in(headers) in replaced_in(headers)
+    return len(headers) > 1 and row_in(headers) in replaced_in(headers)
 
 
 def without_row(headers: Headers) -> Headers:
@@ -104,7 +104,7 @@ def without_row(headers: Headers) -> Headers:
 
 def has_rows(records: Iterable[Record]) -> bool:
     """Returns whether any record is a version of a row."""
-    return any(record.headers and row_in(record.headers) for record in records)
+    return any(row_in(record.headers) for record in records if record.headers)
 
 
 def has_removable_rows(records: Iterable[Record]) -> bool:
@@ -124,7 +124,7 @@ def shown_key(key: bytes | None) -> bytes | None:
 
 def kind_in(headers: Headers) -> bytes | None:
     """Returns the kind of table to which a record with these headers belongs, or None."""
-    return dict(headers).get(TABLE_HEADER) if len(headers) > 1 and row_in(headers) else None
+    return named.get(TABLE_HEADER) if len(headers) > 1 and _row_in(named := dict(headers)) else None
 
 
 def has_table_rows(records: Iterable[Record]) -> bool:
@@ -273,6 +273,8 @@ class NewestVersions:
 
 def newest_versions(records: Sequence[Record]) -> list[Record]:
     """Returns records without the replaced versions of rows, and without the rows that were removed."""
+    if not has_rows(records):
+        return list(records)
     versions = NewestVersions(TableKeys(records))
     versions.add(records)
     return versions.select(records)

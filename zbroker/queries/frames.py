@@ -7,6 +7,7 @@ import importlib
 import re
 from collections import Counter
 from collections.abc import Iterable, Mapping
+from functools import cache
 from typing import Any
 
 import msgspec
@@ -15,10 +16,11 @@ from zbroker.client.consumer.consumer import BaseConsumer, Consumer, has_end, sc
 from zbroker.client.python_values import from_model, is_model
 from zbroker.client.records import Record
 from zbroker.errors import InvalidRequest
-from zbroker.formats.message_parts import frames_column, further_parts
+from zbroker.formats.message_parts import frames_column, parts_column
 from zbroker.formats.record_json import VALUE, rename_reserved
 from zbroker.formats.record_table import EXACT_IN_FLOAT, OWN_COLUMNS, SchemaOf, as_text, no_schema
 from zbroker.formats.row_versions import NULL_KEY, newest_versions
+from zbroker.formats.table_columns import field_names, map_distinct
 from zbroker.formats.values import MESSAGEPACK_MAPS, decode, decode_leniently, escaped_text, is_protobuf
 from zbroker.protocol.messages import TopicSchema
 
@@ -53,24 +55,22 @@ def to_pandas(records: Iterable[Record]) -> Any:
     schema_of: SchemaOf = no_schema
     if isinstance(records, BaseConsumer):
         _check_consumer(records)
-        schema_of = schema_lookup(records)
+        schema_of = cache(schema_lookup(records))
     listed = newest_versions(list(records))
-    own = pandas.DataFrame(
-        {
-            "_topic": [record.topic for record in listed],
-            "_key": [_key_of(record) for record in listed],
-            "_timestamp": pandas.Series([record.timestamp for record in listed], dtype="datetime64[ms, UTC]"),
-            "_partition": pandas.Series([record.partition for record in listed], dtype="int32"),
-            "_offset": pandas.Series([record.offset for record in listed], dtype="int64"),
-        }
-    )
-    if own["_topic"].nunique() < 2:
-        del own["_topic"]
-    rows = [rename_reserved(_fields(record, schema_of), _RESERVED) for record in listed]
-    _keep_binary_topics(listed, rows)
-    names = dict.fromkeys(name for row in rows for name in row)
+    own = _own_columns(pandas, listed)
+    rows = [
+        _stored_fields(record.value, schema_of(record.topic))
+        if isinstance(record.value, bytes)
+        else _deserialized_fields(record.value)
+        for record in listed
+    ]
+    names = field_names(rows)
+    if VALUE in names or not _RESERVED.isdisjoint(names):
+        rows = [rename_reserved(row, _RESERVED) for row in rows]
+        _keep_binary_topics(listed, rows)
+        names = field_names(rows)
     columns = {name: _column(pandas, [row.get(name) for row in rows]) for name in names}
-    parts = [further_parts(record.headers) or None for record in listed]
+    parts = parts_column(listed)
     if any(parts):
         columns[frames_column(names)] = pandas.Series(parts, dtype=object)
     return pandas.concat([own, pandas.DataFrame(columns, index=own.index)], axis="columns")
@@ -83,18 +83,34 @@ def _check_consumer(consumer: BaseConsumer) -> None:
         raise InvalidRequest("to_pandas cannot wait for an AsyncConsumer; pass [record async for record in consumer]")
 
 
-def _key_of(record: Record) -> Any:
-    key = as_text(record.key) if isinstance(record.key, bytes) else record.key
-    return None if key == NULL_KEY.decode() else key
+def _own_columns(pandas: Any, records: list[Record]) -> Any:
+    keys = [record.key for record in records]
+    are_stored = set(map(type, keys)) <= {bytes, type(None)}  # a deserializer's keys may be lists, or 1 and True
+    times = _array([record.timestamp for record in records], "int64")
+    columns = {
+        "_key": map_distinct(_key_cell, keys) if are_stored else list(map(_key_cell, keys)),
+        "_timestamp": pandas.Series(times, dtype="datetime64[ms, UTC]"),
+        "_partition": _array([record.partition for record in records], "int32"),
+        "_offset": _array([record.offset for record in records], "int64"),
+    }
+    topics = [record.topic for record in records]
+    return pandas.DataFrame({"_topic": topics, **columns} if len(set(topics)) > 1 else columns)
 
 
-def _fields(record: Record, schema_of: SchemaOf) -> dict[str, Any]:
-    """Returns the fields of a record's bytes, or of what a deserializer has made of them."""
-    value = record.value
+def _array(cells: list[Any], dtype: str) -> Any:
+    """Returns cells as a numpy array, which spares pandas a slow look at each cell."""
+    return importlib.import_module("numpy").fromiter(cells, dtype, len(cells))
+
+
+def _key_cell(key: Any) -> Any:
+    cell = as_text(key) if isinstance(key, bytes) else key
+    return None if cell == NULL_KEY.decode() else cell
+
+
+def _deserialized_fields(value: Any) -> dict[str, Any]:
+    """Returns the fields of what a deserializer has made of a value. A tombstone has none."""
     if value is None:
         return {}
-    if isinstance(value, bytes):
-        return _stored_fields(value, schema_of(record.topic))
     if is_model(type(value)):
         value = from_model(value, "python")
     elif isinstance(value, msgspec.Struct):
@@ -141,5 +157,6 @@ def _keep_binary_topics(records: list[Record], rows: list[dict[str, Any]]) -> No
 
 def _column(pandas: Any, cells: list[Any]) -> Any:
     """Returns a column. Beside a missing value, pandas would make floats of integers, and so round large ones."""
-    is_large = any(type(cell) is int and abs(cell) > EXACT_IN_FLOAT for cell in cells)
-    return pandas.Series(cells, dtype=object if is_large and set(map(type, cells)) != {int} else None)
+    types = set(map(type, cells))
+    may_round = types > {int} and any(abs(cell) > EXACT_IN_FLOAT for cell in cells if type(cell) is int)
+    return pandas.Series(cells, dtype=object if may_round else None)

@@ -1,0 +1,33 @@
+"""The columns of a block of records. Exports work by column, since Python is slow to visit each cell. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
+from itertools import chain
+from typing import TypeVar
+
+from zbroker.formats.record_json import RawFields
+
+T = TypeVar("T")
+Cell = TypeVar("Cell", bound=Hashable)
+
+NULL = b"null"
+SEPARATOR = b"\0"
+"""JSON never contains this byte, not even in a string."""
+
+
+def field_names(rows: Iterable[Mapping[str, object]]) -> dict[str, None]:
+    """Returns the names of the rows' fields, in the order of their first appearance."""
+    return dict.fromkeys(chain.from_iterable(rows))
+
+
+def json_column(rows: Iterable[RawFields], name: str) -> bytes:
+    """Returns a field's JSON in each row, joined by `SEPARATOR`. A row without the field has `NULL`."""
+    return SEPARATOR.join([row.get(name, NULL) for row in rows])
+
+
+def map_distinct(function: Callable[[Cell], T], cells: Sequence[Cell]) -> list[T]:
+    """Returns a function's result for each cell, with one call for all equal cells."""
+    distinct = set(cells)
+    results = dict(zip(distinct, map(function, distinct), strict=True))
+    return [results[cell] for cell in cells]
