@@ -6,13 +6,15 @@ import itertools
 import random
 from contextlib import closing
 
+import pandas as pd
 import pyarrow.parquet as pq
 import pytest
 
-from zbroker import Record
+from zbroker import Record, to_pandas
 from zbroker.formats import csv_output, parquet_output
 from zbroker.formats.record_table import kind_of, kinds_in
 from zbroker.formats.table_columns import SEPARATOR
+from zbroker.queries import frames
 
 WHOLE = [b"%d" % (sign * (2**bits + step)) for bits in (0, 49, 53, 63, 70) for step in (-1, 0, 1) for sign in (1, -1)]
 FRACTIONS = [*b"1.0 1.10 1e99 1e308 2E+308 -1.5e0400 1e-400 NaN -Infinity".split(), b"9" * 400 + b".5e-01"]
@@ -86,3 +88,20 @@ def test_times_up_to_the_ends_of_the_calendar():
     }
     _, *lines = as_csv([[Record("t", 0, 0, time, None, None, ()) for time in times]]).decode().splitlines()
     assert [line.split(",")[2] for line in lines] == list(times.values())
+
+
+def test_a_frame_has_the_types_that_pandas_would_choose():
+    large = [[2**63 - 1, -(2**63)], [2**63, 1], [2**63, -1], [2**64, 1]]
+    for cells in [*large, *itertools.product([True, 1, 1.0, float("nan"), "1", None], repeat=2)]:
+        frame = to_pandas([Record("t", 0, 0, 0, None, {"a": cell}, ()) for cell in cells])
+        pd.testing.assert_series_equal(frame["a"], pd.Series(cells, name="a"), check_exact=True)
+
+
+def test_a_frame_is_the_same_whether_its_values_are_decoded_together_or_one_by_one(monkeypatch):
+    odd = [b'{"_key":1,"_value":2}', b' {"a":1,"a":2}\n', b"{}", b"[{}]", '{"a":"from a deserializer"}']
+    for value in [*(b'{"a":%b}' % cell for cell in CELLS), *DAMAGED, *odd]:
+        records = [Record("t", 0, 0, 0, None, one, ()) for one in (b'{"a":1}', value)]
+        together = to_pandas(records)
+        with monkeypatch.context() as patch:
+            patch.setattr(frames, "decode_objects", lambda *_: None)
+            pd.testing.assert_frame_equal(together, to_pandas(records), check_exact=True)

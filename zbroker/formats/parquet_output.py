@@ -9,9 +9,9 @@ from __future__ import annotations
 import os
 import pickle
 import tempfile
+from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from functools import cache
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -20,7 +20,6 @@ import pyarrow.parquet as pq
 
 from zbroker.client.records import Record
 from zbroker.formats.message_parts import FRAMES, frames_column, parts_column
-from zbroker.formats.record_json import RawFields
 from zbroker.formats.record_table import (
     OWN_COLUMNS,
     SchemaOf,
@@ -31,7 +30,7 @@ from zbroker.formats.record_table import (
     schema_types,
     text_of,
 )
-from zbroker.formats.table_columns import NULL, SEPARATOR, field_names, json_column, map_distinct
+from zbroker.formats.table_columns import NULL, SEPARATOR, map_distinct, sparse_columns
 from zbroker.protocol.messages import TopicSchema
 
 GROUP_CELLS, GROUP_BYTES = 250_000, 16 << 20
@@ -44,53 +43,69 @@ _KIND_IN_SCHEMA |= {"time": "text", "date": "text"}
 
 
 class _Block(NamedTuple):
-    """Some records: their own columns, the `json_column` of each field that they have, and their further parts."""
+    """Some records: their own columns, their fields as `sparse_columns` has them, and their further parts."""
 
     own: list[list[Any]]
-    fields: dict[str, bytes]
+    fields: dict[str, tuple[list[int], bytes]]
     parts: list[list[bytes] | None]
 
 
-class _Group:
-    """The cells of a row group. A field's column ends with the last block that has the field."""
+class _Unwritten:
+    """The rows that are back from the temporary file, and in no row group yet."""
 
-    def __init__(self) -> None:
-        self.own: list[list[Any]] = [[] for _ in OWN_COLUMNS]
-        self.fields: dict[str, list[bytes]] = {}
-        self.parts: list[list[bytes] | None] = []
+    def __init__(self, types: dict[str, tuple[Any, Any]]) -> None:
+        self._types = types
+        self._first = 0
+        self._own: list[list[Any]] = [[] for _ in OWN_COLUMNS]
+        self._fields: dict[str, tuple[list[int], list[Any]]] = {name: ([], []) for name in types}
+        self._parts: list[list[bytes] | None] = []
 
     def __len__(self) -> int:
-        return len(self.parts)
+        return len(self._parts)
 
     def add(self, block: _Block) -> None:
-        for cells, more in zip(self.own, block.own, strict=True):
+        start = self._first + len(self)
+        for cells, more in zip(self._own, block.own, strict=True):
             cells.extend(more)
-        for name, column in block.fields.items():
-            self._padded(name).extend(column.split(SEPARATOR))
-        self.parts += block.parts
+        for name, (more_numbers, column) in block.fields.items():
+            if name in self._types:
+                numbers, values = self._fields[name]
+                numbers += [start + number for number in more_numbers]
+                values += _converted(column, self._types[name][1])
+        self._parts += block.parts
 
-    def cut(self, size: int) -> _Group:
-        """Keeps so many rows, and returns the others."""
-        rest = _Group()
-        rest.own = [cells[size:] for cells in self.own]
-        rest.fields = {name: cells[size:] for name, cells in self.fields.items() if len(cells) > size}
-        rest.parts = self.parts[size:]
-        for cells in (*self.own, *self.fields.values(), self.parts):
-            del cells[size:]
-        return rest
+    def take(self, count: int) -> list[Any]:
+        """Removes the first rows, and returns their own columns, those of the fields, and that of the parts."""
+        own = [_take(cells, count) for cells in self._own]
+        fields = [self._take_field(name, count) for name in self._types]
+        self._first += count
+        return [*own, *fields, _take(self._parts, count)]
 
-    def values(self, name: str, convert: Callable[[bytes], Any]) -> list[Any]:
-        """Returns a field's value in each row."""
-        if name not in self.fields:
-            return [None] * len(self)
-        if convert is text_of:  # it is slow, and texts repeat
-            convert = cache(convert)
-        return [None if cell == NULL else convert(cell) for cell in self._padded(name)]
-
-    def _padded(self, name: str) -> list[bytes]:
-        cells = self.fields.setdefault(name, [])
-        cells += [NULL] * (len(self) - len(cells))
+    def _take_field(self, name: str, count: int) -> Any:
+        numbers, values = self._fields[name]
+        present = bisect_left(numbers, self._first + count)
+        if not present:
+            return pa.nulls(count, self._types[name][0])
+        numbers, values = _take(numbers, present), _take(values, present)
+        if present == count:
+            return values
+        cells = [None] * count
+        for number, value in zip(numbers, values, strict=True):
+            cells[number - self._first] = value
         return cells
+
+
+def _take(cells: list[Any], count: int) -> list[Any]:
+    taken = cells[:count]
+    del cells[:count]
+    return taken
+
+
+def _converted(column: bytes, convert: Callable[[bytes], Any]) -> list[Any]:
+    cells = column.split(SEPARATOR)
+    if convert is text_of or NULL in column:  # these repeat, while numbers seldom do
+        return map_distinct(lambda cell: None if cell == NULL else convert(cell), cells)
+    return list(map(convert, cells))
 
 
 class TooManyColumns(ValueError):
@@ -146,23 +161,21 @@ class ParquetWriter:
 
     def __call__(self, records: Iterable[Record]) -> bytes:
         """Keeps records. There is nothing for standard output."""
-        listed = list(records)
-        rows = [fields_of(record, self._schema_of(record.topic), flatten=self._flatten) for record in listed]
-        if not self._is_chosen:
-            self._kinds |= {name: set() for name in field_names(rows) if name not in self._kinds}
+        block = self._block_of(list(records))
+        for name, (_, column) in block.fields.items():
+            self._kinds.setdefault(name, set()).update(kinds_in(column))
+            if b"NaN" in column and b"NaN" in column.split(SEPARATOR):
+                self._with_nan.add(name)
         if len(self._kinds) > COLUMNS_MAX:
             raise TooManyColumns(
                 f"the records have more than {COLUMNS_MAX:,} different fields; choose some with --field"
             )
-        size = self._group_size()
-        for at in range(0, len(rows), size):
-            self._keep(self._block_of(listed[at : at + size], rows[at : at + size]))
+        self._has_parts |= any(block.parts)
+        self._spool.write(pickle.dumps(block))
+        self._pieces += 1
         return b""
 
-    def _group_size(self) -> int:
-        return max(1, GROUP_CELLS // (len(OWN_COLUMNS) + len(self._kinds)))
-
-    def _block_of(self, records: Sequence[Record], rows: Sequence[RawFields]) -> _Block:
+    def _block_of(self, records: Sequence[Record]) -> _Block:
         own: list[list[Any]] = [
             [record.topic for record in records],
             map_distinct(key_cell, [record.key for record in records]),
@@ -170,17 +183,11 @@ class ParquetWriter:
             [record.partition for record in records],
             [record.offset for record in records],
         ]
-        fields = {name: json_column(rows, name) for name in set().union(*rows) if name in self._kinds}
+        rows = (fields_of(record, self._schema_of(record.topic), flatten=self._flatten) for record in records)
+        if self._is_chosen:
+            rows = ({name: raw for name, raw in row.items() if name in self._kinds} for row in rows)
+        fields = sparse_columns(rows)
         return _Block(own, fields, parts_column(records) if self.takes_parts else [None] * len(records))
-
-    def _keep(self, block: _Block) -> None:
-        for name, column in block.fields.items():
-            self._kinds[name] |= kinds_in(column)
-            if b"NaN" in column and b"NaN" in column.split(SEPARATOR):
-                self._with_nan.add(name)
-        self._has_parts |= any(block.parts)
-        self._spool.write(pickle.dumps(block))
-        self._pieces += 1
 
     @property
     def empty_fields(self) -> list[str]:
@@ -208,26 +215,22 @@ class ParquetWriter:
         without_nan = [name for name in schema.names if name not in self._with_nan]
         try:
             with pq.ParquetWriter(unfinished, schema, compression="zstd", write_statistics=without_nan) as writer:
-                for group in self._groups():
-                    columns = group.own[self._first_own :]
-                    columns += [group.values(name, convert) for name, (_, convert) in types.items()]
-                    if self._has_parts:
-                        columns.append(group.parts)
-                    writer.write_table(pa.table(columns, schema=schema))
+                for columns in self._groups(types):
+                    chosen = columns[self._first_own : None if self._has_parts else -1]
+                    writer.write_table(pa.table(chosen, schema=schema))
             unfinished.replace(self._path)
         finally:
             unfinished.unlink(missing_ok=True)
 
-    def _groups(self) -> Iterator[_Group]:
+    def _groups(self, types: dict[str, tuple[Any, Any]]) -> Iterator[list[Any]]:
         self._spool.seek(0)
-        size = self._group_size()
-        group = _Group()
+        most = max(1, GROUP_CELLS // (len(OWN_COLUMNS) + len(self._kinds)))
+        rows = _Unwritten(types)
         start = 0
         for _ in range(self._pieces):
-            group.add(pickle.load(self._spool))  # it has no name, and only this process wrote it
-            while len(group) >= size or (group and self._spool.tell() - start > GROUP_BYTES):
-                rest = group.cut(size)
-                yield group
-                group, start = rest, self._spool.tell()
-        if group:
-            yield group
+            rows.add(pickle.load(self._spool))  # it has no name, and only this process wrote it
+            while len(rows) >= most or (rows and self._spool.tell() - start > GROUP_BYTES):
+                yield rows.take(min(most, len(rows)))
+                start = self._spool.tell()
+        if rows:
+            yield rows.take(len(rows))

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from itertools import chain
 from typing import TypeVar
+
+import msgspec
 
 from zbroker.formats.record_json import RawFields
 
@@ -24,6 +27,15 @@ def field_names(rows: Iterable[Mapping[str, object]]) -> dict[str, None]:
 def json_column(rows: Iterable[RawFields], name: str) -> bytes:
     """Returns a field's JSON in each row, joined by `SEPARATOR`. A row without the field has `NULL`."""
     return SEPARATOR.join([row.get(name, NULL) for row in rows])
+
+
+def sparse_columns(rows: Iterable[RawFields]) -> dict[str, tuple[list[int], bytes]]:
+    """Returns for each field the numbers of the rows that have it, and the `json_column` of only those rows."""
+    columns: defaultdict[str, dict[int, msgspec.Raw]] = defaultdict(dict)
+    for number, row in enumerate(rows):
+        for name, raw in row.items():
+            columns[name][number] = raw
+    return {name: (list(cells), SEPARATOR.join(cells.values())) for name, cells in columns.items()}
 
 
 def map_distinct(function: Callable[[Cell], T], cells: Sequence[Cell]) -> list[T]:

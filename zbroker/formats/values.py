@@ -49,6 +49,7 @@ _STRING_OR_NOT_FINITE = re.compile(
 )
 _BINARY_INTEGER = re.compile(rb"[^\0]\0+|(?=.{4}\Z|.{8}\Z)[-0-9\s]+\0\0+", re.DOTALL)
 _decode_json = msgspec.json.Decoder().decode
+_decode_object = msgspec.json.Decoder(dict).decode
 _skip_json = msgspec.json.Decoder(msgspec.Raw).decode
 _decode_msgpack = msgspec.msgpack.Decoder().decode
 _skip_msgpack = msgspec.msgpack.Decoder(msgspec.Raw).decode
@@ -178,6 +179,16 @@ def decode(value: bytes, schema: TopicSchema | None = None) -> Any:
         return _with_json_types(found)
     except RecursionError:
         raise ValueError("the value is nested too deeply") from None
+
+
+def decode_objects(values: Iterable[bytes], schemas: Iterable[TopicSchema | None]) -> list[dict[str, Any]] | None:
+    """Returns the results of `decode` in less time, or None unless all values are objects in standard JSON."""
+    if any(schema is not None and schema.encoding != "json" for schema in schemas):
+        return None
+    try:
+        return list(map(_decode_object, values))
+    except UNREADABLE:
+        return None
 
 
 def decode_leniently(

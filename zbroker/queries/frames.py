@@ -7,7 +7,7 @@ import importlib
 import re
 from collections import Counter
 from collections.abc import Iterable, Mapping
-from functools import cache
+from contextlib import suppress
 from typing import Any
 
 import msgspec
@@ -21,10 +21,12 @@ from zbroker.formats.record_json import VALUE, rename_reserved
 from zbroker.formats.record_table import EXACT_IN_FLOAT, OWN_COLUMNS, SchemaOf, as_text, no_schema
 from zbroker.formats.row_versions import NULL_KEY, newest_versions
 from zbroker.formats.table_columns import field_names, map_distinct
-from zbroker.formats.values import MESSAGEPACK_MAPS, decode, decode_leniently, escaped_text, is_protobuf
+from zbroker.formats.values import MESSAGEPACK_MAPS, decode, decode_leniently, decode_objects, escaped_text, is_protobuf
 from zbroker.protocol.messages import TopicSchema
 
 _RESERVED = frozenset(OWN_COLUMNS)
+_DTYPES = {bool: "bool", int: "int64", float: "float64"}
+"""What pandas would choose for a column with only this type."""
 _CONTROL = re.compile(rb"[\x00-\x01\x04-\x08\x0e-\x1a]")
 """Control characters, except those with which instruments frame and format their text."""
 
@@ -55,15 +57,10 @@ def to_pandas(records: Iterable[Record]) -> Any:
     schema_of: SchemaOf = no_schema
     if isinstance(records, BaseConsumer):
         _check_consumer(records)
-        schema_of = cache(schema_lookup(records))
+        schema_of = schema_lookup(records)
     listed = newest_versions(list(records))
     own = _own_columns(pandas, listed)
-    rows = [
-        _stored_fields(record.value, schema_of(record.topic))
-        if isinstance(record.value, bytes)
-        else _deserialized_fields(record.value)
-        for record in listed
-    ]
+    rows = _rows(listed, schema_of)
     names = field_names(rows)
     if VALUE in names or not _RESERVED.isdisjoint(names):
         rows = [rename_reserved(row, _RESERVED) for row in rows]
@@ -105,6 +102,18 @@ def _array(cells: list[Any], dtype: str) -> Any:
 def _key_cell(key: Any) -> Any:
     cell = as_text(key) if isinstance(key, bytes) else key
     return None if cell == NULL_KEY.decode() else cell
+
+
+def _rows(records: list[Record], schema_of: SchemaOf) -> list[dict[str, Any]]:
+    """Returns the fields of each record."""
+    values = [record.value for record in records]
+    schemas = {topic: schema_of(topic) for topic in {record.topic for record in records}}
+    if set(map(type, values)) == {bytes} and (rows := decode_objects(values, schemas.values())):
+        return rows
+    return [
+        _stored_fields(value, schemas[record.topic]) if isinstance(value, bytes) else _deserialized_fields(value)
+        for record, value in zip(records, values, strict=True)
+    ]
 
 
 def _deserialized_fields(value: Any) -> dict[str, Any]:
@@ -157,6 +166,8 @@ def _keep_binary_topics(records: list[Record], rows: list[dict[str, Any]]) -> No
 
 def _column(pandas: Any, cells: list[Any]) -> Any:
     """Returns a column. Beside a missing value, pandas would make floats of integers, and so round large ones."""
-    types = set(map(type, cells))
-    may_round = types > {int} and any(abs(cell) > EXACT_IN_FLOAT for cell in cells if type(cell) is int)
-    return pandas.Series(cells, dtype=object if may_round else None)
+    if (dtype := _DTYPES.get(type(cells[0]))) and len(set(map(type, cells))) == 1:
+        with suppress(OverflowError):
+            return pandas.Series(_array(cells, dtype))
+    is_large = any(abs(cell) > EXACT_IN_FLOAT for cell in cells if type(cell) is int)
+    return pandas.Series(cells, dtype=object if is_large and set(map(type, cells)) != {int} else None)
