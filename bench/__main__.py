@@ -132,7 +132,7 @@ def arguments(argv: Sequence[str] | None) -> argparse.Namespace:
     )
     parser.add_argument("--clients", choices=["all"], help="of peers; otherwise only the winner of a short trial")
     parser.add_argument("--new-trials", action="store_true", help="hold them even if the published ones still apply")
-    parser.add_argument("--against", type=Path, metavar="CHECKOUT", help="its nodes take turns too, in `fleet`")
+    parser.add_argument("--against", type=Path, metavar="CHECKOUT", help="its nodes and clients take turns too")
     parser.add_argument("--read-all", action="store_true", help="check every record, not only the last million")
     parser.add_argument("--keys", action="store_true", help=keys.HELP)
     parser.add_argument("--json", type=Path, help="where every value goes")

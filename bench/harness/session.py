@@ -20,7 +20,7 @@ from typing import Any
 from bench.harness.results import Results, best
 from bench.harness.worker import Worker, ring_file
 from bench.peers import known
-from bench.peers.base import Client, Deployment, RunningServers, System, Unsupported, wait_until_quiet
+from bench.peers.base import ZBROKERS, Client, Deployment, RunningServers, System, Unsupported, wait_until_quiet
 
 Figures = Mapping[str, float]
 RING = 4096
@@ -143,7 +143,7 @@ class Environment:
     @property
     def checking_consumer(self) -> Client:
         """The client that reads everything back."""
-        found = known()[self.system.name].clients
+        found = known().get(self.system.name, self.system).clients
         return next(client for client in found if "consume" in client.actions)
 
 
@@ -226,7 +226,7 @@ class Session:
             self.results.skip(system.name, case.scenario, case.name, case.skipped[system.name])
             return
         clients = [client for client in system.clients if case.action in client.actions]
-        if len(clients) > 1 and system.name != "zbroker" and not self.plan.all_clients:
+        if len(clients) > 1 and system.name not in ZBROKERS and not self.plan.all_clients:
             clients = self._best_of(clients, environment, case)
         for client in clients:
             for metric, value in self._measure(f"run {run + 1}", environment, case, client, case.measure).items():

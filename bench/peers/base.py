@@ -21,6 +21,8 @@ from typing import Any, Protocol
 from bench.harness.worker import BenchError, Worker, die_with_parent
 
 FSYNC = ("never", "interval", "always")
+ZBROKERS = ("zbroker", "checkout")
+"""The names of zbroker itself, and of the checkout that `--against` compares it with."""
 
 
 class Unsupported(Exception):

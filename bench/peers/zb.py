@@ -2,13 +2,19 @@
 
 from __future__ import annotations
 
-import contextlib
+import atexit
 import importlib.metadata
+import os
+import shutil
 import subprocess
 import sys
 import tempfile
 import time
+from collections.abc import Mapping
+from dataclasses import replace
 from pathlib import Path
+from typing import Any
+from unittest.mock import patch
 
 import zbroker
 from bench.harness import keys
@@ -34,6 +40,9 @@ class ZBroker:
 
     name = "zbroker"
     title = "zbroker"
+    root = ROOT
+    env: Mapping[str, str] = {"PYTHONPATH": str(ROOT)}
+    """The variables with which a Python process imports this zbroker."""
     by_topic: frozenset[str] = frozenset(FSYNC)
     clients: tuple[Client, ...] = (
         devices("zbroker"),
@@ -67,7 +76,7 @@ class ZBroker:
 
     def start(self, folder: Path, deployment: Deployment, *, wait: bool = True) -> ZBrokerServers:
         """Nodes with everything else at its default."""
-        return ZBrokerServers(folder, deployment, wait)
+        return ZBrokerServers(folder, deployment, wait, self.env)
 
     def footprint(self) -> dict[str, float]:
         """A fresh environment with the package in it; what an empty one has is not counted."""
@@ -75,7 +84,7 @@ class ZBroker:
             subprocess.run([sys.executable, "-m", "venv", folder], check=True)
             empty = _size(Path(folder))
             start = time.monotonic()
-            subprocess.run([f"{folder}/bin/pip", "install", "-q", str(ROOT)], check=True, capture_output=True)
+            subprocess.run([f"{folder}/bin/pip", "install", "-q", self.root], check=True, capture_output=True)
             took = time.monotonic() - start
             return {
                 "install_mib": round((_size(Path(folder)) - empty) / (1 << 20), 1),
@@ -84,24 +93,25 @@ class ZBroker:
 
 
 class Checkout(ZBroker):
-    """The nodes of another checkout, on this Python and these libraries. Only the fleet needs none of its clients."""
+    """The nodes and clients of another checkout, on this Python and with these libraries and load generators."""
 
     name = "checkout"
-    clients = (devices("zbroker"),)
 
     def __init__(self, root: Path) -> None:
         if not (root / "zbroker" / "__main__.py").exists():
             raise SystemExit(f"{root} is no checkout of zbroker")
-        self._root = root
+        self.root = root
         self.title = f"zbroker in {root}"
+        # With the whole checkout on the path, its `bench` would hide these load generators.
+        packages = tempfile.mkdtemp(prefix="bench-checkout-")
+        atexit.register(shutil.rmtree, packages, ignore_errors=True)
+        Path(packages, "zbroker").symlink_to(root / "zbroker")
+        self.env = {"PYTHONPATH": f"{packages}{os.pathsep}{ROOT}", "PYTHONSAFEPATH": "1"}
+        self.clients = tuple(replace(client, env=self.env) for client in self.clients)
 
     def version(self) -> str:
         """Its commit."""
-        return commit(self._root) or "changed files"
-
-    def start(self, folder: Path, deployment: Deployment, *, wait: bool = True) -> ZBrokerServers:
-        """Nodes with everything else at its default."""
-        return ZBrokerServers(folder, deployment, wait, root=self._root)
+        return commit(self.root) or "changed files"
 
 
 def _size(folder: Path) -> int:
@@ -112,23 +122,20 @@ class ZBrokerServers(Servers):
     """One node or several."""
 
     def __init__(
-        self, folder: Path, deployment: Deployment, wait: bool, kafka: dict[str, str] | None = None, root: Path = ROOT
+        self, folder: Path, deployment: Deployment, wait: bool, env: Mapping[str, str] = ZBroker.env, **options: Any
     ) -> None:
         super().__init__(folder, deployment)
-        self._cluster = ClusterProcesses(folder, deployment.nodes, kafka=kafka)
+        self._cluster = ClusterProcesses(folder, deployment.nodes, **options)
         self.servers = self._cluster.servers
         self.addresses = [node.servers for node in self._cluster.nodes.values()]
         self._wait = wait
-        self._root = root
+        self._env = env
 
     def __enter__(self) -> ZBrokerServers:
+        self.start_again()
         if self._wait:
-            with contextlib.chdir(self._root):  # `python -m zbroker` runs the package that it finds there
-                self._cluster.start()
+            self._cluster.start()
             keys.become_user(self._cluster)
-        else:
-            for node in self._cluster.nodes.values():
-                node.spawn()
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -175,5 +182,6 @@ class ZBrokerServers(Servers):
 
     def start_again(self) -> None:
         """Starts every node on its data, and does not wait."""
-        for node in self._cluster.nodes.values():
-            node.spawn()
+        with patch.dict(os.environ, self._env):
+            for node in self._cluster.nodes.values():
+                node.spawn()

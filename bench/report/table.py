@@ -28,5 +28,6 @@ def _against(results: Results, row: Row) -> str:
     mine = results.of(row.scenario, row.case, row.metric, "zbroker")
     if row.system == "zbroker" or not mine:
         return ""
-    found = ratio(best(mine), row)
+    same_client = [own for own in mine if own.client == row.client]
+    found = ratio(best(same_client or mine), row)
     return "" if found is None else f"{found:.2f} x"

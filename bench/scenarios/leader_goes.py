@@ -12,7 +12,7 @@ import time
 
 from bench.harness.session import Case, Environment, Figures, Plan
 from bench.harness.worker import BenchError
-from bench.peers.base import Client, Deployment
+from bench.peers.base import ZBROKERS, Client, Deployment
 
 BEFORE_S = 2.0
 """Seconds for which records are acknowledged before the fault."""
@@ -24,7 +24,7 @@ def case(way: str) -> Case:
 
     def measure(environment: Environment, client: Client) -> Figures:
         running, topic = environment.servers, environment.new_name()
-        if environment.system.name == "zbroker":
+        if environment.system.name in ZBROKERS:
             running.deployment = Deployment(3, "always")
         running.create(topic)
         leader = running.leader(topic)

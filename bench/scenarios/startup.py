@@ -37,9 +37,10 @@ def measure(environment: Environment, client: Client) -> Figures:
                 return {"s": (end - start) / 1e9, "MiB": sum(map(resident, running.pids))}
 
 
-def measure_help(environment: Environment, _client: Client) -> Figures:
+def measure_help(environment: Environment, client: Client) -> Figures:
     """Returns the median time of the help, with compiled modules as in an installation."""
     variables = {**os.environ, "PYTHONDONTWRITEBYTECODE": "", "PYTHONPYCACHEPREFIX": str(environment.folder / "pyc")}
+    variables |= client.env
 
     def call() -> float:
         start = time.monotonic()
