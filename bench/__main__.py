@@ -5,6 +5,7 @@
 Without a scenario, it measures what the docs publish. Each run measures every system once, in turn; the table gives
 medians, spread, and how many times better zbroker's best client is. Whoever loses, doubles or reorders a record fails.
 
+The usual jobs with default settings: `python -m bench usual --help`.
 Stream processing has other peers and options: `python -m bench streams --help`.
 Work queues beside nats-py and Dramatiq: `python -m bench queues --help`.
 The MQTT server beside Mosquitto and NATS: `python -m bench mqtt --help`.
@@ -39,6 +40,7 @@ from bench.probes import bridges, gateway, plain, web
 from bench.queues import command as queues
 from bench.report import pages, table
 from bench.streams import command as streams
+from bench.usual import command as usual
 from bench.wear import command as wear
 from zbroker.units import parse_size
 
@@ -48,6 +50,8 @@ def main(argv: Sequence[str] | None = None) -> int:
     argv = sys.argv[1:] if argv is None else list(argv)
     # Nodes that compile themselves at each start are not what users have.
     os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
+    if argv[:1] == ["usual"]:
+        return usual.main(argv[1:])
     if argv[:1] == ["streams"]:
         return streams.main(argv[1:])
     if argv[:1] == ["queues"]:

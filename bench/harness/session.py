@@ -171,8 +171,8 @@ def _stop(environment: Environment) -> None:
     environment.stack.close()
 
 
-def _deploy(environment: Environment, deployment: Deployment | None) -> None:
-    """Has servers run that can do it; those that run already, where they can."""
+def deploy(environment: Environment, deployment: Deployment | None) -> None:
+    """Starts the servers of a deployment, unless the running servers will do."""
     if deployment is None or _is_reusable(environment, deployment):
         return
     _stop(environment)
@@ -191,6 +191,8 @@ class Session:
     say: Callable[[str], None] = print
     keep: Callable[[], None] = lambda: None
     """Called after every system's turn: what was found until then is not lost."""
+    is_turn_one_case: bool = False
+    """Whether systems take turns at each case, so that the machine's speed drifts less between compared figures."""
 
     def run(self) -> None:
         """Measures everything."""
@@ -200,8 +202,9 @@ class Session:
             cases.sort(key=lambda case: (deployments.index(case.deployment), case.ends_servers))
             with contextlib.ExitStack() as stack:
                 environments = [stack.enter_context(self._environment(system)) for system in self.systems]
-                for run, environment in itertools.product(range(self.plan.runs), environments):
-                    for case in cases:
+                turns = [[case] for case in cases] if self.is_turn_one_case else [cases]
+                for run, turn, environment in itertools.product(range(self.plan.runs), turns, environments):
+                    for case in turn:
                         for number in self._runs_in_turn(run, environment.system, case):
                             self._take_part(number, environment, case)
                     if nodes > 1:  # an idle cluster takes too much of the cores
@@ -251,7 +254,7 @@ class Session:
         start, system = time.monotonic(), environment.system
         where = f"{case.scenario}: {case.name}, {system.title} {client.name}"
         try:
-            _deploy(environment, case.deployment)
+            deploy(environment, case.deployment)
             figures = how(environment, client)
         except Unsupported as reason:
             self.results.skip(system.name, case.scenario, case.name, str(reason))

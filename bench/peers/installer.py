@@ -27,9 +27,9 @@ HOME = Path(os.environ.get("ZBROKER_BENCH_PEERS", Path(__file__).with_name(".ins
 NATS_SERVER = "github.com/nats-io/nats-server/v2@v2.15.2"
 CLIENTS = {
     "kafka": "confluent-kafka==2.16.1 msgspec",
-    "nats": "nats-py==2.16.0",
-    "rabbitmq": "rstream==1.1.1",
-    "redis": "redis[hiredis]==8.1.0",
+    "nats": "nats-py==2.16.0 msgspec",
+    "rabbitmq": "rstream==1.1.1 msgspec",
+    "redis": "redis[hiredis]==8.1.0 msgspec",
     "dramatiq": "dramatiq[redis]==2.2.1 hiredis",
     "quix": "quixstreams==3.28.1",
     "bytewax": "bytewax[kafka]==0.21.1 orjson",

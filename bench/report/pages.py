@@ -16,11 +16,14 @@ from bench.lan import page as lan_page
 from bench.mqtt import page as mqtt_page
 from bench.queues import page as queue_page
 from bench.report import chart, figures, further, losses
-from bench.report.figures import TITLES, Figure, mine, peers, said
-from bench.scenarios import fleet, send
+from bench.report.figures import TITLES, Figure, mine, peers
+from bench.scenarios import fleet
+from bench.usual import cases as usual_cases
+from bench.usual import page as usual_page
 
 RESULTS = ROOT / "bench" / "results"
 PUBLISHED = RESULTS / "published.json"
+USUAL = RESULTS / "usual.json"
 PAGES = (ROOT / "README.md", ROOT / "docs/reference/performance.md", ROOT / "docs/reference/benchmarks.md")
 PICTURES = {theme: ROOT / "docs" / f"comparison-{theme}.svg" for theme in chart.THEMES}
 PART = re.compile(r"(<!-- measured: (\w+) -->\n).*?(<!-- end -->)", re.DOTALL)
@@ -57,31 +60,26 @@ def by_peer(results: Results, figure: Figure, cell: Callable[[Row], str]) -> lis
     return [cells.get(name, "") for name in PEERS]
 
 
-def headline(results: Results) -> str:
-    """Returns the README's figures, each with its settings and beside the best peer's."""
+def headline(_published: Results) -> str:
+    """Returns the README's figures: the main usual jobs, beside the best peers."""
+    results = usual_page.publishable(USUAL)
+    header, *rows = usual_page.beside_best(results, usual_cases.HEADLINE)
+    cores = results.head["machine"]["cores"]
+    return f"With default settings, one node and Python clients, on {cores} shared cores:\n\n" + table(header, rows)
 
-    def beside(figure: Figure) -> str:
-        other = peers(results, figure)[0]
-        return f"{TITLES[other.system]}: {said(other)}"
 
-    sends = further.read(RESULTS / "send.json")
-    (usual,), (confluent,) = (sends.of("send", send.DEFAULT, "records/s", name) for name in ("zbroker", "kafka"))
-    _, in_bulk = mine(results, figures.THROUGHPUT)
-    (gap,), (lone,) = mine(results, figures.FAILOVER), mine(results, figures.MEDIAN)
-    return (
-        f"On {results.head['machine']['cores']} shared cores, with one node unless it says three:\n\n"
-        f"- With default settings, `send` stores **{said(usual)}** records a second, as JSON with a text key and a "
-        f"timestamp (confluent-kafka and Kafka, also with fsync: {said(confluent)}).\n"
-        f"- With `fsync: never` and values of 100 bytes without a key, `send_many` stores **{said(in_bulk)}** "
-        f"records a second ({beside(figures.THROUGHPUT)}).\n"
-        f"- With `fsync: never` and `linger_ms=0`, a lone record reaches its consumer in **{said(lone)}** "
-        f"({beside(figures.MEDIAN)}). By default, a record first waits 5 ms for others, and then for the disk.\n"
-        f"- With three nodes at their defaults and `linger_ms=0`, a producer waits **{said(gap)}** when its "
-        f"leader is killed ({beside(figures.FAILOVER)}).\n\n"
-        "The last three brackets have the best of four other brokers. [Performance](docs/reference/performance.md) has "
-        "the method and every case in which zbroker is slower, and [Benchmarks](docs/reference/benchmarks.md) all "
-        "figures.\n"
-    )
+def usual(_published: Results) -> str:
+    """Returns all usual jobs, beside the best peers."""
+    results = usual_page.publishable(USUAL)
+    header, *rows = usual_page.beside_best(results, usual_cases.CASES)
+    return table(header, rows) + "\n" + usual_page.conditions(results)
+
+
+def usual_medians(_published: Results) -> str:
+    """Returns every system's figures of the usual jobs."""
+    results = usual_page.publishable(USUAL)
+    header, *rows = usual_page.medians(results)
+    return usual_page.conditions(results) + usual_page.versions(results) + "\n" + table(header, rows)
 
 
 def slower(results: Results) -> str:
@@ -177,7 +175,8 @@ def sizing(_published: Results) -> str:
 
 
 WRITERS: dict[str, Callable[[Results], str]] = {
-    **{writer.__name__: writer for writer in (headline, slower, conditions, medians, clients, lan, growth, sizing)},
+    **{writer.__name__: writer for writer in (headline, usual, usual_medians)},
+    **{writer.__name__: writer for writer in (slower, conditions, medians, clients, lan, growth, sizing)},
     "losses": lambda _: table(LOSS_HEADER, losses.rows(RESULTS)),
     "queues": lambda _: queues(RESULTS / "queues.json"),
     "mqtt": lambda _: mqtt(RESULTS / "mqtt.json"),

@@ -18,6 +18,11 @@ def lines(results: Results) -> Iterator[str]:
                 f"{f'{scenario}: {case}':44} {f'{row.system} {row.client}':34} {metric:12} "
                 f"{row.median:>12,.5g} {f'{low:,.5g} to {high:,.5g}':>25} {_against(results, row):>11}"
             )
+    yield from omissions(results)
+
+
+def omissions(results: Results) -> Iterator[str]:
+    """Yields a line for each measurement that was skipped or has failed."""
     for entry in results.skipped:
         yield f"skipped: {entry['system']}, {entry['scenario']}: {entry['case']}: {entry['why']}"
     for entry in results.failed:

@@ -35,9 +35,11 @@ def told_of(topic: str, rate: int, plan: Plan) -> dict[str, Any]:
 
 
 @contextlib.contextmanager
-def running(environment: Environment, client: Client, args: dict[str, Any]) -> Iterator[tuple[Worker, Worker]]:
-    """Consumer and producer at work."""
-    reader = environment.worker(client, "latency_consume", **args)
+def running(
+    environment: Environment, client: Client, args: dict[str, Any], action: str = "latency_consume"
+) -> Iterator[tuple[Worker, Worker]]:
+    """Runs a producer, and the consumer of an action."""
+    reader = environment.worker(client, action, **args)
     writer = environment.worker(client, "latency_produce", **args)
     with run_workers((reader, writer)):
         reader.ready().go()

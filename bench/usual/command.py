@@ -1,0 +1,88 @@
+"""Measures the usual jobs with default settings, beside the peers' Python clients, and checks their results.
+
+The systems take turns at each case. The exit status is 1 if a measurement fails. To judge a change:
+
+    python -m bench usual --peers none --against ../other-checkout --case sensor
+"""
+
+from __future__ import annotations
+
+import argparse
+from collections.abc import Iterator, Sequence
+from functools import partial
+from pathlib import Path
+
+from bench.harness import keys
+from bench.harness.results import Results, head
+from bench.harness.session import Plan, Session
+from bench.peers.zb import Checkout, ZBroker
+from bench.report import table
+from bench.report.figures import number
+from bench.usual.cases import CASES, SCENARIO
+from bench.usual.page import lead, with_unit
+from bench.usual.systems import PEERS, own
+
+
+def main(argv: Sequence[str]) -> int:
+    """Measures the chosen cases; returns 1 if anything failed."""
+    args, found = arguments(argv), Results()
+    keys.choose(False)
+    systems = [own(ZBroker())]
+    if args.against:
+        systems.append(own(Checkout(args.against.absolute())))
+    for name in args.peers:
+        if why := PEERS[name].driver.why_not():
+            print(f"skipped: {why}", flush=True)
+            found.skip(name, SCENARIO, "", why)
+        else:
+            systems.append(PEERS[name])
+    plan = Plan(quick=args.quick, runs=args.runs or (1 if args.quick else 3))
+    versions = {system.name: system.driver.version() for system in systems}
+    found.head = head(["python -m bench usual", *argv], versions, quick=plan.quick, runs=plan.runs)
+
+    def keep() -> None:
+        if args.json:
+            found.write(args.json)
+
+    try:
+        Session(plan, systems, args.cases, found, partial(print, flush=True), keep, is_turn_one_case=True).run()
+    except KeyboardInterrupt:
+        found.fail("", "", "", "interrupted")
+    keep()
+    print("", *summary(found), *table.omissions(found), sep="\n")
+    return 1 if found.failed else 0
+
+
+def summary(results: Results) -> Iterator[str]:
+    """Yields each case with every system's median, its spread, and the ratio of zbroker's median to it."""
+    for case, metric in dict.fromkeys((row.case, row.metric) for row in results.rows):
+        yield case
+        mine = results.of(SCENARIO, case, metric, "zbroker")
+        for row in results.of(SCENARIO, case, metric):
+            spread = " to ".join(map(number, row.spread))
+            ratio = f"zbroker is {lead(mine[0], row):.2f} times as fast" if mine and row not in mine else ""
+            yield f"  {row.system:12} {with_unit(row):>20} {spread:>22}   {ratio}".rstrip()
+
+
+def arguments(argv: Sequence[str]) -> argparse.Namespace:
+    """Returns what the command line says, with the chosen `cases` and `peers`."""
+    case_names, peer_names = "; ".join(case.name for case in CASES), ",".join(PEERS)
+    parser = argparse.ArgumentParser(
+        "python -m bench usual", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument("--peers", default="all", help=f"all, none, or some of {peer_names}")
+    parser.add_argument("--against", type=Path, metavar="CHECKOUT", help="its nodes and clients take turns too")
+    parser.add_argument("--case", default="", help=f"only cases whose name has this in it: {case_names}")
+    parser.add_argument("--runs", type=int, help="3; 1 with --quick")
+    parser.add_argument("--quick", action="store_true", help="for development: small and cold; never published")
+    parser.add_argument("--json", type=Path, help="where every value goes")
+    args = parser.parse_args(argv)
+    args.cases = [case for case in CASES if args.case in case.name]
+    if not args.cases:
+        parser.error(f"no case has {args.case!r} in its name; there are: {case_names}")
+    args.peers = {"all": list(PEERS), "none": []}.get(args.peers, args.peers.split(","))
+    if unknown := [name for name in args.peers if name not in PEERS]:
+        parser.error(f"there is no peer {', '.join(unknown)}; there are {peer_names}")
+    if args.runs is not None and args.runs < 1:
+        parser.error("--runs must be above 0")
+    return args

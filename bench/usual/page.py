@@ -1,0 +1,90 @@
+"""The tables of README and docs that are written from `bench/results/usual.json`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from pathlib import Path
+
+from bench.harness.results import Results, Row, best, better
+from bench.harness.session import Case
+from bench.report import further
+from bench.report.figures import RUNS_MIN, number, with_spread
+from bench.usual.cases import CASES
+from bench.usual.systems import PEERS, READS
+
+
+def publishable(path: Path) -> Results:
+    """Returns a file's results; ends the program unless they were measured by the method."""
+    results = further.read(path)
+    faults = {
+        "it is a --quick run": results.head["quick"],
+        "a peer is missing": PEERS.keys() - results.head["versions"].keys(),
+        "a figure is missing": any("zbroker" not in rows_of(results, case) for case in CASES),
+        f"a figure has fewer than {RUNS_MIN} runs": any(len(row.values) < RUNS_MIN for row in results.rows),
+    }
+    if reasons := [reason for reason, applies in faults.items() if applies]:
+        raise SystemExit(f"{path} cannot be published: {'; '.join(reasons)}.")
+    return results
+
+
+def rows_of(results: Results, case: Case) -> dict[str, Row]:
+    """Returns a case's rows by system."""
+    return {row.system: row for row in results.rows if row.case == case.name}
+
+
+def lead(own: Row, other: Row) -> float:
+    """Returns how many times as fast the first row is as the second, by their medians."""
+    return (own.median / other.median) ** better(own.metric)
+
+
+def with_unit(row: Row) -> str:
+    """Returns a row's median and its unit."""
+    return f"{number(row.median)} {row.metric.split()[-1]}"
+
+
+def beside_best(results: Results, cases: Iterable[Case]) -> list[list[str]]:
+    """Returns a table with its header: zbroker beside the best peer, and the best peer that waits for its disk."""
+
+    def cell(own: Row, peers: list[Row]) -> str:
+        if not peers:
+            return ""
+        peer = best(peers)
+        factor = lead(peer, own)
+        shown = f"{max(factor, 1 / factor):.1f}"
+        verdict = "level" if shown == "1.0" else f"{shown} times {'faster' if factor > 1 else 'slower'}"
+        return f"{PEERS[peer.system].title}: {with_unit(peer)} ({verdict})"
+
+    lines = [["job", "zbroker, fsync", "best peer", "best peer with fsync"]]
+    for case in cases:
+        rows = rows_of(results, case)
+        own = rows.pop("zbroker")
+        durable = [row for name, row in rows.items() if PEERS[name].fsync == "always"]
+        last = "reading needs no fsync" if case.action in READS else cell(own, durable)
+        lines.append([case.name, f"**{with_unit(own)}**", cell(own, list(rows.values())), last])
+    return lines
+
+
+def medians(results: Results) -> list[list[str]]:
+    """Returns a table with its header: a column for each system, and a row for each case."""
+    lines = [["job", "zbroker, fsync", *(peer.title for peer in PEERS.values())]]
+    for case in CASES:
+        rows = rows_of(results, case)
+        cells = [with_spread(rows[name]) if name in rows else "" for name in ("zbroker", *PEERS)]
+        lines.append([f"{case.name}, {rows['zbroker'].metric.split()[-1]}", *cells])
+    return lines
+
+
+def conditions(results: Results) -> str:
+    """Returns a sentence on what was run, and where."""
+    head, machine = results.head, results.head["machine"]
+    return (
+        f"`python -m bench usual` measured commit `{head['commit']}` on {head['date'].split()[0]}: "
+        f"{machine['cores']} shared cores ({machine['cpu']}), Python {machine['python']}, "
+        f"medians of {head['runs']} runs.\n"
+    )
+
+
+def versions(results: Results) -> str:
+    """Returns a sentence with the versions of the peers and their clients."""
+    peers = dict.fromkeys(f"{peer.driver.title} ({results.head['versions'][name]})" for name, peer in PEERS.items())
+    return f"The peers are {', '.join(peers)}.\n"
