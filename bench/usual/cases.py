@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable
 from typing import Any
 
@@ -75,6 +76,7 @@ def filled(environment: Environment, shape: str) -> dict[str, Any]:
         if run(environment, client, "write", call=shape, seconds=200, **args)["records"] < args["count"]:
             raise BenchError("the topic could not be filled in time; is the machine busy?")
         run(environment, client, "read", **args)
+        os.sync()
         environment.shared[shape] = args
     return environment.shared[shape]
 
