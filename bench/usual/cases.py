@@ -40,10 +40,11 @@ def run(environment: Environment, client: Client, action: str, **args: Any) -> d
 
 
 def one_way(environment: Environment, client: Client, receiver: str, **otherwise: int) -> Figures:
-    """Returns the median time until another process has a record. The first second warms up."""
+    """Returns the median time until another process has a record."""
     with environment.topic() as topic:
-        seconds = 2 if environment.plan.quick else 3
-        args = {"topic": topic, "size": latency.SIZE, "rate": LONE_RATE, "seconds": seconds, "skip": 1} | otherwise
+        skip = 1 if environment.system.driver.name == "kafka" else 0  # its consumer can take a second to begin
+        seconds = skip + (1 if environment.plan.quick else 2)
+        args = {"topic": topic, "size": latency.SIZE, "rate": LONE_RATE, "seconds": seconds, "skip": skip} | otherwise
         with latency.running(environment, client, args, receiver) as (reader, writer):
             writer.result()
             return {MEDIAN: reader.result(30)["p50"]}
@@ -51,7 +52,7 @@ def one_way(environment: Environment, client: Client, receiver: str, **otherwise
 
 def five_values(environment: Environment, client: Client) -> Figures:
     """Returns the median time in which an MQTT device has five values acknowledged, one after the other."""
-    wakes = 3 if environment.plan.quick else 15
+    wakes = 3 if environment.plan.quick else 24
     (address,) = environment.servers.mqtt
     found = run(environment, client, "five_values", servers=address, topic=environment.new_name(), wakes=wakes)
     return {MEDIAN: found["p50"]}

@@ -34,7 +34,10 @@ def connect(args: LoadArgs) -> Client:
 
 
 def five_values(args: LoadArgs) -> dict[str, Any]:
-    """Returns the percentiles of the time from the first value until the fifth is acknowledged."""
+    """Returns the percentiles of the time from the first value until the fifth is acknowledged.
+
+    The first half of the wakes warms up.
+    """
     device, display = connect(args), connect(args)
     grants, received, times = [], [], []
     display.on_subscribe = lambda *grant: grants.append(grant)
@@ -50,7 +53,7 @@ def five_values(args: LoadArgs) -> dict[str, Any]:
         times.append(time.monotonic_ns() - start)
     serve_until(display, lambda: len(received) >= len(numbers))
     workload.check(received, numbers)
-    return load.percentiles(times)
+    return load.percentiles(times[len(times) // 2 :])
 
 
 if __name__ == "__main__":
