@@ -24,13 +24,13 @@ from time import monotonic, time
 from zbroker.client.base_client import FORKED
 from zbroker.client.latch import ON_CLIENT_THREAD, Latch, on_client_thread, wait_for
 from zbroker.client.producer.batch_appender import (
-    HEADER_OVERHEAD,
     LOCK_FREE,
     RECORD_OVERHEAD,
     BatchAppender,
     BatchEnded,
     PreparedRecords,
     closed_appender,
+    headers_size,
 )
 from zbroker.client.producer.delivery import Appender, Delivery, OnDelivery, ProducerBatch
 from zbroker.client.producer.lone_records import LoneRecords
@@ -658,8 +658,8 @@ def record_size(value: bytes | None, key: bytes | None, headers: Headers) -> int
         size += len(value)
     if key is not None:
         size += len(key)
-    for name, content in headers:
-        size += len(name) + HEADER_OVERHEAD + (0 if content is None else len(content))
+    if headers:
+        size += headers_size(headers)
     return size
 
 

@@ -68,6 +68,14 @@ class BatchEnded(Exception):
         self.delivery = delivery
 
 
+def headers_size(headers: Headers) -> int:
+    """Returns the bytes of the buffer that a record's headers take."""
+    size = 0
+    for name, content in headers:
+        size += len(name) + HEADER_OVERHEAD + (0 if content is None else len(content))
+    return size
+
+
 def closed_appender(*_record: object) -> Delivery:
     """Raises `LookupError`, in place of the appender of a sealed batch."""
     raise LookupError("no batch is open")
@@ -80,8 +88,8 @@ class BatchAppender:
     """
 
     __slots__ = (
-        "_batch", "_callbacks", "_headers", "_index", "_keys", "_length", "_marks", "_next_check", "_size", "_token",
-        "_values",
+        "_batch", "_callbacks", "_headers", "_index", "_keys", "_last_headers", "_last_headers_size", "_length",
+        "_marks", "_next_check", "_size", "_token", "_values",
     )  # fmt: skip
 
     def __init__(self, batch: ProducerBatch) -> None:
@@ -89,6 +97,9 @@ class BatchAppender:
         self._values = batch.values
         self._keys = batch.keys
         self._headers = batch.headers
+        self._last_headers: Headers = ()
+        """Records with equal headers share this tuple, which spares the garbage collector."""
+        self._last_headers_size = 0
         self._marks = batch.timestamp_marks
         self._callbacks = batch.callbacks
         self._index = 0
@@ -110,12 +121,14 @@ class BatchAppender:
         batch = self._batch
         index = self._index
         if headers:
-            for name, content in headers:
-                self._size += len(name) + HEADER_OVERHEAD + (0 if content is None else len(content))
+            if headers != self._last_headers:
+                self._last_headers = headers
+                self._last_headers_size = headers_size(headers)
+            self._size += self._last_headers_size
             column = self._headers
             if column is None or len(column) < index:
                 column = self._padded_headers()
-            column.append(headers)
+            column.append(self._last_headers)
         added = len(value) if key is None else len(value) + len(key)
         size = self._size = self._size + (added + RECORD_OVERHEAD)
         if size >= self._next_check:
