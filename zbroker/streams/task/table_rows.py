@@ -27,7 +27,7 @@ from zbroker.streams.topology import Stage, StageInput
 
 PLAIN_UPDATES = (
     "an aggregate has counted updates in topic {topic} as separate records, as it must those from .to(); write the "
-    "totals to a new topic with .to_table(), and read that topic"
+    "totals to a new topic with .to_table(), read that topic, and reset this pipeline"
 )
 NO_ROWS = (
     "topic {topic} has results that replace each other, and a window or an aggregate with ttl= treats each as a "

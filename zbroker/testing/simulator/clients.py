@@ -275,6 +275,7 @@ class SimulatedProducer(SimulatedClient):
         interval: tuple[int, int] = (5 * MS, 60 * MS),
         size: int = 60,
         linger: float = 0.005,
+        expedites_lone: bool = False,
         **settings: Any,
     ) -> None:
         """Creates the producer.
@@ -282,6 +283,7 @@ class SimulatedProducer(SimulatedClient):
         Args:
             topics: the number of partitions of each topic, by name.
             linger: seconds that a batch waits for more records. With 0, a single record is sent immediately.
+            expedites_lone: whether a lone record does not linger, as with the default `linger_ms`.
             **settings: further fields of `SenderSettings`.
         """
         super().__init__(name, cluster)
@@ -295,6 +297,7 @@ class SimulatedProducer(SimulatedClient):
         self.accumulator = Accumulator(
             batch_bytes=1500, buffer_bytes=1 << 20, linger=linger, delivery_timeout=DELIVERY_TIMEOUT,
             record_max=1 << 20, clock=lambda: self.now, wall_clock=lambda: 1_790_000_000 + self.now,
+            expedites_lone=expedites_lone,
         )  # fmt: skip
         given = SenderSettings(acks=acks, codec=0, request_timeout=REQUEST_TIMEOUT, **settings)  # type: ignore[arg-type]
         self.sender = ProducerLoop(given, self.accumulator, self.network, self.metadata, self.rng.random)
