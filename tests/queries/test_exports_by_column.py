@@ -6,7 +6,6 @@ import itertools
 import random
 from contextlib import closing
 
-import pandas as pd
 import pyarrow.parquet as pq
 import pytest
 
@@ -91,6 +90,7 @@ def test_times_up_to_the_ends_of_the_calendar():
 
 
 def test_a_frame_has_the_types_that_pandas_would_choose():
+    pd = library("pandas")
     large = [[2**63 - 1, -(2**63)], [2**63, 1], [2**63, -1], [2**64, 1]]
     for cells in [*large, *itertools.product([True, 1, 1.0, float("nan"), "1", None], repeat=2)]:
         frame = to_pandas([Record("t", 0, 0, 0, None, {"a": cell}, ()) for cell in cells])
@@ -98,6 +98,7 @@ def test_a_frame_has_the_types_that_pandas_would_choose():
 
 
 def test_a_frame_is_the_same_whether_its_values_are_decoded_together_or_one_by_one(monkeypatch):
+    pd = library("pandas")
     odd = [b'{"_key":1,"_value":2}', b' {"a":1,"a":2}\n', b"{}", b"[{}]", '{"a":"from a deserializer"}']
     for value in [*(b'{"a":%b}' % cell for cell in CELLS), *DAMAGED, *odd]:
         records = [Record("t", 0, 0, 0, None, one, ()) for one in (b'{"a":1}', value)]
