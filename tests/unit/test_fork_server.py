@@ -30,10 +30,11 @@ def is_fork(process):
 @contextlib.contextmanager
 def waiting_command(program=ZBROKER, **options):
     """Runs a command, from when it says that it waits for a node."""
-    command = [*program, "consume", "t", "--wait-for-cluster", "--timeout=0.1", f"--servers=127.0.0.1:{free_ports()}"]
+    waiting = ["--wait-for-cluster", "--timeout=0.1", f"--servers=127.0.0.1:{free_ports()}"]
+    command = [*program, "work", "t", "--queue=q", *waiting, "--", "true"]
     with subprocess.Popen(command, stderr=subprocess.PIPE, **options) as process:
         try:
-            assert process.stderr.readline()
+            assert b"waiting" in process.stderr.readline()
             yield process
         finally:
             process.kill()
@@ -87,5 +88,5 @@ def test_a_signal_to_the_launcher_ends_its_command(name, status):
     with waiting_command(["zbroker"], env=forks.with_launcher(os.environ)) as launcher:
         assert "-S" in psutil.Process(launcher.pid).cmdline()
         launcher.send_signal(signal.Signals[name])
-        launcher.communicate(timeout=PATIENCE)  # the pipe stays open for as long as the command lives
-    assert launcher.returncode == status
+        _, errors = launcher.communicate(timeout=PATIENCE)  # the pipe stays open for as long as the command lives
+    assert launcher.returncode == status, errors
