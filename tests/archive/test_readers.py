@@ -4,16 +4,9 @@ from __future__ import annotations
 
 import duckdb
 import pytest
-from support.tools import missing, need
+from support.tools import library, need
 
 COLUMNS = ["_offset", "_key", "celsius", "Big", "big_2", "late", "serial", "_misfits"]
-
-
-def library(name):
-    try:
-        return __import__(name)
-    except ImportError:
-        missing(f"{name} is not installed")
 
 
 @pytest.fixture

@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import dataclasses
-import importlib
 from datetime import UTC, datetime
 from decimal import Decimal
 
 import msgspec
 import pytest
 from support.patience import PATIENCE
-from support.tools import missing
+from support.tools import library
 
 import zbroker
 from zbroker import Consumer, InvalidRequest, Producer, QueueWorker, Record, SerializationError
@@ -20,13 +19,6 @@ from zbroker.testing.nodes import running_node
 
 NOON = datetime(2026, 3, 3, 12, tzinfo=UTC)
 OWN = ["_key", "_timestamp", "_partition", "_offset"]
-
-
-def library(name):
-    try:
-        return importlib.import_module(name)
-    except ImportError:
-        missing(f"{name} is not installed")
 
 
 @pytest.fixture

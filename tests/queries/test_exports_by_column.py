@@ -8,6 +8,7 @@ from contextlib import closing
 
 import pyarrow.parquet as pq
 import pytest
+from support.tools import library
 
 from zbroker import Record, to_pandas
 from zbroker.formats import csv_output, parquet_output

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import importlib
 import importlib.util
 import os
 import shutil
@@ -16,6 +17,14 @@ def missing(reason: str) -> NoReturn:
     if os.environ.get("ZBROKER_TEST_ALL"):
         pytest.fail(reason, pytrace=False)
     pytest.skip(reason)
+
+
+def library(name):
+    """Returns an optional library, or does what `missing` does."""
+    try:
+        return importlib.import_module(name)
+    except ImportError:
+        missing(f"{name} is not installed")
 
 
 def need(program: str) -> str:

@@ -15,6 +15,8 @@ CONNECTING = errno.EWOULDBLOCK if sys.platform == "win32" else errno.EINPROGRESS
 """What `connect_ex` returns for a socket that does not block, while the connect is under way."""
 COUNTS_BYTES = sys.platform == "linux"
 """Whether `tcp_info` says anything."""
+NO_SIGNAL = int(getattr(socket, "MSG_NOSIGNAL", 0))
+"""The flag with which a send to a closed peer raises no SIGPIPE; 0 if the system has no such flag."""
 
 _SO_ATTACH_FILTER, _SO_DETACH_FILTER = 26, 27
 """Linux's numbers, which Python does not name."""

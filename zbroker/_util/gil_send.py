@@ -14,6 +14,7 @@ from functools import partial
 import zmq
 import zmq.backend
 
+from zbroker._system.sockets import NO_SIGNAL
 from zbroker._util.zmq_calls import NOBLOCK, send
 
 
@@ -49,12 +50,12 @@ class WakeupWriter:
         self._descriptor = None
         self.wake_keeping_gil: Callable[[], object] = self.wake
         """Does the same as `wake`, but keeps the GIL where that is possible."""
-        if CAN_KEEP_GIL and hasattr(socket, "MSG_NOSIGNAL"):
+        if CAN_KEEP_GIL and NO_SIGNAL:
             import ctypes
 
             # The call reads this number while it holds the GIL, so it never writes to a descriptor that was reused.
             self._descriptor = ctypes.c_int(end.fileno())
-            arguments = (self._descriptor, b"\0", ctypes.c_size_t(1), int(socket.MSG_NOSIGNAL))
+            arguments = (self._descriptor, b"\0", ctypes.c_size_t(1), NO_SIGNAL)
             self.wake_keeping_gil = partial(ctypes.PyDLL(None).send, *arguments)
 
     def wake(self) -> None:
