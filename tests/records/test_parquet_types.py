@@ -14,14 +14,13 @@ YEAR_1 = -62135596800
 
 
 @pytest.fixture
-def exported(tmp_path, monkeypatch):
-    monkeypatch.setattr(parquet_output, "GROUP_CELLS", 1)  # a later row group must count too
-
+def exported(tmp_path):
     def export(values, schema=None):
         file = tmp_path / "t.parquet"
         writer = parquet_output.ParquetWriter(file, (), with_topic=False, schema_of=lambda _: schema)
         writer.declare(schema)
-        writer([Record("t", 0, offset, 0, None, value, ()) for offset, value in enumerate(values)])
+        for offset, value in enumerate(values):
+            writer([Record("t", 0, offset, 0, None, value, ())])
         writer.finish()
         writer.close()
         return pq.read_table(file)

@@ -48,7 +48,30 @@ def plain_type(found: set[str], declared: set[str]) -> CellType:
         return CellType(pa.int64(), int)
     if kinds and kinds <= {"integer", "float"}:
         return CellType(pa.float64(), float)
-    return CellType(pa.string(), text_of, HOLDS_JSON if found == {"json"} else None)
+    return CellType(pa.string(), text_of)
+
+
+def preferred_types(found: set[str], declared: ProtobufType | None) -> list[CellType]:
+    """Returns the types to try before `plain_type`. A column gets the first that holds all its values."""
+    unsigned = CellType(pa.uint64(), _unsigned)
+    if declared == "unsigned":
+        return [unsigned]
+    if declared == "timestamp":
+        return [
+            CellType(pa.timestamp("us", "UTC"), _exact_microseconds),
+            CellType(pa.timestamp("ns", "UTC"), _nanoseconds),
+            # One device whose clock says the year 1 must not turn the times of all devices into text.
+            CellType(pa.timestamp("us", "UTC"), _rounded_microseconds),
+        ]
+    if "text" in found:  # this kind includes objects, lists, and numbers beyond a signed integer
+        return [unsigned, CellType(pa.string(), _object_or_list, HOLDS_JSON)]
+    return []
+
+
+def _object_or_list(raw: bytes) -> str:
+    if raw[0] not in b"{[":
+        raise ValueError("the value is no object or list")
+    return text_of(raw)
 
 
 def _unsigned(raw: bytes) -> int:
@@ -84,15 +107,3 @@ def _nanoseconds(raw: bytes) -> int:
 
 def _rounded_microseconds(raw: bytes) -> int:
     return _since_epoch(raw) // 1000
-
-
-PREFERRED_TYPES: dict[ProtobufType, list[CellType]] = {
-    "unsigned": [CellType(pa.uint64(), _unsigned)],
-    "timestamp": [
-        CellType(pa.timestamp("us", "UTC"), _exact_microseconds),
-        CellType(pa.timestamp("ns", "UTC"), _nanoseconds),
-        # One device whose clock says the year 1 must not turn the times of all devices into text.
-        CellType(pa.timestamp("us", "UTC"), _rounded_microseconds),
-    ],
-}
-"""A column gets the first of these types that holds all its values. Records from before a schema may fit none."""
