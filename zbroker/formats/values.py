@@ -254,7 +254,9 @@ def _with_json_types(value: Any) -> Any:
             raise ValueError("two keys have the same text")
         return converted
     if isinstance(value, list):
-        return [_with_json_types(inner) for inner in value]
+        for index, inner in enumerate(value):  # in place, since a copy of 4 MB of empty maps takes 290 MB
+            value[index] = _with_json_types(inner)
+        return value
     if isinstance(value, bytes):
         return escaped_text(value)
     if isinstance(value, datetime):
