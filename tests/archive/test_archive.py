@@ -157,6 +157,6 @@ def test_format_1_is_read_as_it_was_released(tmp_path):
     assert archive.add_columns({}) == Layout("t", 1, (Column("V", "V_2", "json"),), raw=True)
     assert archive.settle(2, []) == ([files.parse_name(name)], 2)
 
-    (own / "archive/content").write_text('{"format":2}')
-    with pytest.raises(ArchiveError, match=r"has format 2.*upgrade"):
+    (own / "archive/content").write_text('{"format":3}')
+    with pytest.raises(ArchiveError, match=r"has format 3.*upgrade"):
         is_archive(archive.store)

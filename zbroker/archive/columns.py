@@ -5,8 +5,11 @@ Columns are only ever added, so every file of a topic has the same type for the 
 
 from __future__ import annotations
 
+import contextlib
+import re
 from collections import Counter
 from collections.abc import Iterable, Mapping
+from datetime import datetime
 from typing import Literal
 
 import msgspec
@@ -14,11 +17,15 @@ import pyarrow as pa
 
 from zbroker._util.text import escape_text
 from zbroker.formats.message_parts import own_column
-from zbroker.formats.record_json import VALUE
+from zbroker.formats.record_json import VALUE, rename_reserved
 from zbroker.formats.record_table import EXACT_IN_FLOAT, OWN_COLUMNS, kind_of, schema_types, text_of
 from zbroker.protocol.messages import TopicSchema
+from zbroker.schemas.fields import protobuf_types
 
-ColumnType = Literal["double", "integer", "boolean", "text", "json"]
+ColumnType = Literal["double", "integer", "boolean", "text", "json", "unsigned", "time"]
+
+PLAIN_TYPES: dict[ColumnType, ColumnType] = {"unsigned": "integer", "time": "text"}
+"""The types that only a Protobuf schema gives, each with the type that such a field got up to version 0.15."""
 
 COLUMNS_MAX = 1000
 """The most fields that get columns. Further fields are data rather than names, and are kept as misfits."""
@@ -30,6 +37,8 @@ ARROW_TYPES: dict[ColumnType, pa.DataType] = {
     "boolean": pa.bool_(),
     "text": pa.string(),
     "json": pa.string(),
+    "unsigned": pa.uint64(),
+    "time": pa.timestamp("us", "UTC"),  # nanoseconds would cover only the years 1678 to 2261
 }
 FIRST_COLUMNS = {
     "_key": pa.string(),
@@ -65,6 +74,8 @@ _TYPE_IN_SCHEMA: dict[str, ColumnType] = {
     "date": "text",
     "json": "json",
 }
+_TYPE_IN_PROTOBUF: dict[str, ColumnType] = {"unsigned": "unsigned", "timestamp": "time"}
+_TIME = re.compile(rb'"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d(\.\d{1,9})?(Z|[-+]\d\d:\d\d)"')
 
 
 class Column(msgspec.Struct, frozen=True):
@@ -117,6 +128,11 @@ class Layout(msgspec.Struct, frozen=True):
             types[self.arrival] = FIRST_COLUMNS["_timestamp"]
         return pa.schema(types)
 
+    @property
+    def format(self) -> int:
+        """The archive's format that a reader has to know for these columns."""
+        return 2 if any(column.type in PLAIN_TYPES for column in self.columns) else 1
+
     def star_names(self) -> list[str]:
         """Returns the columns of a query's `select *`."""
         return [name for name in self.schema(raw=True).names if name != self.arrival]
@@ -137,7 +153,10 @@ def _free_name(field: str, taken: set[str]) -> str:
 
 def declared_types(schema: TopicSchema | None) -> dict[str, ColumnType]:
     """Returns the column types for the fields of a topic's schema."""
-    return {field: _TYPE_IN_SCHEMA[kind] for field, kind in schema_types(schema, flatten=False).items()}
+    types = {field: _TYPE_IN_SCHEMA[kind] for field, kind in schema_types(schema, flatten=False).items()}
+    outermost = {name: kind for name, kind in protobuf_types(schema).items() if name in types or "." not in name}
+    exact = rename_reserved(outermost, frozenset(OWN_COLUMNS))
+    return types | {field: _TYPE_IN_PROTOBUF[kind] for field, kind in exact.items() if field != VALUE}
 
 
 def choose_type(values: Iterable[bytes], declared: ColumnType | None = None) -> ColumnType:
@@ -168,7 +187,7 @@ def _kind_of(raw: bytes) -> str:
     return "json" if raw[:1] in b"{[" else kind_of(raw)
 
 
-def convert(raw: bytes, column_type: ColumnType) -> float | int | bool | str | None:
+def convert(raw: bytes, column_type: ColumnType) -> float | int | bool | str | datetime | None:
     """Returns JSON other than null as a value of a column, or None if it does not fit without a change.
 
     >>> convert(b"10", "double"), convert(b"10.5", "integer"), convert(b'"n/a"', "double"), convert(b"7", "text")
@@ -188,4 +207,9 @@ def convert(raw: bytes, column_type: ColumnType) -> float | int | bool | str | N
             return raw == b"true"
         case ("text", "text") | ("json", "json"):
             return text_of(raw)
+        case "unsigned", _ if raw.isdigit() and len(raw) <= 20 and int(raw) < 2**64:
+            return int(raw)
+        case "time", "text" if _TIME.fullmatch(raw):
+            with contextlib.suppress(ValueError):
+                return datetime.fromisoformat(text_of(raw))
     return None

@@ -50,6 +50,8 @@ _FAST_TYPES: dict[ColumnType, Any] = {
     "boolean": bool | None,
     "text": str | None,
     "json": msgspec.Raw,
+    "unsigned": Annotated[int, msgspec.Meta(ge=0)] | None,  # msgspec takes no limit above 63 bits
+    "time": msgspec.Raw,  # msgspec would round nanoseconds, even into the next day, whereas DuckDB cuts them off
 }
 _REFUSED_BY_MSGSPEC = re.compile(r'["\\\x00-\x1f]')
 _LIKE_AN_ESCAPE = r"\\x[89a-f][0-9a-f]"
@@ -205,7 +207,9 @@ class Converter:
 
         for field in filter(columns.__contains__, attributes):
             values = list(map(attrgetter(attributes[field]), rows))
-            if columns[field].type != "json":
+            if columns[field].type == "unsigned" and max(filter(None, values), default=0) >= 2**64:
+                values = list(map(msgspec.json.encode, values))
+            elif _FAST_TYPES[columns[field].type] is not msgspec.Raw:
                 cells[field] = values
                 continue
             for index, value in enumerate(values):

@@ -13,7 +13,8 @@ from zbroker.client.positions import Position
 from zbroker.protocol.messages import Topic
 from zbroker.protocol.timestamps import CLOCK_SET_MS
 
-FORMAT = 1
+FORMAT = 2
+"""The newest format. Only a layout may need more than format 1."""
 FOOTER_KEY = b"zbroker"
 """The entry of a Parquet file's metadata."""
 
@@ -111,9 +112,9 @@ class _Envelope(msgspec.Struct):
     content: msgspec.Raw = msgspec.Raw(b"null")
 
 
-def encode(content: object) -> bytes:
+def encode(content: object, version: int = 1) -> bytes:
     """Returns a footer, a layout or another value as JSON that names the format's version."""
-    return msgspec.json.encode({"format": FORMAT, "content": content})
+    return msgspec.json.encode({"format": version, "content": content})
 
 
 def decode(data: bytes, kind: type[T], where: str) -> T:

@@ -313,7 +313,8 @@ class TopicArchive(TopicFiles):
             )
         while (extended := layout.extended(types, raw=raw, arrival=arrival, has_rows=has_rows)) is not layout:
             path = f"{self._own}/columns/{extended.version}"
-            layout = files.decode(self.store.set_once(path, files.encode(extended)), Layout, path)
+            stored = self.store.set_once(path, files.encode(extended, extended.format))
+            layout = files.decode(stored, Layout, path)
         return layout
 
     def add_file(self, file: DataFile, layout: Layout, write: Callable[[Any], None]) -> bool:
@@ -348,7 +349,8 @@ class TopicArchive(TopicFiles):
     def _add_columns_file(self, layout: Layout) -> None:
         path = self.path(files.columns_name(layout.version))
         if not self.store.exists(path):
-            write = partial(write_file, schema=layout.schema(raw=layout.raw), footer=files.encode(layout), groups=[])
+            footer = files.encode(layout, layout.format)
+            write = partial(write_file, schema=layout.schema(raw=layout.raw), footer=footer, groups=[])
             draft = self._write_draft("columns", write)
             self.store.move(self._draft_path(draft), path)
 

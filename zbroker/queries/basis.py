@@ -83,7 +83,7 @@ def count_lost(connection: duckdb.DuckDBPyConnection, rows: Rows, lost: list[tup
 
 def has_window_ends(connection: duckdb.DuckDBPyConnection, rows: str, layout: Layout) -> bool:
     """Returns whether a row is the result of a stream app's window, and has the window's end as its timestamp."""
-    numbers = {column.name for column in layout.columns if column.type in ("double", "integer")}
+    numbers = {column.name for column in layout.columns if column.type in ("double", "integer", "unsigned")}
     if not {"start", "end"} <= numbers:
         return False
     sql = f'select 1 from ({rows}) where "end" = epoch_ms(_timestamp) and start < "end" limit 1'

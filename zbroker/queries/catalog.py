@@ -14,7 +14,7 @@ from zbroker.errors import InvalidRequest
 from zbroker.formats.record_json import VALUE
 from zbroker.queries import corrections
 from zbroker.queries.basis import field_columns
-from zbroker.queries.corrections import NUMBER, has_column
+from zbroker.queries.corrections import NUMBER, QueryType, has_column
 from zbroker.queries.expressions import Expressions, column_of
 from zbroker.queries.pitfalls import Pitfalls
 from zbroker.queries.scope import Rows, Scope
@@ -37,6 +37,12 @@ class View(NamedTuple):
     layout: Layout
 
 
+def corrected_view(rows: str, stored: Layout, declared: Mapping[str, ColumnType]) -> View:
+    """Returns a topic's rows with the types that its schema declares."""
+    layout = corrections.corrected_layout(stored, declared)
+    return View(corrections.corrected_rows(rows, stored, layout, declared), layout)
+
+
 class Catalog:
     """The views of one query."""
 
@@ -45,10 +51,18 @@ class Catalog:
         self._views: dict[TablePath, View] = {}
         self._with_number: list[TablePath] = []
 
-    def add(self, path: TablePath, rows: str, stored: Layout, declared: Mapping[str, ColumnType]) -> View:
-        """Creates a topic's view, with the types that the topic's schema declares."""
-        layout = corrections.corrected_layout(stored, declared)
-        self._views[path] = View(corrections.corrected_rows(rows, stored, layout, declared), layout)
+    def add(
+        self,
+        path: TablePath,
+        rows: str,
+        stored: Layout,
+        declared: Mapping[str, ColumnType],
+        chosen: Mapping[str, QueryType] | None = None,
+    ) -> View:
+        """Creates or replaces a topic's view, with the schema's types and then the types chosen for the query."""
+        corrected = corrected_view(rows, stored, declared)
+        self._views[path] = View(*corrections.with_types(corrected.rows, corrected.layout, chosen or {}))
+        self._with_number = [other for other in self._with_number if other != path]
         create_view(self._connection, _free_path(path), self._views[path].rows)
         return self._views[path]
 

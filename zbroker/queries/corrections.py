@@ -3,16 +3,21 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
+from typing import Literal
 
 import msgspec
 
-from zbroker.archive.columns import Column, ColumnType, Layout
+from zbroker.archive.columns import PLAIN_TYPES, Column, ColumnType, Layout
 from zbroker.formats.record_json import VALUE
 from zbroker.queries.statement import identifier, literal
+
+QueryType = ColumnType | Literal["huge"]
+"""`huge` has unsigned numbers as signed integers of 128 bits, so that a difference may be negative."""
 
 NUMBER = "_number"
 """The column that has `_value` as a double."""
 
+_INTEGERS = {"integer": "bigint", "unsigned": "ubigint"}
 _NUMBER = r'^\s*"?([-+]?(?:(?:\d+\.?\d*|\.\d+)(?:[eE][-+]?\d+)?|nan|NaN|inf|[iI]nfinity))"?\s*$'
 
 
@@ -39,10 +44,13 @@ def corrected_layout(layout: Layout, declared: Mapping[str, ColumnType]) -> Layo
     """Returns a layout with the types of the topic's present schema.
 
     A double does not become an integer, which would lose older fractions. `json` also stands for several types.
+    Whether a column is unsigned or a time is left to `with_types`.
     """
     columns = []
     for column in layout.columns:
         wanted = declared.get(column.field, column.type)
+        if wanted != column.type:
+            wanted = PLAIN_TYPES.get(wanted, wanted)
         is_kept = wanted == "json" or (column.type, wanted) == ("double", "integer")
         columns.append(column if is_kept else msgspec.structs.replace(column, type=wanted))
     return msgspec.structs.replace(layout, columns=tuple(columns))
@@ -66,6 +74,32 @@ def corrected_rows(rows: str, stored: Layout, corrected: Layout, declared: Colle
     return rows
 
 
+def with_types(rows: str, layout: Layout, types: Mapping[str, QueryType]) -> tuple[str, Layout]:
+    """Returns rows and their layout with other types for some fields. A double among these has only whole numbers."""
+    columns = []
+    casts = []
+    for column in layout.columns:
+        name = identifier(column.name)
+        chosen = types.get(column.field, column.type)
+        wanted: ColumnType = "unsigned" if chosen == "huge" else chosen
+        if (column.type, wanted) == ("double", "integer"):
+            casts.append(f"try_cast({name} as bigint) as {name}")  # a row outside the query's period may have a NaN
+        elif wanted != column.type:
+            rows = _with_type(rows, column, wanted)
+        if chosen == "huge":
+            casts.append(f"{name}::hugeint as {name}")
+        columns.append(msgspec.structs.replace(column, type=wanted))
+    if casts:
+        rows = f"select * replace ({', '.join(casts)}) from ({rows})"
+    return rows, msgspec.structs.replace(layout, columns=tuple(columns))
+
+
+def may_add_misfits(stored: Layout, converted: Layout) -> bool:
+    """Returns whether a stored value may not fit its column's new type."""
+    changes = {(old.type, new.type) for old, new in zip(stored.columns, converted.columns, strict=True) if old != new}
+    return bool(changes - {("double", "integer")})
+
+
 def _misfit_of(column: Column) -> str:
     """Returns an expression for a column's entry in `_misfits`, as JSON."""
     pointer = "/" + column.field.replace("~", "~0").replace("/", "~1")
@@ -74,7 +108,13 @@ def _misfit_of(column: Column) -> str:
 
 def _with_type(rows: str, column: Column, wanted: ColumnType) -> str:
     name = identifier(column.name)
+    if {column.type, wanted} == {"integer", "unsigned"}:  # much faster than by way of text
+        misfit = _converted(f"({_misfit_of(column)} ->> '$')", wanted)
+        return _with_value(rows, column, f"coalesce(try_cast({name} as {_INTEGERS[wanted]}), {misfit})")
     stored = f"{name}::varchar"
+    if column.type == "time":  # as Protobuf's JSON has it, with 0, 3 or 6 decimals
+        text = f"strftime(make_timestamp(epoch_us({name})), '%Y-%m-%dT%H:%M:%S.%fZ')"
+        stored = rf"regexp_replace({text}, '(\.000)?000Z', 'Z')"
     if column.type == "double":
         stored = rf"regexp_replace({stored}, '\.0$', '')"
     return _with_value(rows, column, _converted(f"coalesce({stored}, {_misfit_of(column)} ->> '$')", wanted))
@@ -102,8 +142,10 @@ def _converted(text: str, wanted: ColumnType) -> str:
         case "double":
             is_rounded = f"try_cast({whole} as hugeint) <> try_cast({number_in(text)} as hugeint)"
             return f"if({is_rounded}, null, {number_in(text)})"
-        case "integer":
-            return f"try_cast({whole} as bigint)"
+        case "integer" | "unsigned":
+            return f"try_cast({whole} as {_INTEGERS[wanted]})"
+        case "time":
+            return f"try_cast({text} as timestamptz)"
         case "boolean":
             return f"(case {text} when 'true' then true when 'false' then false end)"
     return text

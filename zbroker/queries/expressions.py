@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import json
 import re
 from collections.abc import Mapping
@@ -104,6 +105,19 @@ def column_of(node: Node) -> str:
 def arguments_of(node: Node) -> list[Node]:
     """Returns the arguments of a call."""
     return [argument["expression"] for argument in node.get("arguments", ())]
+
+
+def unqualified(expression: Node) -> Node:
+    """Returns an expression without the names of tables before its columns."""
+    bare = copy.deepcopy(expression)
+    for column in filter(column_of, nodes_in(bare)):
+        del column["column_names"][:-1]
+    return bare
+
+
+def column_named(name: str) -> Node:
+    """Returns a node that refers to a column."""
+    return {"class": "COLUMN_REF", "type": "COLUMN_REF", "column_names": [name]}
 
 
 def _listed(parameters: Any) -> list[Any]:

@@ -12,7 +12,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from zbroker.archive.columns import Layout
 from zbroker.formats.record_json import VALUE
 from zbroker.queries.corrections import NUMBER, has_column, number_in
-from zbroker.queries.expressions import Expressions, arguments_of, column_of, function_of
+from zbroker.queries.expressions import Expressions, arguments_of, column_named, column_of, function_of
 from zbroker.queries.joins import names_of_others
 from zbroker.queries.statement import Node, nodes_in
 
@@ -88,7 +88,7 @@ class Pitfalls:
         for operand in _ordered_by(node, layout):
             if operand["class"] == "STAR":
                 sql = f"select list(column_name) from (describe select {self._expressions.text(operand)} from {view})"
-                yield from map(_column, self._expressions.value(sql, operand) or ())
+                yield from map(column_named, self._expressions.value(sql, operand) or ())
             elif not self._is_of_other_topic(operand, layout):
                 yield operand
 
@@ -302,9 +302,5 @@ def _sort_keys(order: Node, selected: list[Node]) -> list[Node]:
 
 def _without_stars(selected: Sequence[Node], layout: Layout) -> list[Node]:
     names = layout.star_names()
-    columns = list(map(_column, names))
+    columns = list(map(column_named, names))
     return [column for one in selected for column in (columns if one["class"] == "STAR" else [one])]
-
-
-def _column(name: str) -> Node:
-    return {"class": "COLUMN_REF", "type": "COLUMN_REF", "column_names": [name]}

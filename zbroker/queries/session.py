@@ -15,21 +15,21 @@ from typing import Any
 import duckdb
 
 from zbroker._util.text import command_line, format_count
-from zbroker.archive.columns import ColumnType
 from zbroker.archive.conversion import NO_COLUMN, describe_misfits
 from zbroker.archive.folders import TopicArchive, archived_topics, check_archive, open_store
 from zbroker.archive.gaps import describe_gaps
 from zbroker.archive.store import ArchiveError, Store
 from zbroker.client.admin.batch_client import BatchClient
-from zbroker.client.periods import ALWAYS
+from zbroker.client.periods import ALWAYS, Period
 from zbroker.errors import InvalidRequest, UnknownTopic, ZBrokerError
 from zbroker.formats.record_json import VALUE
 from zbroker.formats.row_versions import UPDATE_HEADER
 from zbroker.formats.zones import parse_zone
 from zbroker.queries import basis, parts_column
+from zbroker.queries.binding import Binder, Input
 from zbroker.queries.catalog import Catalog, View
 from zbroker.queries.checked_files import CheckedFiles
-from zbroker.queries.corrections import has_column
+from zbroker.queries.corrections import has_column, may_add_misfits
 from zbroker.queries.expressions import CLOCK_NAMES, Expressions
 from zbroker.queries.joins import join_notes, names_of_others
 from zbroker.queries.replaced_rows import has_repeated_updates, newest_files_have
@@ -138,11 +138,13 @@ class QuerySession:
             }
             loaders = [self._loader(topic, client, live) for topic in names]
             self._tables = dict(zip(names, load_tables(client, loaders), strict=True))
-            rows = {name: self._select(name, sql) for name in names}
+            inputs = {name: Input(self._tables[name], self._select(name, sql), self._period_of(name)) for name in names}
+            binder = Binder(self._catalog, expressions, {path: topic for path, topic in paths.items() if topic}, inputs)
             unknown = [path for path, topic in paths.items() if topic is None]
             with self._explaining_names(unknown, topics, expressions):
-                result = self._bind(sql, parameters, {path: topic for path, topic in paths.items() if topic}, rows)
-            for note in dict.fromkeys(self._catalog.notes(sql, parameters, self._scopes)):
+                result = binder.bind(sql, self._nodes, parameters)
+            self._views = binder.views
+            for note in dict.fromkeys([*binder.notes, *self._catalog.notes(sql, parameters, self._scopes)]):
                 self._note(note)
             self._report_joins()
             for name, table in self._tables.items():
@@ -209,10 +211,14 @@ class QuerySession:
         scope = self._scopes[topic]
         return TableLoader(topic, client if is_live else None, files, self._selection, scope, folder, self._on_progress)
 
+    def _period_of(self, topic: str) -> Period:
+        """Returns the period outside which the query selects no row of a topic."""
+        columns = {column.name.casefold() for table in self._tables.values() for column in table.layout.columns}
+        return ALWAYS if columns & CLOCK_NAMES else self._scopes[topic].file_period  # a field may hide the clock
+
     def _select(self, topic: str, sql: str) -> str:
         """Returns the query for a topic's rows. They have `_frames` if records have further parts, or it is named."""
-        columns = {column.name.casefold() for table in self._tables.values() for column in table.layout.columns}
-        period = ALWAYS if columns & CLOCK_NAMES else self._scopes[topic].file_period  # a field may hide the clock
+        period = self._period_of(topic)
         files = self._files_of(topic)
         table = self._tables[topic]
         rows = select_records(self.connection, self._checked_files, table, files, self._selection, period)
@@ -235,32 +241,6 @@ class QuerySession:
 
     def _files_of(self, topic: str) -> TopicArchive | None:
         return None if self._store is None else TopicArchive(self._store, topic)
-
-    def _bind(
-        self, sql: str, parameters: Any, paths: dict[TablePath, str], rows: dict[str, str]
-    ) -> duckdb.DuckDBPyRelation:
-        """Returns a query's result. If the corrected types do not suit the query, tries the stored and the declared."""
-
-        def bind(types: Callable[[TopicTable], dict[str, ColumnType]]) -> duckdb.DuckDBPyRelation:
-            self._catalog = Catalog(self.connection)
-            for path, topic in paths.items():
-                table = self._tables[topic]
-                self._views[topic] = self._catalog.add(path, rows[topic], table.layout, types(table))
-            return self._catalog.bind(sql, parameters)
-
-        try:
-            return bind(lambda table: table.corrections)
-        except (duckdb.BinderException, InvalidRequest) as error:
-            if any(table.corrections for table in self._tables.values()):
-                with contextlib.suppress(duckdb.BinderException, InvalidRequest):
-                    result = bind(lambda _table: {})
-                    self._note(
-                        f"the query uses the archive's types, since the schema's do not fit: {first_line(error)}"
-                    )
-                    return result
-            if any(table.retyped for table in self._tables.values()):
-                return bind(lambda table: table.corrections | table.retyped)
-            raise
 
     @contextlib.contextmanager
     def _explaining_names(
@@ -286,7 +266,7 @@ class QuerySession:
             raise InvalidRequest(first_line(error).rstrip("!.") + "".join(columns)) from None
 
     def _count_misfits(self, table: TopicTable) -> Counter[str]:
-        is_corrected = self._views[table.layout.topic].layout != table.layout
+        is_corrected = may_add_misfits(table.layout, self._views[table.layout.topic].layout)
         if not is_corrected and not table.misfits and not any(file.has_misfits for file in table.archived):
             return Counter()
         return basis.count_misfits(self.connection, self._queried_rows(table.layout.topic), table.layout)

@@ -5,7 +5,6 @@ A message may have several lines. Within a line, control characters are escaped,
 
 from __future__ import annotations
 
-import copy
 import re
 from collections.abc import Iterable, Iterator, Sequence
 
@@ -13,7 +12,7 @@ import duckdb
 
 from zbroker._util.text import escape_text
 from zbroker.queries.corrections import number_in
-from zbroker.queries.expressions import Expressions, arguments_of, column_of, function_of
+from zbroker.queries.expressions import Expressions, arguments_of, column_of, function_of, unqualified
 from zbroker.queries.statement import Node, identifier, literal, nodes_in
 
 LINES_MAX = 8
@@ -122,7 +121,7 @@ class TypeMismatch:
         return suspects if call else []
 
     def _has_same_error(self, node: Node) -> bool:
-        text = self._expressions.text(_unqualified(node))
+        text = self._expressions.text(unqualified(node))
         errors = (self._expressions.error(f"select {text} from {view} limit 0", node) for view in self._views)
         return any(error is not None and first_line(error) == self._cause for error in errors)
 
@@ -134,7 +133,7 @@ class TypeMismatch:
 
     def _text_hint(self, operand: Node, view: str) -> str | None:
         """Returns what to write for an operand that is text, judged by its values; None for other operands."""
-        cell = self._expressions.text(_unqualified(operand))
+        cell = self._expressions.text(unqualified(operand))
         if self._expressions.value(f"select typeof((select {cell} from {view} limit 0))", operand) != "VARCHAR":
             return None
         counts = [
@@ -170,14 +169,6 @@ def _picked_from(expression: Node) -> Node:
 def _operands(node: Node) -> list[Node]:
     sides = [node[name] for name in ("left", "right", "input", "lower", "upper") if node.get(name)]
     return [*arguments_of(node), *node.get("children", ()), *sides]
-
-
-def _unqualified(expression: Node) -> Node:
-    """Returns an expression without the names of tables before its columns."""
-    bare = copy.deepcopy(expression)
-    for column in filter(column_of, nodes_in(bare)):
-        del column["column_names"][:-1]
-    return bare
 
 
 def _joined(lines: Iterable[str]) -> str:

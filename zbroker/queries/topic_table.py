@@ -369,7 +369,10 @@ class TableLoader:
         table.notes += [note for log in logs for note in log.notes]
 
         def add_columns(types: Mapping[str, ColumnType]) -> Layout:
-            table.layout = table.layout.extended(types)
+            # A query converts text to a time while it reads, and may also ask for the text with all its nanoseconds.
+            table.layout = table.layout.extended(
+                {name: "text" if one == "time" else one for name, one in types.items()}
+            )
             return table.layout
 
         declared = declared_types(topic.schema)

@@ -8,7 +8,7 @@ import re
 import duckdb
 import pyarrow as pa
 
-from zbroker.archive.columns import ARRIVAL, FIRST_COLUMNS, LAST_COLUMNS, Layout
+from zbroker.archive.columns import ARRIVAL, ARROW_TYPES, FIRST_COLUMNS, LAST_COLUMNS, Layout
 from zbroker.archive.files import DataFile
 from zbroker.archive.folders import TopicFiles
 from zbroker.archive.locations import is_s3
@@ -29,6 +29,8 @@ _SQL_TYPES = {
     pa.bool_(): "boolean",
     pa.int32(): "integer",
     pa.int64(): "bigint",
+    pa.uint64(): "ubigint",
+    ARROW_TYPES["time"]: "timestamptz",
     pa.float64(): "double",
     FIRST_COLUMNS["_timestamp"]: "timestamptz",
     LAST_COLUMNS["_headers"]: "struct(name varchar, value blob)[]",
@@ -64,7 +66,7 @@ def select_records(
         parts.append(_select_from_files(paths, schema))
     rows = " union all ".join(parts) or _select_nothing(schema)
     if _hides_versions(table, archive, selection, period):
-        rows = without_replaced(connection, rows, _of_period(rows, searched), table.layout)
+        rows = without_replaced(connection, rows, of_period(rows, searched), table.layout)
     if selection.until is not None:
         rows = f"select * from ({rows}) where _timestamp < {_time(selection.until)}"
     if table.is_newest_only:
@@ -88,7 +90,8 @@ def _hides_versions(table: TopicTable, archive: TopicFiles | None, selection: Se
     return newest_files_have(archive, files, ROW_HEADER)  # older bridges do not set `Layout.has_rows`
 
 
-def _of_period(rows: str, period: Period) -> str:
+def of_period(rows: str, period: Period) -> str:
+    """Returns the rows whose timestamps are in a period."""
     if period.since > EARLIEST:
         rows = f"select * from ({rows}) where _timestamp >= {_time(period.since)}"
     if period.until < LATEST:
