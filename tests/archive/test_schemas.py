@@ -32,7 +32,7 @@ def test_the_archive_and_the_live_query_have_the_types_of_the_schema(archive, to
         "count": "BIGINT",
         "celsius": "DOUBLE",
         "at": "VARCHAR",
-        "either": "DOUBLE",
+        "either": "BIGINT",
         "oven": "VARCHAR",
         "value._key": "BIGINT",
         "unused": "BOOLEAN",

@@ -66,7 +66,7 @@ def ask(connection, sql, parameters=None, rows=ROWS):
         ("select sum(n), max(n) - min(n), avg(n), list(n) from t", [(-4, 10, -2.0, [3, -7])]),
         ("select n, n / 2, ms * 0 from t where n > 2.5", [(3, 1.5, 0.0)]),
         ("select coalesce(n - lag(n) over (order by n), 0) from t", [(0,), (10,)]),
-        ("select 'zone ' || n, n::text as n from t limit 1", [("zone 3", "3")]),
+        ("select 'zone ' || n, n::text as id from t limit 1", [("zone 3", "3")]),
         ("with a as (select n as m from t) from a where m in (select max(n) from t)", [(3,)]),
         ("select n, name from t join (values (3, 'x')) z(id, name) on n = id", [(3, "x")]),
         ("select max(n) from t union all select count(*) from t", [(3,), (2,)]),
