@@ -209,3 +209,9 @@ def test_a_tables_records_and_tombstones_change_only_the_lines_of_their_keys(siz
     for at in range(0, len(records), size):
         plot.add(records[at : at + size])
     assert {line["label"]: line["mean"] for line in plot.take()["lines"]} == means
+
+
+def test_equal_numbers_name_the_same_line():
+    page = Page(Plot(PlotQuery("c", by="oven", period="all"), 0))
+    page.plot.add([record(NOW, {"c": 1, "oven": oven}) for oven in (7, 7.0, "8.0")])
+    assert set(page.look()) == {"7", "8.0"}

@@ -7,10 +7,12 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Iterable
+from functools import partial
 from typing import Any, Literal
 
 import msgspec
 
+from zbroker.client.python_json import decode_json, validate_json
 from zbroker.client.python_values import FRAME_ADVICE, from_model, is_frame, is_model, to_python
 from zbroker.client.records import Headers
 from zbroker.errors import InvalidRequest, SerializationError
@@ -90,11 +92,10 @@ def deserializer(choice: Deserializer) -> FromBytes | None:
     if choice == "msgpack":
         return msgspec.msgpack.Decoder().decode
     if choice == "json":
-        return msgspec.json.Decoder().decode
+        return decode_json
     if _is_model_of_fields(choice):
         model: Any = choice
-        validate: FromBytes = model.model_validate_json
-        return validate
+        return partial(validate_json, model.model_validate_json)
     if callable(choice):
         return choice
     raise InvalidRequest(f'a deserializer is "msgpack", "json" or a function, not {choice!r}')

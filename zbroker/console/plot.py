@@ -374,4 +374,6 @@ class Plot:
 def _as_key(value: Any) -> bytes | None:
     if isinstance(value, str):
         return value.encode(errors="backslashreplace")
+    if isinstance(value, float) and value.is_integer():
+        return b"%d" % value
     return msgspec.json.encode(value) if isinstance(value, int | float) else None

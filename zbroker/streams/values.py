@@ -14,7 +14,7 @@ import sys
 from collections import deque
 from collections.abc import Callable
 from fractions import Fraction
-from functools import partial
+from functools import cache, partial
 from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network
 from pathlib import PurePath
 from typing import Any
@@ -23,6 +23,7 @@ from zoneinfo import ZoneInfo
 import msgspec
 
 from zbroker.client import serializers
+from zbroker.client.python_json import is_nan, validate_content, validate_json, with_raw_floats
 from zbroker.client.python_values import from_model, from_pandas
 from zbroker.client.python_values import from_numpy as from_numpy
 from zbroker.client.python_values import is_numpy as is_numpy
@@ -30,10 +31,12 @@ from zbroker.client.serializers import Deserializer, Serializer, ToBytes, make_s
 from zbroker.errors import InvalidApp, SerializationError
 from zbroker.formats.values import as_json, repaired_json, why_no_message
 from zbroker.protocol.messages import TopicSchema
+from zbroker.streams.declared_numbers import NumberFitter
 from zbroker.streams.pydantic_types import adapter, is_field_type, is_model, is_secret, needs_pydantic
 
 TEXT_TYPES = (IPv4Address, IPv6Address, IPv4Network, IPv6Network, PurePath, Fraction, complex, ZoneInfo)
 """Classes of the standard library that msgspec lacks, and whose instances can be made again from their text."""
+_REFUSED_FLOAT = "got `float`"
 _MARKS = {codecs.BOM_UTF8: "utf-8-sig", codecs.BOM_UTF16_LE: "utf-16", codecs.BOM_UTF16_BE: "utf-16"}
 
 # NumPy and pydantic ---
@@ -70,8 +73,10 @@ def to_plain(value: Any, mode: str = "json") -> Any:
 
 def _from_plain(is_json: bool, kind: Any, value: Any) -> Any:
     """msgspec's `dec_hook`."""
-    if is_model(kind):  # a strict model takes a time as text only from JSON
-        return kind.model_validate_json(json.dumps(value)) if is_json else kind.model_validate(value)
+    if is_model(kind) and is_json:  # a strict model takes a time as text only from JSON
+        return validate_json(kind.model_validate_json, json.dumps(value).encode())
+    if is_model(kind):
+        return validate_content(kind.model_validate, value)
     if is_field_type(kind):
         return adapter(kind).validate_python(value)
     if isinstance(kind, type) and issubclass(kind, TEXT_TYPES) and isinstance(value, str):
@@ -123,7 +128,7 @@ def decoder(value_type: Any, deserializer: Deserializer) -> Callable[[bytes], An
         return _pydantic_decoder(value_type, deserializer)
     try:
         if deserializer == "msgpack":
-            return msgspec.msgpack.Decoder(value_type, dec_hook=partial(_from_plain, False)).decode
+            return _msgpack_decoder(value_type)
         return _json_decoder(value_type)
     except (TypeError, NameError) as error:
         advice = "; for such a union, declare it as a pydantic model" if "union" in str(error) else ""
@@ -169,9 +174,9 @@ def _repairing(strict: Callable[[bytes], Any]) -> Callable[[bytes], Any]:
             return strict(raw)
         except ValueError:
             repaired = _repaired(raw)
-            if repaired == raw.strip():
+            if repaired == raw.strip() and b"NaN" not in raw:
                 raise
-        return strict(repaired)
+        return validate_json(strict, repaired)
 
     return decode
 
@@ -186,28 +191,61 @@ def _pydantic_decoder(value_type: Any, deserializer: str) -> Callable[[bytes], A
             f"pydantic cannot read ({str(error).partition('. ')[0]}); declare it as a pydantic model"
         ) from None
     if deserializer == "msgpack":
-        return lambda raw: checker.validate_python(msgspec.msgpack.decode(raw))
+        return lambda raw: validate_content(checker.validate_python, msgspec.msgpack.decode(raw))
     return _repairing(checker.validate_json)
 
 
+def _number_fitter(value_type: Any) -> Callable[[Any], Any]:
+    """Returns a function that fits a value's numbers to a type. The type is inspected only if a value needs that."""
+    fitter = cache(lambda: NumberFitter(msgspec.inspect.type_info(value_type)))
+    return lambda value: value if is_nan(value) else fitter().fit(value)  # None would be a tombstone
+
+
+def _msgpack_decoder(value_type: Any) -> Callable[[bytes], Any]:
+    """Returns a decoder that also takes numbers as pandas has them."""
+    strict = msgspec.msgpack.Decoder(value_type, dec_hook=partial(_from_plain, False)).decode
+    fit = _number_fitter(value_type)
+
+    def decode(raw: bytes) -> Any:
+        try:
+            return strict(raw)
+        except msgspec.ValidationError as error:
+            if _REFUSED_FLOAT not in str(error):
+                raise
+        msgspec.msgpack.decode(raw, type=msgspec.Raw)  # no array is made as long as it only claims to be
+        return strict(msgspec.msgpack.encode(fit(msgspec.msgpack.decode(raw))))
+
+    return decode
+
+
 def _json_decoder(value_type: Any) -> Callable[[bytes], Any]:
-    """Returns a decoder that also takes JSON as devices print it, with NaN and infinity."""
+    """Returns a decoder that also takes JSON as devices print it, and numbers as pandas has them."""
     hook = partial(_from_plain, True)
     strict = msgspec.json.Decoder(value_type, dec_hook=hook).decode
+    fit = _number_fitter(value_type)
+
+    def fitted(raw: bytes) -> bytes:
+        return msgspec.json.encode(fit(with_raw_floats(raw)))
 
     def decode(raw: bytes) -> Any:
         try:
             return strict(raw)
         except (msgspec.DecodeError, UnicodeError) as error:
-            if (repaired := _repaired(raw)) != raw:
+            is_about_floats = _REFUSED_FLOAT in str(error) or b"NaN" in raw or b"Infinity" in raw
+            text = None
+            if is_about_floats:
+                with contextlib.suppress(ValueError, RecursionError):
+                    text = fitted(raw)
+            if text is None:
+                if (repaired := _repaired(raw)) == raw:
+                    raise
                 return decode(repaired)
-            if b"NaN" not in raw and b"Infinity" not in raw:
-                raise
-            try:
-                found = json.loads(raw)
-            except ValueError:
-                raise error from None
-        return msgspec.convert(found, value_type, dec_hook=hook, str_keys=True)
+        try:
+            return strict(text)
+        except msgspec.ValidationError:
+            raise
+        except msgspec.DecodeError:  # NaN or infinity is left
+            return msgspec.convert(json.loads(text), value_type, dec_hook=hook, str_keys=True)
 
     decode.strict = strict  # type: ignore[attr-defined]
     return decode
