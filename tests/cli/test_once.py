@@ -1,26 +1,26 @@
 """`produce --once`, and the options for every record, against a real node, with the command in this process."""
 
-import itertools
 import json
 import random
 from functools import partial
 
 import pytest
 from click.testing import CliRunner
+from support.loading import Topic
 from support.patience import PATIENCE
 
-from zbroker import Admin, Consumer, Producer, ProducerFenced, UnknownPartition
+from zbroker import Admin, Producer, ProducerFenced, UnknownPartition
 from zbroker.backup import backup, backup_job, restore
 from zbroker.cli.commands import produce as command
+from zbroker.cli.loading import file_checkpoints
 from zbroker.cli.loading.file_checkpoints import LABEL, Checkpoint, Checkpoints
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.formats import csv_input
 from zbroker.formats.growing import TEXT_ENDS, whole_lines
+from zbroker.security.rights import forbidden
 from zbroker.testing.nodes import running_node
 
 pytestmark = pytest.mark.slow
-
-NUMBERS = itertools.count()
 
 
 @pytest.fixture(scope="module")
@@ -34,27 +34,6 @@ def admin(tmp_path_factory):
 def _keep_the_log(monkeypatch):
     monkeypatch.setattr(command, "log_to_stderr", lambda: None)
     monkeypatch.setattr(command, "stop_client_log", lambda: None)
-
-
-class Topic:
-    def __init__(self, admin, **settings):
-        self.admin = admin
-        self.name = f"once-{next(NUMBERS)}"
-        admin.create_topic(self.name, **settings)
-
-    def load(self, data, *options, status=0, name="logger"):
-        """Returns what the command says."""
-        arguments = [self.name, "--servers", self.admin.address, *(["--once", name] if name else []), *options]
-        done = CliRunner().invoke(command.produce, arguments, input=data, catch_exceptions=False)
-        assert done.exit_code == status, done.output
-        return done.output
-
-    def records(self):
-        with Consumer(self.admin.address, self.name, start="earliest", until_end=True) as consumer:
-            return list(consumer)
-
-    def values(self):
-        return [json.loads(record.value) for record in self.records()]
 
 
 @pytest.fixture
@@ -356,3 +335,57 @@ def test_options_that_cannot_work_are_refused(options, said):
     done = CliRunner().invoke(command.produce, ["rooms", *options], input="")
     assert done.exit_code == 2
     assert said in done.output
+
+
+def keys_of(topic):
+    return [record.key for record in topic.records()]
+
+
+@pytest.mark.parametrize("name", ["logger", None])
+def test_a_whole_number_is_the_same_key_in_each_load(topic, name):
+    for data in ("k,v\n1,a\n", "k,v\n1,a\n1.0,b\n", "k,v\n1,a\n1.0,b\n1.00,c\n"):
+        assert topic.load(data, "--csv", "--key-field", "k", name=name) == ""
+    assert set(keys_of(topic)) == {b"1"}
+
+
+@pytest.mark.parametrize("place", [0, 1700, 3500])
+def test_a_topic_with_keys_spelt_as_floats_keeps_that_spelling(topic, place):
+    keys = ["7.0" if at == place else "0.5" for at in range(3501)]
+    with Producer(topic.admin.address) as producer:
+        producer.send_many(topic.name, keys, keys)
+    assert topic.load('{"k": 1}\n', "--jsonl", "--key-field", "k", name=None) == ""
+    assert topic.load('{"k": 1.0}\n', "--jsonl", "--key-field", "k", name=None).count("has the key '7.0'") == 1
+    assert keys_of(topic)[-2:] == [b"1", b"1.0"]
+
+
+def test_an_import_that_an_older_release_began_keeps_its_spelling(topic, monkeypatch):
+    def as_released(metadata):
+        fields = json.loads(metadata)
+        del fields["key_spelling"]
+        return decode(json.dumps(fields))
+
+    decode = file_checkpoints._decode
+    topic.load("k,v\n0.5,a\n", "--csv", "--key-field", "k")
+    with monkeypatch.context() as patch:
+        patch.setattr(file_checkpoints, "_decode", as_released)
+        topic.load("k,v\n0.5,a\n", "--csv", "--key-field", "k")
+    assert "this import began" in topic.load("k,v\n0.5,a\n1.0,b\n", "--csv", "--key-field", "k")
+    assert keys_of(topic) == [b"0.5", b"1.0"]
+
+
+def test_an_import_keeps_integers_whatever_others_write(topic):
+    topic.load("k,v\n1.0,a\n", "--csv", "--key-field", "k")
+    topic.load("x\n", "--record-key", "2.0", name=None)
+    topic.load("k,v\n1.0,a\n1.0,b\n", "--csv", "--key-field", "k")
+    assert keys_of(topic) == [b"1", b"2.0", b"1"]
+
+
+def test_a_load_that_cannot_see_the_topics_keys_keeps_the_spelling(topic, tmp_path, monkeypatch):
+    def forbid(*_, **__):
+        raise forbidden("logger", "read", topic.name)
+
+    load = partial(topic.load, "k,v\n1.0,a\n", "--csv", "--key-field", "k", name=None)
+    assert "--outbox cannot see" in load("--outbox", str(tmp_path / "outbox.db"))
+    monkeypatch.setattr(BatchClient, "offsets", forbid)
+    assert "the right to read" in load()
+    assert set(keys_of(topic)) == {b"1.0"}

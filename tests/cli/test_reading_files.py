@@ -232,7 +232,7 @@ def test_what_a_column_holds(text, expected):
         ("a,b\nx,Печь\n".encode("cp1251"), {}, "line 2: .* --encoding"),
         ("a,b\nü,1\n".encode() + "ü,2\n".encode("cp1252"), {}, "line 3: .* neither all UTF-8"),
         ("a,b\n1,2\n", {"is_csv": False}, "line 1: found 'a,b', expected an object"),
-        ('{"a": 1}\n{"a": NaN}\n', {"is_csv": False}, "line 2: found NaN"),
+        ('{"a": 1}\n{"a": None}\n', {"is_csv": False}, "line 2: .* true, false and null"),
         ('{"a": 1}\n{\n "a": 1,\n}\n', {"is_csv": False}, "line 2: the object is not JSON"),
         ('[{"a": 1},\n{"a": 2}', {"is_csv": False}, "the list of line 1 has no end"),
         ('{"a": 1}\n{"b": 1}\n', {"is_csv": False, "key_field": "a"}, "line 2: found no field 'a'"),
@@ -406,7 +406,7 @@ def test_a_bad_row_that_is_skipped_takes_no_good_one_with_it():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("bad", ['{"n": NaN}', '{"n": x, "o": {"s": "}"}}', "{'n': 1}", '{"m": 1}', '{"n": [1]}'])
+@pytest.mark.parametrize("bad", ['{"n": None}', '{"n": x, "o": {"s": "}"}}', "{'n': 1}", '{"m": 1}', '{"n": [1]}'])
 @pytest.mark.parametrize("form", ["[%s]", "%s\n"])
 @pytest.mark.parametrize("chunk", [7, 1000])
 def test_a_bad_object_takes_no_other_of_its_line_with_it(bad, form, chunk, monkeypatch):
@@ -763,3 +763,26 @@ def test_one_failed_reading_casts_no_doubt_on_the_header():
 def test_a_decimal_comma_in_each_row_is_no_delimiter_although_a_row_is_short(title, delimiter):
     table = ";day;kwh;note\n0;14/03/2026;1.204,5;door open\n1;02/04/2026;7,25\n".replace(";", delimiter)
     assert [(row["kwh"], row["note"]) for row in read(title + table).values] == [(1204.5, "door open"), (7.25, None)]
+
+
+@pytest.mark.parametrize(
+    ("data", "options", "keys"),
+    [
+        ("k,v\n1.0,a\n,b\n-2.00,c\n1.50,d\n1e+16,e\n", {}, [b"1", None, b"-2", b"1.50", b"%d" % 10**16]),
+        ("k;v\n1,0;a\n1,5;b\n", {}, [b"1", b"1,5"]),
+        ("k,v\n1.0,a\n", {"text_fields": ("k",)}, [b"1.0"]),
+        ("k,v\n1.0,a\n007,b\n", {}, [b"1.0", b"007"]),
+        ("k;v\n1,0;a\n", {"keeps_key_spelling": lambda: True}, [b"1,0"]),
+        ('{"k": 1.0} {"k": "1.0"} {"K": 2.0} {"k": NaN}', {"is_csv": False}, [b"1", b"1.0", b"2", None]),
+    ],
+)
+def test_a_whole_number_gives_the_key_of_an_integer_and_text_stays(data, options, keys):
+    assert [key for key, _, _ in read(data, key_field="k", **options).records] == keys
+
+
+def test_nan_and_infinity_in_objects_become_null():
+    sink = read('{"a": NaN, "NaN": "Infinity", "b": 1.10}\n', is_csv=False)
+    assert (sink.records[0][2], sink.notes) == (b'{"a":null,"NaN":"Infinity","b":1.10}', set())
+    sink = read('{"a": [-Infinity]}\n', is_csv=False)
+    assert sink.values == [{"a": [None]}]
+    assert "-Infinity, which becomes null" in sink.notes.pop()

@@ -13,8 +13,9 @@ modules                             own
 `times`, `zones`, `escapes`         times, zones and escapes as people write them
 `datetimes`                         the one parser of a date and time in text
 `file_text`, `rows`, `row_times`    a file's text, its rows, and the time of each row
+`row_keys`                          the key of a row whose key field is a number
 `csv_…`, `cells`, `columns`         CSV, in and out
 `json_input`, `json_splitter`       JSON objects in a file
-`parquet_output`                    records as a Parquet file
+`parquet_…`                         Parquet, in and out
 =================================== ==========================================================
 """

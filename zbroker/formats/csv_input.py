@@ -14,6 +14,7 @@ from zbroker.formats import columns
 from zbroker.formats.cells import find_rulers
 from zbroker.formats.columns import Column, unprotected
 from zbroker.formats.csv_layout import INDEX, SAMPLE_LINES, Layout, find_layout, skip
+from zbroker.formats.row_keys import whole_keys
 from zbroker.formats.row_times import TimeReader
 from zbroker.formats.rows import BadInput, Note, ReadOptions, Rows, find_field, folded, shown
 from zbroker.schemas.fields import ColumnType, schema_fields
@@ -154,7 +155,14 @@ class CsvReader:
         values = columns.to_objects([column.name for column in self._columns], cells)
         if self._never_null:
             values = [columns.without_nulls(value, self._never_null) for value in values]
-        return Rows(lines, values, keys, stamps, problems)
+        return Rows(lines, values, keys and self._whole_keys(keys, cells), stamps, problems)
+
+    def _whole_keys(self, keys: list[bytes | None], cells: list[columns.JsonCells]) -> Sequence[bytes | None]:
+        assert self._key is not None
+        numbers = cells[self._key].cells
+        if self._columns[self._key].holds is not float or "".join(numbers).isdigit():
+            return keys
+        return whole_keys(keys, list(map(str.encode, numbers)), self._options.keeps_key_spelling)
 
     # Rows -----------------------------------------------------------------------------------------
 

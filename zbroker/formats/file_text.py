@@ -14,7 +14,7 @@ _OTHER_FILES = {
     b"PK\x03\x04": "a workbook or a ZIP archive; save the sheet as CSV, or unpack it",
     b"\xd0\xcf\x11\xe0": "a workbook; save the sheet as CSV",
     b"\x1f\x8b": "compressed; pipe it through zcat",
-    b"PAR1\x15": "a Parquet file; convert it to CSV or JSON Lines",
+    b"PAR1\x15": "a Parquet file; load it with --parquet FILE",
 }
 _ASCII = bytes(range(128))
 _NOT_ASCII = bytes(range(128, 256))

@@ -9,8 +9,9 @@ from operator import attrgetter
 import msgspec
 
 from zbroker.formats.json_splitter import Pieces, Splitter
+from zbroker.formats.row_keys import whole_keys
 from zbroker.formats.row_times import TimeReader
-from zbroker.formats.rows import ReadOptions, Rows, find_field, shown
+from zbroker.formats.rows import Note, ReadOptions, Rows, find_field, shown
 
 _fields_of = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 _text_of = msgspec.json.Decoder(str).decode
@@ -27,7 +28,8 @@ class JsonLinesReader:
         times: reads the objects' times.
     """
 
-    def __init__(self, options: ReadOptions, limit: int) -> None:
+    def __init__(self, options: ReadOptions, limit: int, note: Note) -> None:
+        self._note = note
         self._options = options
         self._limit = limit
         self.unfinished_line = 0
@@ -50,22 +52,23 @@ class JsonLinesReader:
         return self._rows(texts, only_problems=False)
 
     def _rows(self, texts: Iterable[str], *, only_problems: bool) -> Iterator[Rows]:
-        splitter = Splitter(4 * self._limit, compact=True)
+        splitter = Splitter(4 * self._limit, compact=True, on_constant=self._note_constant)
         for text in chain(texts, [] if self._options.may_grow else [None]):
             pieces = splitter.feed(text)
             rows = _by_index(pieces)
             if rows.values and self._named:
                 rows = self._with_fields(rows, only_problems=only_problems)
-            if rows.values and max(map(len, rows.values)) > self._limit:
-                problem = f"the object is too large: the topic takes at most {self._limit:,} bytes (max_batch)"
-                rows.problems |= {
-                    n: problem for n, value in zip(rows.lines, rows.values, strict=True) if len(value) > self._limit
-                }
+            rows.refuse_large("object", self._limit)
             yield from rows.by_line(pieces.lines)
         self.unfinished_line = splitter.unfinished_line
 
+    def _note_constant(self, name: str) -> None:
+        if name != "NaN":
+            self._note(f"the input has {name}, which becomes null, since JSON has no infinity")
+
     def _with_fields(self, rows: Rows, *, only_problems: bool) -> Rows:
         texts: dict[str, Sequence[str | None]]
+        objects = []
         try:
             usual = self._decode_named(b"\n".join(rows.values))
             texts = {name: list(map(str, map(get, usual))) for name, get in self._getters.items()}
@@ -73,8 +76,11 @@ class JsonLinesReader:
             objects, values = list(map(_fields_of, rows.values)), list(rows.values)
             texts = {name: self._column(name, objects, values, rows) for name in self._named}
             rows.values = values
-        if self._options.key_field:
-            rows.keys = [text.encode() if text else None for text in texts[self._options.key_field]]
+        if key_field := self._options.key_field:
+            rows.keys = [text.encode() if text else None for text in texts[key_field]]
+            if objects and not only_problems:  # the usual way takes no floats
+                fields = [bytes(each.get(key_field, b"")) for each in objects]
+                rows.keys = whole_keys(rows.keys, fields, self._options.keeps_key_spelling)
         if self._options.time_fields:
             parts = [[(text or "").strip() for text in texts[name]] for name in self._options.time_fields]
             joined = parts[0] if len(parts) == 1 else list(map(" ".join, zip(*parts, strict=True)))

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import json
 import re
+from collections.abc import Callable
 from dataclasses import dataclass, field
 
 import msgspec
 
 from zbroker._util.encodings import ODD_SPACES
 from zbroker.formats.rows import shown
+from zbroker.formats.values import standard_json
 
 _BETWEEN = re.compile(rf"(?:[\s,\x1e\ufeff]|{ODD_SPACES.pattern})*+")
 _ODD_INDENT = re.compile(rf"(?<=\n)(?:[ \t\ufeff]|{ODD_SPACES.pattern})++")
@@ -30,7 +32,6 @@ def _refuse_constant(name: str) -> None:
     raise ValueError(f"found {name}, which JSON does not have; write null")
 
 
-_skip_object = json.JSONDecoder(parse_int=len, parse_float=len, parse_constant=_refuse_constant).raw_decode
 _check_json = msgspec.json.Decoder(msgspec.Raw).decode
 _skip_anything = json.JSONDecoder(parse_int=len, parse_float=len).raw_decode
 
@@ -63,9 +64,11 @@ class Splitter:
     Args:
         limit: the most characters that are kept while an object has no end.
         compact: whether objects must come without their spaces, which takes longer.
+        on_constant: gets each `NaN` and `Infinity`, which becomes null unless this function raises `ValueError`.
     """
 
-    def __init__(self, limit: int, *, compact: bool) -> None:
+    def __init__(self, limit: int, *, compact: bool, on_constant: Callable[[str], None] = _refuse_constant) -> None:
+        self._skip_object = json.JSONDecoder(parse_int=len, parse_float=len, parse_constant=on_constant).raw_decode
         self._limit = limit
         self._compact = compact
         self._pending = ""
@@ -194,7 +197,7 @@ class Splitter:
             found = text[at : at + 50].partition("\n")[0]
             raise ValueError(f"found {shown(found)}, expected an object in braces")
         try:
-            return _skip_object(text, at)[1]
+            return self._skip_object(text, at)[1]
         except RecursionError:
             raise ValueError("the object is nested too deeply") from None
         except json.JSONDecodeError as error:
@@ -220,9 +223,9 @@ def _encode(text: str) -> bytes:
 
 
 def _compact(text: str) -> bytes:
-    """Returns an object that Python's parser has accepted, without its spaces."""
+    """Returns an object that Python's parser has accepted, as standard JSON without spaces."""
     try:
-        return msgspec.json.format(_encode(text), indent=-1)
+        return msgspec.json.format(standard_json(text, "surrogateescape"), indent=-1)
     except RecursionError:
         raise ValueError("the object is nested too deeply") from None
     except msgspec.DecodeError:  # the two parsers differ only in surrogates

@@ -1,4 +1,4 @@
-"""What the readers of CSV and JSON Lines are told, and what they give. Pure."""
+"""What the readers of CSV, JSON Lines and Parquet are told, and what they give. Pure."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from unicodedata import normalize
 
+from zbroker.client.records import Headers
 from zbroker.protocol.messages import TopicSchema
 
 SHOWN_MAX = 40
@@ -19,6 +20,8 @@ class BadInput(ValueError):
 
     def __init__(self, line: int, problem: str) -> None:
         super().__init__(f"line {line}: {problem}")
+        self.line = line
+        self.problem = problem
 
 
 @dataclass(frozen=True)
@@ -46,6 +49,8 @@ class ReadOptions:
     """From an earlier reading, as `CsvReader.column_types` gives them. Options and the schema come first."""
     loaded_lines: int = 0
     """The lines that earlier readings have loaded. Their notes on the encoding and the layout are not repeated."""
+    keeps_key_spelling: Callable[[], bool] = field(default=lambda: False)
+    """Returns whether a key such as `1.0` stays as the input spells it."""
 
 
 @dataclass
@@ -57,6 +62,16 @@ class Rows:
     keys: Sequence[bytes | None] | None = None
     times: Sequence[int] | None = None
     problems: dict[int, str] = field(default_factory=dict)
+    headers: dict[int, Headers] = field(default_factory=dict)
+    """By line, for the rows that have headers. The parts from `split` do not repeat them."""
+
+    def refuse_large(self, what: str, limit: int) -> None:
+        """Adds a problem for each value with more than `limit` bytes. `what` is the message's word for a row."""
+        if self.values and max(map(len, self.values)) > limit:
+            problem = f"the {what} is too large: the topic takes at most {limit:,} bytes (max_batch)"
+            self.problems |= {
+                n: problem for n, value in zip(self.lines, self.values, strict=True) if len(value) > limit
+            }
 
     def split(self) -> Iterator[Rows]:
         """Yields the runs of good rows and each problem separately, in the order of their lines."""

@@ -291,11 +291,11 @@ def repaired_json(value: bytes) -> str:
     return text
 
 
-def standard_json(text: str) -> bytes:
-    """Returns JSON with null in place of NaN and infinity."""
+def standard_json(text: str, errors: str = "strict") -> bytes:
+    """Returns JSON with null in place of NaN and infinity. `errors` is as for `str.encode`."""
     if "NaN" in text or "Infinity" in text:
         text = _STRING_OR_NOT_FINITE.sub(lambda found: "null" if found["word"] else found[0], text)
-    return text.encode()
+    return text.encode(errors=errors)
 
 
 def _respelled(found: re.Match[str]) -> str:

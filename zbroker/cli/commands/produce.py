@@ -1,4 +1,4 @@
-"""`zbroker produce`: sends standard input to a topic, and counts what became of the records.
+"""`zbroker produce`: sends standard input or a Parquet file to a topic, and counts what became of the records.
 
 Input is read in large chunks, since a loop over lines would be slower than the broker. Records that are complete are
 sent at once: one that is typed on a terminal does not wait for the next.
@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Any, BinaryIO, Literal
 import click
 
 from zbroker import units
+from zbroker._util.extras import missing_extra
 from zbroker._util.text import END_OF_INPUT
 from zbroker.cli.errors import error_sentence
 from zbroker.cli.formatting import format_count, format_size
@@ -60,6 +61,7 @@ if TYPE_CHECKING:
     from zbroker import Producer
     from zbroker.cli.loading.file_once import OnceSender
     from zbroker.formats.record_format import RecordSplitter
+    from zbroker.formats.rows import ReadOptions
     from zbroker.protocol.messages import TopicSchema
 
 READ_SIZE = 1 << 20
@@ -125,9 +127,9 @@ def _read_input_name(text: str) -> str:
 @click.command(
     cls=SectionedCommand,
     sections={
-        "Input": ("--text", "--csv", "--jsonl", "--json", "--key-separator", "--null"),
+        "Input": ("--text", "--csv", "--jsonl", "--parquet", "--json", "--key-separator", "--null"),
         "For every record": ("--record-key", "--record-header", "--partition", "--delay", "--not-before"),
-        "With --csv or --jsonl": (
+        "With --csv, --jsonl or --parquet": (
             "--key-field",
             "--time-field",
             "--time-format",
@@ -152,6 +154,7 @@ def _read_input_name(text: str) -> str:
         r"zbroker produce sales --key-separator '\t' < sales.tsv",
         """echo '{"key": "k", "value": "v", "headers": [["a", "b"]]}' | zbroker produce sales --json""",
         "zbroker produce readings --csv --key-field sensor --time-field time < readings.csv",
+        "zbroker produce trips --parquet trips.parquet --key-field zone",
         "zbroker produce rooms --csv --record-key room1 --once room1.csv < room1.csv",
         "echo 21.5 | zbroker produce rooms --record-header unit=celsius --partition 0",
         "echo cat.jpg | zbroker produce photos --delay 10s",
@@ -167,6 +170,12 @@ def _read_input_name(text: str) -> str:
 @click.option("--text", is_flag=True, help="Read text as editors and spreadsheets save it, not bytes.")
 @click.option("--csv", "as_csv", is_flag=True, help="Read a table: each row becomes a JSON object.")
 @click.option("--jsonl", is_flag=True, help="Each JSON object is a value: one per line, indented, or in a list.")
+@click.option(
+    "--parquet",
+    metavar="FILE",
+    type=click.Path(exists=True, path_type=Path),
+    help="Read a Parquet file instead of standard input: each row becomes a JSON object.",
+)
 @click.option("--record-key", metavar="TEXT", type=ParsedText(_read_record_key), help="Give all records this key.")
 @click.option(
     "--record-header",
@@ -248,6 +257,7 @@ def produce(
     text: bool,
     as_csv: bool,
     jsonl: bool,
+    parquet: Path | None,
     record_key: bytes | None,
     record_headers: tuple[tuple[str, bytes], ...],
     partition: int | None,
@@ -281,6 +291,9 @@ def produce(
     line are loaded, unless the bad object has unbalanced quotes or braces. A space is never detected as the delimiter.
     Quoted cells, and times that are not ISO 8601, take longer to load.
 
+    With --parquet, the columns keep their types, and times become ISO 8601 text. A file from `zbroker consume
+    --parquet` gives its records their keys and times again.
+
     With --once, the command can be killed or repeated, and the input can grow. New rows get the column types of the
     first load. If two commands load the same NAME into a topic, the newer command takes over.
 
@@ -298,27 +311,29 @@ def produce(
     check_exclusive(text=text, null=null)
     check_exclusive(delay=delay, not_before=not_before)
     for other in ({"json": as_json}, {"text": text}, {"null": null}, {"key_separator": separator}):
-        check_exclusive(csv=as_csv, jsonl=jsonl, **other)
+        check_exclusive(csv=as_csv, jsonl=jsonl, parquet=parquet, **other)
     check_exclusive(record_key=record_key, key_field=how["key_field"], key_separator=separator)
     _check_once_options(input_name, acks, finished=finished, accept_changes=accept_changes)
     check_exclusive(outbox=outbox, once=input_name)
     if outbox is not None and acks != "all":
         raise click.UsageError(f"--outbox and --acks {acks} cannot be used together")
-    check_file_options(how, is_csv=as_csv, is_jsonl=jsonl)
+    check_file_options(how, is_csv=as_csv, is_jsonl=jsonl, is_parquet=parquet is not None)
     check_separator(separator, null)
     from zbroker import Producer, job_headers
     from zbroker.schemas.encodings import has_packed_numbers
 
     headers = [*record_headers, *job_headers(**(delay or not_before or {}))]
     log_to_stderr()
-    if sys.stdin is None:
+    if parquet:
+        _require_pyarrow()
+    elif sys.stdin is None:
         raise click.ClickException("standard input is closed, but records are read from it")
     limit, schema = OUTBOX_RECORD_MAX, None
     if outbox is None:
         limit, schema = _look_up_topic(servers, topic, partition, timeout, has_times=bool(how["time_fields"]))
-    if can_ask():
+    if not parquet and can_ask():
         print_info(f"type one record per line; {END_OF_INPUT} ends the input")
-    is_file = as_csv or jsonl
+    is_file = as_csv or jsonl or parquet is not None
     if not (is_file or as_json) and has_packed_numbers(schema):
         print_error(
             f"the schema of topic {topic} reads values as MessagePack, so the line 5 means 53; to send numbers, use "
@@ -334,7 +349,7 @@ def produce(
         "limit": limit,
         "skip": on_error == "skip",
         "report": print_info,
-        "unit": "line" if is_file else "record",
+        "unit": "row" if parquet else "line" if is_file else "record",
         "headers": headers,
         "key": record_key,
         "partition": partition,
@@ -342,10 +357,27 @@ def produce(
     }
     once: OnceSender | None = None
 
-    def send_all(show: ShowProgress) -> None:
+    def read_options() -> ReadOptions:
+        from zbroker.cli.loading.key_spelling import KeySpelling
+        from zbroker.client.admin.batch_client import BatchClient
+        from zbroker.formats.rows import ReadOptions
+
+        open_client = None if outbox else partial(BatchClient, servers, timeout=delivery_timeout)
+        spelling = KeySpelling(open_client, topic, sender.note)
+        if once:
+            once.remember(spelling)
+        return ReadOptions(**how, schema=schema, keeps_key_spelling=spelling.is_kept)
+
+    def send_parquet(path: Path, show: ShowProgress) -> None:
+        from zbroker.cli.loading.parquet_loading import load_parquet
+
+        with once.loading() if once else nullcontext():
+            load_parquet(path, sender, read_options(), show, once)
+
+    def send_input(show: ShowProgress) -> None:
         with stopping_between_chunks(sys.stdin.buffer) as source, once.loading() if once else nullcontext():
             if is_file:
-                _send_file(source, sender, how | {"schema": schema}, as_csv, show, once)
+                _send_file(source, sender, read_options(), as_csv, show, once)
             elif as_json:
                 longest = limit * JSON_OVERHEAD_MAX + (64 << 10)
                 _send_json(source, sender, longest, _count_progress(show), schema, once)
@@ -369,13 +401,21 @@ def produce(
                 checkpoints,
                 is_finished=finished,
                 accepts_changes=accept_changes,
-                would_wait=partial(would_wait, sys.stdin.buffer),
+                would_wait=lambda: not parquet and would_wait(sys.stdin.buffer),
                 **sending,
             )
         upload = None if outbox is None else partial(_upload, producer, sender, timeout)
-        _run(producer, sender, send_all, timeout, upload)
+        send_all = partial(send_parquet, parquet) if parquet else send_input
+        _run(producer, sender, send_all, timeout, upload, is_typed=not parquet and sys.stdin.isatty())
     if is_outbox_new and not sender.acknowledged:
         print_error(f"nothing was uploaded: the input is empty, and the outbox {outbox} did not exist", kind="warning")
+
+
+def _require_pyarrow() -> None:
+    try:
+        import pyarrow.parquet  # noqa: F401
+    except ImportError:
+        raise click.ClickException(missing_extra("--parquet", "arrow")) from None
 
 
 def _look_up_topic(
@@ -430,10 +470,12 @@ def _run(
     send_all: Callable[[ShowProgress], None],
     timeout: float,
     upload: Callable[[], None] | None = None,
+    *,
+    is_typed: bool = False,
 ) -> None:
     """Sends all records and waits for their acknowledgements. However that ends, it says what became of them."""
     try:
-        with progress_bar(hidden=sys.stdin.isatty()) as show:
+        with progress_bar(hidden=is_typed) as show:
             send_all(show)
             producer.flush()
         sender.count_done()
@@ -557,13 +599,13 @@ def _send_all(
 def _send_file(
     source: BinaryIO,
     sender: RecordSender,
-    how: dict[str, Any],
+    options: ReadOptions,
     is_csv: bool,
     show: ShowProgress,
     once: OnceSender | None,
 ) -> None:
     from zbroker.cli.loading.file_loading import load
-    from zbroker.formats.rows import BadInput, ReadOptions
+    from zbroker.formats.rows import BadInput
 
     total = _stdin_size()
 
@@ -571,7 +613,7 @@ def _send_file(
         show(f"checking, {format_size(size)}", size, total)
 
     try:
-        load(source, sender, ReadOptions(**how), _count_progress(show), checked, is_csv=is_csv, once=once)
+        load(source, sender, options, _count_progress(show), checked, is_csv=is_csv, once=once)
     except BadInput as problem:
         raise RecordFailed(str(problem)) from None
 

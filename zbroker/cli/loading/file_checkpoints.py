@@ -16,6 +16,7 @@ from typing import NamedTuple
 import msgspec
 
 from zbroker._util.text import quote_word
+from zbroker.cli.loading.key_spelling import Spelling
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.admin.operations import ask
 from zbroker.client.admin.partition_history import PartitionHistory, find_topic, run_operation
@@ -46,6 +47,7 @@ class Checkpoint(msgspec.Struct, frozen=True):
         column_types: as `Column.type_code` gives them.
         topic_id: differs from the topic's id after a restore.
         offsets_sum: of the group's offsets. A backup that lacks records lowers the offsets.
+        key_spelling: of keys such as `1.0`. The default is for the checkpoints of 0.15.0 and before.
     """
 
     rows: int = 0
@@ -55,6 +57,7 @@ class Checkpoint(msgspec.Struct, frozen=True):
     column_types: str = ""
     topic_id: str = ""
     offsets_sum: int = 0
+    key_spelling: Spelling = "input"
 
 
 @dataclass

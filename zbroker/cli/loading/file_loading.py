@@ -16,6 +16,8 @@ from zbroker.formats.csv_input import CsvReader
 from zbroker.formats.file_text import read_text
 from zbroker.formats.growing import TEXT_ENDS
 from zbroker.formats.json_input import JsonLinesReader
+from zbroker.formats.record_format import InputRecord
+from zbroker.formats.row_times import TimeReader
 from zbroker.formats.rows import BadInput, ReadOptions, Rows
 from zbroker.formats.values import encode
 from zbroker.protocol.messages import TopicSchema
@@ -47,6 +49,9 @@ class Sender(Protocol):
         times: Sequence[int] | None,
     ) -> None:
         """Sends rows."""
+
+    def send(self, number: int, record: InputRecord) -> None:
+        """Sends a row that may have headers."""
 
     def reject(self, number: int, problem: str) -> None:
         """Skips a row, or ends the command."""
@@ -82,7 +87,9 @@ def load(
         options = replace(
             options, may_grow=not once.is_finished, column_types=loaded.column_types, loaded_lines=loaded.last_line
         )
-    reader = CsvReader(options, sender.limit, sender.note) if is_csv else JsonLinesReader(options, sender.limit)
+    reader = (
+        CsvReader(options, sender.limit, sender.note) if is_csv else JsonLinesReader(options, sender.limit, sender.note)
+    )
     if once and isinstance(reader, CsvReader):
         once.column_types = reader.column_types
     decode = partial(read_text, encoding=options.encoding, note=sender.note, loaded_lines=options.loaded_lines)
@@ -93,12 +100,10 @@ def load(
         return once.follow(chunks, decode, "\n", ends=TEXT_ENDS, encoding=options.encoding, commits=commits)
 
     def check(read_all: Callable[[], Iterable[bytes]]) -> None:
-        reader.times.restart(postpones=True)
-        _check(reader, texts(read_all(), commits=False), sender, options.loaded_lines)
-        reader.times.restart()
-        if reader.times.needs_second_check and not sender.skips:
+        def one_pass() -> None:
             _check(reader, texts(read_all(), commits=False), sender, options.loaded_lines)
-            reader.times.restart()
+
+        check_with_times(one_pass, reader.times, sender)
 
     chunks: Iterable[bytes]
     if is_file(source):
@@ -112,7 +117,7 @@ def load(
         chunks = chain(filter(None, [first]), () if is_checked else _chunks(source))
     is_empty = True
     for rows in reader.read(texts(_counted(chunks, advance), commits=True), is_checked=is_checked):
-        _send(rows, sender, options.schema)
+        send_rows(rows, sender, options.schema)
         sender.count_done()
         advance(0, len(rows.values))
         is_empty = is_empty and not (rows.values or rows.problems)
@@ -122,20 +127,40 @@ def load(
         sender.note("the input has no rows")
 
 
+def check_with_times(one_pass: Callable[[], None], times: TimeReader, sender: Sender) -> None:
+    """Checks an input, and checks it again if later rows have decided how earlier dates are read."""
+    times.restart(postpones=True)
+    one_pass()
+    times.restart()
+    if times.needs_second_check and not sender.skips:
+        one_pass()
+        times.restart()
+
+
+def refuse_problems(problems: dict[int, str], sender: Sender, loaded_lines: int) -> None:
+    """Raises `BadInput` for the first bad row that is neither loaded nor to be skipped."""
+    new = [(line, problem) for line, problem in problems.items() if line > loaded_lines]
+    if new and not sender.skips:
+        raise BadInput(*min(new))
+
+
 def _check(reader: CsvReader | JsonLinesReader, texts: Iterable[str], sender: Sender, loaded_lines: int) -> None:
     """Reads the whole input. Raises at a bad row that is neither loaded nor to be skipped."""
     for problems in reader.check(texts):
-        new = [(line, problem) for line, problem in problems.items() if line > loaded_lines]
-        if new and not sender.skips:
-            raise BadInput(*min(new))
+        refuse_problems(problems, sender, loaded_lines)
     if isinstance(reader, CsvReader) and not sender.skips:
         reader.refuse_misfits(loaded_lines)
 
 
-def _send(rows: Rows, sender: Sender, schema: TopicSchema | None) -> None:
+def send_rows(rows: Rows, sender: Sender, schema: TopicSchema | None) -> None:
     """Sends the good rows and rejects the bad ones, in the order of their lines."""
     for part in chain.from_iterable(_encoded(run, schema) for run in rows.split()):
-        if part.values:
+        if rows.headers:
+            for at, line in enumerate(part.lines):
+                key = part.keys[at] if part.keys else None
+                timestamp = part.times[at] if part.times else None
+                sender.send(line, InputRecord(key, part.values[at], rows.headers.get(line, ()), timestamp))
+        elif part.values:
             sender.send_many(part.lines, part.values, part.keys, part.times)
         for line, problem in part.problems.items():
             sender.reject(line, problem)

@@ -17,6 +17,7 @@ import msgspec
 from zbroker.cli.errors import with_advice
 from zbroker.cli.formatting import format_count
 from zbroker.cli.loading.file_checkpoints import LABEL, Checkpoint, Checkpoints, Start, label
+from zbroker.cli.loading.key_spelling import KeySpelling
 from zbroker.cli.loading.record_sender import RECORD_ERRORS, RecordFailed, RecordSender
 from zbroker.cli.loading.standard_input import InputStopped
 from zbroker.client.producer.producer import Producer
@@ -24,6 +25,7 @@ from zbroker.client.producer.transaction import Transaction
 from zbroker.errors import ProducerFenced, TransactionAborted, ZBrokerError
 from zbroker.formats.growing import Fingerprint, whole_lines
 from zbroker.formats.record_format import InputRecord
+from zbroker.formats.rows import Rows
 
 COMMIT_INTERVAL_S = 1.0
 """Readers of the topic wait for each commit, and a killed run loses its work since the last one."""
@@ -55,6 +57,7 @@ class OnceSender(RecordSender):
         super().__init__(producer, checkpoints.topic.name, **options)
         self.is_finished = is_finished
         self.column_types: Callable[[], str] = str
+        self._spelling: KeySpelling | None = None
         self._transactional = producer
         self._checkpoints = checkpoints
         self._accepts_changes = accepts_changes
@@ -75,6 +78,12 @@ class OnceSender(RecordSender):
     def loaded(self) -> Checkpoint:
         """The checkpoint of the earlier runs."""
         return self._start.checkpoint
+
+    def remember(self, spelling: KeySpelling) -> None:
+        """Continues with the earlier runs' spelling of keys, and saves this run's spelling in its checkpoints."""
+        self._spelling = spelling
+        if self.loaded.rows:
+            spelling.choice = self.loaded.key_spelling
 
     # The input ------------------------------------------------------------------------------------
 
@@ -100,8 +109,7 @@ class OnceSender(RecordSender):
         Raises:
             RecordFailed: the loaded part has changed.
         """
-        fingerprint = Fingerprint() if self._accepts_changes else Fingerprint(self.loaded.size, self.loaded.crc)
-        self._fingerprint = fingerprint
+        self._begin_comparing()
 
         def lines() -> Iterator[bytes]:
             try:
@@ -116,11 +124,29 @@ class OnceSender(RecordSender):
                 raise
 
         for text in _with_last_end(decode(lines()), line_end):
-            fingerprint.add(text.encode() if isinstance(text, str) else text)
-            if fingerprint.matches is False:
-                raise self._changed("has changed")
+            self._compare(text.encode() if isinstance(text, str) else text)
             yield text
-        if not fingerprint.matches:
+        self._end_comparing()
+
+    def follow_rows(self, parts: Iterable[tuple[Rows, bytes]]) -> Iterator[Rows]:
+        """Yields the rows of an input without lines, as `follow` does. Each part comes with the bytes to compare."""
+        self._begin_comparing()
+        for rows, content in parts:
+            self._compare(content)
+            yield rows
+            self._commit_if_due()
+        self._end_comparing()
+
+    def _begin_comparing(self) -> None:
+        self._fingerprint = Fingerprint() if self._accepts_changes else Fingerprint(self.loaded.size, self.loaded.crc)
+
+    def _compare(self, content: bytes) -> None:
+        self._fingerprint.add(content)
+        if self._fingerprint.matches is False:
+            raise self._changed("has changed")
+
+    def _end_comparing(self) -> None:
+        if not self._fingerprint.matches:
             raise self._changed("has changed: the input is shorter")
 
     def note_unfinished(self, what: str) -> None:
@@ -283,7 +309,10 @@ class OnceSender(RecordSender):
         checkpoint = Checkpoint()  # until there is a row, a title or a header may still be corrected
         if self._rows:
             read = self._fingerprint
-            checkpoint = Checkpoint(self._rows, self._last_line, read.size, read.crc, self.column_types())
+            spelling = self._spelling.choice if self._spelling else self.loaded.key_spelling
+            checkpoint = Checkpoint(
+                self._rows, self._last_line, read.size, read.crc, self.column_types(), key_spelling=spelling
+            )
         self._transaction._commit_offsets_with(partial(self._checkpoints.commit, checkpoint))
         self._block.close()
         self._committed_rows = self._rows

@@ -1,4 +1,4 @@
-"""The options of `produce` for `--csv` and `--jsonl`."""
+"""The options of `produce` for `--csv`, `--jsonl` and `--parquet`."""
 
 from __future__ import annotations
 
@@ -94,7 +94,7 @@ _OPTIONS = (
         "--encoding",
         metavar="NAME",
         type=ParsedText(_encoding),
-        help="The input's encoding, if it is not UTF-8, UTF-16 or Windows-1252.",
+        help="The encoding of --csv or --jsonl, if it is not UTF-8, UTF-16 or Windows-1252.",
     ),
     click.option(
         "--delimiter",
@@ -133,13 +133,17 @@ def file_options(command: _Command) -> _Command:
     return command
 
 
-def check_file_options(given: dict[str, Any], *, is_csv: bool, is_jsonl: bool) -> None:
+def check_file_options(given: dict[str, Any], *, is_csv: bool, is_jsonl: bool, is_parquet: bool) -> None:
     """Refuses options that would have no effect."""
     if both := set(given["text_fields"]) & set(given["number_fields"]):
         raise click.UsageError(f"{min(both)!r} cannot be both a --text-field and a --number-field")
     for name in (name for name, value in given.items() if value):
         option = "--" + name.replace("_fields", "_field").replace("_", "-")
-        if not is_csv and (name in ONLY_FOR_CSV or not is_jsonl):
-            raise click.UsageError(f"{option} needs --csv{'' if name in ONLY_FOR_CSV else ' or --jsonl'}")
+        if name in ONLY_FOR_CSV and not is_csv:
+            raise click.UsageError(f"{option} needs --csv")
+        if name == "encoding" and not (is_csv or is_jsonl):
+            raise click.UsageError(f"{option} needs --csv or --jsonl")
+        if not (is_csv or is_jsonl or is_parquet):
+            raise click.UsageError(f"{option} needs --csv, --jsonl or --parquet")
         if name in ONLY_FOR_TIMES and not given["time_fields"]:
             raise click.UsageError(f"{option} needs --time-field")

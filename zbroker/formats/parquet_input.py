@@ -1,0 +1,158 @@
+"""The rows of a Parquet file as records whose values are JSON objects.
+
+In an export of `consume --parquet`, the records' own columns become keys, times and further parts again.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from typing import Any
+
+import msgspec
+import pyarrow as pa
+
+from zbroker.formats.columns import without_nulls
+from zbroker.formats.message_parts import FRAME_HEADER, frames_column
+from zbroker.formats.parquet_cells import cell_text, to_objects
+from zbroker.formats.parquet_file import BadParquet, ParquetFile
+from zbroker.formats.record_json import VALUE
+from zbroker.formats.record_table import OWN_COLUMNS
+from zbroker.formats.row_keys import whole_keys
+from zbroker.formats.row_times import TimeReader
+from zbroker.formats.rows import Note, ReadOptions, Rows, find_field
+from zbroker.formats.values import escaped_text
+from zbroker.schemas.fields import schema_fields
+
+_ESCAPED_BYTE = re.compile(rb"\\x([89a-f][0-9a-f])")
+_RENAMED = {f"value.{name}": name for name in (*OWN_COLUMNS, VALUE)}
+_encoder = msgspec.json.Encoder()
+
+Cells = dict[str, list[Any]]
+"""Some rows, by column."""
+
+
+class ParquetReader:
+    """Reads one file, once or several times. Raises `BadParquet`.
+
+    Args:
+        limit: the most bytes of a record.
+
+    Attributes:
+        times: reads the rows' times.
+    """
+
+    def __init__(self, file: ParquetFile, options: ReadOptions, limit: int, note: Note) -> None:
+        self._file = file
+        self._limit = limit
+        self._note = note
+        self._columns = {column.name: column for column in file.columns(note)}
+        self._own = _own_columns(file.schema)
+        if self._own:
+            key_field = options.key_field or "_key"
+            options = replace(options, key_field=key_field, time_fields=options.time_fields or ("_timestamp",))
+        self._options = options
+        self.times = TimeReader(options)
+        self._named = {name: self._find(name) for name in (*options.time_fields, options.key_field) if name}
+        """The column that each name in the options means."""
+        spelt = {column: name for name, column in self._named.items()} | (_RENAMED if self._own else {})
+        self._fields = {column: spelt.get(column, column) for column in self._columns if column not in self._own}
+        """The field that each column becomes."""
+        declared = schema_fields(options.schema)
+        self._never_null = frozenset(name for name, field in declared.items() if not field.takes_null)
+
+    def _find(self, name: str) -> str:
+        try:
+            column = find_field(name, list(self._columns))
+        except ValueError as problem:
+            raise BadParquet(str(problem)) from None
+        if pa.types.is_nested(self._file.schema.field(column).type):
+            raise BadParquet(f"{name!r} has lists or objects, expected text, numbers or times")
+        return column
+
+    def check(self) -> Iterator[Rows]:
+        """Reads the whole file, and yields the numbers and problems of its rows. It converts only what it must."""
+        for numbers, batch in self._file.batches():
+            rows = Rows(numbers)
+            if sum(column.longest(batch[name]) for name, column in self._columns.items()) > self._limit:
+                rows, _ = self._records(numbers, batch)
+            elif self._options.time_fields:
+                names = [self._named[name] for name in self._options.time_fields]
+                self.times.check_all(self._time_texts(self._cells(batch, names)), None, numbers, rows.problems)
+            yield rows
+
+    def read(self) -> Iterator[tuple[Rows, bytes]]:
+        """Yields the records in parts, each with its content as text, which does not depend on how it was saved."""
+        for numbers, batch in self._file.batches():
+            yield self._records(numbers, batch)
+
+    def _cells(self, batch: Any, names: Sequence[str]) -> Cells:
+        return {name: self._columns[name].cells(batch[name]) for name in names}
+
+    def _records(self, numbers: range, batch: Any) -> tuple[Rows, bytes]:
+        cells = self._cells(batch, list(self._columns))
+        objects = to_objects(list(self._fields.values()), [cells[name] for name in self._fields])
+        objects = objects or [{} for _ in numbers]
+        content = _encoder.encode_lines(objects)
+        rows = Rows(numbers, content.split(b"\n")[:-1], self._keys(cells))
+        if self._never_null:
+            rows.values = [without_nulls(value, self._never_null) for value in rows.values]
+        if self._own:
+            content = _encoder.encode_lines(zip(*cells.values(), strict=True))
+            self._restore(rows, objects, cells)
+        if self._options.time_fields:
+            rows.times = self.times.read_all(self._time_texts(cells), rows.keys, numbers, rows.problems)
+        rows.refuse_large("row", self._limit)
+        return rows, content
+
+    def _keys(self, cells: Cells) -> Sequence[bytes | None] | None:
+        if not self._options.key_field:
+            return None
+        name = self._named[self._options.key_field]
+        column = cells[name]
+        if name in self._own:
+            return [None if cell is None else _original_bytes(cell) for cell in column]
+        keys = [(cell if type(cell) is bytes else cell_text(cell).encode()) or None for cell in column]
+        return whole_keys(keys, list(map(_encoder.encode, column)), self._options.keeps_key_spelling)
+
+    def _time_texts(self, cells: Cells) -> list[str]:
+        parts = [map(str.strip, map(cell_text, cells[self._named[name]])) for name in self._options.time_fields]
+        return list(map(" ".join, zip(*parts, strict=True)))
+
+    def _restore(self, rows: Rows, objects: list[dict[str, Any]], cells: Cells) -> None:
+        """Gives an export's rows their values that are no objects, and their further parts."""
+        values = list(rows.values)
+        for at, fields in enumerate(objects):
+            whole = cells[VALUE][at] if VALUE in cells else None
+            has_fields = any(field is not None for field in fields.values())
+            # A map in MessagePack has both. Its fields can be written in the encoding that a schema asks for.
+            if whole is not None and not (has_fields and self._options.schema):
+                values[at] = _original_bytes(whole)
+            elif not has_fields:
+                self._note("some rows have only nulls; they become objects, also if they were exported from tombstones")
+        rows.values = values
+        for name in self._own.difference(OWN_COLUMNS, [VALUE]):
+            for number, parts in zip(rows.lines, cells[name], strict=True):
+                if parts:
+                    rows.headers[number] = tuple((FRAME_HEADER, part) for part in parts)
+
+
+def _own_columns(schema: Any) -> set[str]:
+    """Returns the columns of an export that are no fields. Any other file has no such columns."""
+    names = schema.names
+    if not set(OWN_COLUMNS) <= {*names, "_topic"}:
+        return set()
+    own = {*OWN_COLUMNS, VALUE}.intersection(names)
+    if names[-1] == frames_column(names[:-1]) and schema.types[-1] == pa.list_(pa.binary()):
+        own.add(names[-1])
+    return own
+
+
+def _original_bytes(cell: Any) -> bytes:
+    r"""Returns the key or value that an export shows as text, with `\xNN` for bytes that are not UTF-8."""
+    if type(cell) is bytes:
+        return cell
+    text = cell_text(cell)
+    data = _ESCAPED_BYTE.sub(lambda found: bytes([int(found[1], 16)]), text.encode())
+    return data if escaped_text(data) == text else text.encode()
