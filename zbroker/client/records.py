@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
+from zbroker.client.value_type import HasValues, Value
 from zbroker.protocol.lag import BY_HAND_NOTE
 from zbroker.protocol.messages import ClusterEvent, TopicSchema
 
@@ -27,13 +28,15 @@ class TopicPartition(NamedTuple):
     partition: int
 
 
-class Record(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
+class Record(msgspec.Struct, HasValues[Value], frozen=True, gc=False, omit_defaults=True):
     """A record that a consumer has read.
 
     `key` and `value` are bytes or None, or the results of the deserializers. A `value` of None is a tombstone.
     `headers` is a tuple of (name, bytes or None) pairs, in order; names may repeat. `arrival` is when the partition's
     leader got the record, by the leader's clock. It has no part in comparisons, so a record that a test builds without
     it equals the record that was read.
+
+    In annotations, `Record[Ride]` is a record whose value is a `Ride`, and a bare `Record` has a value of any type.
     """
 
     topic: str
@@ -41,7 +44,7 @@ class Record(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     offset: int
     timestamp: int
     key: Any
-    value: Any
+    value: Value
     headers: Headers
     arrival: int | None = None
 

@@ -14,11 +14,13 @@ from typing import Any
 from zbroker.client.aio.bridge import LOOP_SLICE, task_waiter
 from zbroker.client.consumer.consumer import CLOSE_TIMEOUT, MAX_RECORDS, BaseConsumer
 from zbroker.client.latch import check_timeout
+from zbroker.client.records import Record
+from zbroker.client.value_type import Value
 
-NO_RECORDS: Iterator[Any] = iter(())
+NO_RECORDS: Iterator[Record] = iter(())
 
 
-class AsyncConsumer(BaseConsumer):
+class AsyncConsumer(BaseConsumer[Value]):
     """The asyncio version of `Consumer`, with the same arguments. Use it from one task at a time.
 
     Read with `async for` or `await poll()`. `on_assigned`, `on_revoked` and `on_lost` may be coroutine functions. A
@@ -34,13 +36,13 @@ class AsyncConsumer(BaseConsumer):
     _yield_at = 0.0
     """When the loop is to run others, though there are records."""
 
-    async def poll(self, timeout: float | None = 1.0, max_records: int = MAX_RECORDS) -> Any:
+    async def poll(self, timeout: float | None = 1.0, max_records: int = MAX_RECORDS) -> list[Record[Value]]:
         """Returns the next records, like `Consumer.poll`. Cancelling the call does not skip any records."""
         self._cursor = NO_RECORDS
         await self._let_others_run()
         return await self._poll(timeout, max_records)
 
-    def __aiter__(self) -> AsyncConsumer:
+    def __aiter__(self) -> AsyncConsumer[Value]:
         """Returns an asynchronous iterator that yields records and waits for new records.
 
         The iteration ends after `wakeup()` or `close()`. With `until_end`, it also ends after the last record. Asking
@@ -50,7 +52,7 @@ class AsyncConsumer(BaseConsumer):
         self._cursor = NO_RECORDS
         return self
 
-    async def __anext__(self) -> Any:
+    async def __anext__(self) -> Record[Value]:
         """Returns the next record. No record is skipped if the call times out or is cancelled."""
         if not (self._subscription.interrupted or (self._is_in_run and monotonic() >= self._yield_at)):
             for record in self._cursor:
@@ -91,7 +93,7 @@ class AsyncConsumer(BaseConsumer):
             finally:
                 await asyncio.to_thread(self._stop)
 
-    async def __aenter__(self) -> AsyncConsumer:
+    async def __aenter__(self) -> AsyncConsumer[Value]:
         return self
 
     async def __aexit__(

@@ -15,6 +15,7 @@ from zbroker._util.forks import exit_if_forked
 from zbroker.client.aio.bridge import LoopQueue, task_waiter
 from zbroker.client.aio.producer import AsyncDelivery
 from zbroker.client.producer.delivery import Delivery, DeliveryGroup
+from zbroker.client.value_type import Value
 from zbroker.client.worker.base_worker import BaseWorker, check_has_run, on_handler_failed, parts_of
 from zbroker.client.worker.job import Job
 from zbroker.client.worker.prefetch import Prefetch
@@ -22,7 +23,7 @@ from zbroker.client.worker.worker_loop import CLOSE_TIMEOUT, Demand
 from zbroker.errors import InvalidRequest, ZBrokerError, clone_error
 
 
-class AsyncQueueWorker(BaseWorker):
+class AsyncQueueWorker(BaseWorker[Value]):
     """The asyncio version of `QueueWorker`, with the same arguments. Await all methods except `stop`.
 
     A background thread renews leases, so a job keeps its lease even if a handler blocks the event loop.
@@ -30,7 +31,7 @@ class AsyncQueueWorker(BaseWorker):
 
     _new_waiter = staticmethod(task_waiter)
 
-    async def take(self, timeout: float | None = 1.0, max_jobs: int = 1) -> list[Job]:
+    async def take(self, timeout: float | None = 1.0, max_jobs: int = 1) -> list[Job[Value]]:
         """Returns the next jobs, like `QueueWorker.take`.
 
         If the call is cancelled, any jobs that arrive for it afterwards are put back into the queue.
@@ -38,7 +39,12 @@ class AsyncQueueWorker(BaseWorker):
         return await self._take(timeout, max_jobs)
 
     async def run(
-        self, handler: Callable[[Job], object], *, concurrency: int = 1, prefetch: int = 0, until_empty: bool = False
+        self,
+        handler: Callable[[Job[Value]], object],
+        *,
+        concurrency: int = 1,
+        prefetch: int = 0,
+        until_empty: bool = False,
     ) -> None:
         """Calls the handler for each job in its own task, like `QueueWorker.run`.
 
@@ -66,7 +72,7 @@ class AsyncQueueWorker(BaseWorker):
             if self._closed_reason is not None:
                 await asyncio.to_thread(self._end_thread)
 
-    async def __aenter__(self) -> AsyncQueueWorker:
+    async def __aenter__(self) -> AsyncQueueWorker[Value]:
         return self
 
     async def __aexit__(

@@ -15,7 +15,7 @@ from concurrent.futures import Future
 from functools import partial
 from time import monotonic
 from types import TracebackType
-from typing import Any, TypeVar
+from typing import Any, Literal, TypeVar
 
 from zbroker.client.base_client import FORKED, BaseClient, open_clients, parse_server_argument, require
 from zbroker.client.consumer.consumer_coordinator import ConsumerCoordinator
@@ -49,6 +49,7 @@ from zbroker.client.network.network_client import NetworkClient
 from zbroker.client.records import Record, TopicPartition
 from zbroker.client.serializers import Deserializer
 from zbroker.client.topic_patterns import matches
+from zbroker.client.value_type import HasValues, Value
 from zbroker.client.waiter import Waiter, run, thread_waiter
 from zbroker.errors import ClientClosed, InvalidRequest, ZBrokerError, clone_error
 from zbroker.protocol.messages import Isolation, TopicSchema
@@ -63,7 +64,7 @@ CLOSE_TIMEOUT = 3.0
 Found = TypeVar("Found")
 
 
-class BaseConsumer(BaseClient):
+class BaseConsumer(BaseClient, HasValues[Value]):
     """The base class of `Consumer` and `AsyncConsumer`. `Consumer` describes the arguments."""
 
     _new_waiter: Callable[[], Waiter]
@@ -99,7 +100,7 @@ class BaseConsumer(BaseClient):
         buffer_bytes: int = BUFFER_BYTES,
         fetch_bytes: int = FETCH_BYTES,
         request_timeout: float = 10.0,
-        deserializer: Deserializer = None,
+        deserializer: Literal["msgpack", "json"] | Callable[..., Value] | None = None,
         key_deserializer: Deserializer = None,
         sub_rcvhwm: int = 1000,
         key: KeyOption = None,
@@ -197,7 +198,7 @@ class BaseConsumer(BaseClient):
 
     # Records ---
 
-    async def _poll(self, timeout: float | None, max_records: int) -> list[Record]:
+    async def _poll(self, timeout: float | None, max_records: int) -> list[Record[Value]]:
         """See `Consumer.poll`."""
         check_timeout(timeout)
         if not max_records >= 1:
@@ -573,7 +574,7 @@ def _is_block_expected() -> bool:
     return any(getattr(client, "_awaits_first_block", False) for client in open_clients())
 
 
-class Consumer(BaseConsumer):
+class Consumer(BaseConsumer[Value]):
     """Reads topics, either alone or as a member of a group that shares their partitions.
 
         with Consumer("localhost:5550", "sales", start="earliest") as consumer:
@@ -636,7 +637,8 @@ class Consumer(BaseConsumer):
         fetch_bytes: approximate size of one fetch.
         request_timeout: seconds to wait for a node's answer. This is also the default timeout of `commit()`.
         deserializer: decodes values: `"msgpack"`, `"json"`, a function, or a pydantic model that validates JSON. With
-            None, values are bytes.
+            None, values are bytes. Type checkers take the model, or the function's result, as the type of
+            `record.value`.
         key_deserializer: decodes keys in the same way.
         sub_rcvhwm: the ZeroMQ queue limit for messages that leaders push to this consumer. If ZeroMQ drops a message,
             the consumer fetches its records instead.
@@ -677,7 +679,7 @@ class Consumer(BaseConsumer):
 
     _new_waiter = staticmethod(thread_waiter)
 
-    def poll(self, timeout: float | None = 1.0, max_records: int = MAX_RECORDS) -> list[Record]:
+    def poll(self, timeout: float | None = 1.0, max_records: int = MAX_RECORDS) -> list[Record[Value]]:
         """Returns up to `max_records` records. Waits up to `timeout` seconds for the first record; None waits forever.
 
         Calling `poll` marks the records of earlier calls as processed.
@@ -689,7 +691,7 @@ class Consumer(BaseConsumer):
         more = None if self._woken else self._collector.collect_in_hand(max_records)
         return run(self._poll, timeout, max_records) if more is None else more
 
-    def __iter__(self) -> Iterator[Record]:
+    def __iter__(self) -> Iterator[Record[Value]]:
         """Yields records one at a time, and waits for new records.
 
         The iteration ends after `wakeup()` or `close()`. With `until_end`, it also ends after the last record. Asking
@@ -759,7 +761,7 @@ class Consumer(BaseConsumer):
             finally:
                 self._stop()
 
-    def __enter__(self) -> Consumer:
+    def __enter__(self) -> Consumer[Value]:
         return self
 
     def __exit__(

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
 from math import inf
 from time import monotonic
-from typing import Any
+from typing import Any, Literal
 
 from zbroker._util.lease_limit import LEASES_MAX
 from zbroker.client.base_client import BaseClient, parse_server_argument, require
@@ -23,6 +23,7 @@ from zbroker.client.network.metadata import MetadataCache
 from zbroker.client.network.network_client import NetworkClient
 from zbroker.client.serializers import Deserializer
 from zbroker.client.serializers import deserializer as make_deserializer
+from zbroker.client.value_type import HasValues, Value
 from zbroker.client.waiter import Waiter
 from zbroker.client.worker import suspects
 from zbroker.client.worker.declaration import WorkerSettings
@@ -39,7 +40,7 @@ from zbroker.units import Address
 _COLLECTIONS = (list, tuple, set, frozenset, deque, dict)
 
 
-class BaseWorker(BaseClient):
+class BaseWorker(BaseClient, HasValues[Value]):
     """The base class of `QueueWorker` and `AsyncQueueWorker`. `QueueWorker` describes the arguments."""
 
     _new_waiter: Callable[[], Waiter]
@@ -51,7 +52,7 @@ class BaseWorker(BaseClient):
         queue: str,
         settings: Mapping[str, int | str] | None = None,
         job_timeout: float | None = None,
-        deserializer: Deserializer = None,
+        deserializer: Literal["msgpack", "json"] | Callable[..., Value] | None = None,
         key_deserializer: Deserializer = None,
         request_timeout: float = 10.0,
         wait_for_cluster: bool = False,

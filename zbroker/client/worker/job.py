@@ -11,6 +11,7 @@ from typing import Any, Literal, NoReturn, Protocol
 from zbroker.client.base_client import NotPicklable, require
 from zbroker.client.python_values import from_numpy, to_python
 from zbroker.client.records import Headers
+from zbroker.client.value_type import HasValues, Value
 from zbroker.protocol.messages import LeasedJob
 from zbroker.protocol.timestamps import TIMESTAMP_MAX, check_timestamp
 
@@ -30,7 +31,7 @@ class Leases(Protocol):
         """Whether the coordinator has not answered for a whole `lease`."""
 
 
-class Job:
+class Job(HasValues[Value]):
     """A record that is leased to this worker.
 
     A job has the fields of `Record` except `arrival`, and the field `attempt`, which starts at 1.
@@ -51,7 +52,7 @@ class Job:
         self.offset = leased.offset
         self.timestamp = leased.timestamp
         self.key: Any = leased.key
-        self.value: Any = leased.value
+        self.value: Value = leased.value  # type: ignore[assignment]  # the worker deserializes it
         self.headers: Headers = leased.headers
         self.attempt = leased.attempt
         # The rest is shared with the worker's modules.

@@ -17,6 +17,7 @@ from zbroker._util.signals import handling_signals, not_handled
 from zbroker.client.base_client import require
 from zbroker.client.latch import WAIT_MAX, Latch, check_not_client_thread
 from zbroker.client.producer.delivery import Delivery, DeliveryGroup
+from zbroker.client.value_type import Value
 from zbroker.client.waiter import run, thread_waiter
 from zbroker.client.worker.base_worker import BaseWorker, check_has_run, on_handler_failed, parts_of
 from zbroker.client.worker.job import Job
@@ -30,7 +31,7 @@ END_CHECK_INTERVAL = 0.1
 """Seconds between two looks at whether a `run` that ends still has to wait for a handler."""
 
 
-class QueueWorker(BaseWorker):
+class QueueWorker(BaseWorker[Value]):
     """Takes jobs from a queue. Each record in the queue's topics is a job, which goes to one worker.
 
         with QueueWorker("localhost:5550", "photos", queue="resize") as worker:
@@ -64,7 +65,7 @@ class QueueWorker(BaseWorker):
 
     _new_waiter = staticmethod(thread_waiter)
 
-    def take(self, timeout: float | None = 1.0, max_jobs: int = 1) -> list[Job]:
+    def take(self, timeout: float | None = 1.0, max_jobs: int = 1) -> list[Job[Value]]:
         """Returns up to `max_jobs` jobs as soon as any are available, or an empty list after `timeout` seconds.
 
         For each job, call `ack`, `retry`, `reject` or `release`. The call can take up to a second longer than `timeout`
@@ -83,7 +84,14 @@ class QueueWorker(BaseWorker):
         """
         return run(self._take, timeout, max_jobs)
 
-    def run(self, handler: Handler, *, concurrency: int = 1, prefetch: int = 0, until_empty: bool = False) -> None:
+    def run(
+        self,
+        handler: Callable[[Job[Value]], object],
+        *,
+        concurrency: int = 1,
+        prefetch: int = 0,
+        until_empty: bool = False,
+    ) -> None:
         """Calls `handler(job)` for each job, until `stop` is called. A job is acknowledged if the handler returns.
 
         If the handler raises an `Exception`, the job is retried. An exception that is not a subclass of `Exception`,
@@ -141,7 +149,7 @@ class QueueWorker(BaseWorker):
             if self._closed_reason is not None:
                 self._end_thread()
 
-    def __enter__(self) -> QueueWorker:
+    def __enter__(self) -> QueueWorker[Value]:
         return self
 
     def __exit__(
