@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import re
 from datetime import date, timedelta
 from typing import NamedTuple, TypeVar
@@ -10,7 +11,7 @@ import msgspec
 
 from zbroker.archive.store import ArchiveError
 from zbroker.client.positions import Position
-from zbroker.protocol.messages import Topic
+from zbroker.protocol.messages import ProtobufSchema, Topic, TopicSchema
 from zbroker.protocol.timestamps import CLOCK_SET_MS
 
 FORMAT = 1
@@ -92,6 +93,7 @@ class Footer(msgspec.Struct, frozen=True):
         earlier_until: the newest timestamp of the generation's earlier records, whether or not they were archived.
             None if it is not known, and in older files.
         written: when the bridge wrote the file, in ms. None in older files.
+        schema_digest: identifies the Protobuf schema that filled the columns. None without it, and in older files.
     """
 
     positions: tuple[Position, ...]
@@ -104,6 +106,7 @@ class Footer(msgspec.Struct, frozen=True):
     partitions: int | None = None
     earlier_until: int | None = None
     written: int | None = None
+    schema_digest: str | None = None
 
 
 class _Envelope(msgspec.Struct):
@@ -141,6 +144,13 @@ def parse_name(name: str) -> DataFile | None:
 def encoding_of(topic: Topic) -> str:
     """Returns how a topic's values are encoded, as a footer says it."""
     return "json" if topic.schema is None else topic.schema.encoding
+
+
+def schema_digest(schema: TopicSchema | None) -> str | None:
+    """Returns a hash of a Protobuf schema. Other encodings get None, since their values name their own fields."""
+    if not isinstance(schema, ProtobufSchema):
+        return None
+    return hashlib.sha256(schema.message.encode() + b"\0" + schema.descriptors).hexdigest()
 
 
 def naming_time(first: int, newest: int, now: int) -> int:

@@ -5,6 +5,7 @@
 | `query`, `session` | a query's steps, from its text to its result and its notes |
 | `statement`, `expressions`, `scope`, `joins` | what the SQL names, and which records it asks for |
 | `topic_table`, `live_files` | a topic's files and live records as one table |
+| `outdated_files` | archived records, decoded again with the topic's present schema |
 | `views`, `checked_files` | how DuckDB reads those files |
 | `catalog`, `corrections`, `zone_names` | the names of the views, their corrected types, `_number`, and the time zone |
 | `basis`, `pitfalls` | what an answer rests on, and notes about misleading SQL |

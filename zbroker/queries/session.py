@@ -319,6 +319,8 @@ class QuerySession:
                 f"all fields are null in {format_count(count, 'record')} of {layout.topic} whose value cannot be read "
                 "as an object; _value has the text"
             )
+        for note in table.outdated.notes(layout, lambda name: is_by_position or may_use(sql, name)):
+            self._note(note)
         for name, count in sorted(self._count_misfits(table).items()):
             if name == NO_COLUMN or is_by_position or may_use(sql, name):
                 self._note(describe_misfits(layout, name, count))

@@ -8,8 +8,9 @@ from __future__ import annotations
 
 import contextlib
 from collections import Counter, deque
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 
 import msgspec
@@ -34,7 +35,9 @@ from zbroker.errors import Diverged, OffsetOutOfRange, TopicChanged, ZBrokerErro
 from zbroker.formats.row_versions import TABLE_HEADER
 from zbroker.protocol import messages
 from zbroker.queries.corrections import corrected_layout
+from zbroker.queries.expressions import CLOCK_NAMES
 from zbroker.queries.live_files import LiveFiles
+from zbroker.queries.outdated_files import OutdatedFiles, find_outdated
 from zbroker.queries.replaced_rows import have_removable_rows, newest_files_have
 from zbroker.queries.scope import Scope
 from zbroker.schemas.foreign_values import ForeignFormat
@@ -79,6 +82,7 @@ class TopicTable:
     Attributes:
         is_newest_only: whether the query sees only each key's newest value. Any record may then replace a row.
         archived: the files in the archive.
+        outdated: those of these files that were not written with the topic's present schema.
         live: the temporary files.
         misfits: by column, those in the temporary files.
         part_bytes: the largest size of a record's further parts in the temporary files. None without such parts.
@@ -104,6 +108,7 @@ class TopicTable:
     layout: Layout
     is_newest_only: bool = False
     archived: list[DataFile] = field(default_factory=list)
+    outdated: OutdatedFiles = field(default_factory=OutdatedFiles)
     live: list[str] = field(default_factory=list)
     misfits: Counter[str] = field(default_factory=Counter)
     part_bytes: int | None = None
@@ -236,9 +241,13 @@ class TableLoader:
             logs = {number: self._open_log(topic, number, held[number], partitions.get(number, [])) for number in held}
             if not is_last_attempt and self._is_listing_old(logs):
                 raise _ListingIsOld
-            self._read_log(topic, list(logs.values()), table)
             table.deleted = self._find_deleted(topic, partitions)
         table.is_newest_only = is_compacted and not self._selection.all_versions
+        if self._archive is not None:
+            schema = None if topic is None else topic.schema
+            table.outdated = find_outdated(self._archive, partitions, schema, partial(self._needs_fields, table))
+        if topic is not None:
+            self._read_log(topic, list(logs.values()), table)
         table.notes += self._notes
         for number, found in partitions.items():
             assert self._archive is not None
@@ -260,6 +269,20 @@ class TableLoader:
             table.is_table = newest_files_have(self._archive, table.archived, TABLE_HEADER)
         table.has_removable_rows = self._sees_removable_rows(table)
         return table
+
+    def _needs_fields(self, table: TopicTable, file: DataFile) -> bool:
+        """Returns whether the query may see a file's records, and the topic's schema applies to them."""
+        assert self._archive is not None
+        place = (file.partition, file.generation)
+        if any(place == start[:2] and file.first >= start[2] for start in table.deleted):
+            return False
+        if self._scope.excludes(file.partition):
+            return False
+        # A record of another time may replace a row, but does so by its key and headers, which every file has.
+        period = self._selection.period
+        if CLOCK_NAMES.isdisjoint(column.name.casefold() for column in table.layout.columns):
+            period &= self._scope.file_period
+        return period == ALWAYS or self._archive.may_have(file, range(period.since, period.until))
 
     def _sees_removable_rows(self, table: TopicTable) -> bool:
         period = self._selection.period & self._scope.file_period
@@ -374,6 +397,7 @@ class TableLoader:
 
         declared = declared_types(topic.schema)
         converter = Converter(table.layout, add_columns, declared, raw=True, schema=topic.schema)
+        self._decode_outdated(table.outdated, converter, declared)
         total = sum(len(offsets) for _, offsets, _ in ranges)
         done = 0
         with contextlib.closing(LiveFiles(self._folder)) as live:
@@ -407,6 +431,12 @@ class TableLoader:
             has_misfits = column.name in with_misfits or (is_changed and self._has_archived_misfits(column.name))
             if has_misfits and column.field in declared:
                 table.corrections[column.field] = column.type
+
+    def _decode_outdated(self, outdated: OutdatedFiles, converter: Converter, declared: Collection[str]) -> None:
+        for done, file in enumerate(outdated.decodable):
+            assert self._archive is not None
+            self._on_progress(f"decoding older files of {self._name}", done, len(outdated.decodable))
+            outdated.decode(self._archive, file, converter, declared, self._folder)
 
     def _convert_archived_misfits(self, table: TopicTable) -> None:
         """Adds the declared columns that keep their types, and have misfits in the archive, to the corrections."""

@@ -55,11 +55,15 @@ def select_records(
     searched = ALWAYS if table.has_removable_rows else period & selection.period
     paths = [glob.escape(path) for path in table.live]
     if archive is not None and table.archived:
+        copies = {file: list(map(glob.escape, found)) for file, found in table.outdated.copies.items()}
         if is_s3(archive.store.location):
+            if copies:
+                parts.append(_select_from_files([path for found in copies.values() for path in found], schema))
             parts.append(_select_from_bucket(connection, table, archive, schema))
         else:
             needed = needed_files(table, archive, selection, period)
-            paths = [checked_files.add(archive, file.name) for file in needed] + paths
+            sources = [copies.get(file) or [checked_files.add(archive, file.name)] for file in needed]
+            paths = [path for found in sources for path in found] + paths
     if paths:
         parts.append(_select_from_files(paths, schema))
     rows = " union all ".join(parts) or _select_nothing(schema)
@@ -139,7 +143,8 @@ def _select_from_bucket(
     import pyarrow.dataset
 
     name = f"archive of {table.layout.topic}"
-    paths = [archive.store.full_path(archive.path(file.name)) for file in table.archived]
+    files = [file for file in table.archived if file not in table.outdated.copies]
+    paths = [archive.store.full_path(archive.path(file.name)) for file in files]
     options = pyarrow.dataset.ParquetFragmentScanOptions(page_checksum_verification=True)
     file_format = pyarrow.dataset.ParquetFileFormat(default_fragment_scan_options=options)
     connection.register(name, pyarrow.dataset.dataset(paths, schema, file_format, archive.store.filesystem))

@@ -27,7 +27,7 @@ from zbroker.archive.continuation import (
 from zbroker.archive.conversion import Converter, describe_misfits
 from zbroker.archive.coverage import continued, deleted_behind
 from zbroker.archive.file_writer import Spool
-from zbroker.archive.files import DataFile, Footer, Generation, encoding_of
+from zbroker.archive.files import DataFile, Footer, Generation, encoding_of, schema_digest
 from zbroker.archive.folders import TopicArchive, is_archive
 from zbroker.archive.log_reader import LogReader, append_time_at
 from zbroker.archive.store import Store
@@ -75,7 +75,7 @@ class NextFile:
         earlier_until = None if reader.damage_end else self.earlier_until  # nothing tells the damaged records' times
         return Footer(
             positions, self.history.compacts, dict(misfits), generations, removed, reader.arrival, encoding, partitions,
-            earlier_until, now_ms(),
+            earlier_until, now_ms(), schema_digest(self.history.topic.schema),
         )  # fmt: skip
 
 
