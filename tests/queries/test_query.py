@@ -129,7 +129,7 @@ def test_names_of_topics_and_columns(servers, run, admin, name, tmp_path):
     archive.catch_up()
     assert archive.query(f'with x as (from {archive.topic.upper()}) select "it\'s ""odd""" from x') == [(2,)]
     assert (archive.topic,) in archive.query("show tables")
-    assert ("celsius", "DOUBLE") in [row[:2] for row in archive.query("describe T")]
+    assert ("celsius", "BIGINT") in [row[:2] for row in archive.query("describe T")]
     with pytest.raises(UnknownTopic, match=f"no topic '{name}.hall2'; choose one of .*{archive.topic}"):
         archive.query(f"from {name}.hall2")
     with pytest.raises(InvalidRequest, match=r"celsus.*has the columns _key, .*celsius"):
