@@ -219,6 +219,15 @@ def test_protobuf_has_the_same_types_wherever_it_is_stored(place, archive, topic
     assert "is text in UTC" in caplog.text
 
 
+def test_ids_of_64_bits_need_no_schema(archive, topic):
+    ids = [9, 2**63, LARGEST]
+    archive.send(*({"id": one} for one in ids))
+    archive.catch_up()
+    archive.send({"id": 2**64}, {"id": 10})
+    assert archive.query("select list(id order by _offset), count(_misfits) from T") == [([*ids, None, 10], 1)]
+    assert archive.query("select count(*) from T where id like '922%'") == [(1,)]
+
+
 @pytest.mark.parametrize("kind", ["unsigned", "time"])
 @pytest.mark.parametrize("raw", [b"-1", b"1.5", b"%d" % 2**64, b'"2026-13-03T00:00:00Z"', b'"2026-03-03T00:00:00"'])
 def test_other_values_are_misfits(raw, kind):

@@ -8,7 +8,7 @@ from __future__ import annotations
 import contextlib
 import re
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Mapping
 from datetime import datetime
 from typing import Literal
 
@@ -25,7 +25,7 @@ from zbroker.schemas.fields import protobuf_types
 ColumnType = Literal["double", "integer", "boolean", "text", "json", "unsigned", "time"]
 
 PLAIN_TYPES: dict[ColumnType, ColumnType] = {"unsigned": "integer", "time": "text"}
-"""The types that only a Protobuf schema gives, each with the type that such a field got up to version 0.15."""
+"""The types that versions up to 0.15 lack, each with the type that such a Protobuf field got instead."""
 
 COLUMNS_MAX = 1000
 """The most fields that get columns. Further fields are data rather than names, and are kept as misfits."""
@@ -159,7 +159,7 @@ def declared_types(schema: TopicSchema | None) -> dict[str, ColumnType]:
     return types | {field: _TYPE_IN_PROTOBUF[kind] for field, kind in exact.items() if field != VALUE}
 
 
-def choose_type(values: Iterable[bytes], declared: ColumnType | None = None) -> ColumnType:
+def choose_type(values: Collection[bytes], declared: ColumnType | None = None) -> ColumnType:
     """Returns the type of a new column: the declared type, or else the type that most of its first values have.
 
     Numbers are doubles, since a later value may have a fraction, unless a double would round them.
@@ -179,7 +179,10 @@ def choose_type(values: Iterable[bytes], declared: ColumnType | None = None) -> 
         votes[_TYPE_OF_KIND[kind]] += count
     chosen = max(votes, key=votes.__getitem__)
     if chosen == "double" and kinds["long"] and not kinds["float"]:
-        return "integer"
+        chosen = "integer"
+    is_split = chosen in ("integer", "text") and 0 < kinds["text"] < len(values)  # as ids on both sides of 2⁶³ are
+    if is_split and all(convert(raw, "unsigned") is not None for raw in values):
+        return "unsigned"
     return chosen
 
 

@@ -66,11 +66,17 @@ class ExactTypes:
         return self.plain | times | self._unsigned(uses("unsigned")) | self._whole(whole.shown - whole.dependent)
 
     def further(self, compatible: Choice) -> Iterator[Choice]:
-        """Yields choices for a query that is not valid with the plain types, and so has no earlier answer to keep."""
+        """Yields choices for a query that is not valid with the plain types."""
         yield compatible | self._times()
         whole = self._whole({column.name.casefold() for _, column in self._columns("whole") if self._is_used(column)})
         yield compatible | whole
         yield compatible | whole | self._times()
+        texts: Choice = {  # without a schema, a column with mostly numbers from 2⁶³ on was text
+            (source.layout.topic, column.field): "text"
+            for source, column in self._columns("unsigned")
+            if column.field not in source.declared
+        }
+        yield self.plain | texts
 
     def notes(self, choice: Choice) -> Iterator[str]:
         """Yields a note for each time that the query gets as text, since text has another order and another zone."""
