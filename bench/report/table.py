@@ -18,6 +18,11 @@ def lines(results: Results) -> Iterator[str]:
                 f"{f'{scenario}: {case}':44} {f'{row.system} {row.client}':34} {metric:12} "
                 f"{row.median:>12,.5g} {f'{low:,.5g} to {high:,.5g}':>25} {_against(results, row):>11}"
             )
+    yield from omissions(results)
+
+
+def omissions(results: Results) -> Iterator[str]:
+    """Yields a line for each measurement that was skipped or has failed."""
     for entry in results.skipped:
         yield f"skipped: {entry['system']}, {entry['scenario']}: {entry['case']}: {entry['why']}"
     for entry in results.failed:
@@ -28,5 +33,6 @@ def _against(results: Results, row: Row) -> str:
     mine = results.of(row.scenario, row.case, row.metric, "zbroker")
     if row.system == "zbroker" or not mine:
         return ""
-    found = ratio(best(mine), row)
+    same_client = [own for own in mine if own.client == row.client]
+    found = ratio(best(same_client or mine), row)
     return "" if found is None else f"{found:.2f} x"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
 
 import msgspec
@@ -9,6 +10,9 @@ import msgspec
 from zbroker.client.records import Record
 from zbroker.formats import record_json
 from zbroker.formats.record_json import VALUE, RawFields
+from zbroker.formats.row_versions import shown_key
+from zbroker.formats.rows import DIGITS_AS_ZEROS
+from zbroker.formats.table_columns import NULL, SEPARATOR
 from zbroker.formats.values import MESSAGEPACK_MAPS, UNREADABLE, as_json, escaped_text, plain_text, repaired_json
 from zbroker.protocol.messages import TopicSchema
 from zbroker.schemas.fields import ColumnType, column_types, schema_fields
@@ -17,16 +21,22 @@ SchemaOf = Callable[[str], TopicSchema | None]
 """Returns the schema of the topic with a name."""
 
 OWN_COLUMNS = ("_topic", "_key", "_timestamp", "_partition", "_offset")
+RESERVED = frozenset((*OWN_COLUMNS, VALUE))
 EXACT_IN_FLOAT = 2**53
 
 _NOT_FINITE = (b"NaN", b"Infinity", b"-Infinity")
+_MAY_BE_LARGE = re.compile(rb"-?(?:0{16}|[0.]++[eE]\+?000)")
 _text_of = msgspec.json.Decoder(str).decode
-_RESERVED = frozenset((*OWN_COLUMNS, VALUE))
 
 
 def as_text(data: bytes | None) -> str | None:
     r"""Returns a key as text. Bytes that are not UTF-8 become `\xNN`."""
     return None if data is None else escaped_text(data)
+
+
+def key_cell(key: bytes | None) -> str | None:
+    """Returns what the column `_key` has for a stored key."""
+    return as_text(shown_key(key))
 
 
 def no_schema(_topic: str) -> None:
@@ -45,7 +55,7 @@ def fields_of(record: Record, schema: TopicSchema | None = None, *, flatten: boo
     if schema is not None:
         value = as_json(value, schema)
     found = record_json.raw_object_of(value, schema)
-    fields = record_json.rename_reserved(found or {}, _RESERVED)
+    fields = record_json.rename_reserved(found or {}, RESERVED)
     if found is None:
         fields[VALUE] = msgspec.Raw(msgspec.json.encode(plain_text(value, schema)))
     elif value[:1] in MESSAGEPACK_MAPS:
@@ -61,7 +71,7 @@ def schema_types(schema: TopicSchema | None, *, flatten: bool) -> dict[str, Colu
     parents = {name: {name[:at] for at, one in enumerate(name) if one == "."} & fields.keys() for name in fields}
     left_out = set().union(*parents.values()) if flatten else {name for name in fields if parents[name]}
     types = {name: kind for name, kind in column_types(schema).items() if name not in left_out and name != VALUE}
-    return record_json.rename_reserved(types, _RESERVED)
+    return record_json.rename_reserved(types, RESERVED)
 
 
 def text_of(raw: bytes) -> str:
@@ -90,3 +100,11 @@ def kind_of(raw: bytes) -> str:
     if len(raw) > 20 or not -(2**63) <= (number := int(raw)) < 2**63:
         return "text"
     return "integer" if abs(number) <= EXACT_IN_FLOAT else "long"
+
+
+def kinds_in(column: bytes) -> set[str]:
+    """Returns the results of `kind_of` in a `json_column`. Only a large number's kind depends on its digits."""
+    cells = set(column.translate(DIGITS_AS_ZEROS).split(SEPARATOR))
+    if any(map(_MAY_BE_LARGE.match, cells)):
+        cells = set(column.split(SEPARATOR))
+    return set(map(kind_of, cells - {NULL}))

@@ -152,12 +152,15 @@ class FetchCollector:
                 continue
             part = fetch.batch
             records = [] if part is None else self._decode(fetch, part)
+            if records is None:
+                self._buffer.split_first()
+                continue
             if part is None or not records:
                 self._take_position(fetch)
                 self._remove_first()
                 continue
             end = OffsetAndEpoch(fetch.position, part.header.leader_epoch)
-            batch = BatchInHand(fetch.tp, partition, records, end, fetch.fetched_for)
+            batch = BatchInHand(fetch.tp, partition, records, end, fetch.fetched_for, part.run is not None)
             if subscription.take_in_hand(batch, self._clock(), iterate=iterate) is not None:
                 self._unpacked_bytes += part.header.uncompressed_size
                 self._remove_first()
@@ -223,18 +226,22 @@ class FetchCollector:
 
     # Decoding ---
 
-    def _decode(self, fetch: CompletedFetch, batch: BatchSlice) -> list[Record]:
-        """A batch's records, up to one that cannot be deserialized: that one, and what follows it, waits as before.
+    def _decode(self, fetch: CompletedFetch, batch: BatchSlice) -> list[Record] | None:
+        """Returns a batch's records, up to the first that cannot be deserialized. The rest stays in the buffer.
+
+        Returns None for a run that has to be split.
 
         Raises:
             InvalidRecord, SerializationError, …: details give the offsets `first` to `next` to step over.
         """
         first = batch.first_offset
         period = fetch.period
-        if period is not None and not period.needs(Batch(batch.data, batch.byte_offset, batch.header)):
+        if period and batch.run is None and not period.needs(Batch(batch.data, batch.byte_offset, batch.header)):
             return []
         try:
             records = decode_batch(fetch, batch)
+            if records is None:
+                return None
             if period is not None:
                 records = period.select(records)
             if self._value_of is None and self._key_of is None:
@@ -248,7 +255,7 @@ class FetchCollector:
             raise
         if len(found) < len(records):
             first = records[len(found)].offset
-            rest = BatchSlice(batch.data, batch.byte_offset, batch.header, first)
+            rest = msgspec.structs.replace(batch, first_offset=first)
             behind = msgspec.structs.replace(fetch, batch=rest)
             # Ctrl-C comes between calls: there is none before both halves are where they belong.
             fetch.position = first
@@ -256,21 +263,25 @@ class FetchCollector:
         return found
 
     def _deserialize(self, records: list[Record]) -> list[Record]:
-        """The records with what the application's deserializers make of them, up to the first that they refuse."""
-        value_of, key_of = self._value_of or bytes, self._key_of or bytes  # these are bytes already
+        """Deserializes records in place. Returns those before the first record that a deserializer refuses."""
+        value_of, key_of = self._value_of, self._key_of
+        set_field = msgspec.structs.force_setattr  # nobody has seen these records yet, and copies would cost more
         found: list[Record] = []
         schema = self._schema_of(records[0].topic) if records else None
         may_misread = contradicts(self._encoding, schema)
         for record in records:
-            topic, partition, offset = record.topic, record.partition, record.offset
             try:
                 if may_misread:
                     check_encoding(record.value, self._encoding, schema, "deserializer")
-                value = None if record.value is None else value_of(record.value)
-                key = None if record.key is None else key_of(record.key)
+                value = record.value
+                if value_of is not None and value is not None:
+                    value = value_of(value)
+                if key_of is not None and record.key is not None:
+                    set_field(record, "key", key_of(record.key))
             except Exception as problem:
                 if found:
                     break  # they are handed out first
+                topic, partition, offset = record.topic, record.partition, record.offset
                 cause = f"{type(problem).__name__}: {problem}"
                 if isinstance(self._encoding, str):  # else the application's own function knows the format
                     cause = with_advice(cause, [record.value], schema)
@@ -278,5 +289,6 @@ class FetchCollector:
                     f"the record at offset {offset} of {topic}/{partition} cannot be deserialized: {cause}",
                     topic=topic, partition=partition, first=offset, next=offset + 1,
                 ) from problem  # fmt: skip
-            found.append(Record(topic, partition, offset, record.timestamp, key, value, record.headers, record.arrival))
+            set_field(record, "value", value)
+            found.append(record)
         return found

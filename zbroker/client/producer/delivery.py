@@ -39,8 +39,8 @@ from zbroker.protocol.batch import NO_PRODUCER, decode_records, finish_batch, re
 from zbroker.protocol.column_encoder import TimestampRuns, encode_columns
 
 OnDelivery = Callable[[RecordMetadata | None, ZBrokerError | None], Any]
-Appender = Callable[[bytes, bytes | None, int | None, OnDelivery | None], "Delivery | None"]
-"""Appends a value with its key, timestamp and callback to one batch; see `batch_appender`."""
+Appender = Callable[[bytes, bytes | None, int | None, OnDelivery | None, Headers], "Delivery"]
+"""Appends a value with its key, timestamp, callback and headers to one batch; see `batch_appender`."""
 
 _NO_RUNS = TimestampRuns((), ())
 
@@ -108,11 +108,11 @@ class ProducerBatch:
 
     __slots__ = (
         "__weakref__", "append_time", "appender", "attempts", "base_offset", "callbacks",
-        "chosen_partitions", "clock_ms", "coarse_clock", "count", "deadline", "done", "durability", "encoded", "epoch",
-        "error", "expedited", "headers", "keys", "latch", "listeners", "max_bytes", "maybe_appended", "mixed_lengths",
-        "moved_to", "must_check", "next_tick", "opened_at", "owner", "partition", "reserved_bytes", "sealed",
-        "send_order", "sequence", "size", "timestamp_marks", "timestamp_runs", "topic", "unreported", "values",
-        "wall_clock",
+        "chosen_partitions", "clock_ms", "coarse_clock", "count", "deadline", "done", "due_at", "durability", "encoded",
+        "epoch", "error", "expedited", "headers", "keys", "latch", "listeners", "max_bytes", "maybe_appended",
+        "mixed_lengths", "moved_to", "must_check", "next_tick", "opened_at", "owner", "partition", "reserved_bytes",
+        "sealed", "send_order", "sequence", "size", "timestamp_marks", "timestamp_runs", "topic", "unreported",
+        "values", "wall_clock",
     )  # fmt: skip
 
     def __init__(
@@ -151,6 +151,8 @@ class ProducerBatch:
         self.next_tick: float | None = None
         """Wall clock time, in seconds, from which on the last mark is out of date; None if no clock made that mark."""
         self.opened_at = opened_at
+        self.due_at = opened_at
+        """When its linger ends."""
         self.deadline = 0.0
         self.reserved_bytes = 0
         """Bytes of the buffer that it reserves."""
@@ -224,7 +226,9 @@ class ProducerBatch:
         self.callbacks = self.callbacks.copy()
         self.callbacks.pop(count, None)
         if self.headers is not None:
-            self.headers += [()] * (count - len(self.headers))
+            headers = self.headers[:count]
+            headers += [()] * (count - len(headers))
+            self.headers = headers
         self.appender = None
 
     def select(self, partition: int, indexes: Sequence[int]) -> ProducerBatch:
