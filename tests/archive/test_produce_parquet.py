@@ -166,7 +166,12 @@ def test_a_large_row_group_is_read_in_small_parts(file, repeats):
 
 @pytest.mark.parametrize("options", [[], ["--once", "export"]])
 @pytest.mark.parametrize(
-    "values", [[b'{"n":9007199254740993,"c":1.5,"_key":"x"}', b"on", b"\xff\0", b""], [b"\x81\xa1a\x01"], [b"21.50"]]
+    "values",
+    [
+        [b'{"n":18446744073709551615,"c":{"a":[1.5]},"s":"[1]","_key":"x"}', b"on", b"\xff\0", b""],
+        [b"\x81\xa1a\x01"],
+        [b"21.50"],
+    ],
 )
 def test_an_export_gives_its_records_again(topic, file, values, options):
     keys = [b"1.0", None, b"\xfe", b""]

@@ -25,7 +25,7 @@ def in_chunks(text, size):
     return [text[at : at + size] for at in range(0, len(text), size)]
 
 
-def random_results(seed):
+def random_results(seed, options):
     rng = random.Random(seed)
     objects = [{"value": random_value(rng, 3)} for _ in range(3)]
     indent = rng.choice([None, 2])
@@ -33,16 +33,17 @@ def random_results(seed):
     for _ in range(rng.randrange(4)):
         at = rng.randrange(len(text))
         text = text[:at] + rng.choice(DAMAGE) + text[at + rng.randrange(2) :]
-    splitter = Splitter(rng.choice([80, 10_000]), compact=True)
+    splitter = Splitter(rng.choice([80, 10_000]), compact=True, **options)
     chunks = in_chunks(text, rng.choice([1, 3, 7, 20, 50]))
     return [(splitter.feed(chunk), splitter.unfinished_line) for chunk in [*chunks, None]]
 
 
-def test_each_chunk_gives_the_same_pieces_as_if_the_whole_object_were_parsed(monkeypatch):
-    with_outlines = list(map(random_results, range(1000)))
-    monkeypatch.setattr(json_splitter._Pending, "is_open_object", lambda _: False)
+@pytest.mark.parametrize("options", [{}, {"on_constant": len}], ids=["refusing NaN", "taking NaN"])
+def test_each_chunk_gives_the_same_pieces_as_if_the_whole_object_were_parsed(monkeypatch, options):
+    with_outlines = [random_results(seed, options) for seed in range(1000)]
+    monkeypatch.setattr(json_splitter._Pending, "is_open_object", lambda *_: False)
     for seed, results in enumerate(with_outlines):
-        assert results == random_results(seed), seed
+        assert results == random_results(seed, options), seed
 
 
 @pytest.mark.parametrize("indent", [None, 2, "\u00a0"])
@@ -54,10 +55,10 @@ def test_each_chunk_gives_the_same_pieces_as_if_the_whole_object_were_parsed(mon
 )
 def test_a_large_object_takes_linear_work_and_comes_with_its_last_chunk(monkeypatch, value, before, indent):
     parsed = []
-    parse = json_splitter._skip_object
-    monkeypatch.setattr(json_splitter, "_skip_object", lambda text, *at: parsed.append(len(text)) or parse(text, *at))
     text = before + json.dumps({"value": value}, indent=indent)
     splitter = Splitter(len(text), compact=False)
+    parse = splitter._skip_object
+    monkeypatch.setattr(splitter, "_skip_object", lambda text, *at: parsed.append(len(text)) or parse(text, *at))
     *_, last = map(splitter.feed, in_chunks(text, 499))
     assert list(map(json.loads, last.objects)) == [{"value": value}]
     assert sum(parsed) < 3 * len(text)

@@ -780,9 +780,11 @@ def test_a_whole_number_gives_the_key_of_an_integer_and_text_stays(data, options
     assert [key for key, _, _ in read(data, key_field="k", **options).records] == keys
 
 
-def test_nan_and_infinity_in_objects_become_null():
+@pytest.mark.parametrize("chunk", [*range(1, 12), 1000])
+def test_nan_and_infinity_in_objects_become_null(monkeypatch, chunk):
+    monkeypatch.setattr(load, "READ_SIZE", chunk)
     sink = read('{"a": NaN, "NaN": "Infinity", "b": 1.10}\n', is_csv=False)
     assert (sink.records[0][2], sink.notes) == (b'{"a":null,"NaN":"Infinity","b":1.10}', set())
-    sink = read('{"a": [-Infinity]}\n', is_csv=False)
-    assert sink.values == [{"a": [None]}]
+    sink = read('{"a": [{},-Infinity,{},NaN,{}]}\n', is_csv=False)
+    assert sink.values == [{"a": [{}, None, {}, None, {}]}]
     assert "-Infinity, which becomes null" in sink.notes.pop()

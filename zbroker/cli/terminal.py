@@ -177,7 +177,13 @@ def progress_bar(*, hidden: bool = False) -> Iterator[ShowProgress]:
     columns = (BarColumn(), TextColumn("{task.description}", markup=False), TimeRemainingColumn())
     with Progress(*columns, console=Console(stderr=True), transient=True) as bar:
         task = bar.add_task("", total=None)
-        yield lambda text, done, total: bar.update(task, description=escape_text(text), completed=done, total=total)
+
+        def show(text: str, done: int, total: int | None) -> None:
+            if done < bar.tasks[0].completed:  # a second pass; Rich shows no remaining time once a bar was full
+                bar.reset(task)
+            bar.update(task, description=escape_text(text), completed=done, total=total)
+
+        yield show
 
 
 def watch(look: Callable[[], T], pause: float) -> Iterator[T | None]:

@@ -71,13 +71,13 @@ class _Pending:
     def text(self) -> str:
         return "".join(self._chunks)
 
-    def is_open_object(self) -> bool:
+    def is_open_object(self, skip_object: Callable[[str], object]) -> bool:
         """Returns whether the text is an object that cannot be judged before more text has come."""
         text = "".join(self._outline)
         if not text.startswith("{"):
             return False
         try:
-            _skip_object(_with_plain_indents(text))
+            skip_object(_with_plain_indents(text))
         except json.JSONDecodeError as error:
             if _is_in_last_line(error):
                 self._outline = [outline_of(error)]
@@ -138,7 +138,7 @@ class Splitter:
             return False
         if chunk and "}" not in chunk and "\n" not in chunk:
             return True
-        return not self._resume and self._pending.is_open_object()
+        return not self._resume and self._pending.is_open_object(self._skip_object)
 
     def _one_on_each_line(self, whole: str) -> Pieces | None:
         if not whole.startswith("{"):

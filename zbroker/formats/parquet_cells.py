@@ -22,8 +22,6 @@ import pyarrow.compute as pc
 from zbroker.formats.rows import Note
 from zbroker.formats.values import UNREADABLE, standard_json
 
-JSON_MARK = (b"zbroker.content", b"json")
-"""In the metadata of an export's text column whose cells are all objects or lists."""
 UTC_TIME = "UTC_TIME"
 """The stored type of Spark's times, which are in UTC although Arrow gives them no zone."""
 

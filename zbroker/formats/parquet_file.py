@@ -11,7 +11,8 @@ from typing import Any, BinaryIO
 import pyarrow as pa
 import pyarrow.parquet as pq
 
-from zbroker.formats.parquet_cells import JSON_MARK, UTC_TIME, ParquetColumn
+from zbroker.formats.parquet_cells import UTC_TIME, ParquetColumn
+from zbroker.formats.parquet_types import HOLDS_JSON
 from zbroker.formats.rows import Note
 
 BATCH_ROWS = 2000
@@ -28,7 +29,7 @@ _OTHER_FORMATS = {
     b"\x1f\x8b": "it is compressed with gzip; unpack it first",
     b"<": "it looks like a web page; download the file again",
 }
-_READ_ERRORS = (pa.ArrowException, OSError, UnicodeError)
+_READ_ERRORS = (pa.ArrowException, OSError, ValueError)
 
 
 class BadParquet(ValueError):
@@ -68,7 +69,7 @@ class ParquetFile:
         columns = []
         for field in self.schema:
             own = tuple(islice(stored_types, _leaf_count(field.type)))
-            is_json = JSON_MARK in (field.metadata or {}).items() and not pa.types.is_nested(field.type)
+            is_json = HOLDS_JSON.items() <= (field.metadata or {}).items() and not pa.types.is_nested(field.type)
             columns.append(ParquetColumn(field.name, note, ("JSON",) if is_json else own))
         return columns
 

@@ -59,7 +59,7 @@ class _Container:
     """Fits the items of the lists or dicts that belong to one member of a union."""
 
     def __init__(self, declared: inspect.Type) -> None:
-        self._kind: type = list
+        self._kind: type[Any] = list
         self._every: NumberFitter | None = None
         self._places: dict[str | int, NumberFitter] = {}
         self._tag = getattr(declared, "tag", None)
