@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import re
 from datetime import date, timedelta
 from typing import NamedTuple, TypeVar
@@ -10,10 +11,11 @@ import msgspec
 
 from zbroker.archive.store import ArchiveError
 from zbroker.client.positions import Position
-from zbroker.protocol.messages import Topic
+from zbroker.protocol.messages import ProtobufSchema, Topic, TopicSchema
 from zbroker.protocol.timestamps import CLOCK_SET_MS
 
-FORMAT = 1
+FORMAT = 2
+"""The newest format. Only a layout may need more than format 1."""
 FOOTER_KEY = b"zbroker"
 """The entry of a Parquet file's metadata."""
 
@@ -92,6 +94,7 @@ class Footer(msgspec.Struct, frozen=True):
         earlier_until: the newest timestamp of the generation's earlier records, whether or not they were archived.
             None if it is not known, and in older files.
         written: when the bridge wrote the file, in ms. None in older files.
+        schema_digest: identifies the Protobuf schema that filled the columns. None without it, and in older files.
     """
 
     positions: tuple[Position, ...]
@@ -104,6 +107,7 @@ class Footer(msgspec.Struct, frozen=True):
     partitions: int | None = None
     earlier_until: int | None = None
     written: int | None = None
+    schema_digest: str | None = None
 
 
 class _Envelope(msgspec.Struct):
@@ -111,9 +115,9 @@ class _Envelope(msgspec.Struct):
     content: msgspec.Raw = msgspec.Raw(b"null")
 
 
-def encode(content: object) -> bytes:
+def encode(content: object, version: int = 1) -> bytes:
     """Returns a footer, a layout or another value as JSON that names the format's version."""
-    return msgspec.json.encode({"format": FORMAT, "content": content})
+    return msgspec.json.encode({"format": version, "content": content})
 
 
 def decode(data: bytes, kind: type[T], where: str) -> T:
@@ -141,6 +145,13 @@ def parse_name(name: str) -> DataFile | None:
 def encoding_of(topic: Topic) -> str:
     """Returns how a topic's values are encoded, as a footer says it."""
     return "json" if topic.schema is None else topic.schema.encoding
+
+
+def schema_digest(schema: TopicSchema | None) -> str | None:
+    """Returns a hash of a Protobuf schema. Other encodings get None, since their values name their own fields."""
+    if not isinstance(schema, ProtobufSchema):
+        return None
+    return hashlib.sha256(schema.message.encode() + b"\0" + schema.descriptors).hexdigest()
 
 
 def naming_time(first: int, newest: int, now: int) -> int:

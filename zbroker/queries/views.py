@@ -8,7 +8,7 @@ import re
 import duckdb
 import pyarrow as pa
 
-from zbroker.archive.columns import ARRIVAL, FIRST_COLUMNS, LAST_COLUMNS, Layout
+from zbroker.archive.columns import ARRIVAL, ARROW_TYPES, FIRST_COLUMNS, LAST_COLUMNS, Layout
 from zbroker.archive.files import DataFile
 from zbroker.archive.folders import TopicFiles
 from zbroker.archive.locations import is_s3
@@ -29,6 +29,8 @@ _SQL_TYPES = {
     pa.bool_(): "boolean",
     pa.int32(): "integer",
     pa.int64(): "bigint",
+    pa.uint64(): "ubigint",
+    ARROW_TYPES["time"]: "timestamptz",
     pa.float64(): "double",
     FIRST_COLUMNS["_timestamp"]: "timestamptz",
     LAST_COLUMNS["_headers"]: "struct(name varchar, value blob)[]",
@@ -55,16 +57,20 @@ def select_records(
     searched = ALWAYS if table.has_removable_rows else period & selection.period
     paths = [glob.escape(path) for path in table.live]
     if archive is not None and table.archived:
+        copies = {file: list(map(glob.escape, found)) for file, found in table.outdated.copies.items()}
         if is_s3(archive.store.location):
+            if copies:
+                parts.append(_select_from_files([path for found in copies.values() for path in found], schema))
             parts.append(_select_from_bucket(connection, table, archive, schema))
         else:
             needed = needed_files(table, archive, selection, period)
-            paths = [checked_files.add(archive, file.name) for file in needed] + paths
+            sources = [copies.get(file) or [checked_files.add(archive, file.name)] for file in needed]
+            paths = [path for found in sources for path in found] + paths
     if paths:
         parts.append(_select_from_files(paths, schema))
     rows = " union all ".join(parts) or _select_nothing(schema)
     if _hides_versions(table, archive, selection, period):
-        rows = without_replaced(connection, rows, _of_period(rows, searched), table.layout)
+        rows = without_replaced(connection, rows, of_period(rows, searched), table.layout)
     if selection.until is not None:
         rows = f"select * from ({rows}) where _timestamp < {_time(selection.until)}"
     if table.is_newest_only:
@@ -88,7 +94,8 @@ def _hides_versions(table: TopicTable, archive: TopicFiles | None, selection: Se
     return newest_files_have(archive, files, ROW_HEADER)  # older bridges do not set `Layout.has_rows`
 
 
-def _of_period(rows: str, period: Period) -> str:
+def of_period(rows: str, period: Period) -> str:
+    """Returns the rows whose timestamps are in a period."""
     if period.since > EARLIEST:
         rows = f"select * from ({rows}) where _timestamp >= {_time(period.since)}"
     if period.until < LATEST:
@@ -139,7 +146,8 @@ def _select_from_bucket(
     import pyarrow.dataset
 
     name = f"archive of {table.layout.topic}"
-    paths = [archive.store.full_path(archive.path(file.name)) for file in table.archived]
+    files = [file for file in table.archived if file not in table.outdated.copies]
+    paths = [archive.store.full_path(archive.path(file.name)) for file in files]
     options = pyarrow.dataset.ParquetFragmentScanOptions(page_checksum_verification=True)
     file_format = pyarrow.dataset.ParquetFileFormat(default_fragment_scan_options=options)
     connection.register(name, pyarrow.dataset.dataset(paths, schema, file_format, archive.store.filesystem))
