@@ -220,6 +220,7 @@ def test_a_damaged_or_wrong_file_sends_nothing(topic, file, spoil, cause):
 
 
 def test_mistakes_name_a_way_out(topic, file, monkeypatch):
+    assert "no such file" in load(topic, file, status=1)
     pq.write_table(pa.table({"a": [[1]], "t": [datetime(2026, 4, 3)]}), file)
     assert "the fields are 'a', 't'" in load(topic, file, "--key-field", "k", status=1)
     assert "has lists or objects" in load(topic, file, "--key-field", "a", status=1)

@@ -173,7 +173,7 @@ def _read_input_name(text: str) -> str:
 @click.option(
     "--parquet",
     metavar="FILE",
-    type=click.Path(exists=True, path_type=Path),
+    type=click.Path(path_type=Path),
     help="Read a Parquet file instead of standard input: each row becomes a JSON object.",
 )
 @click.option("--record-key", metavar="TEXT", type=ParsedText(_read_record_key), help="Give all records this key.")

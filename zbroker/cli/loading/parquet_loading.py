@@ -53,6 +53,8 @@ def load_parquet(
 def _opened(path: Path) -> Iterator[ParquetFile]:
     """Opens a file for a block, whose errors then name the file or the row."""
     try:
+        if not path.exists():
+            raise BadParquet("there is no such file on this machine")
         if path.is_dir():
             raise BadParquet("it is a folder; run the command for each Parquet file in it")
         if not path.is_file():
