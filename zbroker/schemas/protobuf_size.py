@@ -11,7 +11,6 @@ Needs the extra `protobuf`. Import this module through `zbroker.schemas.protobuf
 
 from __future__ import annotations
 
-import io
 from functools import cached_property
 from typing import Any
 
@@ -120,6 +119,7 @@ def _joined(field: FieldDescriptor, items: Any) -> bytes:
     """Returns the bytes of all a field's messages. `bytes.join` would hold an object for each."""
     if field.type == FieldDescriptor.TYPE_GROUP:
         items = (group.SerializeToString() for group in items)
-    joined = io.BytesIO()
-    joined.writelines(items)
-    return joined.getvalue()
+    joined = bytearray()
+    for item in items:
+        joined += item
+    return bytes(joined)
