@@ -10,7 +10,13 @@ from support import tree
 
 ROOT = Path(__file__).parents[2]
 PAGES = sorted(
-    [*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), *ROOT.glob("examples/**/*.md"), ROOT / "bench/README.md"]
+    [
+        *ROOT.glob("*.md"),
+        *ROOT.glob("changelogs/*.md"),
+        *ROOT.glob("docs/**/*.md"),
+        *ROOT.glob("examples/**/*.md"),
+        ROOT / "bench/README.md",
+    ]
 )
 PAGES = [page for page in PAGES if "node_modules" not in page.parts]
 LINK = re.compile(r"\]\((?!\w+:)([^)#\s]+)[^)]*\)")

@@ -33,7 +33,7 @@ from zbroker.protocol import batch, messages
 
 ROOT = Path(__file__).parents[2]
 PAGES = [ROOT / "README.md", ROOT / "CHANGELOG.md", ROOT / "CONTRIBUTING.md", ROOT / "examples/README.md"]
-PAGES += sorted(ROOT.glob("docs/**/*.md"))
+PAGES += sorted([*ROOT.glob("docs/**/*.md"), *ROOT.glob("changelogs/*.md")])
 ON_THE_SOURCE = {
     "CONTRIBUTING.md",
     "architecture.md",
