@@ -5,7 +5,7 @@ from dataclasses import dataclass
 import pytest
 from support.bridges import fill, query
 from support.command_line import CommandLine
-from support.foreign_values import ADVICE_FOR, AVRO, CHANGE, PROTOBUF
+from support.foreign_values import ADVICE_FOR, AVRO, CHANGE, CHANGE_WITH_SCHEMA, PROTOBUF, ROW_WITH_SCHEMA
 
 from zbroker import Consumer, QueueWorker, Record
 from zbroker.console.query import Query
@@ -103,6 +103,24 @@ def test_an_export_warns_unless_it_needs_no_fields(servers, plain, zbroker, tabl
 def test_a_query_advises_if_it_lacks_a_column(servers, plain, zbroker, value, advice):
     fill(servers, plain, [value])
     assert advice in zbroker("query", f"select amount from {plain}", status=1)
+
+
+@pytest.mark.parametrize(
+    ("value", "op"), [(CHANGE, "op"), (CHANGE_WITH_SCHEMA, "payload ->> 'op'")], ids=["bare", "schema"]
+)
+def test_a_count_of_changes_has_a_note_unless_the_query_asks_for_changes(servers, plain, zbroker, value, op):
+    fill(servers, plain, [value, value, None], ["1", "1", "1"])
+    count = f"select count(*) from {plain}"
+    assert zbroker("query", count).count("envelope of Debezium") == 1
+    assert GUIDE not in zbroker("query", f"{count} where ({op}) = 'c'")
+    assert GUIDE not in zbroker("query", count, "--all-versions")
+    zbroker(f"bridge topic:{plain} parquet:archive --group {plain} --until-end")
+    assert "envelope of Debezium" in zbroker("query", count, "--archive", "archive")
+
+
+@pytest.mark.parametrize("value", [ROW_WITH_SCHEMA, AVRO, PROTOBUF, b'{"op": "drill", "source": "hall", "after": 3}'])
+def test_a_count_of_other_values_has_no_note(servers, plain, zbroker, value):
+    fill(servers, plain, [value])
     assert GUIDE not in zbroker("query", f"select count(*) from {plain}")
 
 

@@ -8,6 +8,8 @@
 | `outdated_files` | archived records, decoded again with the topic's present schema |
 | `views`, `checked_files` | how DuckDB reads those files |
 | `catalog`, `corrections`, `zone_names` | the names of the views, their corrected types, `_number`, and the time zone |
+| `binding`, `exact_types`, `column_uses` | which columns get exact types, and which keep their former types |
+| `replaced_rows`, `parts_column` | the newest version of each row, and the column `_frames` |
 | `basis`, `pitfalls` | what an answer rests on, and notes about misleading SQL |
 | `sql_errors` | DuckDB's errors, with the column and a hint |
 | `frames` | a consumer's records as a DataFrame, without SQL |

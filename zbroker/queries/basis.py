@@ -14,6 +14,7 @@ from zbroker.archive.coverage import Gap
 from zbroker.formats.record_json import VALUE
 from zbroker.queries.scope import Rows
 from zbroker.queries.statement import identifier
+from zbroker.schemas.foreign_values import SAMPLE_VALUES, looks_like
 
 
 @dataclass(frozen=True)
@@ -88,6 +89,19 @@ def has_window_ends(connection: duckdb.DuckDBPyConnection, rows: str, layout: La
         return False
     sql = f'select 1 from ({rows}) where "end" = epoch_ms(_timestamp) and start < "end" limit 1'
     return bool(connection.execute(sql).fetchall())
+
+
+def has_debezium_changes(connection: duckdb.DuckDBPyConnection, rows: Rows, layout: Layout) -> bool:
+    """Returns whether the first rows are changes in Debezium's envelope, with or without Kafka Connect's schema."""
+    names = {column.name for column in layout.columns}
+    if {"op", "source", "after"} <= names:
+        value = "json_object('op', op, 'source', try_cast(source as json), 'after', null)"
+    elif {"schema", "payload"} <= names:
+        value = "payload"
+    else:
+        return False
+    sql = f"select encode({value}::text) from ({rows.sql}) limit {SAMPLE_VALUES}"
+    return any(looks_like(found) == "envelope" for (found,) in connection.execute(sql, rows.parameters).fetchall())
 
 
 def count_records(connection: duckdb.DuckDBPyConnection, rows: Rows) -> tuple[int, int | None, int | None]:

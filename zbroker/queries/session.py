@@ -290,6 +290,7 @@ class QuerySession:
             )
         self._report_deleted(table)
         self._report_updates(table)
+        self._report_changes(table, sql)
         self._report_window_ends(layout.topic, sql)
         is_by_position = uses_positions(self._nodes)
         uses_fields = is_by_position or any(may_use(sql, name) for name in basis.field_columns(layout))
@@ -321,6 +322,16 @@ class QuerySession:
             self._note(
                 f"each update of a total in {topic} is a row, so sums and rankings include outdated values; for the "
                 "present values, change .to() to .to_table() in the app, or for the history, add --all-versions"
+            )
+
+    def _report_changes(self, table: TopicTable, sql: str) -> None:
+        # A query that shows or names the kind of change is meant to see changes.
+        if self._selection.all_versions or table.is_newest_only or may_use(sql, "op"):
+            return
+        topic = table.layout.topic
+        if basis.has_debezium_changes(self.connection, self._queried_rows(topic), table.layout):
+            self._note(
+                f"each change in {topic} is a row, so counts and sums include outdated rows: {ADVICE['envelope']}"
             )
 
     def _report_window_ends(self, topic: str, sql: str) -> None:
