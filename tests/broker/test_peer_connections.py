@@ -176,6 +176,17 @@ def test_a_second_node_of_a_name_is_told_once_both_were_there_for_long() -> None
     assert transport.connects[-1] == ("x@127.0.0.1:7000", "", 0)
 
 
+def test_a_node_is_no_duplicate_once_it_has_the_name() -> None:
+    connections = open_connections(StubPeerTransport())
+    for now in (0, 4000):
+        send_handshake(connections, "b", 5550, incarnation=7, seen=1, now=now)
+        send_handshake(connections, "b", 5550, incarnation=8, disk="another", now=now)
+    assert connections.identity_conflicts.duplicates["b"].are_both_alive
+    connections.on_link("b", "gone")
+    send_handshake(connections, "b", 5550, incarnation=8, disk="another", now=4100)
+    assert connections.identity_conflicts.duplicates == {}
+
+
 def test_who_is_on_the_disk_that_the_metadata_name_takes_its_place_back() -> None:
     disks = StubNodeIdentity()
     connections = open_connections(StubPeerTransport(), disks)

@@ -187,6 +187,10 @@ def test_the_room_with_most_voters_goes_on_alone_and_the_status_says_so():
     assert rack_losses(state)["office"].startswith("2 of 5 voters")
 
 
+def test_no_rack_is_reported_until_the_old_nodes_have_restarted_with_their_racks():
+    assert rack_losses(cluster("a1 b1 c1 d1 e1", "a1 b1 c1", {"d1": "hall", "e1": "office"})) == {}
+
+
 def test_a_single_rack_is_not_reported():
     assert rack_losses(cluster("a1 b1 c1")) == rack_losses(cluster("a1 b1", racks={"a1": "x", "b1": "x"})) == {}
 

@@ -130,6 +130,12 @@ class IdentityConflicts:
         """A node looks for another one here: it has a wrong address for one of the two."""
         self.misdirected.setdefault(sought, {})[by] = now
 
+    def on_accepted(self, name: str, incarnation: int) -> None:
+        """Ends a conflict if the refused node now has the name: a slow node hears old messages for long."""
+        duplicate = self.duplicates.get(name)
+        if duplicate is not None and duplicate.incarnation == incarnation:
+            self.forget(name)
+
     def forget(self, name: str) -> None:
         """There is one of that name."""
         duplicate = self.duplicates.pop(name, None)

@@ -302,6 +302,7 @@ class PeerConnections:
         was = (peer.linked, peer.incarnation)
         if is_another:
             peer.knows_this_incarnation = False
+            self.identity_conflicts.on_accepted(name, envelope.incarnation)
         peer.incarnation = envelope.incarnation
         peer.handshake, peer.cluster = handshake, envelope.cluster
         peer.refuses_connections = False

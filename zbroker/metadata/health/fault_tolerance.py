@@ -41,15 +41,16 @@ def fault_tolerance(state: ClusterState) -> FaultTolerance:
 def rack_losses(state: ClusterState) -> dict[str, str]:
     """Returns why the cluster would not survive each rack's loss now; an empty reason if it would.
 
-    Nobody expects that of a cluster in a single rack, which gets no entry.
+    Nobody expects that of a cluster in a single rack, which gets no entry. A node without a rack may stand in any
+    rack, so nothing can be said then either.
     """
     racks = state.racks()
     names = set(racks.values())
-    if len(names) < 2:
+    if len(names) < 2 or not all(names):
         return {}
     return {
         name: _why_not_enough(state, {node for node, rack in racks.items() if rack != name and state.is_up(node)})
-        for name in sorted(filter(None, names))
+        for name in sorted(names)
     }
 
 
