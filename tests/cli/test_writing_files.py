@@ -224,6 +224,14 @@ def test_send_many_gives_each_record_its_time(node, count):
         assert {record.timestamp == int(record.value) for record in consumer} == {True}
 
 
+MEASURE = """
+import resource, subprocess, sys
+subprocess.run(sys.argv[1:], check=True)
+usage = resource.getrusage(resource.RUSAGE_CHILDREN)
+print(usage.ru_utime + usage.ru_stime, usage.ru_maxrss)
+"""
+
+
 @pytest.mark.real_starts
 @pytest.mark.soak
 @pytest.mark.timeout(1800)
@@ -250,13 +258,12 @@ def test_a_gigabyte_loads_in_bounded_memory(node, tmp_path):
             "--servers",
             node.servers,
         ]
-        with subprocess.Popen([sys.executable, "-m", "zbroker", *words], stdin=file) as process:
-            _, status, usage = os.wait4(process.pid, 0)
+        # A child inherits its parent's peak of memory, so a small Python starts the command.
+        command = [sys.executable, "-c", MEASURE, sys.executable, "-m", "zbroker", *words]
+        seconds, peak_kib = map(float, subprocess.check_output(command, stdin=file).split())
     os.unlink(file.name)
     count = repeats * 10_000
-    print(
-        f"{count:,} rows, {count / (usage.ru_utime + usage.ru_stime):,.0f} a second of CPU, {usage.ru_maxrss >> 10} MiB"
-    )
+    print(f"{count:,} rows, {count / seconds:,.0f} a second of CPU, {peak_kib / 1024:.0f} MiB")
     with Admin(node.servers) as admin:
-        assert (status, admin.describe_topic("large").partitions[0].end_offset) == (0, count)
-    assert usage.ru_maxrss < 200 << 10
+        assert admin.describe_topic("large").partitions[0].end_offset == count
+    assert peak_kib < 200 << 10

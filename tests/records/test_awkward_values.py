@@ -17,7 +17,7 @@ from records.commands import Command
 from support.bridges import Postgres, fill, query, stored
 from support.patience import PATIENCE
 from support.protobuf import descriptor_set, message_class
-from support.tools import missing
+from support.tools import library
 
 import zbroker
 from zbroker import Admin, Consumer
@@ -196,10 +196,7 @@ def test_consume_as_parquet(read, topic, tmp_path):
 
 
 def test_to_pandas(servers, topic):
-    try:
-        import pandas
-    except ImportError:
-        missing("to_pandas needs pandas")
+    pandas = library("pandas")
     with Consumer(servers, topic, start="earliest", until_end=True) as consumer:
         frame = zbroker.to_pandas(consumer)
     # Beside a missing value, integers are floats as is usual in pandas, unless that would round them.
