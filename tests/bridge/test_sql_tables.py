@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import sqlite3
 import time
+from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime
 
 import pytest
@@ -15,6 +16,7 @@ from support.protobuf import descriptor_set, encoded
 from support.sql import as_json, columns_of, connect, open_sink, rows_of, write_all
 
 from zbroker.bridge.sql import sink as sql
+from zbroker.bridge.sql.database import create_if_missing
 from zbroker.testing.nodes import wait_for
 
 
@@ -183,6 +185,17 @@ def test_a_list_fills_an_array(servers, topic, postgres, load_postgres):
         ([[1, 2], [3, 4]], texts, [[1], "x"]),
         ([7], [], None),
     ]
+
+
+def test_bridges_may_create_their_shared_tables_at_the_same_time(topic, postgres):
+    table = sa.Table(topic, sa.MetaData(), sa.Column("n", sa.Integer))
+    with ThreadPoolExecutor() as pool, connect(postgres.url) as second, connect(postgres.url) as first:
+        create_if_missing(table, first)
+        created = pool.submit(create_if_missing, table, second)
+        wait_for(lambda: query(postgres.url, "select 1 from pg_locks where not granted"), PATIENCE, "the second bridge")
+        first.commit()
+        created.result(PATIENCE)
+        assert second.execute(table.select()).all() == []
 
 
 def test_a_domain_takes_the_values_of_its_type(servers, topic, postgres, load_postgres):

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 import sqlalchemy as sa
 from sqlalchemy import exc
 
-from zbroker.bridge.sql.database import lacks_right
+from zbroker.bridge.sql.database import create_if_missing, lacks_right
 from zbroker.bridge.sql.table import ADDED_NAME, Table
 
 ADDED = sa.Table(
@@ -30,7 +30,7 @@ class AddedColumns:
         """Creates the list, and finds out whether the bridge may use it."""
         try:
             with connection.begin_nested():
-                ADDED.create(connection, checkfirst=True)
+                create_if_missing(ADDED, connection)
                 connection.execute(ADDED.insert().from_select(ADDED.c.keys(), ADDED.select().where(sa.false())))
                 connection.execute(ADDED.delete().where(sa.false()))
         except exc.DBAPIError as error:

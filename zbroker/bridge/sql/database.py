@@ -35,6 +35,7 @@ _OF_THE_SETUP = ("0A", "2200H", "25", "26", "28", "3D", "3F", "42", "55", "F0", 
 """Missing features, a sequence at its end, missing rights, tables and columns, and the server's own faults."""
 _OF_A_VALUE = ("42804", "42846", "428C9")
 """Among those: a value of the wrong type, or one for a generated column."""
+_NAME_TAKEN = ("23505", "42P07", "42710")
 _NO_OPERATOR = "42883"
 _NO_RIGHT = "42501"
 _ROW_CHECKS = ("exec_stmt_raise", "ExecWithCheckOptions")
@@ -154,6 +155,18 @@ def may_pass(error: exc.DBAPIError) -> bool:
     if state := _state_of(error):
         return state.startswith(_PASSING)
     return isinstance(error, exc.OperationalError)
+
+
+def create_if_missing(table: sa.Table, connection: sa.Connection) -> None:
+    """Creates a table that all bridges of a database share. Another bridge may create the table at the same time."""
+    if sa.inspect(connection).has_table(table.name):
+        return
+    try:
+        with connection.begin_nested():
+            table.create(connection)
+    except exc.DBAPIError as error:
+        if _state_of(error) not in _NAME_TAKEN:
+            raise
 
 
 def lacks_right(error: exc.DBAPIError) -> bool:

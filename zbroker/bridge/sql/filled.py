@@ -12,7 +12,7 @@ import sqlalchemy as sa
 from sqlalchemy import exc
 
 from zbroker.bridge.endpoint import BridgeRun
-from zbroker.bridge.sql.database import lacks_right
+from zbroker.bridge.sql.database import create_if_missing, lacks_right
 from zbroker.bridge.sql.rows import OWN_COLUMNS, ROW, TOPIC, Row, fold
 from zbroker.bridge.sql.table import FILLED_NAME, Table
 
@@ -33,7 +33,7 @@ class FilledColumns:
         """Creates the list, and begins it for a table that has been filled without one."""
         try:
             with connection.begin_nested():
-                FILLED.create(connection, checkfirst=True)
+                create_if_missing(FILLED, connection)
                 connection.execute(FILLED.insert().from_select(FILLED.c.keys(), FILLED.select().where(sa.false())))
                 self._adopt(connection)
             self._is_stored = True

@@ -21,6 +21,7 @@ from zbroker import Record, TopicPartition
 from zbroker.bridge.endpoint import BridgeRun, PositionsMoved
 from zbroker.bridge.outbound.resuming import find_open_topic, resume
 from zbroker.bridge.set_aside.own_topic import own_topic
+from zbroker.bridge.sql.database import create_if_missing
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.admin.partition_history import PartitionHistory
 from zbroker.client.lineage import Lineage
@@ -72,7 +73,7 @@ class Positions:
 
     def create(self, connection: sa.Connection) -> None:
         """Creates the table of positions, or adds what the table of an older version lacks."""
-        POSITIONS.create(connection, checkfirst=True)
+        create_if_missing(POSITIONS, connection)
         if _has_fingerprints(connection):
             return
         if connection.dialect.name != "postgresql":
@@ -93,7 +94,7 @@ class Positions:
 
     def load(self, connection: sa.Connection, table: str) -> None:
         """Reads the positions for `starts`, which asks the cluster and so belongs in no transaction."""
-        POSITIONS.create(connection, checkfirst=True)
+        create_if_missing(POSITIONS, connection)
         self._has_fingerprints = _has_fingerprints(connection)
         self._stored_name = _stored_name(connection, table)
         columns = POSITIONS.c

@@ -15,7 +15,7 @@ from sqlalchemy import exc
 
 from zbroker import Record
 from zbroker.bridge.endpoint import BridgeRun
-from zbroker.bridge.sql.database import lacks_right
+from zbroker.bridge.sql.database import create_if_missing, lacks_right
 from zbroker.bridge.sql.rows import Columns, Row, key_text
 from zbroker.bridge.sql.table import KEYS_AT_ONCE, VERSIONS_NAME, Table
 from zbroker.formats.row_versions import IMPLIED, is_newer, is_removable, kind_in, replaced_in, row_in
@@ -152,7 +152,7 @@ class Removals:
         """Creates the list, and returns whether the bridge may use it."""
         try:
             with connection.begin_nested():
-                VERSIONS.create(connection, checkfirst=True)
+                create_if_missing(VERSIONS, connection)
                 nothing = VERSIONS.select().where(sa.false())
                 connection.execute(VERSIONS.insert().from_select(VERSIONS.c.keys(), nothing))
                 connection.execute(VERSIONS.delete().where(sa.false()))

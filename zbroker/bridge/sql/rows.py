@@ -13,12 +13,13 @@ import struct
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
-from decimal import Decimal
+from decimal import MAX_PREC, Context, Decimal
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 import msgspec
 
 from zbroker.formats.datetimes import parse_datetime
+from zbroker.formats.decimals import decimal_fields, decimal_in
 from zbroker.formats.record_json import NAME_MAX, VALUE, fields_of, flatten, rename_reserved
 from zbroker.formats.record_table import SchemaOf, no_schema
 from zbroker.formats.row_versions import is_withdrawal, row_in, shown_key
@@ -46,11 +47,13 @@ ONLY_UNSIGNED = range(2**63, 2**64)
 DIMENSIONS_MAX = 6
 """PostgreSQL's limit for an array."""
 
+_EXACT = Context(prec=MAX_PREC)
 _MILLISECOND = timedelta(milliseconds=1)
 _KINDS: dict[type, Kind] = {bool: "boolean", int: "number", float: "float"}
 _SCHEMA_KINDS: dict[ColumnType, Kind] = {"boolean": "boolean", "integer": "integer", "float": "float", "time": "time"}
 """The others are text."""
 _ORIGIN_KINDS = {TIMESTAMP: ("time", "integer", "number"), PARTITION: ("integer", "number"), TOPIC: ("text",)}
+_NUMBER_KINDS = ("integer", "number", "float")
 _HOLDS = {"boolean": "true and false", "integer": "whole numbers of 64 bits"}
 _WORD = re.compile(rb"(\s*[-+]?[a-z]+\s*)\0*")
 _FRACTION = re.compile(r"[.,]([0-9]+)")
@@ -92,7 +95,7 @@ class Rules:
         ignores_case: whether `Temp` and `temp` are always one column.
         system_columns: names that no column can have.
         has_nan: whether it can store NaN.
-        has_long_numbers: whether a column of the kind `number` holds whole numbers of more than 64 bits.
+        has_long_numbers: whether a column of the kind `number` holds decimals, and whole numbers of more than 64 bits.
         has_blob_numbers: whether such a column also takes a BLOB, and sorts it behind all numbers.
     """
 
@@ -280,7 +283,10 @@ class Columns:
         if field == VALUE and (cause := why_no_message(row.record.value or b"", self._schema_of(row.record.topic))):
             raise Misfit(cause)
         kind = _KINDS.get(type(fields[field]), "text")
-        if declared := self._types_of(row.record.topic).get(field):
+        is_decimal = field in decimal_fields(row.record.headers) and decimal_in(fields[field]) is not None
+        if is_decimal and rules.has_long_numbers:
+            kind = "number"
+        elif declared := self._types_of(row.record.topic).get(field):
             kind = _SCHEMA_KINDS.get(declared, "text")
         elif kind == "text" and fields.keys() == {VALUE}:
             # One "online" among readings would make text of all later numbers.
@@ -314,8 +320,11 @@ class Columns:
             return self._time_cell(record, field, value, column)
         if kind == "date" and found is str:
             return self._date_cell(record, field, value)
+        if found is str and kind in _NUMBER_KINDS and not column.parses_text:
+            value = self._number_in(field, value, kind)
+            found = type(value)
         cell = value
-        is_exact = found is int and kind == "number" and (self._rules.has_long_numbers or value in INT64)
+        is_exact = found in (int, Decimal) and kind == "number" and (self._rules.has_long_numbers or value in INT64)
         if not is_exact and not (found is str and column.parses_text):
             if found is int and kind == "number" and self._rules.has_blob_numbers and value in ONLY_UNSIGNED:
                 return b"%20d" % value  # SQLite would round text to a double. With one width, BLOBs sort by value.
@@ -329,6 +338,19 @@ class Columns:
         elif cell != cell and not self._rules.has_nan:
             self._warn(record, field, "is NaN, which this database stores as NULL")
         return cell
+
+    def _number_in(self, field: str, text: str, kind: Kind) -> Decimal | int | float | str:
+        """Returns a decimal's text as a number with the same value for a column of numbers. Other text stays text."""
+        number = decimal_in(text)
+        if number is None:
+            return text
+        if kind == "number" and self._rules.has_long_numbers:
+            return number
+        if INT64.start <= number < INT64.stop and number == int(number):
+            return int(number)
+        if Decimal(repr(float(number))) != number:
+            raise _too_many_digits(field, text)
+        return float(number)
 
     def _date_cell(self, record: Record, field: str, text: str) -> str:
         """Returns a date in ISO 8601, since PostgreSQL takes 3.4.2026 for March. The database judges other text."""
@@ -403,10 +425,14 @@ def _convert(field: str, value: Any, kind: Kind) -> Any:
     if found is int and kind != "boolean":
         if value in INT64 and (kind != "float" or float(value) == value):
             return value
-        raise Misfit(f"the field {field!r} is {_shown(value)}, and its column does not hold that many digits")
+        raise _too_many_digits(field, value)
     if found is bool and kind == "boolean":
         return value
     raise Misfit(f"the field {field!r} is {_shown(value)}, and its column holds {_HOLDS.get(kind, 'numbers')}")
+
+
+def _too_many_digits(field: str, value: Any) -> Misfit:
+    return Misfit(f"the field {field!r} is {_shown(value)}, and its column does not hold that many digits")
 
 
 def _as_json(field: str, value: Any) -> str:
@@ -442,9 +468,9 @@ def _has_at_most(decimals: int, value: Any) -> bool:
     if type(value) is str:
         fraction = _FRACTION.search(value)
         return fraction is None or len(fraction[1].rstrip("0")) <= decimals
-    if type(value) not in (int, float) or value == 0:
+    if type(value) not in (int, float, Decimal) or value == 0:
         return True
-    exponent = Decimal(repr(value)).normalize().as_tuple().exponent
+    exponent = Decimal(str(value)).normalize(_EXACT).as_tuple().exponent
     return not isinstance(exponent, int) or -exponent <= decimals  # NaN and infinity have a letter there
 
 

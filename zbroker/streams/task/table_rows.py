@@ -7,6 +7,7 @@ from collections.abc import Callable
 import msgspec
 
 from zbroker.client.records import Headers
+from zbroker.formats.decimals import decimal_headers
 from zbroker.formats.row_versions import (
     KEYS,
     ROW_HEADER,
@@ -71,7 +72,7 @@ class TableWriter:
         for key, row, value in zip(events.keys, rows, events.values, strict=True):
             fits = len(self._withdrawn.get(key, ())) <= REPLACED_MAX
             replaced = list(self._withdrawn.pop(key, ())) if fits else []
-            headers.append(self._headers(row, [*replaced, row] if value is None else replaced))
+            headers.append(self._headers(row, [*replaced, row] if value is None else replaced) + decimal_headers(value))
         self._write_withdrawals([key for key in dict.fromkeys(events.keys) if key in self._withdrawn])
         self._sink(msgspec.structs.replace(events, headers=headers))
 

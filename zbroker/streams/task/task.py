@@ -550,7 +550,9 @@ class Task:
         if self.scheduler.problems:
             return next(iter(self.scheduler.problems.values()))[:500]
         if stalled > STALLED_AFTER:
-            return next(f"{name} to take results" for name, output in self.progress.outputs.items() if output.queue)
+            return next(
+                f"partition {name} to store results" for name, output in self.progress.outputs.items() if output.queue
+            )
         if self._host.clock() > self._awaited_writer[1] + STALLED_AFTER:
             return f"pipeline {self._awaited_writer[0]} to fill the table"
         if backfilling := self.processor.watermarks.backfilling:
