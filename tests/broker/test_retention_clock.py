@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from broker.simulated_node import SimulatedNode
 
-from zbroker.protocol.messages import DeleteRecords, Stats
+from zbroker.protocol.messages import CreateTopic, DeleteRecords, Stats
 
 MINUTE, DAY = 60_000, 86_400_000
 
@@ -114,6 +114,16 @@ def test_what_somebody_deletes_is_said_too() -> None:
     simulated.tick(1000)
     [said] = [facts for event, facts in simulated.reports if event == "records_deleted"]
     assert said == {"topic": "t", "partition": 0, "records": 2, "before": 2, "reason": "request"}
+
+
+def test_an_app_trims_its_own_topics_without_a_line() -> None:
+    simulated = a_topic()
+    topic = "_streams.shop.days.commits"
+    simulated.ask(CreateTopic(name=topic))
+    simulated.produce(b"1", b"2", b"3", topic=topic)
+    assert simulated.ask(DeleteRecords(topic=topic, before_offset=2)).log_start_offset == 2
+    simulated.tick(1000)
+    assert "records_deleted" not in dict(simulated.reports)
 
 
 @pytest.mark.slow

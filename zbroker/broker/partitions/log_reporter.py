@@ -10,6 +10,7 @@ from zbroker.broker.interfaces import ReportEvent
 from zbroker.errors import ZBrokerError
 from zbroker.log.events import CompactionDone, LogOpened
 from zbroker.log.log import Log
+from zbroker.topics import APP_TOPIC_PREFIX
 
 REPORT_MS = 60_000
 """How often at most a partition reports deletions, and that it takes no records."""
@@ -70,7 +71,8 @@ class LogReporter:
         """Reports what is gone since the last report; a follower leaves out deletions, which its leader reports."""
         deleted, done = self._log.retention.deleted_offsets, self._compactions
         for reason, records in deleted.items():
-            if records and leads:
+            is_routine = reason == "request" and self._topic.startswith(APP_TOPIC_PREFIX)  # apps trim all the time
+            if records and leads and not is_routine:
                 self._report(
                     "records_deleted", topic=self._topic, partition=self._number, records=records,
                     before=self._log.start_offset, reason=reason,
