@@ -28,10 +28,10 @@ def rig(new_rig):
     return rig
 
 
-def send_in_vain(rig, *data, hangs_up=True, **options):
+def send_in_vain(rig, *data, hangs_up=True, client_id="press", **options):
     """Has the press connect to the hanging node, send packets without an answer, and give up after two seconds."""
     client = rig.open("n2")
-    client.send(packets.connect("press", **options), *data)
+    client.send(packets.connect(client_id, **options), *data)
     if hangs_up:
         client.drop()
     rig.run(2)
@@ -101,6 +101,49 @@ def test_messages_with_qos_0_replace_only_older_retained_values(rig):
     assert [27_000 < int(headers["mqtt.late"]) < 29_000 for _, _, headers in rig.records()[6:]] == [True] * 7
     rig.servers["n1"].kill()
     assert retained(rig) == expected
+
+
+@pytest.mark.parametrize("qos", [0, 1, 2])
+@pytest.mark.parametrize("newer", ["close", ""], ids=["set", "cleared"])
+@pytest.mark.parametrize(("client_id", "last"), [("", packets.disconnect()), ("auto-1", b"")], ids=["ended", "killed"])
+def test_a_scripts_closed_connection_loses_only_its_overtaken_retained_message(rig, client_id, last, newer, qos):
+    rig.connect().publish("lamp", "off", retain=True)
+    others = [packets.publish("lamp", "on", 1, 2, retain=True), packets.publish("valve", "plain", 1, 3)]
+    send_in_vain(rig, state("valve", "open", qos), *others, last, client_id=client_id)
+    rig.connect(node="n3").publish("valve", newer, retain=True)
+    thaw(rig)
+    assert rig.values()[2:] == ([b"on", b"plain"] if qos else [b"open", b"on", b"plain"])
+    assert retained(rig) == {"lamp": b"on"} | ({"valve": b"close"} if newer else {})
+    assert rig.counts("dropped_messages_total") == ({"stale": 1} if qos else {})
+
+
+def test_a_scripts_closed_connections_do_not_overtake_their_successors(rig):
+    for value in "123":
+        send_in_vain(rig, state("count", value, 1), state("count", value * 2, 1), client_id="")
+    thaw(rig)
+    assert (retained(rig), rig.values()) == ({"count": b"33"}, [b"1", b"11", b"2", b"22", b"3", b"33"])
+
+
+def test_the_alias_of_a_dropped_message_counts(rig):
+    alias = {"properties": {packets.TOPIC_ALIAS: 1}}
+    commands = [packets.publish(topic, "open", retain=True, **alias) for topic in ("valve", "")]
+    send_in_vain(rig, *commands, packets.publish("", "plain", **alias), client_id="")
+    rig.connect().publish("valve", "close", retain=True)
+    thaw(rig)
+    assert [record[:2] for record in rig.records()] == [(b"valve", b"close"), (b"valve", b"plain")]
+
+
+@pytest.mark.parametrize("hangs_up", [False, True], ids=["still waits", "its end follows"])
+def test_an_overtaken_message_is_acknowledged_and_retained_only_if_its_client_still_waits(rig, hangs_up):
+    script = rig.open()
+    rig.run(2)
+    rig.connect().publish("valve", "close", retain=True)
+    script.send(packets.connect(""), state("valve", "open", 1))
+    if hangs_up:
+        script.drop()
+    rig.run(1)
+    assert [one.kind for one in script.take()] == ([] if hangs_up else [CONNACK, packets.PUBACK])
+    assert retained(rig) == {"valve": b"close" if hangs_up else b"open"}
 
 
 def test_a_newer_retained_value_counts_before_its_commit(rig):

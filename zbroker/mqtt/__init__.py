@@ -33,7 +33,7 @@ module                    owns
 `gate/lines`, `nodes`     what a standby tells the active server, and who may say so
 `sessions/parts`          how the modules below are put together
 `sessions/connection`     the packets of one accepted client, and its keep-alive
-`sessions/stale`          a connection that has waited while its client connected again; `history` knows that
+`sessions/stale`          connections that have waited while their clients went on; `history` knows what they missed
 `sessions/intake`         the memory of large packets that are still arriving
 `sessions/link`           the order of the packets to one client
 `sessions/session`        a session and a shared subscription, with their `backlog`

@@ -12,7 +12,7 @@ from zbroker.mqtt.sessions.connection import CHECK_S, Connection
 from zbroker.mqtt.sessions.forgetting import Forgetting
 from zbroker.mqtt.sessions.parts import Parts
 from zbroker.mqtt.sessions.saving import encode_value, positions_of
-from zbroker.mqtt.sessions.stale import StaleConnection, is_stale
+from zbroker.mqtt.sessions.stale import LateConnection, StaleConnection, is_stale
 from zbroker.mqtt.sessions.standby import Standby
 from zbroker.mqtt.snapshot import Positions
 from zbroker.mqtt.store.directory import Directory, settings_of
@@ -88,7 +88,7 @@ class Active:
 
     def accept(
         self, socket: Socket, client: Address, connect: Connect, user: str, via: Address | None, *, age: float,
-        has_more: bool,
+        has_more: bool, is_late: bool,
     ) -> Connection:  # fmt: skip
         """Returns the connection of a client that has logged in. Raises `Refusal`.
 
@@ -96,6 +96,7 @@ class Active:
             via: the standby that passes the connection on.
             age: the seconds since the client has made the connection.
             has_more: whether bytes have come behind the CONNECT.
+            is_late: whether the connection has waited, and its client has hung up.
         """
         parts = self.parts
         account = parts.accounts.get(user)
@@ -103,7 +104,11 @@ class Active:
         made_at = now - round(age * 1000)
         if is_stale(parts, user, connect, made_at, has_more=has_more):
             return StaleConnection(parts, self._connections, socket, client, connect, account, made_at)
-        connection = Connection(parts, self._connections, socket, client, connect, account)
+        connection: Connection
+        if is_late:
+            connection = LateConnection(parts, self._connections, socket, client, connect, account, made_at)
+        else:
+            connection = Connection(parts, self._connections, socket, client, connect, account)
         connection.note_age(age)
         parts.history.on_connected(connection.session, made_at, now)
         if via is not None:

@@ -79,6 +79,23 @@ class Arrival:
         if not condition():
             raise EOFError
 
+    async def wait_for_hang_up(self, seconds: float) -> None:
+        """Waits until the client has hung up, or some time has passed."""
+        is_over = False
+
+        def give_up() -> None:
+            nonlocal is_over
+            is_over = True
+            changed.notify()
+
+        changed = self._changed  # the timer must not keep the received bytes
+        self._host.call_later(seconds, give_up)
+        await changed.until(lambda: is_over or self.has_hung_up())
+
+    def has_hung_up(self) -> bool:
+        """Returns whether the client has closed the connection, and all its bytes have come."""
+        return self.has_ended or self.socket.has_ended()
+
     def take(self, size: int | None = None) -> bytes:
         """Removes and returns the first received bytes, or all of them."""
         data = bytes(self.received[:size])
@@ -137,7 +154,7 @@ class Arrival:
 
         Such a CONNECT may have waited in a frozen server, and would take the session from the client's new connection.
         """
-        return not self.received and (self.has_ended or self.socket.has_ended())
+        return not self.received and self.has_hung_up()
 
     def refuse(self, refusal: Refusal) -> None:
         """Tells the client why it is refused, if MQTT has a way."""

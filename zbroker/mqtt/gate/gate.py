@@ -26,6 +26,7 @@ from zbroker.mqtt.gate.relays import Relays
 from zbroker.mqtt.gate.unauthenticated import Unauthenticated
 from zbroker.mqtt.interfaces import Socket
 from zbroker.mqtt.limits import Limits, reserve_of
+from zbroker.mqtt.sessions.history import WAIT_MIN_MS
 from zbroker.mqtt.store.directory import Directory
 from zbroker.mqtt.store.requests import Requests
 from zbroker.mqtt.tasks import Job, Task
@@ -39,6 +40,8 @@ if TYPE_CHECKING:
 
 HOLD_S = 5.0
 HOLD_CHECK_S = 0.1
+HANG_UP_S = 0.25
+"""The end of a closed connection follows its first bytes within this time, also through a standby."""
 
 
 class Gate:
@@ -135,6 +138,8 @@ class Gate:
                 arrival.start_tls()
             await arrival.start_websocket_if_asked(self._origins, self._events)
             connect = await arrival.read_connect(self._limits.connect_bytes)
+            if arrival.received and self._has_waited(arrival):
+                await arrival.wait_for_hang_up(HANG_UP_S)
             self._check_active(arrival)
         except Refusal as refusal:
             self._refuse(arrival, refusal)
@@ -181,7 +186,7 @@ class Gate:
 
     def _relay(self, arrival: Arrival, upstream: Socket) -> None:
         socket = arrival.socket
-        if (arrival.has_ended or socket.has_ended()) and not _has_second_packet(arrival):
+        if arrival.has_hung_up() and not _has_second_packet(arrival):
             upstream.close()
             raise EOFError
         socket.set_reading(True)
@@ -191,6 +196,9 @@ class Gate:
 
     def _age_of(self, arrival: Arrival) -> float:
         return self._tasks.host.clock() - arrival.made_at
+
+    def _has_waited(self, arrival: Arrival) -> bool:
+        return 1000 * self._age_of(arrival) >= WAIT_MIN_MS
 
     def _add_standby(self, arrival: Arrival, ports: tuple[int, ...]) -> None:
         if self.active is not None and not arrival.has_ended and self.active.add_standby(arrival.socket, ports):
@@ -215,7 +223,7 @@ class Gate:
             active = self._check_active(arrival)
             connection = active.accept(
                 arrival.socket, arrival.client, connect, user, arrival.standby, age=self._age_of(arrival),
-                has_more=bool(arrival.received),
+                has_more=bool(arrival.received), is_late=self._has_waited(arrival) and arrival.has_hung_up(),
             )  # fmt: skip
         except Refusal as refusal:
             self._refuse(arrival, refusal)

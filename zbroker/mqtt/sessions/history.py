@@ -12,7 +12,7 @@ ENTRIES_MAX = 50_000
 
 
 def sent_at(timestamp: int, headers: Headers) -> int:
-    """Returns when a record's message was sent. For one of a stale connection, that errs on the early side."""
+    """Returns when a record's message was sent. If its connection has waited, that errs on the early side."""
     late = number_in(dict(headers).get(LATE), timestamp)
     return timestamp if late is None else timestamp - late - WAIT_MIN_MS
 

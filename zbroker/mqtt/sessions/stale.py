@@ -1,7 +1,10 @@
-"""A connection that has waited, as in a node that hung, while its client has connected again.
+"""Connections that have waited, as in a node that hung, and whose clients have gone on without them.
 
-It never gets the session, a will or an answer. The client has sent its messages of QoS 1 and 2 again, so only those of
-QoS 0 are stored.
+A connection is stale if its client has connected again. It never gets the session, a will or an answer. The client has
+sent its messages of QoS 1 and 2 again, so only those of QoS 0 are stored.
+
+A script has a new client id each time, so its closed connection is only late. There, a message is stale if it has the
+retain flag and its MQTT topic has a newer retained value.
 """
 
 from __future__ import annotations
@@ -19,6 +22,7 @@ from zbroker.mqtt.sessions.session import Session, holder_of
 from zbroker.mqtt.snapshot import session_key
 from zbroker.mqtt.store.writer import Write
 from zbroker.mqtt.wire.decoding import DISCONNECT, PUBLISH, Connect, Publish
+from zbroker.mqtt.wire.properties import Property
 from zbroker.mqtt.wire.reasons import Refusal
 from zbroker.units import Address
 
@@ -33,6 +37,19 @@ def is_stale(parts: Parts, user: str, connect: Connect, made_at: int, *, has_mor
     # An open connection with only a CONNECT has a client that waits for the answer, unless that is connected already.
     may_be_dead = has_more or (session is not None and session.is_online)
     return may_be_dead and parts.history.has_connected_since(key, session, made_at, parts.host.wall_clock())
+
+
+class LateConnection(Connection):
+    """A connection that has waited, and whose client has hung up. It replaces no newer retained value."""
+
+    __slots__ = ()
+
+    def __init__(
+        self, parts: Parts, everyone: dict[Connection, None], socket: Socket, client: Address, connect: Connect,
+        account: Account, made_at: int,
+    ) -> None:  # fmt: skip
+        super().__init__(parts, everyone, socket, client, connect, account)
+        self._publishing = _LatePublishing(parts, self.session, self._link, made_at)
 
 
 class StaleConnection(Connection):
@@ -86,8 +103,8 @@ class StaleConnection(Connection):
         self._parts.presence.admission.connected.add(self.session.holder[:2], -1)
 
 
-class _StalePublishing(Publishing):
-    """Stores the messages with QoS 0, without their retain flag where a newer message is retained."""
+class _LatePublishing(Publishing):
+    """Drops stale messages with QoS 1 or 2. Stores the others, without their retain flag if they are overtaken."""
 
     __slots__ = ("_made_at", "_parts")
 
@@ -100,15 +117,23 @@ class _StalePublishing(Publishing):
         return False
 
     def on_publish(self, packet: Publish, now: int) -> None:
-        if not packet.qos:
+        if Property.TOPIC_ALIAS in packet.properties:  # later messages may use the alias of a dropped message
+            packet.topic = self._resolve_alias(packet.properties[Property.TOPIC_ALIAS], packet.topic)
+        if not (packet.qos and self._is_stale(packet)):
             super().on_publish(packet, now)
             return
         sentence = f"an old connection of {self._session} has an unacknowledged message for {shown(packet.topic)}"
         sentence += ", which is dropped"
         self._parts.events.on_dropped("stale", self._session.key, sentence)
 
+    def _is_stale(self, packet: Publish) -> bool:
+        return self._is_overtaken(packet)
+
+    def _is_overtaken(self, packet: Publish) -> bool:
+        return packet.retain and self._last_retained_at(packet.topic) > self._made_at
+
     def _write_of(self, packet: Publish, now: int) -> Write:
-        packet.retain = packet.retain and self._last_retained_at(packet.topic) <= self._made_at
+        packet.retain = packet.retain and not self._is_overtaken(packet)
         write = super()._write_of(packet, now)
         write.headers += ((LATE, b"%d" % max(0, now - self._made_at)),)
         write.size = record_size(write.key, write.value, write.headers)
@@ -119,3 +144,12 @@ class _StalePublishing(Publishing):
         parts = self._parts
         newest = parts.log.origins.newest_retained(topic) or parts.retained.messages.get(topic)
         return parts.history.clears.of(topic) if newest is None else sent_at(newest.timestamp, newest.headers)
+
+
+class _StalePublishing(_LatePublishing):
+    """Takes all messages as stale."""
+
+    __slots__ = ()
+
+    def _is_stale(self, _packet: Publish) -> bool:
+        return True
