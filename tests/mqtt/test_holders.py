@@ -11,7 +11,7 @@ from mqtt import packets
 from mqtt.harness import user
 from mqtt.packets import PUBACK, Will
 
-from zbroker.mqtt.holdings import Holdings
+from zbroker.mqtt.holdings import Holdings, RankedHoldings
 from zbroker.mqtt.snapshot import FORMAT
 
 QUOTA_EXCEEDED = 0x97
@@ -61,6 +61,22 @@ def test_the_largest_holder_is_that_of_a_plain_count(seed):
         assert (holdings.total, len(largest)) == (plain[()], 3 if plain[()] else 0)
         for depth in range(len(largest)):
             assert holdings.of(largest[: depth + 1]) == max(plain[(*largest[:depth], name)] for name in "abcd")
+
+
+def test_the_median_client_is_that_of_a_plain_list_and_nothing_is_kept_of_former_clients():
+    rng = random.Random(0)
+    holdings, plain = RankedHoldings(), Counter()
+    for _ in range(300):
+        holder = ("u", rng.choice("ab"), rng.choice("abcdefgh"))
+        amount = rng.choice([rng.randint(1, 9), rng.randint(1, 3), -plain[holder]])
+        holdings.add(holder, amount)
+        plain[holder] += amount
+        if holdings.total:
+            units = sorted(plain[one] for one in plain.elements() if one[:2] == holdings.largest()[:2])
+            assert plain[holdings.median()] == units[len(units) // 2]
+    for holder, amount in plain.items():
+        holdings.add(holder, -amount)
+    assert holdings._clients == {}
 
 
 def test_no_client_host_or_user_takes_the_reserve_of_its_neighbours():
@@ -196,6 +212,50 @@ def test_a_new_retained_message_takes_the_place_of_one_of_the_largest_holder(new
     assert f"'t/x/4' is given up: there are 6 retained messages, and client 'meter' of user meter at {BAD}" in rig.log
     rig.restart(in_order=True)
     assert list(retained(rig, user="plug")) == ["t/x/0", "t/x/1", "t/x/2", "t/x/3", "t/x/a", "t/x/b"]
+
+
+@pytest.mark.parametrize("per_call", [1, 2])
+@pytest.mark.parametrize("has_ids", [False, True], ids=["no id", "new ids"])
+@pytest.mark.parametrize("limits", [{"retained_messages": 30}, {"retained_bytes": 4000}], ids=["count", "bytes"])
+def test_a_job_with_ever_new_client_ids_takes_nothing_from_a_larger_client_of_its_host(
+    new_rig, limits, has_ids, per_call
+):
+    rig = new_rig(**limits)
+
+    def call(client_id, topics, payload):
+        client = rig.connect(client_id, host=BAD)
+        for topic in topics:
+            client.publish(topic, payload, retain=True)
+        client.disconnect()
+
+    def run_job(numbers):
+        for number in numbers:
+            topics = [f"camera/{number}/{part}" for part in range(per_call)]
+            call(f"auto-{number}" if has_ids else "", topics, "x" * (100 + number % 7))
+
+    configs = [f"config/{number}" for number in range(9)]
+    call("gateway", configs[:6], "1")
+    run_job(range(30))
+    rig.restart(in_order=True)
+    call("gateway", configs[6:], "1")
+    run_job(range(30, 40))
+    assert set(configs) < set(retained(rig))
+    assert f", and user anonymous at {BAD} holds most" in rig.log
+    assert "gateway" not in rig.log
+    assert len(rig.warnings) <= 4
+    (clause,) = findings(rig).values()
+    assert f"from user anonymous at {BAD}, such as 'camera/" in clause
+
+
+def test_several_faulty_clients_take_nothing_from_a_smaller_client_of_their_host(new_rig):
+    rig = new_rig(retained_messages=20)
+    meters = {name: rig.connect(name, host=BAD) for name in "abc"}
+    for number in range(20):
+        for name, meter in meters.items():
+            meter.publish(f"{name}/{number}", "1", retain=True)
+        if number in (0, 10):
+            rig.connect("plug", host=BAD).publish(f"plug/{number}", "on", retain=True)
+    assert {"plug/0", "plug/10"} < set(retained(rig))
 
 
 def test_a_retained_will_belongs_to_its_client(new_rig):

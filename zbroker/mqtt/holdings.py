@@ -106,6 +106,50 @@ class Holdings:
                 return name
 
 
+class RankedHoldings(Holdings):
+    """Holdings that also keep each host's clients by their amounts, to find the client who has to give something up."""
+
+    __slots__ = ("_clients",)
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._clients: dict[Holder, dict[int, dict[Holder, None]]] = {}
+        """By host and amount, in the order in which they have reached the amount."""
+
+    def add(self, holder: Holder, amount: int) -> None:
+        """See `Holdings`."""
+        before = self.of(holder)
+        super().add(holder, amount)
+        by_amount = self._clients.setdefault(holder[:2], {})
+        if before:
+            del by_amount[before][holder]
+            if not by_amount[before]:
+                del by_amount[before]
+        if after := before + amount:
+            by_amount.setdefault(after, {})[holder] = None
+        elif not by_amount:
+            del self._clients[holder[:2]]
+
+    def median(self, suspect: Holder = ()) -> Holder:
+        """Returns the client of the largest host with whom its clients, largest first, reach half of its amount.
+
+        The largest client may be innocent, since a job with ever new client ids is many small clients. Whoever holds
+        most of the host's amount covers the middle, with one id or with many. Among equal clients, the last to reach
+        the amount is chosen.
+
+        Args:
+            suspect: its user and its host are chosen among equals.
+        """
+        host = self.largest(suspect)[:2]
+        by_amount = self._clients[host]
+        missing = self.of(host) / 2
+        for amount in sorted(by_amount, reverse=True):
+            missing -= amount * len(by_amount[amount])
+            if missing <= 0:
+                break
+        return next(reversed(by_amount[amount]))
+
+
 def described(holder: Holder) -> str:
     """Returns a holder for people. Retained messages without a known client have the user "", and MQTT levels.
 

@@ -65,7 +65,7 @@ def _uses(parts: Parts) -> Iterator[_Use]:
 def _example(parts: Parts, holdings: Holdings, culprit: Holder) -> str:
     """Returns a client id or an MQTT topic of the culprit, as a clause, from which to make a call of `forget`."""
     owners = parts.retained.owners
-    if holdings in (owners.counts, owners.sizes):
-        return f", such as {owners.newest_of(holdings.largest())[:200].decode(errors='replace')!r}"
+    if holdings is owners.counts or holdings is owners.sizes:
+        return f", such as {owners.newest_of(holdings.median())[:200].decode(errors='replace')!r}"
     session = parts.changes.census.most_dispensable(holdings.largest()) if len(culprit) < 3 else None
     return "" if session is None else f", such as client {session.holder[2]!r}"

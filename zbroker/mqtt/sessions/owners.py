@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from zbroker.mqtt.holdings import Holder, Holdings
+from zbroker.mqtt.holdings import Holder, RankedHoldings
 from zbroker.mqtt.sessions.session import NAME_MAX
 
 
@@ -15,8 +15,8 @@ class Owners:
     """
 
     def __init__(self) -> None:
-        self.counts = Holdings()
-        self.sizes = Holdings()
+        self.counts = RankedHoldings()
+        self.sizes = RankedHoldings()
         self._owners: dict[bytes, _Owner] = {}
         self._by_holder: dict[Holder, _Owner] = {}
 

@@ -6,7 +6,7 @@ import re
 from bisect import bisect_left, bisect_right, insort
 
 from zbroker.mqtt.events import Events, shown
-from zbroker.mqtt.holdings import Holder, Holdings, described
+from zbroker.mqtt.holdings import Holder, RankedHoldings, described
 from zbroker.mqtt.limits import Limits
 from zbroker.mqtt.messages import Message
 from zbroker.mqtt.sessions.owners import Owners
@@ -52,7 +52,7 @@ class Retained:
             self._saver.lagging[RETAINED_PREFIX + topic] = None
         if problem:
             sentence = f"the MQTT message for {shown(topic)} is stored and delivered, but not retained: {problem}"
-            self._events.on_dropped("not_retained", holder, sentence)
+            self._events.on_dropped("not_retained", (holder[:2], problem), sentence)
 
     def put(self, message: Message, holder: Holder | None) -> None:
         """Retains a message, whatever the limits are. `holder` is None if its publisher is not known."""
@@ -119,9 +119,11 @@ class Retained:
             return ""
         while (exceeded := self._exceeded_limit(0 if former is None else size)) is not None:
             holdings, problem = exceeded
-            largest = holdings.largest(holder)
+            loser = holdings.median(holder)
+            host = loser[:2]
+            largest = loser if 2 * holdings.of(loser) > holdings.of(host) else host
             problem = f"{problem}, and {described(largest)} holds most; see `zbroker mqtt forget`"
-            if (newest := owners.newest_of(largest)) == topic:
+            if (newest := owners.newest_of(loser)) == topic:
                 owners.discard(topic)
                 return problem
             sentence = f"the retained message for {shown(newest)} is given up: {problem}"
@@ -129,7 +131,7 @@ class Retained:
             self.discard(newest)
         return ""
 
-    def _exceeded_limit(self, uncounted_bytes: int) -> tuple[Holdings, str] | None:
+    def _exceeded_limit(self, uncounted_bytes: int) -> tuple[RankedHoldings, str] | None:
         """Returns the holdings that are beyond their limit, and a clause that says so."""
         counts, sizes = self.owners.counts, self.owners.sizes
         limits = self._limits
