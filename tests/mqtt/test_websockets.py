@@ -13,6 +13,7 @@ from mqtt.websockets import BINARY, CLOSE, CONTINUATION, PING, PONG, SETTINGS, P
 from zbroker.mqtt.gate import upgrade
 from zbroker.mqtt.gate.websocket import FRAME_BYTES, FRAMES_A_TURN
 from zbroker.mqtt.sessions.connection import Connection
+from zbroker.units import Address
 
 
 @pytest.fixture
@@ -63,6 +64,9 @@ def test_programs_and_listed_pages_are_accepted(rig, headers):
         ("http://10.0.0.1", "10.0.0.1:1883"),
         ("http://10.0.0.7:1883", "10.0.0.1:1883"),
         ("http://other.example:1883", "other.example:1883"),
+        ("http://10.0.0.1", "10.0.0.1"),
+        ("https://10.0.0.1", "10.0.0.1"),
+        ("http://[fd00::1]", "[fd00::1]"),
         ("null", "10.0.0.1:1883"),
         ("", "10.0.0.1:1883"),
     ],
@@ -75,6 +79,12 @@ def test_a_page_of_another_origin_is_refused_and_the_log_names_the_setting(rig, 
     (line,) = [line for line in rig.log.splitlines() if "refused" in line]
     assert f"origin {origin!r}" in line
     assert "`websocket_origins`" in line
+
+
+def test_an_origin_without_a_port_is_the_servers_own_if_the_server_has_the_default_port(new_rig):
+    rig = new_rig(settings=SETTINGS | {"further_listen": (Address("0.0.0.0", 80),)})
+    pages = [Page(rig).upgrade(Host="10.0.0.1", Origin=f"{scheme}://10.0.0.1") for scheme in ("http", "https")]
+    assert [page.is_closed for page in pages] == [False, True]
 
 
 def test_without_the_setting_there_is_no_websocket_and_an_empty_list_lets_only_programs_in(new_rig):
@@ -123,7 +133,7 @@ def test_a_garbled_request_is_accepted_or_refused_and_raises_nothing_else():
         data[at : at + rng.randrange(3)] = rng.choice(pieces)
         data += b"\r\n\r\n"
         try:
-            response = upgrade.accept(bytes(data[: upgrade.request_size(data)]), SETTINGS["websocket_origins"])
+            response = upgrade.accept(bytes(data[: upgrade.request_size(data)]), SETTINGS["websocket_origins"], [1883])
         except upgrade.HttpRefusal as refusal:
             response = refusal.response
         outcomes.add(response.split()[1])

@@ -522,6 +522,8 @@ FOREIGN = [
     {"Origin": "http://127.0.0.1:1"},
     {"Sec-Fetch-Site": "cross-site"},
     {"Sec-Fetch-Site": "same-site"},
+    {"Sec-Fetch-Site": "same-site", "Origin": "http://127.0.0.1", "Host": "127.0.0.1"},  # a proxy has dropped the port
+    {"Sec-Fetch-Site": "same-site", "Referer": "http://127.0.0.1/page", "Host": "127.0.0.1"},
     {"Referer": "http://stranger.example/page"},
     {"Host": "stranger.example"},
 ]

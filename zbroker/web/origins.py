@@ -32,7 +32,9 @@ def check_origin(headers: Mapping[str, str], scheme: str, allowed: Collection[st
         origin = found[0] if found else "null"
     if origin is None and site is None:
         return
-    if origin in allowed or origin == f"{scheme}://{headers.get('host', '').lower()}":
+    # A proxy may have dropped the port from `Host`, so that header does not overrule the browser's own verdict.
+    is_own = origin == f"{scheme}://{headers.get('host', '').lower()}" and site not in ("same-site", "cross-site")
+    if is_own or origin in allowed:
         return
     if origin is None or not ORIGIN.fullmatch(origin):
         raise Forbidden("a page of another site, or one opened from a file, may not ask this; serve it with --static")

@@ -108,7 +108,9 @@ class Arrival:
         self.socket.start_tls(self.take())
         self.on_growth()
 
-    async def start_websocket_if_asked(self, origins: Collection[str] | None, events: Events) -> None:
+    async def start_websocket_if_asked(
+        self, origins: Collection[str] | None, ports: Collection[int], events: Events
+    ) -> None:
         """Puts a WebSocket in the place of `socket`, if the client begins with HTTP. Raises `Refusal` or `EOFError`."""
         await self.until(self.received.__len__)
         if self.received[0] != upgrade.BEGINNING[0]:
@@ -120,7 +122,7 @@ class Arrival:
             raise malformed("it speaks HTTP, and this server has no WebSocket; `websocket_origins` turns that on")
         await self.until(partial(upgrade.request_size, self.received))
         request = self.take(upgrade.request_size(self.received))
-        self.socket.write(upgrade.accept(request, origins))
+        self.socket.write(upgrade.accept(request, origins, ports))
         on_fault = partial(events.on_refused, self.client.host, was_accepted=True)
         self.socket = websocket = WebSocket(self._host, self.socket, on_fault)
         self._held_bytes += WEBSOCKET_BYTES

@@ -64,6 +64,7 @@ class Gate:
         self._limits = limits
         self._logins = Logins(requests.tasks, directory, settings.anonymous, settings.anonymous_logins)
         self._origins = settings.websocket_origins
+        self._ports = [address.port for address in settings.addresses]
         self._unauthenticated = Unauthenticated()
         self._arrivals: dict[Arrival, Task] = {}
         """In the order of their deadlines. A relay stays here until the active server would have refused it."""
@@ -136,7 +137,7 @@ class Gate:
                 return
             if arrival.socket.is_tls_port:
                 arrival.start_tls()
-            await arrival.start_websocket_if_asked(self._origins, self._events)
+            await arrival.start_websocket_if_asked(self._origins, self._ports, self._events)
             connect = await arrival.read_connect(self._limits.connect_bytes)
             if arrival.received and self._has_waited(arrival):
                 await arrival.wait_for_hang_up(HANG_UP_S)

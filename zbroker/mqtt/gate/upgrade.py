@@ -21,6 +21,8 @@ from zbroker.mqtt.wire.reasons import Reason, Refusal
 BEGINNING = b"GET "
 REQUEST_MAX = 16 << 10
 _END = re.compile(rb"\n\r?\n")
+_PORT = re.compile(r":[0-9]+$")
+_DEFAULT_PORTS = {"http": 80, "https": 443}
 _SUBPROTOCOLS = ("mqtt", "mqttv3.1")
 """Clients of MQTT 3.1 ask for the second."""
 
@@ -51,8 +53,8 @@ def request_size(data: bytearray) -> int:
     return 0
 
 
-def accept(data: bytes, origins: Collection[str]) -> bytes:
-    """Returns the response that accepts a complete request. Raises `HttpRefusal`."""
+def accept(data: bytes, origins: Collection[str], ports: Collection[int]) -> bytes:
+    """Returns the response that accepts a complete request. `ports` are the server's own. Raises `HttpRefusal`."""
     handshake = WSConnection(ConnectionType.SERVER)
     try:
         handshake.receive_data(data)
@@ -62,20 +64,26 @@ def accept(data: bytes, origins: Collection[str]) -> bytes:
     request = next(handshake.events())
     assert isinstance(request, Request)
     for name, value in request.extra_headers:
-        if name == b"origin":
-            _check_origin(value, request.host, origins)
+        if name == b"origin" and not _is_own(value, request.host, ports):
+            _check_origin(value, origins)
     subprotocol = next((name for name in _SUBPROTOCOLS if name in request.subprotocols), None)
     if request.subprotocols and subprotocol is None:
         raise HttpRefusal(Reason.MALFORMED, "its WebSocket does not offer the subprotocol mqtt")
     return handshake.send(AcceptConnection(subprotocol=subprotocol))
 
 
-def _check_origin(value: bytes, host: str, origins: Collection[str]) -> None:
-    text = value.decode(errors="replace")
-    if text in (f"http://{host}", f"https://{host}") and _is_numeric(host):
-        return  # the address that the client has connected to, also at a standby or behind NAT. No page comes from it
+def _is_own(origin: bytes, host: str, ports: Collection[int]) -> bool:
+    """Returns whether an origin is the IP address and the port that the client has connected to, also behind NAT."""
+    scheme, _, address = origin.decode(errors="replace").partition("://")
+    if scheme not in _DEFAULT_PORTS or address != host or not _is_numeric(host):
+        return False
+    # A proxy may have dropped the port from `Host`. The default port then belongs to some other web server.
+    return _PORT.search(host) is not None or _DEFAULT_PORTS[scheme] in ports
+
+
+def _check_origin(value: bytes, origins: Collection[str]) -> None:
     try:
-        origin = parse_origin(text)
+        origin = parse_origin(value.decode(errors="replace"))
     except ValueError:
         advice = "serve the page by HTTP, and add its origin to `websocket_origins`"
     else:
@@ -92,7 +100,7 @@ def _is_numeric(host: str) -> bool:
     [True, True, True, True, False]
     """
     try:
-        ipaddress.ip_address(re.sub(r":[0-9]+$", "", host).strip("[]"))
+        ipaddress.ip_address(_PORT.sub("", host).strip("[]"))
     except ValueError:
         return False
     return True
