@@ -82,6 +82,17 @@ def test_a_pattern_includes_the_filter_that_it_stands_for():
     assert [includes(oven, "publish", grant) for grant in grants] == [True] * 3 + [False] * 3
 
 
+def test_a_stored_pattern_inside_a_level_stays_literal_and_is_logged_once(new_rig):
+    rig = new_rig(users=[user("hall1", publish=("meter-%u/#", "plant/%u/100%"))])
+    meter = rig.connect(user="hall1")
+    assert [meter.publish(topic).reason for topic in ("meter-hall1/kwh", "meter-%u/kwh")] == [FORBIDDEN, 0]
+    rig.run(61)
+    rig.cluster.set_user(user("hall2", subscribe=("meter-%u",)))
+    rig.run(1)
+    advised = [line.split()[-1] for line in rig.warnings if "literal text" in line]
+    assert advised == ["'meter-hall1/#'", "'meter-hall2'"]
+
+
 def test_a_route_has_no_pattern():
     assert "expected + in place of %u" in route_problem(Route("plant/%u/#", "readings"), ())
 

@@ -151,6 +151,25 @@ def test_a_device_gets_rights_and_a_password_but_no_key(lab, zbroker):
     assert oven.password_hash[-40:] not in lab.node.said()
 
 
+def test_no_command_adds_a_pattern_inside_a_level(lab, zbroker):
+    assert "as in 'meter-hall1/#'" in zbroker("add hall1 --read a --publish meter-%u/#", status=1).stderr
+    assert (lab.admin.users(), list(Path().iterdir())) == ([], [])
+    zbroker("add hall1 --publish meter-hall1/#")
+    assert "as in '%u/plug-CLIENT_ID'" in zbroker("allow hall1 --subscribe %u/plug-%c", status=1).stderr
+    Path("users.yaml").write_text("hall1: {publish: [meter-%u]}")
+    assert "as in 'meter-hall1'" in zbroker("apply users.yaml --yes", status=1).stderr
+    assert only_user(lab) == User(name="hall1", publish=("meter-hall1/#",))
+
+
+def test_a_program_stores_a_pattern_inside_a_level_with_a_warning_and_commands_go_on_working(lab, zbroker, caplog):
+    lab.admin.add_user("hall1", None, publish="meter-%u/#")
+    assert caplog.text.count("as in 'meter-hall1/#'") == 1
+    Path("users.yaml").write_text("hall1: {publish: [meter-%u/#, a]}")
+    for command in ("apply users.yaml --yes", "allow hall1 --publish meter-%u/#", "deny hall1 --publish meter-%u/#"):
+        assert "literal" not in zbroker(command).stderr
+    assert only_user(lab).publish == ("a",)
+
+
 def test_a_user_with_other_rights_or_a_named_file_gets_a_key(lab, zbroker):
     zbroker("add both --publish a --read readings")
     zbroker("add asked --publish a --out mine.key")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from functools import partial
 from math import inf
 
@@ -20,6 +21,8 @@ from zbroker.mqtt.tasks import Task
 from zbroker.mqtt.wire.decoding import Connect
 from zbroker.mqtt.wire.reasons import Reason, Refusal
 from zbroker.mqtt_shared.routes import STATE_TOPIC, routed_topics
+from zbroker.protocol.messages import User
+from zbroker.security.rights import literal_patterns
 from zbroker.topics import DAY
 from zbroker.units import Address
 
@@ -46,6 +49,7 @@ class Active:
         self._checkpointed = positions_of(parts)
         self._forgetting = Forgetting(parts, directory, lambda: self._checkpoint(positions_of(parts)))
         parts.saver.encode = partial(encode_value, parts)
+        self._warn_of_literal_patterns({})
         self.on_directory_changed()
 
     @property
@@ -140,8 +144,14 @@ class Active:
             self._on_users_changed()
         self._forgetting.on_directory_changed()
 
+    def _warn_of_literal_patterns(self, before: Mapping[str, User]) -> None:
+        """Logs the rights with a pattern inside a level. Earlier versions' clients store them without a warning."""
+        for sentence in literal_patterns(self._directory.users.values(), before):
+            self.parts.events.log("mqtt_literal_pattern", sentence, sentence)
+
     def _on_users_changed(self) -> None:
         parts = self.parts
+        self._warn_of_literal_patterns(parts.accounts.users)
         former_users = {connection: connection.session.account.user for connection in self._connections}
         revoked = parts.accounts.update(self._directory.users)
         parts.tree.targets.clear()

@@ -24,5 +24,20 @@ def filled(topic_filters: Iterable[str], user: str, client_id: str) -> list[str]
     return ["/".join(names.get(level, level) for level in one.split("/")) for one in usable]
 
 
+def without_literal_patterns(topic_filter: str, user: str) -> str:
+    """Returns a filter for people, with names in place of the patterns inside its levels, which are only text.
+
+    >>> without_literal_patterns("meter-%u/%u/plug-%c/#", "hall1")
+    'meter-hall1/%u/plug-CLIENT_ID/#'
+    """
+    return "/".join(_meant_level(level, user) for level in topic_filter.split("/"))
+
+
+def _meant_level(level: str, user: str) -> str:
+    if level in (USER, CLIENT):
+        return level
+    return level.replace(USER, user).replace(CLIENT, "CLIENT_ID")
+
+
 def _is_plain_level(name: str) -> bool:
     return bool(name) and not name.startswith("$") and set(name).isdisjoint("/+#")

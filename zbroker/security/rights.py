@@ -8,14 +8,14 @@ looks at them.
 from __future__ import annotations
 
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import lru_cache
 from typing import Literal, get_args
 
 from zbroker._util.text import command_line
 from zbroker.errors import Forbidden, InvalidRequest
 from zbroker.mqtt_shared.filters import covers, matches, overlap, written_filter_problem
-from zbroker.mqtt_shared.patterns import CLIENT, filled
+from zbroker.mqtt_shared.patterns import CLIENT, filled, without_literal_patterns
 from zbroker.protocol.frames import CLUSTER_SUBJECT
 from zbroker.protocol.messages import User
 from zbroker.security.passwords import hash_problem
@@ -189,6 +189,22 @@ def grants_of(user: User) -> list[str]:
     if user.rate:
         grants.append(f"rate {format_rate(user.rate)}")
     return grants
+
+
+def literal_patterns(users: Iterable[User], before: Mapping[str, User]) -> Iterator[str]:
+    """Yields a sentence for each new right with a pattern inside a level. Mosquitto would fill that pattern in.
+
+    zbroker never does, because rights that are stored already would then allow more.
+    """
+    for user in users:
+        for right in MQTT_RIGHTS:
+            known = getattr(before.get(user.name), right, ())
+            for grant in getattr(user, right):
+                if grant not in known and (meant := without_literal_patterns(grant, user.name)) != grant:
+                    yield (
+                        f"user {user.name}: {right} {grant!r} matches only that literal text, because %u and %c are "
+                        f"filled in only as whole levels; write out the name, as in {meant!r}"
+                    )
 
 
 def name_problem(name: str) -> str:

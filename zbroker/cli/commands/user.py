@@ -71,6 +71,19 @@ def _describe(user: User) -> str:
     return ", ".join(grants_of(user)) or "none"
 
 
+def _user_with(name: str, rights: dict[str, Any]) -> User:
+    from zbroker.client.admin.user_operations import new_user
+
+    return new_user(name, rights["admin"], {right: names for right, names in rights.items() if right != "admin"})
+
+
+def _refuse_literal_patterns(wanted: list[User], known: list[User]) -> None:
+    from zbroker.security.rights import literal_patterns
+
+    for sentence in literal_patterns(wanted, {one.name: one for one in known}):
+        raise click.ClickException(f"nothing was changed: {sentence}")
+
+
 @click.group(cls=CommandGroup, epilog=epilog("zbroker user add robot7 --write 'sensors.*'", "zbroker user list"))
 def user() -> None:
     """Manage users, their keys, passwords and rights."""
@@ -93,11 +106,10 @@ def add(admin: Admin, name: str, out: Path | None, rate: str | None, rights: dic
     The secret key is generated on this machine. The cluster gets only the public key. A user that has only --publish
     and --subscribe gets no key file, unless you give --out. It needs a password instead.
     """
-    from zbroker.client.admin.user_operations import new_user
-
-    grants = {right: names for right, names in rights.items() if right != "admin"}
+    wanted = _user_with(name, rights)
+    _refuse_literal_patterns([wanted], [])
     file = out
-    if file is None and needs_key(new_user(name, rights["admin"], grants), None):
+    if file is None and needs_key(wanted, None):
         file = _key_file(name)
     added = admin.add_user(name, file, rate=rate, **rights)
     if file is not None:
@@ -121,6 +133,7 @@ def allow(admin: Admin, name: str, rate: str | None, rights: dict[str, Any]) -> 
     """Grant a user more rights, or change the rate limit."""
     if rate is None:
         _check_any(rights)
+    _refuse_literal_patterns([_user_with(name, rights)], admin.users())
     print_info(f"rights of {name}: {_describe(admin.allow(name, rate=rate, **rights))}")
 
 
@@ -272,6 +285,7 @@ def apply(admin: Admin, file: Path, dry_run: bool, yes: bool) -> None:
     Prefer `zbroker apply`, whose file also has topics and queues.
     """
     wanted, known = _read_users_file(file), admin.users()
+    _refuse_literal_patterns(wanted, known)
     differences = user_differences(known, wanted)
     for line in differences:
         print_line(line)

@@ -11,13 +11,14 @@ import msgspec
 from msgspec.structs import replace
 
 from zbroker.client.admin.operations import Operation, ask, metadata, new_request_id
+from zbroker.client.logger import log
 from zbroker.errors import InvalidRequest, UsersChanged, ZBrokerError
 from zbroker.protocol import messages
 from zbroker.protocol.frames import HEAD_MAX
 from zbroker.protocol.messages import User
 from zbroker.security.keys import KeyFile, KeyPair
 from zbroker.security.passwords import SALT_SIZE, hash_password
-from zbroker.security.rights import ALL_RIGHTS, check_user, includes, uses_mqtt
+from zbroker.security.rights import ALL_RIGHTS, check_user, includes, literal_patterns, uses_mqtt
 from zbroker.topics import did_you_mean
 from zbroker.units import Address, UnitError, parse_rate
 
@@ -76,6 +77,8 @@ def alter(change: Callable[[Users], Users]) -> Operation[Users]:
             yield from ask(request, messages.AlterUsersReply)
         except UsersChanged:
             continue
+        for sentence in literal_patterns(request.users, before):
+            log.warning("%s", sentence)
         if room >= 0:
             return after
 
