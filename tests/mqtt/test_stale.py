@@ -117,15 +117,20 @@ def test_a_scripts_closed_connection_loses_only_its_overtaken_retained_message(r
     assert rig.counts("dropped_messages_total") == ({"stale": 1} if qos else {})
 
 
-def test_a_scripts_closed_connections_do_not_overtake_their_successors(rig):
+@pytest.mark.parametrize(("arrivals", "stored"), [("123", b"112233"), ("213", b"2233"), ("321", b"33")])
+def test_a_late_connection_overtakes_only_connections_that_were_made_before_it(rig, arrivals, stored):
+    scripts = {}
     for value in "123":
-        send_in_vain(rig, state("count", value, 1), state("count", value * 2, 1), client_id="")
-    thaw(rig)
-    assert (retained(rig), rig.values()) == ({"count": b"33"}, [b"1", b"11", b"2", b"22", b"3", b"33"])
+        scripts[value] = rig.open()
+        rig.run(2)
+    for value in arrivals:
+        scripts[value].send(packets.connect(""), *[state("count", value, 1)] * 2)
+        scripts[value].drop()
+    assert (retained(rig), b"".join(rig.values())) == ({"count": b"3"}, stored)
 
 
 def test_the_alias_of_a_dropped_message_counts(rig):
-    alias = {"properties": {packets.TOPIC_ALIAS: 1}}
+    alias = {"properties": {packets.ALIAS: 1}}
     commands = [packets.publish(topic, "open", retain=True, **alias) for topic in ("valve", "")]
     send_in_vain(rig, *commands, packets.publish("", "plain", **alias), client_id="")
     rig.connect().publish("valve", "close", retain=True)

@@ -8,10 +8,12 @@ from pathlib import Path
 
 import pytest
 from click.testing import CliRunner
+from support.patience import PATIENCE
 from support.tools import need
 
 from zbroker import Admin
 from zbroker.cli.root import cli
+from zbroker.client.logger import log
 from zbroker.errors import Forbidden, InvalidRequest
 from zbroker.metadata.controller.users import alter_users
 from zbroker.metadata.state import ClusterState
@@ -163,6 +165,7 @@ def test_no_command_adds_a_pattern_inside_a_level(lab, zbroker):
 
 def test_a_program_stores_a_pattern_inside_a_level_with_a_warning_and_commands_go_on_working(lab, zbroker, caplog):
     lab.admin.add_user("hall1", None, publish="meter-%u/#")
+    assert log.flush(PATIENCE)
     assert caplog.text.count("as in 'meter-hall1/#'") == 1
     Path("users.yaml").write_text("hall1: {publish: [meter-%u/#, a]}")
     for command in ("apply users.yaml --yes", "allow hall1 --publish meter-%u/#", "deny hall1 --publish meter-%u/#"):
