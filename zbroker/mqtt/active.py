@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from functools import partial
 from math import inf
 
@@ -12,7 +13,7 @@ from zbroker.mqtt.sessions.connection import CHECK_S, Connection
 from zbroker.mqtt.sessions.forgetting import Forgetting
 from zbroker.mqtt.sessions.parts import Parts
 from zbroker.mqtt.sessions.saving import encode_value, positions_of
-from zbroker.mqtt.sessions.stale import StaleConnection, is_stale
+from zbroker.mqtt.sessions.stale import LateConnection, StaleConnection, is_stale
 from zbroker.mqtt.sessions.standby import Standby
 from zbroker.mqtt.snapshot import Positions
 from zbroker.mqtt.store.directory import Directory, settings_of
@@ -20,6 +21,8 @@ from zbroker.mqtt.tasks import Task
 from zbroker.mqtt.wire.decoding import Connect
 from zbroker.mqtt.wire.reasons import Reason, Refusal
 from zbroker.mqtt_shared.routes import STATE_TOPIC, routed_topics
+from zbroker.protocol.messages import User
+from zbroker.security.rights import literal_patterns
 from zbroker.topics import DAY
 from zbroker.units import Address
 
@@ -46,6 +49,7 @@ class Active:
         self._checkpointed = positions_of(parts)
         self._forgetting = Forgetting(parts, directory, lambda: self._checkpoint(positions_of(parts)))
         parts.saver.encode = partial(encode_value, parts)
+        self._warn_of_literal_patterns({})
         self.on_directory_changed()
 
     @property
@@ -88,7 +92,7 @@ class Active:
 
     def accept(
         self, socket: Socket, client: Address, connect: Connect, user: str, via: Address | None, *, age: float,
-        has_more: bool,
+        has_more: bool, is_late: bool,
     ) -> Connection:  # fmt: skip
         """Returns the connection of a client that has logged in. Raises `Refusal`.
 
@@ -96,6 +100,7 @@ class Active:
             via: the standby that passes the connection on.
             age: the seconds since the client has made the connection.
             has_more: whether bytes have come behind the CONNECT.
+            is_late: whether the connection has waited, and its client has hung up.
         """
         parts = self.parts
         account = parts.accounts.get(user)
@@ -103,7 +108,11 @@ class Active:
         made_at = now - round(age * 1000)
         if is_stale(parts, user, connect, made_at, has_more=has_more):
             return StaleConnection(parts, self._connections, socket, client, connect, account, made_at)
-        connection = Connection(parts, self._connections, socket, client, connect, account)
+        connection: Connection
+        if is_late:
+            connection = LateConnection(parts, self._connections, socket, client, connect, account, made_at)
+        else:
+            connection = Connection(parts, self._connections, socket, client, connect, account)
         connection.note_age(age)
         parts.history.on_connected(connection.session, made_at, now)
         if via is not None:
@@ -135,8 +144,14 @@ class Active:
             self._on_users_changed()
         self._forgetting.on_directory_changed()
 
+    def _warn_of_literal_patterns(self, before: Mapping[str, User]) -> None:
+        """Logs the rights with a pattern inside a level. Earlier versions' clients store them without a warning."""
+        for sentence in literal_patterns(self._directory.users.values(), before):
+            self.parts.events.log("mqtt_literal_pattern", sentence, sentence)
+
     def _on_users_changed(self) -> None:
         parts = self.parts
+        self._warn_of_literal_patterns(parts.accounts.users)
         former_users = {connection: connection.session.account.user for connection in self._connections}
         revoked = parts.accounts.update(self._directory.users)
         parts.tree.targets.clear()

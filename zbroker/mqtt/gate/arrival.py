@@ -79,6 +79,23 @@ class Arrival:
         if not condition():
             raise EOFError
 
+    async def wait_for_hang_up(self, seconds: float) -> None:
+        """Waits until the client has hung up, or some time has passed."""
+        is_over = False
+
+        def give_up() -> None:
+            nonlocal is_over
+            is_over = True
+            changed.notify()
+
+        changed = self._changed  # the timer must not keep the received bytes
+        self._host.call_later(seconds, give_up)
+        await changed.until(lambda: is_over or self.has_hung_up())
+
+    def has_hung_up(self) -> bool:
+        """Returns whether the client has closed the connection, and all its bytes have come."""
+        return self.has_ended or self.socket.has_ended()
+
     def take(self, size: int | None = None) -> bytes:
         """Removes and returns the first received bytes, or all of them."""
         data = bytes(self.received[:size])
@@ -91,7 +108,9 @@ class Arrival:
         self.socket.start_tls(self.take())
         self.on_growth()
 
-    async def start_websocket_if_asked(self, origins: Collection[str] | None, events: Events) -> None:
+    async def start_websocket_if_asked(
+        self, origins: Collection[str] | None, ports: Collection[int], events: Events
+    ) -> None:
         """Puts a WebSocket in the place of `socket`, if the client begins with HTTP. Raises `Refusal` or `EOFError`."""
         await self.until(self.received.__len__)
         if self.received[0] != upgrade.BEGINNING[0]:
@@ -103,7 +122,7 @@ class Arrival:
             raise malformed("it speaks HTTP, and this server has no WebSocket; `websocket_origins` turns that on")
         await self.until(partial(upgrade.request_size, self.received))
         request = self.take(upgrade.request_size(self.received))
-        self.socket.write(upgrade.accept(request, origins))
+        self.socket.write(upgrade.accept(request, origins, ports))
         on_fault = partial(events.on_refused, self.client.host, was_accepted=True)
         self.socket = websocket = WebSocket(self._host, self.socket, on_fault)
         self._held_bytes += WEBSOCKET_BYTES
@@ -137,7 +156,7 @@ class Arrival:
 
         Such a CONNECT may have waited in a frozen server, and would take the session from the client's new connection.
         """
-        return not self.received and (self.has_ended or self.socket.has_ended())
+        return not self.received and self.has_hung_up()
 
     def refuse(self, refusal: Refusal) -> None:
         """Tells the client why it is refused, if MQTT has a way."""
