@@ -47,7 +47,7 @@ def test_a_finding_is_told_once_it_lasts_and_again_and_when_it_is_over() -> None
 
 
 @pytest.mark.parametrize(
-    ("code", "usual"), [("files_differ", 240), ("services_differ", 240), ("records_set_aside", 45)]
+    ("code", "usual"), [("files_differ", 240), ("services_differ", 240), ("not_voting", 240), ("records_set_aside", 45)]
 )
 def test_a_finding_that_often_passes_is_told_only_once_it_lasts_longer_than_usual(code, usual, monkeypatch) -> None:
     simulated = SimulatedNode()
@@ -55,6 +55,19 @@ def test_a_finding_that_often_passes_is_told_only_once_it_lasts_longer_than_usua
     for expected in ([], ["finding"]):
         pass_time(simulated, usual)
         assert [event for event, facts in simulated.reports if facts.get("code") == code] == expected
+
+
+def test_a_dead_job_is_not_called_solved_while_its_queue_changes_nodes(monkeypatch) -> None:
+    simulated = SimulatedNode()
+    health = simulated.start().health
+    dead = [Finding("queue_dead_jobs", "orders", "a job is dead")]
+    for findings, seconds in [(dead, 10), ([], 20), (dead, 10), ([], 70)]:
+        monkeypatch.setattr(health, "findings", findings.copy)
+        pass_time(simulated, seconds)
+    assert [event for event, facts in simulated.reports if facts.get("subject") == "orders"] == [
+        "finding",
+        "finding_over",
+    ]
 
 
 def test_a_disk_that_another_program_has_filled_at_once_is_a_finding_before_a_write_fails() -> None:

@@ -57,7 +57,7 @@ Only then does it find out whether the records that it has set aside were resent
 REBOOT_MS = 180_000
 """The same for a node that was stopped in order: a small machine takes minutes to boot."""
 ROLLING_CHANGE_MS = 300_000
-"""The same for files that differ: the nodes get new files one after the other."""
+"""The same for files that differ, and for the voters that they name: the nodes get new files one after the other."""
 REPORT_AGAIN_MS = 600_000
 
 
@@ -66,6 +66,12 @@ class _ActiveFinding(msgspec.Struct):
 
     finding: Finding
     trouble: Trouble
+    seen_at: int = 0
+
+    def is_over(self, now: int) -> bool:
+        """Returns whether an absent finding is solved. A queue's findings also vanish while its coordinator changes."""
+        may_return = self.trouble.is_logged and self.finding.code.startswith("queue_")
+        return not may_return or now >= self.seen_at + RESTART_MS
 
 
 class HealthMonitor:
@@ -283,13 +289,15 @@ class HealthMonitor:
         self.facts.outbox_clocks = self.outbox_clocks.differing(now)
         present = {(finding.code, finding.subject): finding for finding in self.findings()}
         present.pop(("waiting", self.facts.node), None)  # that is told already, more often
-        for key in [key for key in self._active if key not in present and not is_stopping]:
+        ended = [key for key, known in self._active.items() if key not in present and known.is_over(now)]
+        for key in () if is_stopping else ended:
             over = self._active.pop(key)
             if over.trouble.is_logged:
                 self._report_finding("finding_over", over.finding)
         for key, finding in present.items():
             known = self._active.setdefault(key, _ActiveFinding(finding, Trouble(remind=REPORT_AGAIN_MS)))
             known.finding = finding
+            known.seen_at = now
             known.trouble.grace = self._report_after_ms(finding, now)
             if known.trouble.note(now):
                 self._report_finding("finding", finding)
@@ -300,7 +308,7 @@ class HealthMonitor:
         is_stopped = finding.code == "node_down" and self._quorum.cluster_state.fenced.get(finding.subject) == "stopped"
         if is_stopped:
             return REBOOT_MS
-        if finding.code in ("files_differ", "services_differ"):
+        if finding.code in ("files_differ", "services_differ", "not_voting"):
             return ROLLING_CHANGE_MS
         if finding.code == "no_leader" and now < self._waited_at + RESTART_MS:
             return RESTART_MS  # the other machines may still be booting
