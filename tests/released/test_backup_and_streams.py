@@ -7,7 +7,7 @@ import shutil
 
 import pytest
 from released.programs import shop
-from released.releases import EIGHTH, FIFTH, FOURTH, HERE, SECOND, SEVENTH, SIXTH, THIRD
+from released.releases import EIGHTH, FIFTH, FOURTH, HERE, NINTH, SECOND, SEVENTH, SIXTH, THIRD
 
 from zbroker import Admin, Producer
 from zbroker.backup import backup, restore
@@ -21,7 +21,9 @@ pytestmark = [
 ]
 
 
-@pytest.fixture(params=[SECOND, THIRD, pytest.param(FOURTH, marks=pytest.mark.long), FIFTH, SIXTH, SEVENTH, EIGHTH])
+@pytest.fixture(
+    params=[SECOND, THIRD, pytest.param(FOURTH, marks=pytest.mark.long), FIFTH, SIXTH, SEVENTH, EIGHTH, NINTH]
+)
 def expected(request, tmp_path):
     shutil.unpack_archive(HERE / f"data/shop-{request.param}.tar.gz", tmp_path)
     return json.loads((tmp_path / "expected.json").read_text())

@@ -9,7 +9,7 @@ import msgpack
 import msgspec
 import pytest
 from released.programs.samples import with_defaults
-from released.releases import EIGHTH, FIFTH, FIRST, FOURTH, HERE, SECOND, SEVENTH, SIXTH, THIRD
+from released.releases import EIGHTH, FIFTH, FIRST, FOURTH, HERE, NINTH, SECOND, SEVENTH, SIXTH, THIRD
 
 from zbroker.broker.first_release import FIELDS, FirstReleaseClients
 from zbroker.broker.interfaces import RequestContext
@@ -116,6 +116,11 @@ def test_a_message_of_the_eighth_release_is_read_and_written_alike(one):
     assert_read_and_written_alike(one)
 
 
+@each(NINTH, *DECODERS, "part")
+def test_a_message_of_the_ninth_release_is_read_and_written_alike(one):
+    assert_read_and_written_alike(one)
+
+
 def first_client():
     clients = FirstReleaseClients()
     clients.translate_request(b"c", msgpack.packb({"op": "hello", "client": "mine"}), [])
@@ -182,6 +187,7 @@ def test_batches(codec):
     assert frozen(SIXTH, "batch")[codec].data == second
     assert frozen(SEVENTH, "batch")[codec].data == second
     assert frozen(EIGHTH, "batch")[codec].data == second
+    assert frozen(NINTH, "batch")[codec].data == second
     assert (first_batch.to_current(first), first_batch.to_first(second)) == (second, first)
     ((_, header),) = iter_batches(second)
     assert (header.compression, header.base_timestamp, header.max_timestamp, header.append_time) == (codec, 10, 15, 20)
