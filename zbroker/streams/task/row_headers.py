@@ -109,11 +109,21 @@ class RowHeaders:
         elif self._origins:
             events = msgspec.structs.replace(events, headers=self._headers_of(events.origins))
         elif self._writes_updates:
-            headers = [UPDATE if origin.offset < 0 else self._passed_on(origin) for origin in events.origins]
+            headers = [(one.headers or UPDATE) if one.offset < 0 else self._passed_on(one) for one in events.origins]
             events = msgspec.structs.replace(events, headers=headers)
         elif not self._stage.repartitions and any(map(attrgetter("headers"), events.origins)):
             events = msgspec.structs.replace(events, headers=list(map(self._passed_on, events.origins)))
         self._sink(events)
+
+    def attach(self, events: Events) -> Events:
+        """Returns events that are to wait in a join. A window's results get their headers now, in their origins."""
+        if not self._origins:
+            return events
+        if self._unwritten:
+            events = self._replace_predecessors(events)
+        rows = zip(events.origins, events.headers or self._headers_of(events.origins), strict=True)
+        origins = [msgspec.structs.replace(origin, headers=headers) for origin, headers in rows]
+        return msgspec.structs.replace(events, origins=origins)
 
     def _replace_predecessors(self, events: Events) -> Events:
         """Returns the records for sessions' results, and notes that these now stand for their sessions."""
@@ -137,7 +147,7 @@ class RowHeaders:
     def _passed_on(self, origin: Origin) -> Headers:
         """Returns the headers of an input record's result. A row gets a new id, since other apps may pass it on too."""
         row = row_in(origin.headers)
-        if row is None:
+        if row is None or origin.offset < 0:  # the latter has its headers from `attach`
             return origin.headers
         others = without_row(origin.headers)
         if dict(origin.headers).get(TABLE_HEADER) in (KEYS, TOTALS):  # `.to()` would not pass their withdrawals on
