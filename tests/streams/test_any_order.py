@@ -1,11 +1,12 @@
 """A window's final row, and each row of a table, equals SQL's GROUP BY over its input, in any order of arrival."""
 
 import random
+from itertools import pairwise
 
 import pytest
 from streams.apps import late_count
 from streams.sql_programs import Program, play, random_records
-from streams.table_programs import TableProgram
+from streams.table_programs import KNOWN, TableProgram
 
 pytestmark = pytest.mark.slow
 
@@ -23,12 +24,16 @@ def run(program, records, rng):
     if isinstance(program, TableProgram):
         program.fill_table(test)
     play(test, program, records, rng)
+    end_input(test, rng)
+    return test
+
+
+def end_input(test, rng):
     if rng.random() < 0.5:
         test.finish()
     else:
         test.advance("1d")
         test.advance("1d")
-    return test
 
 
 @pytest.mark.parametrize("seed", range(120))
@@ -45,6 +50,24 @@ def test_a_table_equals_sql_in_any_order(seed):
     rng = random.Random(seed)
     program, records = TableProgram(rng), random_records(rng, count=80, minutes=50)
     with run(program, records, rng) as test:
+        assert program.found(test) == program.expected(records), program.steps
+        assert [line for line in test.warnings if "match" not in line] == []
+
+
+@pytest.mark.parametrize("seed", range(120))
+def test_a_join_equals_sql_whenever_the_tables_keys_arrive(seed):
+    rng = random.Random(seed)
+    program, records = TableProgram(rng), random_records(rng, count=80, minutes=50)
+    while not any(step.startswith("join") for step in program.steps):
+        program = TableProgram(rng)
+    ends = sorted(rng.randrange(len(records) * 3 // 2) for _ in KNOWN)
+    with program.app.simulate(partitions=rng.choice([1, 2])) as test:
+        for key, (first, end) in zip(rng.sample(KNOWN, len(KNOWN)), pairwise([0, *ends]), strict=True):
+            play(test, program, records[first:end], rng)
+            rng.choice([test.run, test.crash, test.finish])()
+            test.send("known", 1, key, run=False)
+        play(test, program, records[ends[-1] :], rng)
+        end_input(test, rng)
         assert program.found(test) == program.expected(records), program.steps
         assert [line for line in test.warnings if "match" not in line] == []
 

@@ -23,11 +23,12 @@ from zbroker.streams.operators.alarm_operators import Alarm, HeldAlarm, StampHel
 from zbroker.streams.operators.asof_join import AsOfJoin
 from zbroker.streams.operators.base import Operator
 from zbroker.streams.operators.combine import Combine
-from zbroker.streams.operators.join import RIGHT, JoinWindow, StreamJoin, TableJoin
+from zbroker.streams.operators.join import RIGHT, JoinWindow, StreamJoin
 from zbroker.streams.operators.process import ProcessFunction, ProcessWithTimer
 from zbroker.streams.operators.running import RunningAggregation
 from zbroker.streams.operators.sessions import SessionAggregation
 from zbroker.streams.operators.stateless import Filter, FlatMap, FunctionOperator, Map, Print, SelectKey
+from zbroker.streams.operators.table_join import TableJoin
 from zbroker.streams.operators.time_windows import TimeWindowAggregation
 from zbroker.streams.tables import table_kind
 from zbroker.streams.topology import Node, Pipeline, Repartition, Source, Step, has_running_totals, has_updates, plan
@@ -369,7 +370,8 @@ class Stream:
 
         Args:
             other: a stream or a table. A join with a table uses the key's current value, so you cannot pass time limits
-                such as `within`.
+                such as `within`. In an inner join, a record waits until its key is in the table, within the app's
+                `history`. A left join with a table never waits.
             within: how far apart in event time two records may be, in either direction. The limit is inclusive.
             before: how much earlier than this stream's record the other record may be. Defaults to `within`, or 0.
             after: how much later than this stream's record the other record may be. Defaults to `within`, or 0.
@@ -398,14 +400,15 @@ class Stream:
             source, rekeyed = other._source, False
             if source.broadcast and isinstance(left, Repartition):  # each task has all keys
                 left, rekeyed = left.input, True
-            make = partial(TableJoin, source.decode, how == "left")
+            has_key_parts = lineage.has_key_parts(left)
+            make = partial(TableJoin, source.topic, source.decode, how == "left", has_key_parts)
             step = Step(
                 (left, source),
                 make,
                 state="table join",
                 state_name=source.topic,
                 is_join=True,
-                has_key_parts=lineage.has_key_parts(left),
+                has_key_parts=has_key_parts,
             )
             return Stream(self._builder, step, rekeyed=rekeyed)
         both = milliseconds("within", within or "0")

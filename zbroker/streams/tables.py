@@ -7,8 +7,8 @@ from zbroker.errors import InvalidApp
 from zbroker.formats.row_versions import KEYS, RESULTS, TOTALS, WINDOWS
 from zbroker.protocol import messages
 from zbroker.streams.operators.base import Operator
-from zbroker.streams.operators.join import TableJoin
 from zbroker.streams.operators.stateless import Filter, Map, Print
+from zbroker.streams.operators.table_join import TableJoin
 from zbroker.streams.topology import Node, Pipeline, Repartition, Source
 
 COMPACTED = {"cleanup": "compact"}

@@ -108,7 +108,7 @@ class Step(msgspec.Struct, frozen=True, eq=False):
 
     @property
     def keeps_records(self) -> bool:
-        """Whether a stream's records change the step's state. A lookup in a table changes none."""
+        """Whether records that pass the step change its state. A join with a table only delays some records."""
         return self.state not in ("", "table join")
 
     @property

@@ -192,6 +192,25 @@ def test_a_worker_that_is_to_stop_commits_after_the_call_that_is_running(kind):
 
 
 @pytest.mark.slow
+def test_records_that_were_put_back_do_not_also_wait_in_a_join():
+    app, slow = App("app"), SlowingDown()
+    app.stream("in").join(app.table("table")).map(lambda pair: slow(pair.left)).to("out")
+    with app.simulate() as test:
+        slow.test = test
+        test.send("table", 1, "k0")
+        for number in range(2000):
+            test.send("in", number, f"k{number % 2}", run=False)
+        test.run()
+        test.manager.stop()
+        test.run()
+        assert 750 < len(slow.calls) < 760
+        slow.test = None
+        test.finish()
+        test.send("table", 1, "k1")
+        assert sorted(values(test)) == list(range(2000))
+
+
+@pytest.mark.slow
 def test_records_that_were_put_back_have_not_moved_event_time():
     app, slow = App("app", late="late"), SlowingDown()
     app.stream("in").map(slow).window(tumbling("10ms", grace="0")).aggregate(n=count()).to("out")

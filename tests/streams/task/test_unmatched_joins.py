@@ -88,8 +88,8 @@ def test_records_from_before_the_right_sides_first_record_are_not_reported(kind)
         assert test.warnings == []
 
 
-def test_an_empty_table_that_drops_all_records_is_reported():
+def test_an_empty_table_that_holds_up_all_records_is_reported():
     with shop("table") as test:
         sell(test, range(MANY))
         test.finish()
-        assert test.warnings[0].endswith("and the table customers is empty")
+        assert test.warnings[0].endswith("and the table customers is empty; the records wait until it has their keys")

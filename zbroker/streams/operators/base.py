@@ -98,6 +98,9 @@ class Context(Protocol):
     def cut(self, origin: Origin, error: Exception | None = None) -> bool:
         """Ends the slice before a record, which may have failed. False if work for later records cannot be dropped."""
 
+    def before_cut(self, events: Events) -> Events:
+        """Returns those events of the slice whose records `cut` has not put back."""
+
     def warn(self, sentence: str) -> None:
         """Logs a sentence, unless the task has done so before."""
 

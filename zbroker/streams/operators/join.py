@@ -1,4 +1,4 @@
-"""Joins by key: of two streams within a time, and of a stream with a table.
+"""The join of two streams, by key and within a time.
 
 A join of streams stores every record until no record that is on time can match it any more. An inner join then keeps
 the record in its history (`row_history`).
@@ -28,7 +28,7 @@ import msgspec
 
 from zbroker.streams.codec import new_packer, unpack
 from zbroker.streams.events import END_OF_TIME, NO_TIME, Events, Origin, apply
-from zbroker.streams.operators.base import Context, KeyedOperator, require_keys
+from zbroker.streams.operators.base import Context, require_keys
 from zbroker.streams.operators.corrections import append_withdrawal
 from zbroker.streams.operators.row_history import Entry, RowHistoryOperator, is_impossible
 from zbroker.streams.state_store import time_at, time_bytes
@@ -324,50 +324,3 @@ def _marked(serial: bytes, origin: Origin) -> bytes:
 
 def _time_of(stored: bytes) -> int:
     return time_at(stored, len(stored) - 16)
-
-
-class TableJoin(KeyedOperator):
-    """Pairs each record with the table's present value for its key. The table's values are stored as they were sent."""
-
-    def __init__(self, decode: Callable[[bytes], Any], keeps_left: bool) -> None:
-        self._decode = decode
-        self._keeps_left = keeps_left
-
-    def open(self, context: Context, prefix: bytes, emit: Callable[[Events], None]) -> None:
-        super().open(context, prefix, emit)
-        self._tally = context.join_tally(prefix)
-        self._tally.needs_right = not self._keeps_left
-
-    def process(self, events: Events, side: int) -> None:
-        keys, values = self._load(events), self.store.values
-        if not self._tally.has_matched:
-            self._count(events, keys, side)
-        if side == RIGHT:
-            values.update(zip(keys, (origin.value for origin in events.origins), strict=True))
-            return
-        kept = [index for index, key in enumerate(keys) if self._keeps_left or values[key] is not None]
-        events = events.take(kept)
-        rows = apply(self._show, (values[keys[index]] for index in kept), events.origins)
-        self.emit(events.with_values(list(map(Pair, events.values, rows))))
-
-    def _count(self, events: Events, keys: list[bytes], side: int) -> None:
-        """Adds events to the tally. `keys` are their loaded keys of the store."""
-        tally = self._tally
-        if side == RIGHT:
-            for key, origin in zip(events.keys, events.origins, strict=True):
-                if origin.value is not None:
-                    tally.on_right(key, self.watermark)
-        elif any(self.store.values[key] is not None for key in keys):
-            tally.has_matched = True
-        else:
-            if tally.right_key is None:  # an earlier version may have read the table
-                start = self.prefix + b"k"
-                for stored in self.store.local.scan(start, self.prefix + b"l", 1):
-                    tally.on_right(stored[len(start) :], self.watermark)
-            tally.on_left(events.keys[0], len(events))
-
-    def withdraw(self, events: Events, _side: int) -> None:
-        self.emit(events)
-
-    def _show(self, value: Any) -> Any:
-        return None if value is None else self._decode(value)

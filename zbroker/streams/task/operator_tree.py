@@ -23,6 +23,7 @@ from zbroker.streams.operators.pace import Pace
 from zbroker.streams.operators.process import ProcessWithTimer
 from zbroker.streams.operators.row_history import RowHistoryOperator
 from zbroker.streams.operators.stateless import SelectKey
+from zbroker.streams.operators.table_join import TableJoin
 from zbroker.streams.task import routes, window_rules
 from zbroker.streams.task.former_windows import FormerWindows, former_rules
 from zbroker.streams.task.grace import added_grace
@@ -85,6 +86,9 @@ class OperatorTree:
             operator.name = step_name(stage, planned.prefix)
             operator.table = context.table_version if writes_table(stage, planned) else ""
             operator.replaces_updates = replaces_updates(stage, planned, context)
+            if isinstance(operator, TableJoin):
+                operator.decoders = stage.pipeline.decoders()
+                operator.with_row_headers = rows.attach
             gives_updates = operator.replaces_updates and planned.step.is_running
             emit = partial(self._replace if gives_updates else self.process, planned.target, planned.side)
             operator.open(context, planned.prefix, emit if is_table else rows.emitter(planned, emit))
@@ -190,6 +194,7 @@ class OperatorTree:
         withdrawals = updates.where(lambda origin: origin.corrects or origin.withdraws)
         keeper = target
         while keeper != SINK and not self._stage.steps[keeper].step.keeps_records:
+            self._operators[keeper].withdraw_rows(withdrawals)  # they may wait in a join with a table
             keeper = self._stage.steps[keeper].target
         if (operator := self._routes if keeper == SINK else self._operators[keeper]) is not None:
             operator.withdraw_rows(withdrawals)

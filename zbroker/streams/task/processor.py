@@ -592,6 +592,12 @@ class Processor:
             self._errors[origin] = error
         return True
 
+    def before_cut(self, events: Events) -> Events:
+        if self._given is None:
+            return events
+        put_back = set(map(id, self._given[1].origins[len(self._in_slice) :]))
+        return events.where(lambda origin: id(origin) not in put_back) if put_back else events
+
     def warn(self, sentence: str) -> None:
         if self._warnings.admits(sentence):
             self._host.warn(f"task {self._stage.name}/{self._task}: {sentence}")

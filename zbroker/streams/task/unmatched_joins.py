@@ -69,7 +69,7 @@ class JoinWatch:
         return any(tally.has_matched for task in tasks if (tally := task.joins.get(self._join.prefix)))
 
     def _unmatched(self, tasks: Sequence[Progress]) -> int:
-        """Returns the number of left records that can no longer get a match."""
+        """Returns the number of left records without a match, except those whose time for a match is not over."""
         return sum(
             tally.unmatched
             for task in tasks
@@ -92,7 +92,8 @@ class JoinWatch:
             f"{count:,} records. A key of {left} is {_shown(tally.left_key)}"
         )
         if (right_key := self._right_key(tasks)) is None:
-            return f"{fact}, and the table {right} is empty" if tally.needs_right else ""
+            waiting = f"{fact}, and the table {right} is empty; the records wait until it has their keys"
+            return waiting if tally.needs_right else ""
         times = ", and that their times fit the join" if self._join.step.timed else ""
         return f"{fact}, and a key of {right} is {_shown(right_key)}; check that both sides spell keys alike{times}"
 
