@@ -260,7 +260,10 @@ class NotEnoughReplicas(ZBrokerError):
 
 
 class OffsetOutOfRange(ZBrokerError):
-    """The offset is outside the log. The log's range is `details["start"]` to `details["end"]`."""
+    """The offset is outside the log. The log's range is `details["start"]` to `details["end"]`.
+
+    `details["void"]` is present if `zbroker app run --afresh` has deleted the records, and so none is lost.
+    """
 
     code = "offset_out_of_range"
 

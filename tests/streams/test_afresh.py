@@ -8,7 +8,7 @@ from support.patience import PATIENCE
 
 import zbroker
 from zbroker import AppFailed, InvalidApp, KeyValueTable
-from zbroker.streams import App, count, emptying, total, tumbling
+from zbroker.streams import App, count, emptying, session, total, tumbling
 from zbroker.streams.afresh import FreshStart
 
 PROGRAM = "from zbroker.streams import *\napp = App('app')\napp.stream('in').{}.to_table('out')"
@@ -113,6 +113,67 @@ def test_an_app_that_reads_the_table_follows(counted):
     assert rows("sums") == [("all", 1)]
 
 
+def test_no_reader_that_was_behind_reports_a_loss(counted, tmp_path, caplog):
+    url = f"sqlite:///{tmp_path}/plant.db"
+    sinks = {"db": [f"sql:{url}", "--table", "t"], "files": [f"parquet:{tmp_path}/archive"]}
+    reader = App("reader")
+    reader.stream("out").key(lambda _row: "all").aggregate(n=total("n")).to_table("sums")
+
+    def read():
+        for group, sink in sinks.items():
+            bridge = BridgeProcess(tmp_path / f"{group}.log", ["topic:out", *sink, "--group", group, "--until-end"])
+            assert (bridge.wait(), "warning" in bridge.said) == (0, False), bridge.said
+        reader.run(until_end=True)
+        with zbroker.Consumer(counted.servers, "out", group="script", start="earliest", until_end=True) as consumer:
+            return {record.key: record.value for record in consumer}
+
+    read()
+    edited = App("app")
+    edited.stream("in").filter(lambda n: n == 1).aggregate(n=count()).to_table("out")
+    afresh(counted, counting())
+    afresh(counted, edited)
+    assert counted.admin.describe_group("db").deleted == 0
+    assert rows(archive=tmp_path / "archive") == [("1", 1)]
+    assert read() == {b"0": None, b"1": b'{"n":1}'}
+    assert query(url, "select _key, n from t") == rows(archive=tmp_path / "archive") == [("1", 1)]
+    assert (rows("sums"), caplog.messages) == ([("all", 1)], [])
+
+
+@pytest.mark.parametrize("window", [tumbling("1d"), session("1h")])
+def test_windows_from_to_are_withdrawn_for_a_table(deployment, tmp_path, window):
+    url = f"sqlite:///{tmp_path}/plant.db"
+    sinks = {"db": [f"sql:{url}", "--table", "t"], "files": [f"parquet:{tmp_path}/archive"]}
+    deployment.create("in", "out")
+    deployment.send(range(2), 2)
+    before, after = App("app"), App("app")
+    before.stream("in").window(window).aggregate(n=count()).to("out")
+    after.stream("in").filter(bool).window(window).aggregate(n=count()).to_table("out")
+    for app in (before, after):
+        afresh(deployment, app)
+        for group, sink in sinks.items():
+            bridge = BridgeProcess(tmp_path / f"{group}.log", ["topic:out", *sink, "--group", group, "--until-end"])
+            assert bridge.wait() == 0, bridge.said
+    assert query(url, "select _key, n from t") == rows(archive=tmp_path / "archive") == [("1", 1)]
+
+
+def test_a_queue_on_an_output_is_named(deployment):
+    deployment.create("in", "out")
+    deployment.admin.create_queue("tickets", ["out"])
+    deployment.send([1])
+    counting(end="to").run(until_end=True)
+    [warning] = FreshStart(deployment.admin, counting(end="to").pipelines()).warnings()
+    assert warning.startswith("queue tickets gets a job for each new result in out")
+
+
+def test_deleted_records_with_the_timestamp_zero_are_a_loss(deployment):
+    deployment.create("in")
+    counting().run(until_end=True)
+    deployment.producer.send("in", 1, key="a", timestamp=0).result(PATIENCE)
+    deployment.admin.delete_records("in", 0, 1)
+    with pytest.raises(AppFailed, match="in/0 cannot be read"):
+        counting().run(until_end=True)
+
+
 def test_it_refuses_what_it_could_not_compute_again(counted):
     def refusal(app):
         with pytest.raises(InvalidApp) as caught:
@@ -158,7 +219,7 @@ def test_a_recreated_input_is_counted_alone(counted):
     counted.create("in")
     with zbroker.Producer(counted.servers) as producer:
         producer.send("in", "1", key="1")
-    with pytest.raises(AppFailed, match=r"--afresh.*`zbroker app reset app`"):
+    with pytest.raises(AppFailed, match="start the app with --afresh"):
         counting().run(until_end=True)
     afresh(counted, counting())
     assert rows() == [("1", 1)]

@@ -36,7 +36,7 @@ def test_the_advice_about_late_records_works(deployment):
         load(deployment, b"a", range(start, start + 5 * DAY, DAY // 2))
         said = deployment.command("run", "program", "--until-end")
     assert "is 10d behind event time" in said
-    assert "`zbroker app reset app`" in deployment.command("run", "program", "--backfill", status=1)
+    assert "add --afresh" in deployment.command("run", "program", "--backfill", status=1)
     deployment.admin.reset_app("app")
     before = deployment.size()
     assert deployment.command("run", "program", "--backfill", "--until-end", "--workers", "2") == ""

@@ -16,6 +16,7 @@ from zbroker.client.lineage import NO_END, Lineage
 from zbroker.client.positions import Position, digest_of, find_resumption, furthest, position_after
 from zbroker.client.records import Record
 from zbroker.formats.record_table import as_text
+from zbroker.protocol.unreadable import VOID
 
 _NO_MATCH = "-"
 """A digest that no record has."""
@@ -143,7 +144,7 @@ class ArchiveEnd:
             return self._history.removed_until
         if not self._files or first != self._files[-1].end or self._positions[-1].newest is None:
             return None
-        return max(self._positions[-1].newest, self._folder.footer(self._files[-1]).earlier_until or 0)
+        return max(self._positions[-1].newest, self._folder.footer(self._files[-1]).earlier_until or VOID + 1)
 
     def _positions_of_records(self) -> Iterator[Position]:
         """Yields a position behind each archived record that the log may have, the newest first."""

@@ -21,6 +21,7 @@ from zbroker.client.expiry import EXPIRY_NOTE, reaches_expired
 from zbroker.client.periods import ALWAYS, EARLIEST, LATEST, Period
 from zbroker.formats.times import now_ms
 from zbroker.protocol.timestamps import believable_times
+from zbroker.protocol.unreadable import VOID
 
 _NOTES: dict[Reason, str] = {
     "expired": EXPIRY_NOTE,
@@ -91,6 +92,8 @@ class FileGaps:
         return previous is None or any(self._folder.may_have(one, earlier) for one in (previous, file))
 
     def _concerns(self, gap: Gap, period: Period) -> bool:
+        if gap.reason == "no_file" and self._is_void(gap):
+            return False
         if period == ALWAYS:
             return gap.reason != "expired"
         newest = self._newest_in(gap)
@@ -98,6 +101,13 @@ class FileGaps:
             return reaches_expired(period, newest, _nearest(self._times_after(gap)))
         oldest = _nearest(self._times_before(gap))
         return period.overlaps(EARLIEST if oldest is None or oldest > newest else oldest, newest)
+
+    def _is_void(self, gap: Gap) -> bool:
+        """Returns whether `--afresh` has deleted a gap's records."""
+        file = self._file_after(gap)
+        if file is None or self._folder is None or file.generation != gap.generation:
+            return False
+        return self._folder.footer(file).earlier_until == VOID
 
     def _newest_in(self, gap: Gap) -> int:
         """Returns the newest time that a gap's records may have had."""

@@ -282,6 +282,8 @@ class PartitionDescription(msgspec.Struct, frozen=True):
     """The first offset of the oldest open transaction, or None if none is open. Readers wait at this offset."""
     target: tuple[str, ...] = ()
     """The replicas that the partition has after its move. Empty unless the partition is moving."""
+    is_emptied: bool = False
+    """Whether `zbroker app run --afresh` has deleted the records before `start_offset`, so no reader lacks them."""
 
     @property
     def missing(self) -> tuple[str, ...]:

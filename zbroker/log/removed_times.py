@@ -23,6 +23,7 @@ from zbroker.log.storage import Files, ReadFailed
 from zbroker.protocol.batch import BatchHeader, payload_intact
 from zbroker.protocol.compacted_batch import iter_records
 from zbroker.protocol.timestamps import CLOCK_SET_MS
+from zbroker.protocol.unreadable import VOID
 
 
 class Removal(msgspec.Struct, frozen=True):
@@ -66,7 +67,8 @@ class Removal(msgspec.Struct, frozen=True):
         if self.earlier is None:
             return arrival if is_clock_set else None
         newest = max([newest, *(segment.max_timestamp for segment in whole)])
-        return max(self.earlier, min(newest, arrival) if is_clock_set else newest)
+        # Records with the timestamp 0 must not look void.
+        return max(VOID + 1, self.earlier, min(newest, arrival) if is_clock_set else newest)
 
     def _newest_in_batch(self, files: Files, path: str, position: int, header: BatchHeader) -> int:
         """Returns the newest timestamp among a batch's removed records."""

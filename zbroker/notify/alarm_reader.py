@@ -15,7 +15,7 @@ from zbroker.notify.messages import as_readable
 from zbroker.notify.pacing import STAND_ASIDE_S
 from zbroker.notify.readers import RETRY_S, TopicReader
 from zbroker.notify.sender import Sender
-from zbroker.protocol.unreadable import describe_unreadable, find_gap
+from zbroker.protocol.unreadable import describe_unreadable, find_gap, is_void
 
 
 class AlarmReader(TopicReader):
@@ -105,8 +105,9 @@ class AlarmReader(TopicReader):
             text = f"{gap.describe(place)} before they were sent, and may be alarms"
         else:
             text = f"{place} now ends before offset {offset}, so its records are sent again"
-        self._context.warn(text)
-        self._add([_notice(topic, partition, offset, text)])
+        if not is_void(error):
+            self._context.warn(text)
+            self._add([_notice(topic, partition, offset, text)])
         with contextlib.suppress(InvalidRequest):  # the group may take the partition at any time
             consumer.seek(topic, partition, start)
 

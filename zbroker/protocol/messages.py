@@ -1477,6 +1477,7 @@ class PartitionStats(msgspec.Struct, omit_defaults=True, kw_only=True):
     bytes_rate: Annotated[float, Meta(description="bytes a second, over the last seconds")] = 0.0
     damaged: Annotated[list[tuple[int, int]], Meta(description="offset ranges that cannot be read")] = []
     last_stable_offset: Annotated[int, Meta(description="where an open transaction holds readers back; else -1")] = -1
+    is_emptied: Annotated[bool, Meta(description="the deleted records were void, and no reader lacks them")] = False
 
 
 class Stats(Message, tag_field="op", tag="stats"):

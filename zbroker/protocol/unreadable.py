@@ -9,6 +9,9 @@ from typing import Literal, NamedTuple
 
 from zbroker.errors import DataDamaged, InvalidRecord, OffsetOutOfRange, ZBrokerError
 
+VOID = 0
+"""The `removed_until` of a partition that `--afresh` has emptied. Its records are computed again, so none is lost."""
+
 
 class LogGap(NamedTuple):
     """Offsets whose records can never be read. Reading can go on at `offsets.stop`."""
@@ -25,6 +28,11 @@ class LogGap(NamedTuple):
         offsets = f"offsets {self.offsets.start} to {self.offsets.stop - 1}"
         subject = f"{offsets} of {place}" if place else offsets
         return f"{subject} were deleted" if self.reason == "deleted" else f"{subject} cannot be read"
+
+
+def is_void(error: ZBrokerError) -> bool:
+    """Returns whether an error's gap has only `VOID` records, so that a reader passes over it without a report."""
+    return isinstance(error, OffsetOutOfRange) and bool(error.details.get("void"))
 
 
 def find_gap(error: ZBrokerError, position: int) -> LogGap | None:

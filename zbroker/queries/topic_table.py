@@ -34,6 +34,7 @@ from zbroker.client.records import Record, TopicPartition
 from zbroker.errors import Diverged, OffsetOutOfRange, TopicChanged, ZBrokerError
 from zbroker.formats.row_versions import TABLE_HEADER
 from zbroker.protocol import messages
+from zbroker.protocol.unreadable import VOID
 from zbroker.queries.corrections import corrected_layout
 from zbroker.queries.expressions import CLOCK_NAMES
 from zbroker.queries.live_files import LiveFiles
@@ -365,7 +366,8 @@ class TableLoader:
             gaps = cover(files[0].partition, files, generations_before(None, self._archive, files), None).gaps
             needs_versions = selection.all_versions or selection.until is not None
         else:
-            gaps = log.gaps
+            is_emptied = log.history.removed_until == VOID
+            gaps = [gap for gap in log.gaps if not (is_emptied and gap.reason == "not_archived")]
             needs_versions = log.needs_versions
         if needs_versions:
             gaps = [*finder.compacted(selection.period), *gaps]

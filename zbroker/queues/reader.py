@@ -17,7 +17,7 @@ import msgspec
 from zbroker.errors import Diverged, OffsetOutOfRange, ZBrokerError
 from zbroker.protocol.batch import Buffer
 from zbroker.protocol.messages import Fetch, FetchReply, ListOffsets, ListOffsetsReply
-from zbroker.protocol.unreadable import unreadable_offsets
+from zbroker.protocol.unreadable import VOID, is_void, unreadable_offsets
 from zbroker.queues.chunks import Chunk, Gap, TooManyHeaders
 from zbroker.queues.jobs import JOB_US, NEVER, PartitionJobs
 from zbroker.queues.ledger import Ledger
@@ -392,7 +392,7 @@ class Reader:
             read.check.ends[source] = (reply.high_watermark, reply.leader_epoch)
             read.check.is_held_back |= reply.replicated_end > reply.high_watermark
         if reply.log_start_offset > min(source.cursor.offset, source.first_aside()):
-            self._cut_before(source, reply.log_start_offset)
+            self._cut_before(source, reply.log_start_offset, are_lost=reply.removed_until != VOID)
         elif reply.next_offset > request.offset and not request.max_bytes:  # the leader has passed over blanks
             if source.cursor.offset == request.offset and self._ledger.moment.refusal is None:
                 source.advance(source.cursor, reply.next_offset, reply.last_fetched_epoch)
@@ -416,7 +416,7 @@ class Reader:
         source = read.source
         match error:
             case OffsetOutOfRange(details={"start": int(start)}) if request.offset < start:
-                self._cut_before(source, start)
+                self._cut_before(source, start, are_lost=not is_void(error))
             case OffsetOutOfRange(details={"end": int(end)}):
                 self._on_diverged(source, end, None)
             case Diverged(details={"end": int(end), "epoch": int(epoch)}):
@@ -474,7 +474,7 @@ class Reader:
         self.invalidate(source)
         self._start_task(task())
 
-    def _cut_before(self, source: Source, start: int) -> None:
+    def _cut_before(self, source: Source, start: int, *, are_lost: bool) -> None:
         """Removes the jobs before `start`, whose records were deleted. Leased jobs stay with their workers."""
 
         def steps() -> Iterator[None]:
@@ -482,10 +482,12 @@ class Reader:
             for offsets in source.walk(0, start):
                 for offset in offsets:
                     source.finish(offset)
-                source.count_lost(len(offsets), why)
+                if are_lost:
+                    source.count_lost(len(offsets), why)
                 yield
             if source.cursor is not None and source.cursor.offset < start:
-                source.count_lost(start - source.cursor.offset - source.discards.count_before(start), why)
+                if are_lost:
+                    source.count_lost(start - source.cursor.offset - source.discards.count_before(start), why)
                 source.advance(source.cursor, start, -1)
 
         self._repair(source, steps())

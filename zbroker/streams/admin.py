@@ -25,6 +25,7 @@ from zbroker.errors import (
 )
 from zbroker.protocol import messages
 from zbroker.protocol.batch import DECODE_ERRORS
+from zbroker.protocol.unreadable import VOID
 from zbroker.streams.reset_risks import Footprint, describe_risks
 from zbroker.streams.retrying import POLL_INTERVAL, Retry, StageName, UnusableRecords
 from zbroker.streams.skipping import find_skips
@@ -34,9 +35,15 @@ from zbroker.streams.task.progress import Destination, Offsets, Place, ProgressS
 from zbroker.streams.task.scheduler import Scheduler
 from zbroker.streams.topology import check_app_name, commit_log_topic, internal_topic, is_app_topic
 from zbroker.streams.worker.host import ClusterHost
-from zbroker.streams.worker.registry import REGISTRY, PipelineEntry, find_partition, read_registry, write_record
+from zbroker.streams.worker.registry import (
+    REGISTRY,
+    PipelineEntry,
+    find_partition,
+    read_registry,
+    retire_writers,
+    write_record,
+)
 from zbroker.streams.worker.worker import state_folder
-from zbroker.streams.writers import find_writers, remember_writers
 
 MARKERS_MAX = 1000
 """Up to this lag in a repartition topic, watermarks are told from records."""
@@ -260,7 +267,7 @@ class AppAdmin(StreamsClient):
         _check_pipeline(name, pipeline, registry)
 
         async def footprint_of(scheduler: Scheduler, entry: PipelineEntry) -> Footprint:
-            footprint = Footprint()
+            footprint = Footprint(writes_table=any(outline.table for outline in entry.outlines.values()))
             logs = await partitions_of(scheduler, [commit_log_topic(name, stage) for stage in entry.stages])
             await scheduler.gather(partial(_add_task, scheduler, footprint, log, entry.starts) for log in logs)
             return footprint
@@ -270,16 +277,19 @@ class AppAdmin(StreamsClient):
         return describe_risks(footprints, pipeline)
 
     def reset_app(self, name: str, pipeline: str | None = None) -> None:
-        """Discards the state and the positions of a stopped app, or of one pipeline. Output topics are unchanged."""
+        """Discards the state and the positions of a stopped app, or of one pipeline.
+
+        Output topics are unchanged. The next start withdraws a table's old rows, if their input is still there.
+        """
         topics = self._topics_of_stopped(name)
         if pipeline is None and internal_topic(name, REGISTRY) not in topics:
             self.delete_app(name)
             return
         registry = self._registry(name)
         _check_pipeline(name, pipeline, registry)
-        with contextlib.suppress(ZBrokerError):  # a reset is also the way out of a state that cannot be read
-            host = ClusterHost(self)
-            remember_writers(host, name, find_writers(host, name, registry))
+        for discarded in [pipeline] if pipeline else registry:
+            with contextlib.suppress(ZBrokerError):  # a reset is also the way out of a state that cannot be read
+                ClusterHost(self).call(partial(retire_writers, name, registry[discarded]))
         # Registrations go last: an app does not start after a reset that was interrupted.
         for topic in topics:
             if topic in registry[pipeline].topics if pipeline else topic != internal_topic(name, REGISTRY):
@@ -379,7 +389,8 @@ async def _add_task(scheduler: Scheduler, footprint: Footprint, log: RemoteParti
         footprint.read.add(place.topic)
         partition = await find_partition(scheduler, place.topic, place.partition)
         first_read = starts.get(place.topic_id, {}).get(place.partition, 0)
-        if (await partition.offsets()).log_start_offset > first_read:
+        ends = await partition.offsets()
+        if ends.log_start_offset > first_read and ends.removed_until != VOID:
             footprint.expired.add(place.topic)
 
 

@@ -17,16 +17,23 @@ from zbroker._util.text import command_line, format_count
 from zbroker.errors import InvalidApp, UnknownTopic, ZBrokerError
 from zbroker.protocol import messages
 from zbroker.streams.admin import AppAdmin
-from zbroker.streams.emptying import VOID, Output
-from zbroker.streams.task.commit_log import read_progress
+from zbroker.streams.emptying import Output
+from zbroker.streams.task.edits import WAY_TO_KEEP
 from zbroker.streams.task.partition import partitions_of
-from zbroker.streams.task.progress import Offsets, Place, Progress
+from zbroker.streams.task.progress import Place
 from zbroker.streams.task.scheduler import Scheduler
-from zbroker.streams.topology import Pipeline, internal_topic, is_app_topic
+from zbroker.streams.topology import Pipeline, internal_topic
 from zbroker.streams.worker.host import ClusterHost
-from zbroker.streams.worker.own_records import task_writers
-from zbroker.streams.worker.registry import REGISTRY, PipelineEntry, check_topics, read_registry, write_record
-from zbroker.streams.writers import commit_logs, find_writers, remember_writers
+from zbroker.streams.worker.lost_input import expired_topics, first_processed, incomplete_inputs
+from zbroker.streams.worker.own_records import read_writers, remember_writers, task_writers
+from zbroker.streams.worker.registry import (
+    REGISTRY,
+    PipelineEntry,
+    check_topics,
+    commit_logs,
+    read_registry,
+    write_record,
+)
 
 
 class FreshStart:
@@ -50,7 +57,8 @@ class FreshStart:
         with contextlib.suppress(UnknownTopic):  # the app has never run
             self._registry = read_registry(host, self._app)
             self._internal = admin._topics_of_stopped(self._app)
-        self._writers = find_writers(host, self._app, self._registry)
+        logs = commit_logs(self._app, self._registry.values())
+        self._writers = host.call(partial(read_writers, self._registry_topic, logs))
         self._outputs = host.call(self._inspect_outputs)
         self._counts: Counter[str] = Counter()
         for output in self._outputs:
@@ -62,9 +70,9 @@ class FreshStart:
             admin.check_manage_right(topic)
 
     async def _inspect_outputs(self, scheduler: Scheduler) -> list[Output]:
-        tables = {pipeline.output for pipeline in self._pipelines if pipeline.table}
+        tables = {pipeline.output: pipeline.table for pipeline in self._pipelines}
         partitions = await partitions_of(scheduler, self._written)
-        outputs = [Output(one.topic, one.number, stays_table=one.topic.name in tables) for one in partitions]
+        outputs = [Output(one.topic, one.number, tables.get(one.topic.name, b"")) for one in partitions]
         for output in outputs:
             await output.inspect(set(self._writers), scheduler)
         return outputs
@@ -78,27 +86,20 @@ class FreshStart:
         return [pipeline for pipeline in self._pipelines if pipeline.outputs & topics]
 
     async def _find_expired(self, scheduler: Scheduler) -> set[str]:
-        """Returns the inputs that have lost processed records. A recreated input counts as a corrected input."""
+        """Returns the inputs that have lost processed records."""
         needed: list[Place] = []
         for entry in (entry for entry in self._registry.values() if not entry.is_temporary):
-            for log in await partitions_of(scheduler, commit_logs(self._app, [entry])):
-                progress = await read_progress(log)
-                needed += _first_processed(progress, entry.starts)
+            needed += await first_processed(commit_logs(self._app, [entry]), entry.starts, scheduler)
+        expired = await expired_topics(needed, scheduler)
         for pipeline in self._reset:
-            inputs = await partitions_of(scheduler, [source.topic for source in pipeline.sources])
-            needed += [Place(one.topic.name, one.topic.topic_id, one.number, 0) for one in inputs]
-        names = {place.topic for place in needed if not is_app_topic(place.topic)}.difference(self._written)
-        inputs = await partitions_of(scheduler, sorted(names))
-        ends = {(one.topic.topic_id, one.number): await one.offsets() for one in inputs}
-        starts = {place: one.log_start_offset for place, one in ends.items() if one.removed_until != VOID}
-        return {place.topic for place in needed if place.offset < starts.get((place.topic_id, place.partition), 0)}
+            expired |= await incomplete_inputs(pipeline, scheduler)
+        return expired.difference(self._written)
 
     def _lacks_input(self, topic: str) -> InvalidApp:
         return InvalidApp(
             f"records of {topic} that app {self._app} has processed are gone, so --afresh cannot compute all results "
-            "again; to keep the old results, run a copy of the app with another name and output. To give them up, run "
-            f"`{command_line('app reset', self._app)}`, and `zbroker topic delete-records TOPIC --before latest` for "
-            "each output"
+            f"again; {WAY_TO_KEEP}. To give them up, run `{command_line('app reset', self._app)}`, and write to new "
+            "topics and SQL tables"
         )
 
     def changes(self) -> list[str]:
@@ -107,8 +108,8 @@ class FreshStart:
         return states + [f"{format_count(count, 'record')} in topic {name}" for name, count in (+self._counts).items()]
 
     def warnings(self) -> Iterator[str]:
-        """Yields a warning for each topic whose readers will not learn that its results are void."""
-        topics = {output.topic.name for output in self._outputs if not output.has_only_table_rows}
+        """Yields a warning for each topic whose readers will not learn that its results are void, and each queue."""
+        topics = {output.topic.name for output in self._outputs if not output.withdraws_all}
         readers: dict[str, set[str]] = {}
         for group in self._admin.groups() if topics else ():
             with contextlib.suppress(ZBrokerError):  # a group may be gone by now, or be hidden from this user
@@ -118,8 +119,15 @@ class FreshStart:
         for topic, groups in sorted(readers.items()):
             yield (
                 f"the readers of {topic} ({', '.join(sorted(groups))}) keep the results that they have read, and get "
-                "the new results too; refill their tables or reset them. Only rows from .to_table() are taken back"
+                "the new results too; give them new tables or archive folders. Results of windows are taken back if "
+                "you first change .to() to .to_table()"
             )
+        for queue in self._admin.declared_queues():
+            for topic in filter(self._counts.get, queue.topics):
+                yield (
+                    f"queue {queue.name} gets a job for each new result in {topic}, so its workers repeat finished "
+                    "jobs; to avoid that, write to a new topic"
+                )
 
     def apply(self) -> None:
         """Discards the state, and empties the outputs."""
@@ -127,7 +135,7 @@ class FreshStart:
             return
         host = self._host
         producer_id = host.call(_new_producer_id)
-        remember_writers(host, self._app, [*self._writers, producer_id])
+        host.call(partial(remember_writers, self._registry_topic, [*self._writers, producer_id]))
         entries = self._with_starts()
         for name in self._registry:
             self._register(name, msgspec.structs.replace(entries[name], is_emptying=True))
@@ -158,14 +166,6 @@ class FreshStart:
             stored = {} if pipeline in self._reset else entry.starts
             entries[pipeline.name] = msgspec.structs.replace(entry, starts=zeros | stored)
         return entries
-
-
-def _first_processed(progress: Progress, starts: Offsets) -> Iterator[Place]:
-    """Yields the first record that a task has processed of each input partition."""
-    for one in progress.positions.values():
-        first = max(one.first, starts.get(one.topic_id, {}).get(one.partition, 0))
-        if first < one.offset:
-            yield Place(one.topic, one.topic_id, one.partition, first)
 
 
 async def _new_producer_id(scheduler: Scheduler) -> int:

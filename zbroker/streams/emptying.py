@@ -8,46 +8,61 @@ even a row that is already absent is withdrawn again.
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 from zbroker._util.text import command_line
 from zbroker.client.batch_records import records_of
 from zbroker.errors import InvalidApp
-from zbroker.formats.row_versions import ROW_HEADER, TABLE_HEADER, kind_in, replaced_in, replaces_header, row_in
+from zbroker.formats.row_versions import (
+    ROW_HEADER,
+    TABLE_HEADER,
+    is_withdrawal,
+    kind_in,
+    replaced_in,
+    replaces_header,
+    row_in,
+)
 from zbroker.protocol import messages
-from zbroker.protocol.batch import encode_batch, read_header, set_producer
+from zbroker.protocol.batch import NO_PRODUCER, encode_batch, read_header, set_producer
 from zbroker.protocol.chunks import Batch
+from zbroker.protocol.unreadable import VOID
 from zbroker.streams.task.partition import RemotePartition, max_batch
 from zbroker.streams.task.scheduler import Scheduler
 
 WITHDRAWALS_AT_ONCE = 2000
-VOID = 0
-"""The `removed_until` of an emptied partition. No period lacks its deleted records, since they are computed again."""
+
+
+class Row(NamedTuple):
+    """What a withdrawal needs of a row: its id, key and timestamp, and the kind of its table, which may be empty."""
+
+    name: bytes
+    key: bytes | None
+    time: int
+    kind: bytes
 
 
 class Output:
     """One partition of an output topic.
 
     Args:
-        stays_table: whether the program writes the topic with `.to_table()`. If not, the withdrawals must not make
-            readers take the topic for a table.
+        kind: the kind of table that the program writes there, or empty. Without a table, readers expect neither its
+            header nor null values, so only the rows of an earlier table are withdrawn.
 
     Attributes:
         count: how many records with a value `inspect` has found.
         writers: the producer ids of these records.
-        has_only_table_rows: whether all records are from `.to_table()`.
+        withdraws_all: whether each record is a row that `empty` withdraws.
     """
 
-    def __init__(self, topic: messages.Topic, number: int, *, stays_table: bool) -> None:
+    def __init__(self, topic: messages.Topic, number: int, kind: bytes) -> None:
         self.topic = topic
         self.count = 0
         self.writers: set[int] = set()
-        self.has_only_table_rows = True
+        self.withdraws_all = True
         self._number = number
-        self._stays_table = stays_table
+        self._kind = kind
         self._offsets = range(0)
-        self._rows: dict[bytes, tuple[bytes | None, int, bytes]] = {}
-        """The key, the timestamp and the kind of table of each row, by its id."""
+        self._rows: dict[bytes, Row] = {}
 
     @property
     def is_empty(self) -> bool:
@@ -65,15 +80,17 @@ class Output:
 
     def _take(self, batch: Batch, writers: Collection[int]) -> None:
         for record in records_of(batch, self.topic.name, self._number, self._offsets.start):
-            if batch.header.producer_id not in writers:
+            is_from_start = batch.header.producer_id == NO_PRODUCER and is_withdrawal(record.headers)  # `former_rows`
+            if batch.header.producer_id not in writers and not is_from_start:
                 raise self._foreign(record.offset)
             if record.value is not None:
                 self.count += 1
                 self.writers.add(batch.header.producer_id)
-            if (kind := kind_in(record.headers)) and (row := row_in(record.headers)):
-                self._rows |= dict.fromkeys((row, *replaced_in(record.headers)), (record.key, record.timestamp, kind))
+            if (kind := kind_in(record.headers) or self._kind) and (row := row_in(record.headers)):
+                for name in (row, *replaced_in(record.headers)):
+                    self._rows[name] = Row(name, record.key, record.timestamp, kind if self._kind else b"")
             else:
-                self.has_only_table_rows = False
+                self.withdraws_all = False
 
     def _foreign(self, offset: int) -> InvalidApp:
         name = self.topic.name
@@ -86,13 +103,11 @@ class Output:
     async def empty(self, producer_id: int, scheduler: Scheduler) -> None:
         """Withdraws the rows that `inspect` has found, and deletes the records that it has read."""
         partition = RemotePartition(scheduler, self.topic, self._number)
-        rows = list(self._rows)
         sequence = 0
-        for first in range(0, len(rows), WITHDRAWALS_AT_ONCE):
-            for batch in self._withdrawals(rows[first : first + WITHDRAWALS_AT_ONCE]):
-                set_producer(batch, producer_id, 0, sequence)
-                await partition.append(batch)
-                sequence += read_header(batch).span
+        for batch in withdrawals(self.topic, list(self._rows.values())):
+            set_producer(batch, producer_id, 0, sequence)
+            await partition.append(batch)
+            sequence += read_header(batch).span
         if self._offsets:
             place: dict[str, Any] = {
                 "topic": self.topic.name,
@@ -103,20 +118,25 @@ class Output:
                 messages.DeleteRecords(**place, before_offset=self._offsets.stop, removed_until=VOID)
             )
 
-    def _withdrawals(self, rows: Sequence[bytes]) -> Iterator[bytearray]:
-        """Yields the batches that withdraw some rows."""
-        times = [self._rows[row][1] for row in rows]
-        records: list[Any] = []
-        for row in rows:
-            key, time, kind = self._rows[row]
-            headers = [(ROW_HEADER, row), replaces_header([row])]
-            if self._stays_table:
-                headers.append((TABLE_HEADER, kind))
-            records.append((time - times[0], key, None, headers))
-        batch = encode_batch(records, base_timestamp=times[0], max_timestamp=max(times), with_crc=False)
-        middle = len(rows) // 2
-        if len(batch) <= max_batch(self.topic) or not middle:
-            yield batch
-        else:
-            yield from self._withdrawals(rows[:middle])
-            yield from self._withdrawals(rows[middle:])
+
+def withdrawals(topic: messages.Topic, rows: Sequence[Row]) -> Iterator[bytearray]:
+    """Yields the batches that withdraw some rows of a topic."""
+    for first in range(0, len(rows), WITHDRAWALS_AT_ONCE):
+        yield from _batches(rows[first : first + WITHDRAWALS_AT_ONCE], max_batch(topic))
+
+
+def _batches(rows: Sequence[Row], limit: int) -> Iterator[bytearray]:
+    base = rows[0].time
+    records: list[Any] = []
+    for row in rows:
+        headers = [(ROW_HEADER, row.name), replaces_header([row.name])]
+        if row.kind:
+            headers.append((TABLE_HEADER, row.kind))
+        records.append((row.time - base, row.key, None, headers))
+    batch = encode_batch(records, base_timestamp=base, max_timestamp=max(row.time for row in rows), with_crc=False)
+    middle = len(rows) // 2
+    if len(batch) <= limit or not middle:
+        yield batch
+    else:
+        yield from _batches(rows[:middle], limit)
+        yield from _batches(rows[middle:], limit)

@@ -38,6 +38,7 @@ class Origin(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, g
         stamp: the timestamp that topics and functions see, if that is not the event's time: the start of its window.
         corrects: whether the result follows a withdrawal. A step that can no longer withdraw must refuse it too.
         row: the id of the row that the event is a version of, on its way to a table or to an aggregate of rows.
+        repeats: whether the update comes from an edit of the program, and from no new record.
     """
 
     topic: str
@@ -57,6 +58,7 @@ class Origin(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, g
     stamp: int | None = None
     corrects: bool = False
     row: bytes = b""
+    repeats: bool = False
 
     @property
     def is_update(self) -> bool:

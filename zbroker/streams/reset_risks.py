@@ -10,6 +10,7 @@ from collections.abc import Mapping
 import msgspec
 
 from zbroker._util.text import command_line
+from zbroker.streams.task.edits import WAY_TO_KEEP
 
 
 class Footprint(msgspec.Struct):
@@ -19,13 +20,14 @@ class Footprint(msgspec.Struct):
     written: set[str] = set()
     expired: set[str] = set()
     has_state: bool = False
+    writes_table: bool = False
 
 
 def describe_risks(footprints: Mapping[str, Footprint], pipeline: str | None) -> list[str]:
     """Returns the warnings before the reset of one pipeline, or of all pipelines."""
     reset = list(footprints.values()) if pipeline is None else [footprints[pipeline]]
     read = {topic for one in footprints.values() for topic in one.read}
-    reread = {topic for one in reset for topic in one.written & read}
+    reread = {topic for one in reset if not one.writes_table for topic in one.written & read}
     expired = {topic for one in reset if one.has_state for topic in one.expired}
     readers = "" if pipeline is None else "reset the pipelines that read that topic too, and then "
     twice = [
@@ -35,7 +37,7 @@ def describe_risks(footprints: Mapping[str, Footprint], pipeline: str | None) ->
     ]
     partial = [
         f"the oldest records of {topic} are gone, so totals and the oldest window would be computed without them, and "
-        "replace whole results. To keep those results, run a copy of the app with another name and output instead"
+        f"replace whole results; {WAY_TO_KEEP}"
         for topic in sorted(expired - reread)
     ]
     return twice + partial

@@ -334,6 +334,7 @@ class Stream:
             updates=True,
             functions=_functions_of(named),
             needs_rows=_needs_rows(named),
+            takes_each_update=any(aggregate.of_updates == "right" for aggregate in named.values()),
             adds_up=_adds_up(named),
         )
         self._builder.caution(lineage.update_cautions, step, named, self._builder.updated_topics, self._builder.tables)

@@ -73,6 +73,7 @@ class Step(msgspec.Struct, frozen=True, eq=False):
         takes_withdrawals: whether it is an aggregate in which a corrected result replaces the earlier result.
         sets_lateness: whether the program has given the window an `allowed_lateness`, even one of 0.
         needs_rows: whether it has an aggregate that should use only each row's newest update.
+        takes_each_update: whether it is a running aggregate with `fold` or `last`, from which nothing is withdrawn.
         adds_up: whether it has an aggregate such as a sum, which is wrong if it takes each update as a record.
         selects_key: whether it gives records new keys.
         has_key_parts: whether the keys that it selects or joins are from `.key()` with several fields.
@@ -102,6 +103,7 @@ class Step(msgspec.Struct, frozen=True, eq=False):
     takes_withdrawals: bool = False
     sets_lateness: bool = False
     needs_rows: bool = False
+    takes_each_update: bool = False
     adds_up: bool = False
     selects_key: bool = False
     has_key_parts: bool = False

@@ -70,7 +70,7 @@ def test_a_value_that_comes_after_its_results_is_reported_and_counts_from_then_o
     assert (values(test), times(test)) == ([[50, None], [55, 40]], [40])
     test.advance("1m")
     (warning,) = test.warnings
-    assert "`zbroker app reset` corrects" in warning
+    assert "--afresh corrects" in warning
     assert "allowed_lateness" not in warning
 
 

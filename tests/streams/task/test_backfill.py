@@ -176,7 +176,7 @@ def test_a_partition_that_is_read_late_holds_all_windows_open_and_the_app_goes_o
 def test_a_backfill_is_refused_once_windows_have_closed():
     with Backfilled(window_counter(tumbling("1d"))) as test:
         send_at(test, 2 * DAY, 0)
-        with pytest.raises(InvalidApp, match=r"an earlier run has closed its windows.*`zbroker app reset app`"):
+        with pytest.raises(InvalidApp, match=r"an earlier run has closed its windows.*add --afresh"):
             test.backfill()
 
 
@@ -250,7 +250,7 @@ def test_the_warning_names_the_worst_lateness_and_the_option():
     assert "late records: 3; the worst one is topic in, partition 0, offset 2" in warning
     assert "key 'k', whose time 2" in warning
     assert "01:00:00 UTC is 10d behind event time" in warning
-    assert "run `zbroker app reset app --pipeline out`, and start it with --backfill" in warning
+    assert "start it with --afresh --backfill" in warning
     assert "first replace its output topics with empty topics" in warning
 
 

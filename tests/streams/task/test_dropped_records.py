@@ -24,7 +24,7 @@ def arrives_now(time, highest, key=b"van"):
     ],
 )
 def test_the_cause_is_a_setting_or_a_clock(time, highest, watermark, ending):
-    late = LateRecords("app", "out")
+    late = LateRecords()
     late.add_dropped(arrives_now(time, highest), watermark, None)
     cause = late.take_dropped().cause()
     assert cause.startswith("topic in, partition 0, offset 7, key 'van', whose time ")
@@ -32,7 +32,7 @@ def test_the_cause_is_a_setting_or_a_clock(time, highest, watermark, ending):
 
 
 def test_the_first_record_is_named_once_and_a_long_key_leaves_room_for_the_cause():
-    late = LateRecords("app", "out")
+    late = LateRecords()
     late.add_dropped(arrives_now(NOW - MINUTE, NOW, b"a" * 5000), NOW, "its window is gone")
     late.add_dropped(arrives_now(NOW - MINUTE, NOW, b"second"), NOW, None)
     cause = late.take_dropped().cause()
@@ -42,7 +42,7 @@ def test_the_first_record_is_named_once_and_a_long_key_leaves_room_for_the_cause
 
 
 def test_the_log_and_each_node_name_the_keys_with_the_most_records():
-    late, worker, coordinator, peer = LateRecords("app", "out"), LateKeys(), LateDrops(), LateDrops()
+    late, worker, coordinator, peer = LateRecords(), LateKeys(), LateDrops(), LateDrops()
     for now, key in enumerate([b"a", b"van", b"b", b"van", b"van", b"b", b"c"]):
         late.add(arrives_now(NOW - MINUTE, NOW, key), NOW, None)
         late.add_dropped(arrives_now(NOW - MINUTE, NOW, key), NOW, None)

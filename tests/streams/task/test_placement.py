@@ -43,7 +43,7 @@ def order_for_all(test):
 def test_a_table_of_another_hash_stops_the_app_with_the_way_out(route):
     test = shop(route)
     order_for_all(test)
-    with pytest.raises(AppFailed, match=r'key b.u\d+. .*add broadcast=True to app.table\("users"\).*app reset'):
+    with pytest.raises(AppFailed, match=r'key b.u\d+. .*add broadcast=True to app.table\("users"\).*--afresh'):
         test.run()
 
 

@@ -271,6 +271,50 @@ def test_quiet_rows_follow_a_new_topic_and_an_edited_filter(source):
     assert [n for _, n in rows(test)] == [2]
 
 
+def summed(stream):
+    return stream.key(everything).aggregate(n=total("n"))
+
+
+BETWEEN_TOTALS = [
+    lambda totals: totals.key(lambda row: row["n"] > 1),
+    lambda totals: totals.filter(lambda row: row["n"] > 2).key(everything),
+    lambda totals: totals.map(lambda row: {"n": 10 * row["n"]}).key(lambda row: row["n"] % 20),
+    lambda totals: totals.flat_map(lambda row: [row] * row["n"]).key(everything),
+    lambda totals: totals.key(everything),
+    lambda totals: totals.key(everything).filter(lambda row: row["n"] < 3),
+]
+
+
+@pytest.mark.parametrize("then", [lambda stream: stream, summed])
+def test_an_edit_between_running_totals_gives_the_rows_of_a_first_run(then):
+    apps = [App("app") for _ in BETWEEN_TOTALS]
+    for app, between in zip(apps, BETWEEN_TOTALS, strict=True):
+        then(between(counts(app)).aggregate(n=total("n"))).to_table("out")
+    test = apps[0].simulate()
+    send(test, a=1, b=2, c=3)
+    for app in [*apps[1:], *apps[::-1]]:
+        edit(test, app)
+        fresh = app.simulate()
+        send(fresh, a=1, b=2, c=3)
+        assert rows(test) == rows(fresh)
+
+
+@pytest.mark.parametrize("source", [counts, lambda app: counts(app).aggregate(n=total("n"))])
+def test_fold_and_last_get_no_update_twice_after_an_edit(source):
+    def program(keep):
+        app = App("app")
+        kept = source(app).filter(keep).key(everything)
+        kept.aggregate(n=count(), seen=fold(0, lambda seen, _: seen + 1), last=last("n")).to("out")
+        return app
+
+    test = program(lambda row: row["n"] > 0).simulate()
+    send(test, c=1, b=2, a=3)
+    edit(test, program(lambda row: row["n"] > 1))
+    assert values(test)[-1] == {"n": 2, "seen": 3, "last": 3}
+    send(test, b=5)
+    assert values(test)[-1] == {"n": 2, "seen": 4, "last": 7}
+
+
 def test_a_new_topic_gets_no_group_that_has_lost_its_rows():
     app = App("app")
     counts(app).key("n").aggregate(n=count(), seen=fold(0, lambda seen, _: seen + 1)).to_table("out")

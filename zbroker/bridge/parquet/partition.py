@@ -41,7 +41,7 @@ from zbroker.client.lineage import Lineage
 from zbroker.client.positions import Position
 from zbroker.errors import UnknownGroup
 from zbroker.formats.times import now_ms
-from zbroker.protocol.unreadable import describe_unreadable
+from zbroker.protocol.unreadable import VOID, describe_unreadable
 from zbroker.schemas.foreign_values import ADVICE
 
 CLOCK_TOLERANCE_S = 60.0
@@ -196,7 +196,7 @@ class PartitionArchiver:
         if offset is None:
             offset = 0 if found else self._first_offset(history)
         first = max(offset, continuation.covered)
-        if first < history.start:
+        if first < history.start and history.removed_until != VOID:
             self._report_deleted(found, first, history.start)
         self.offset = max(first, history.start)
         generations = generations_before(continuation.generation, archive, found, history.lineage)

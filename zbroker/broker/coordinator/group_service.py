@@ -39,6 +39,7 @@ from zbroker.protocol.messages import (
     ListGroupsReply,
 )
 from zbroker.protocol.peer_messages import Marker, Unfinished
+from zbroker.protocol.unreadable import VOID
 
 LAGS_MAX = 10_000
 """Positions for which lag is computed."""
@@ -292,6 +293,8 @@ class GroupService(CoordinatorService[GroupShard]):
             offset = positions[number].offset if number in positions else 0
             end = partition.high_watermark
             lag, deleted = lag_and_deleted(partition.topic, offset, partition.log.start_offset, end)
+            if partition.log.removed_until == VOID:
+                deleted = 0
             if offset >= partition.log.producers.end_before_markers(end):
                 lag = deleted = 0  # a client that commits behind its last record stays before the transaction's marker
             elif deleted and not lag and _is_read(group, (topic_id, number)):

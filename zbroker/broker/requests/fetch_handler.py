@@ -20,6 +20,7 @@ from zbroker.log.lost_offsets import LostOffsets
 from zbroker.protocol.batch import MAX_INT64, Buffer, iter_batches
 from zbroker.protocol.markers import is_blank
 from zbroker.protocol.messages import Fetch, FetchReply, Isolation, ListOffsets, ListOffsetsReply, PartitionStats
+from zbroker.protocol.unreadable import VOID
 
 OnFound = Callable[[OffsetFound], None]
 
@@ -251,10 +252,13 @@ def _check_position(partition: Partition, offset: int, epoch: int) -> None:
         there = f"holds offsets {log.start_offset} to {high_watermark - 1}"
     else:
         there = f"is empty and begins at offset {log.start_offset}"
-    raise OffsetOutOfRange(
+    error = OffsetOutOfRange(
         f"{partition.name} {there}; offset {offset} is not there",
         start=log.start_offset, end=partition.last_stable_offset,
     )  # fmt: skip
+    if offset < log.start_offset and log.removed_until == VOID:
+        error.details["void"] = True
+    raise error
 
 
 # Offsets ---
@@ -390,7 +394,7 @@ def log_stats(partition: Partition, now: int) -> PartitionStats:
         high_watermark=partition.high_watermark, log_end_offset=log.end_offset,
         flushed_offset=log.flushed_offset, size=log.size, segments=len(log.segments),
         records_in=meter.records, bytes_in=meter.size, records_rate=meter.records_rate,
-        bytes_rate=meter.size_rate, damaged=list(log.damaged),
+        bytes_rate=meter.size_rate, damaged=list(log.damaged), is_emptied=log.removed_until == VOID,
         last_stable_offset=stable if stable < partition.high_watermark else -1,
     )  # fmt: skip
 

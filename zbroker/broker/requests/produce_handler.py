@@ -41,6 +41,7 @@ from zbroker.protocol.compacted_batch import CHUNK_RECORDS, iter_key_checks, req
 from zbroker.protocol.frames import Frame
 from zbroker.protocol.messages import Acks, DeleteRecords, DeleteRecordsReply, ProduceReply, RestoreRecordsReply
 from zbroker.protocol.timestamps import check_timestamp_max
+from zbroker.protocol.unreadable import VOID
 from zbroker.replication.leader import Leader
 
 EPOCHS_TOLD = 16
@@ -245,8 +246,8 @@ def delete_records(partition: Partition, request: DeleteRecords, respond: Respon
             reply = DeleteRecordsReply(log_start_offset=event.start_offset)
             partition.respond_as_leader(respond, lambda: respond(reply), is_done=True)
 
-    # A restored log never had the removed records, and 0 says that they were void.
-    is_copied = partition.restoring or request.removed_until == 0
+    # A restored log never had the removed records.
+    is_copied = partition.restoring or request.removed_until == VOID
     if is_copied:
         log.retention.copy_removed_until(request.removed_until if log.retention.remembers_times else None)
     log.retention.delete_before(on_moved, before_offset, is_copied=is_copied)

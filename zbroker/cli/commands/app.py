@@ -444,10 +444,9 @@ def _print_retry(name: str, result: RetryResult) -> None:
             show = command_line("app show", name)
             print_error(f"pipeline {one.pipeline} has set {failed} aside meanwhile; `{show}` has the error", "warning")
         if one.late:
-            reset = command_line("app reset", name, pipeline=one.pipeline)
             print_error(
                 f"pipeline {one.pipeline} has found {format_count(one.late, 'record')} late meanwhile, so its windows "
-                f"lack them. To compute all its results again, use `{reset}`",
+                "lack them. To compute all results again, run the app with --afresh",
                 "warning",
             )
     for some in result.unusable:
@@ -487,8 +486,9 @@ def skip(servers: str, timeout: float, name: str, yes: bool) -> None:
 def reset(servers: str, timeout: float, name: str, pipeline: str | None, yes: bool) -> None:
     """Reset a stopped app, so that it starts over.
 
-    Its state and its positions are discarded. Its output topics stay as they are, so they get the results a second time
-    unless you empty them, as `zbroker app run --afresh` does. On a terminal, the command asks first.
+    Its state and its positions are discarded. The next start replaces the rows of .to_table(), if their input is still
+    there. Topics of .to() get the results a second time; `zbroker app run --afresh` empties them first.
+    On a terminal, the command asks first.
 
     If the app runs as a service, use `zbroker service stop` before the reset, and `zbroker service start` after it.
     """
@@ -499,7 +499,7 @@ def reset(servers: str, timeout: float, name: str, pipeline: str | None, yes: bo
                 print_error(risk, kind="warning")
         confirm(lambda: f"discard the state of {what} for good?", yes=yes)
         admin.reset_app(name, pipeline)
-    print_info(f"reset {what}; its earlier results are still in their topics")
+    print_info(f"reset {what}; results of .to() stay in their topics, unless the next run has --afresh")
 
 
 @app.command(epilog=epilog("zbroker app delete spending"))

@@ -90,6 +90,8 @@ def group_description(
         deleted = 0
         if high_watermark is not None and (offset is not None or place in added):
             lag, deleted = lag_and_deleted(place.topic, offset or 0, start or 0, high_watermark)
+        if part is not None and part.is_emptied:
+            deleted = 0
         offsets.append(
             GroupOffset(
                 *place, offset, high_watermark, lag, member=owners.get(place),

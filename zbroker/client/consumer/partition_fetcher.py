@@ -75,6 +75,7 @@ from zbroker.protocol import messages
 from zbroker.protocol.chunks import complete_end
 from zbroker.protocol.frames import subject
 from zbroker.protocol.markers import is_blank
+from zbroker.protocol.unreadable import is_void
 from zbroker.units import Address
 
 FETCH_MAX_WAIT = 0.5
@@ -783,10 +784,13 @@ class PartitionFetcher:
             error.details.update(topic=self.tp.topic, partition=self.tp.partition, offset=position)
             self._stop_with_error(error)
             return
-        log.warning(
-            "%s/%d: offset %d is no longer in the log (%s to %s); going on at the %s",
-            *self.tp, position, start, end, policy,
-        )  # fmt: skip
+        if is_void(error):
+            policy = "earliest"  # the first records withdraw the rows that this consumer has read
+        else:
+            log.warning(
+                "%s/%d: offset %d is no longer in the log (%s to %s); going on at the %s",
+                *self.tp, position, start, end, policy,
+            )  # fmt: skip
         self.start, self.latest_at = policy, now
         self.first_poll_end = None
         self.state = "starting"

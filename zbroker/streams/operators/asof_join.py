@@ -38,12 +38,12 @@ _decode_origin = msgspec.msgpack.Decoder(Origin).decode
 _PACKED_NONE = new_packer()(None)
 _VERSION_IS_LATE = (
     "is not after that of records which the as-of join has paired already; it holds from now on, and a replay after "
-    "`zbroker app reset` corrects the earlier results; send such records sooner, or raise the join's grace="
+    "a run with --afresh corrects the earlier results; send such records sooner, or raise the join's grace="
 )
 _TIMES_ARE_OLD = (
     "this pipeline began before 0.5.0, so its as-of join treats a window's result as 1 ms earlier than the same join "
-    "does without a window after it; if the other stream changes exactly at the ends of windows, reset the pipeline "
-    "with `zbroker app reset`"
+    "does without a window after it; if the other stream changes exactly at the ends of windows, run the app "
+    "with --afresh"
 )
 
 

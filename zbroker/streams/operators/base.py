@@ -81,7 +81,7 @@ class Context(Protocol):
     """The bytes that each step may keep for records that arrive out of order."""
 
     table_version: str
-    """Changes whenever the pipeline's table needs all rows again (`edits.table_version`)."""
+    """Changes whenever the pipeline's table or a later aggregate needs all rows again (`edits.table_version`)."""
 
     halt: Halt
 
@@ -127,7 +127,7 @@ class Operator:
         follows_window: whether a window comes before, in this stage or an earlier one.
         is_shown: whether its results reach a topic one by one, so that a withdrawal alone would have no effect.
         replaces_updates: whether a later step or the table takes each update in place of the previous update.
-        table: `Context.table_version` if its results are the table's rows; else empty.
+        table: `Context.table_version` if its results are the table's rows, or totals for a later aggregate; else empty.
         name: its name in the ids of its rows (`row_ids`).
         place: 8 bytes that differ for all operators and tasks of a pipeline, for the names of results.
         lateness: ms for which the operator keeps its state longer, for corrections.
@@ -210,7 +210,7 @@ class Operator:
             return encoded
         self.context.warn(
             "a key has a float such as 1.0 among its parts, and in this pipeline's state that is another key than 1; "
-            "if both occur, reset the pipeline with `zbroker app reset`"
+            "if both occur, run the app with --afresh"
         )
         return former
 

@@ -4,7 +4,7 @@
 key in the store   value
 ================== ==========================================================================================
 `k` key            the accumulators, without the key's `present_rows`
-`r`                the table that gets the results, and the first `k` key that it still lacks, or b""
+`r`                `Operator.table`, and the first `k` key whose result is still to be sent again, or b""
 `E` key            True: the key has once lost all its rows, and has kept its accumulators for a `fold`
 `M` …              the log of the `members`
 ================== ==========================================================================================
@@ -55,6 +55,8 @@ class RunningAggregation(Aggregation):
         """The origins of the same records, if they may be results of windows."""
         self._shrunk: set[bytes] = set()
         """The keys of which this transaction has withdrawn a row."""
+        self._repeated: set[bytes] = set()
+        """The changed keys whose results get `Origin.repeats`."""
         self._results = Events(isolated=True)
 
     def open(self, context: Context, prefix: bytes, emit: Callable[[Events], None]) -> None:
@@ -67,7 +69,7 @@ class RunningAggregation(Aggregation):
         self._unwritten = self._first_unwritten()
 
     def _first_unwritten(self) -> bytes:
-        """Returns the first key of the store whose row the table may lack, as after `.to()`; b"" if there is none."""
+        """Returns the first key of the store whose row must be sent again, as after an edit; b"" if there is none."""
         if not self.table:
             self.store.put(self.prefix + b"r", None)
             return b""
@@ -105,17 +107,41 @@ class RunningAggregation(Aggregation):
     def _take_updates(self, events: Events) -> None:
         keys = self._load(events)
         columns = self._rows.add(events, self._aggregates.columns(events))
-        targets = self._add(keys, columns, events.origins)
+        origins = events.origins
+        if any(map(attrgetter("repeats"), origins)):
+            # `fold` and `last` must not get an update twice.
+            new = [at for at, one in enumerate(origins) if not (one.repeats and self._had_row(keys[at], one))]
+            keys = [keys[at] for at in new]
+            origins = [origins[at] for at in new]
+            columns = [column._replace(items=[column.items[at] for at in new]) for column in columns]
+        targets = self._add(keys, columns, origins)
         if self.follows_window:
-            self.members.add_to_bases(targets, columns, events.origins)
+            self.members.add_to_bases(targets, columns, origins)
+        self._note_updates(events)
+
+    def _had_row(self, stored: bytes, origin: Origin) -> bool:
+        """Returns whether the group under a loaded key of the store has had the row of an update."""
+        return origin.corrects and self.store.values[stored] is not None
+
+    def _note_updates(self, events: Events) -> None:
+        if any(map(attrgetter("repeats"), events.origins)):
+            repeated = events.where(attrgetter("repeats"))
+            self._repeat(dict(zip(repeated.keys, repeated.times, strict=True)))
+            events = events.where(lambda origin: not origin.repeats)
         self._note_changes(events)
+
+    def _repeat(self, times: dict[bytes, int]) -> None:
+        """Has keys give their results at some times, unless they do so anyway."""
+        added = {key: time for key, time in times.items() if key not in self._changed}
+        self._repeated.update(added)
+        self._changed.update(added)
 
     def withdraw_rows(self, events: Events) -> None:
         keys = self._load(events)
         events = events.take([index for index, stored in enumerate(keys) if self.store.values[stored]])
         self._rows.withdraw(events)
         self._shrunk.update(events.keys)
-        self._note_changes(events)
+        self._note_updates(events)
 
     def _take_members(self, events: Events) -> None:
         if not events.values:
@@ -137,6 +163,8 @@ class RunningAggregation(Aggregation):
 
     def _note_changes(self, events: Events) -> None:
         self._changed.update(zip(events.keys, events.times, strict=True))
+        if self._repeated:
+            self._repeated.difference_update(events.keys)
         if self.follows_window:
             self._origins.update(zip(events.keys, events.origins, strict=True))
 
@@ -171,7 +199,10 @@ class RunningAggregation(Aggregation):
         ends_window, stamp = (last.ends_window, last.stamp) if last else (False, None)
         row = self._row_name + key_name(key) if self.replaces_updates else b""
         corrects = self.replaces_updates and self.store.was_stored(self.prefix + b"k" + key)
-        return Origin("aggregate", -1, -1, time, key, ends_window=ends_window, stamp=stamp, row=row, corrects=corrects)
+        return Origin(
+            "aggregate", -1, -1, time, key, ends_window=ends_window, stamp=stamp, row=row, corrects=corrects,
+            repeats=key in self._repeated,
+        )  # fmt: skip
 
     def edit_groups(self, entries: list[Entry], edit: Callable[[Accumulators, list[Entry]], None]) -> None:
         """Calls a function with each key's accumulators and its entries of the members' log. No result gets due."""
@@ -204,6 +235,7 @@ class RunningAggregation(Aggregation):
         self._changed.clear()
         self._origins.clear()
         self._shrunk.clear()
+        self._repeated.clear()
         self._emit_results()
         if not self._waiting.is_behind(until):  # records that still wait may renew their keys
             done += self._lifetimes.clean_up(self.watermark, limit - done, self._on_expiry)
@@ -215,14 +247,14 @@ class RunningAggregation(Aggregation):
         self.emit(results)
 
     def _fill_table(self, limit: int) -> int:
-        """Has up to `limit` keys give their results again, for a table that lacks them. Returns their number."""
+        """Has up to `limit` keys give their results again, for a table or a later aggregate. Returns their number."""
         found = []
         if self._unwritten and limit > 0:
             found = self.store.committed_keys(self._unwritten, self.prefix + b"l", limit + 1)
             self._unwritten = found.pop() if len(found) > limit else b""
             now = self.context.wall_time()
             keys = [stored[len(self.prefix) + 1 :] for stored in found]
-            self._changed = dict.fromkeys(keys, now) | self._changed
+            self._repeat(dict.fromkeys(keys, now))
             self.store.load(self.prefix + b"E" + key for key in keys)
             self._shrunk.update(key for key in keys if self.store.values[self.prefix + b"E" + key])
         if self.table and (found or self._changed):

@@ -61,8 +61,8 @@ async def plan_backfill(pipeline: Pipeline, registered: Ends, workers: Sequence[
     reset = command_line("app reset", pipeline.app, pipeline=pipeline.name)
     raise InvalidApp(
         f"pipeline {pipeline.name} cannot be backfilled, because an earlier run has {done}. To compute all "
-        f"results again, run `{command_line('app reset', pipeline.app)}` first, or `{reset}` for this pipeline alone; "
-        "the output topics keep their old results. To continue where the app has stopped, leave out --backfill"
+        f"results again, add --afresh. For this pipeline alone, run `{reset}` first; a topic of .to() then keeps its "
+        "old results too. To continue where the app has stopped, leave out --backfill"
     )
 
 

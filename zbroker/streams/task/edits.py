@@ -29,10 +29,14 @@ from zbroker.streams.task.grace import added_grace
 from zbroker.streams.task.partition import CATCH_UP_WAIT_MS, RemotePartition, describe, partitions_of
 from zbroker.streams.task.progress import Offsets, Position, unmarked
 from zbroker.streams.task.scheduler import Scheduler
+from zbroker.streams.task.update_rules import has_lasting_effect, repeats_rows
 from zbroker.streams.task.watermarks import Marker
 from zbroker.streams.topology import SINK, Pipeline, Stage, StageInput, commit_log_topic, has_updates, is_app_topic
 from zbroker.topics import app_errors
 
+WAY_TO_KEEP = (
+    "to keep the results, leave the pipeline as it was, and add a second pipeline with its own topic for what is new"
+)
 _COMPILER = f"{sys.implementation.name} {sys.hexversion:x} -O{sys.flags.optimize}"
 _decode_row = msgspec.msgpack.Decoder(Origin | Marker).decode
 
@@ -46,6 +50,7 @@ class Outline(msgspec.Struct, frozen=True):
         code: a checksum of the bytecode of the program's functions. `compiler`: the Python that has made it.
         corrections: for each input of each step with state, for how many ms the step takes corrections from it.
         table: the kind of table that the pipeline writes, if any.
+        lasting: as `code`, for the steps whose edits reach only new records. None before version 0.17.0.
     """
 
     wiring: tuple[str, ...]
@@ -54,6 +59,7 @@ class Outline(msgspec.Struct, frozen=True):
     compiler: str = ""
     corrections: tuple[int, ...] = ()
     table: str = ""
+    lasting: int | None = None
 
     def differs_from(self, other: Outline) -> bool:
         """Returns whether the stage has changed. Another Python makes other bytecode of the same source."""
@@ -68,11 +74,30 @@ def outlines(pipeline: Pipeline) -> dict[str, Outline]:
 
 
 def table_version(pipeline: Pipeline, topics: Mapping[str, messages.Topic]) -> str:
-    """Returns a text that changes with a table's topic and with the program, since either may outdate its rows."""
-    if not pipeline.table or pipeline.output not in topics:
+    """Returns a text that changes with a table's topic and with the program, since either may outdate rows.
+
+    The text is empty if neither a table nor a later aggregate keeps the pipeline's rows.
+    """
+    if pipeline.table and pipeline.output in topics:
+        topic_id = topics[pipeline.output].topic_id
+    elif any(repeats_rows(stage, planned) for stage in pipeline.stages for planned in stage.steps):
+        topic_id = ""
+    else:
         return ""
     program = _checksum([(outline.steps, outline.code) for outline in outlines(pipeline).values()])
-    return f"{topics[str(pipeline.output)].topic_id} {program:08x}"
+    return f"{topic_id} {program:08x}"
+
+
+def edit_warning(pipeline: Pipeline, former: Mapping[str, Outline]) -> str:
+    """Returns the warning for an edit that does not reach what the pipeline has already aggregated, or empty text."""
+    for name, present in outlines(pipeline).items():
+        before = former.get(name, present)
+        if before.compiler == present.compiler and before.lasting not in (None, present.lasting):
+            return (
+                f"pipeline {pipeline.name} was edited, and its results keep what the earlier code has made of earlier "
+                "records; to apply the edit to all records, run the app with --afresh"
+            )
+    return ""
 
 
 def _outline(stage: Stage) -> Outline:
@@ -88,9 +113,12 @@ def _outline(stage: Stage) -> Outline:
     else:
         steps.append([source.value_type for source in pipeline.sources])
     code = [_code_of(function) for planned in stage.steps for function in planned.step.functions]
+    lasting = [planned.step for index, planned in enumerate(stage.steps) if has_lasting_effect(stage, index)]
+    lasting_code = [_code_of(function) for step in lasting for function in step.functions]
     return Outline(
-        tuple(wiring), _checksum(steps), _checksum(code), _COMPILER, tuple(_corrections(stage)), pipeline.table.decode()
-    )
+        tuple(wiring), _checksum(steps), _checksum(code), _COMPILER, tuple(_corrections(stage)),
+        pipeline.table.decode(), _checksum(list(filter(None, lasting_code))),
+    )  # fmt: skip
 
 
 def _corrections(stage: Stage) -> Iterator[int]:
@@ -270,4 +298,8 @@ def describe_change(stage: Stage, stored: str, owner: str) -> str:
 
 def _way_to_begin_again(pipeline: Pipeline) -> str:
     reset = command_line("app reset", pipeline.app, pipeline=pipeline.name)
-    return f"give the pipeline a new name=, or discard its state with `{reset}`"
+    new_output = " and write to an empty topic" if pipeline.output and not pipeline.table else ""
+    return (
+        f"compute the results again: run the app with --afresh, or for this pipeline alone run `{reset}`{new_output}. "
+        f"Both need the old input. If that has expired: {WAY_TO_KEEP}"
+    )

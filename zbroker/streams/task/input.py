@@ -22,7 +22,7 @@ from zbroker.protocol.chunks import Batch, Grouping, complete_end, single_batche
 from zbroker.protocol.messages import ProtobufSchema
 from zbroker.protocol.runs import Run, join_runs
 from zbroker.protocol.timestamps import LIKELY_SECONDS, TIMESTAMP_MAX
-from zbroker.protocol.unreadable import find_gap
+from zbroker.protocol.unreadable import find_gap, is_void
 from zbroker.schemas.encodings import check_encoding, contradicts
 from zbroker.schemas.foreign_values import ADVICE, JSON_NULL, NULL_ADVICE, format_of
 from zbroker.schemas.protobuf import decoder_of
@@ -123,7 +123,9 @@ class Input:
             except ZBrokerError as error:
                 await scheduler.until(lambda: self.position.offset == self.fetched)
                 gap = find_gap(error, self.fetched)
-                if skips_deleted and gap is not None and gap.reason == "deleted":
+                if gap is not None and is_void(error):
+                    self.fetched, self._fetched_epoch = gap.offsets.stop, -1
+                elif skips_deleted and gap is not None and gap.reason == "deleted":
                     scheduler.host.warn(f"{gap.describe(self.partition.name)}; going on at offset {gap.offsets.stop}")
                     self.fetched, self._fetched_epoch = gap.offsets.stop, -1
                 else:
@@ -138,7 +140,7 @@ class Input:
         if self._takes_deletions and self.end < 0 and 0 < self.fetched < reply.tombstones_removed_below:
             scheduler.host.warn(
                 f"results may still count keys that were deleted from {self.partition.name}, as the app was away for "
-                "longer than the topic's tombstone_grace; `zbroker app reset` reads the topic again"
+                "longer than the topic's tombstone_grace; a run with --afresh reads the topic again"
             )
         if wait_ms and reply.replicated_end > reply.high_watermark == self.fetched:
             self._on_held_back(scheduler)

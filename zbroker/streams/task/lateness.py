@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections import Counter
 from datetime import UTC, datetime, timedelta
 
-from zbroker._util.text import command_line
 from zbroker.protocol.timestamps import CLOCK_DIFFERENCE_MAX_MS, TIMESTAMP_MAX
 from zbroker.streams.events import END_OF_TIME, NO_TIME, Events, Origin
 from zbroker.streams.operators.key_clocks import UNSET_CLOCK_MAX
@@ -17,8 +16,7 @@ from zbroker.units import format_duration
 class LateRecords:
     """The late records of one task since its last warning."""
 
-    def __init__(self, app: str, pipeline: str) -> None:
-        self._reset = command_line("app reset", app, pipeline=pipeline)
+    def __init__(self) -> None:
         self._lateness = -1
         self._worst = ""
         self._wrong_clock = ""
@@ -61,9 +59,8 @@ class LateRecords:
         self._keys = LateKeys()
         if self._worst:
             sentences.append(
-                f"the worst one is {self._worst}. To process old data in any order, stop the app, run "
-                f"`{self._reset}`, and start it with --backfill. This writes all results of the pipeline again, so "
-                "first replace its output topics with empty topics, and read docs/guides/backfill.md"
+                f"the worst one is {self._worst}. To process old data in any order, stop the app, and start it "
+                "with --afresh --backfill, which replaces all its results; see docs/guides/backfill.md"
             )
         if self._wrong_clock:
             sentences.append(f"one is {self._wrong_clock}; check the clock of its producer")

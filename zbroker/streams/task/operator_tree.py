@@ -31,7 +31,7 @@ from zbroker.streams.task.progress import Clock, Progress, TaskSettings
 from zbroker.streams.task.row_headers import RowHeaders, step_name
 from zbroker.streams.task.row_history_rules import has_row_history
 from zbroker.streams.task.table_rows import TableWriter
-from zbroker.streams.task.update_rules import replaces_updates, writes_table
+from zbroker.streams.task.update_rules import repeats_rows, replaces_updates, writes_table
 from zbroker.streams.topology import SINK, Stage, Step
 
 
@@ -83,8 +83,9 @@ class OperatorTree:
             operator.is_shown = shows_results(stage, planned.target, planned.side)
             operator.place = _place(stage, task, planned.prefix)
             operator.name = step_name(stage, planned.prefix)
-            operator.table = context.table_version if writes_table(stage, planned) else ""
             operator.replaces_updates = replaces_updates(stage, planned, context)
+            gives_rows = writes_table(stage, planned) or (operator.replaces_updates and repeats_rows(stage, planned))
+            operator.table = context.table_version if gives_rows else ""
             gives_updates = operator.replaces_updates and planned.step.is_running
             emit = partial(self._replace if gives_updates else self.process, planned.target, planned.side)
             operator.open(context, planned.prefix, emit if is_table else rows.emitter(planned, emit))

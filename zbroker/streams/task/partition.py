@@ -94,6 +94,11 @@ class RemotePartition:
         message = messages.Produce(**self._place, timeout=PRODUCE_TIMEOUT_MS)
         return await self._scheduler.request(message, batch)  # type: ignore[no-any-return]
 
+    async def append_at(self, offset: int, batch: Buffer) -> None:
+        """Appends a batch as `append` does. Raises `Conflict` unless the log ends at an offset."""
+        message = messages.ProduceIf(**self._place, timeout=PRODUCE_TIMEOUT_MS, expected_end_offset=offset)
+        await self._scheduler.request(message, batch)
+
     async def check_write_right(self) -> None:
         """Raises `Forbidden` if the user may not append. A node checks that before it finds that there is no batch."""
         with contextlib.suppress(InvalidBatch, InvalidRequest):

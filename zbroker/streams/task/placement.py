@@ -18,7 +18,6 @@ import contextlib
 from collections.abc import Mapping
 from functools import partial
 
-from zbroker._util.text import command_line
 from zbroker.client.producer.partitioner import crc32
 from zbroker.errors import AppFailed, DataDamaged, InvalidRecord, OffsetOutOfRange
 from zbroker.protocol import messages
@@ -125,12 +124,11 @@ class Placement:
             raise self._failure(step, f"{found} {partition.number % self._tasks}")
 
     def _failure(self, step: int, found: str) -> AppFailed:
-        pipeline = self._stage.pipeline
         changes = dict.fromkeys(way_to_route(planned) for planned in self._inputs[step] if planned.source)
         return failure(
             f"{found}, so its results would be wrong. That happens when a topic has got more partitions, or when "
             f"producers place keys in different ways, as Kafka's clients and zbroker's do; {', '.join(changes)}, and "
-            f"run `{command_line('app reset', pipeline.app, pipeline=pipeline.name)}`"
+            "run the app with --afresh"
         )
 
 

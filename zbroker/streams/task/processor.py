@@ -175,7 +175,7 @@ class Processor:
         self._has_set_aside = False
         self._attempts = 0
         self._ends_here = False
-        self.late = LateRecords(stage.pipeline.app, stage.pipeline.name)
+        self.late = LateRecords()
         self._late_notes: list[Callable[[], None]] = []
         """The calls that tell `late` of this attempt's records. An attempt that is undone must not count."""
         self.has_dropped_late = False

@@ -348,11 +348,10 @@ class Task:
         for index, planned in enumerate(self.stage.inputs):
             topic = topics[planned.topic]
             if self.stage.is_keyed and not planned.is_broadcast and len(topic.partitions) % tasks:
-                reset = command_line("app reset", self.stage.pipeline.app)
                 raise failure(
                     f"topic {topic.name} has {len(topic.partitions)} partitions now, so keys no longer reach the tasks "
                     f"that have their state, and their old records are in other partitions than their new ones; "
-                    f"{way_to_route(planned)} and run `{reset}`, and in future give such a topic a multiple of the "
+                    f"{way_to_route(planned)} and run with --afresh, and in future give such a topic a multiple of the "
                     f"number of tasks ({tasks})"
                 )
             numbers = range(len(topic.partitions))
@@ -393,8 +392,8 @@ class Task:
             sentence = f"topic {topic.name} was deleted and created again, perhaps with records that were not processed"
             if not self._settings.skips_deleted:
                 advice = (
-                    "to count only the new topic, start the app with --afresh, which also empties its outputs, or run "
-                    f"`{command_line('app reset', self.stage.pipeline.app)}`. A skip keeps the old topic's totals"
+                    "to count only the new topic, start the app with --afresh, which also empties its outputs. "
+                    "A skip keeps the old topic's totals"
                 )
                 raise failure(f"{sentence}; {advice}", Skip("input", name, earliest))
             self._host.warn(f"{sentence}; reading the new topic from its start")

@@ -170,9 +170,9 @@ class TaskManager:
 
     async def _run_to_end(self, pipeline: Pipeline) -> None:
         ends = await end_offsets(self._scheduler, {source.topic for source in pipeline.sources})
-        if pipeline.table:  # a new table makes a new goal, since it needs all rows even without new input
-            table = await describe(self._scheduler, [str(pipeline.output)], right="write")
-            ends = {table_version(pipeline, table): {}, **ends}
+        table = await describe(self._scheduler, [str(pipeline.output)], right="write") if pipeline.table else {}
+        if version := table_version(pipeline, table):  # a new goal, since all rows are sent again without new input
+            ends = {version: {}, **ends}
         self._ends[pipeline.name] = ends
         for task in self.tasks.values():
             task.scheduler.wake()

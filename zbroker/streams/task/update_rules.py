@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from zbroker._util.text import command_line
-from zbroker.streams.lineage import next_with_state
+from zbroker.streams.lineage import later_steps, next_with_state, origins_of
 from zbroker.streams.operators.base import Context
-from zbroker.streams.topology import PlannedStep, Stage
+from zbroker.streams.topology import PlannedStep, Stage, Step
 
 ROWS_FORMAT = 6
 """An aggregate whose state began in an earlier format has taken updates as records, and cannot take them back."""
@@ -15,6 +15,23 @@ def writes_table(stage: Stage, planned: PlannedStep) -> bool:
     """Returns whether a step's results are the rows of the pipeline's table."""
     is_aggregate = planned.step.is_running or planned.step.is_window
     return bool(stage.pipeline.table) and is_aggregate and next_with_state(stage, planned.target) is None
+
+
+def repeats_rows(stage: Stage, planned: PlannedStep) -> bool:
+    """Returns whether a step has running totals that it sends to a later aggregate again after an edit."""
+    taker = next_with_state(stage, planned.target)
+    return planned.step.is_running and taker is not None and taker.is_running and taker.takes_rows
+
+
+def has_lasting_effect(stage: Stage, index: int) -> bool:
+    """Returns whether an aggregate or a table keeps what a step has made of earlier records, even after an edit."""
+    keepers = [planned.step for _, planned in later_steps(stage, index) if planned.step.keeps_records]
+    if not stage.pipeline.table and not any(step.is_running or step.is_window for step in keepers):
+        return False
+    origins = origins_of(stage.steps[index].step.inputs[0])
+    gets_rows_again = all(isinstance(origin, Step) and origin.is_running for origin in origins)
+    are_replaced = all(step.is_running and step.takes_rows and not step.takes_each_update for step in keepers)
+    return not (gets_rows_again and are_replaced)
 
 
 def replaces_updates(stage: Stage, planned: PlannedStep, context: Context) -> bool:

@@ -1,4 +1,8 @@
-"""Tells an app's records in a topic from those of other writers, by the producer ids of `streams.writers`."""
+"""Tells an app's records in a topic from those of other writers, by their producer ids.
+
+Each task has its id in its commit log. Before a reset deletes that log, the id is added to the `FormerWriters` in the
+app's registry. They have the empty key, which no version takes for a pipeline.
+"""
 
 from __future__ import annotations
 
@@ -11,24 +15,47 @@ from zbroker._util.text import command_line
 from zbroker.client.batch_records import records_of
 from zbroker.errors import Forbidden, InvalidApp
 from zbroker.formats.row_versions import has_rows, has_updates, kind_in
-from zbroker.protocol.batch import DECODE_ERRORS, NO_PRODUCER, PayloadRecord
+from zbroker.protocol.batch import DECODE_ERRORS, NO_PRODUCER, PayloadRecord, set_producer
 from zbroker.protocol.chunks import Batch
-from zbroker.streams.task.commit_log import read_progress
+from zbroker.streams.task.commit_log import encode_records, read_progress
 from zbroker.streams.task.partition import RemotePartition, partitions_of
 from zbroker.streams.task.scheduler import Scheduler
 from zbroker.streams.topology import Pipeline
 
 WRITERS_KEY = b""
+WRITERS_MAX = 2000
+"""How many of the latest ids are remembered."""
 CHECKED_RECORDS = 1000
 """How many of a partition's last records show whose topic it is."""
 
 
+class FormerWriters(msgspec.Struct):
+    """The producer ids of an app's earlier tasks, the oldest first. The `irreplaceable` among them had lost input."""
+
+    ids: list[int] = []
+    irreplaceable: set[int] = set()
+
+
 async def read_writers(registry: str, logs: list[str], scheduler: Scheduler) -> list[int]:
     """Returns the producer ids that a registry remembers, and then those of some commit logs."""
-    writers = []
+    former = await former_writers(registry, scheduler)
+    return list(dict.fromkeys(former.ids + await task_writers(logs, scheduler)))
+
+
+async def remember_writers(
+    registry: str, writers: list[int], scheduler: Scheduler, *, are_irreplaceable: bool = False
+) -> None:
+    """Adds producer ids to those that a registry remembers."""
+    before = await former_writers(registry, scheduler)
+    ids = list(dict.fromkeys(before.ids + writers))[-WRITERS_MAX:]
+    irreplaceable = before.irreplaceable.union(writers if are_irreplaceable else ())
+    after = FormerWriters(ids, irreplaceable.intersection(ids))
+    if after == before:
+        return
+    batch = encode_records({WRITERS_KEY: msgspec.json.encode(after)})
+    set_producer(batch, NO_PRODUCER, -1, -1)
     for partition in await partitions_of(scheduler, [registry]):
-        writers += await _remembered(partition)
-    return list(dict.fromkeys(writers + await task_writers(logs, scheduler)))
+        await partition.append(batch)
 
 
 async def task_writers(logs: list[str], scheduler: Scheduler) -> list[int]:
@@ -76,19 +103,22 @@ async def _foreign_offsets(partition: RemotePartition, writers: Collection[int],
     return foreign
 
 
-async def _remembered(registry: RemotePartition) -> list[int]:
+async def former_writers(registry: str, scheduler: Scheduler) -> FormerWriters:
+    """Returns the producer ids that a registry remembers. Versions up to 0.16.0 stored a plain list."""
     latest = b"[]"
 
     def on_records(records: list[PayloadRecord]) -> None:
         nonlocal latest
         latest = next((one.value for one in reversed(records) if one.key == WRITERS_KEY and one.value), latest)
 
-    ends = await registry.offsets()
-    await registry.scan(ends.log_start_offset, ends.offset, on_records)
+    for partition in await partitions_of(scheduler, [registry]):
+        ends = await partition.offsets()
+        await partition.scan(ends.log_start_offset, ends.offset, on_records)
     try:
-        return msgspec.json.decode(latest, type=list[int])
+        stored: FormerWriters | list[int] = msgspec.json.decode(latest, type=FormerWriters | list[int])
     except DECODE_ERRORS:
-        return []  # the records of unknown writers are never deleted
+        return FormerWriters()  # the records of unknown writers are never deleted
+    return FormerWriters(stored) if isinstance(stored, list) else stored
 
 
 async def _identity(log: RemotePartition) -> list[int]:

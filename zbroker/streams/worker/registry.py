@@ -15,28 +15,54 @@ The registration tells a first start from a deleted topic. Making such a topic a
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from typing import Any
 
 import msgspec
 
-from zbroker._util.text import command_line
+from zbroker._util.text import command_line, format_count
 from zbroker.client.cluster_wait import is_cluster_away
 from zbroker.client.records import APP_NOTES, GroupDescription
-from zbroker.errors import Forbidden, InvalidApp, InvalidRecord, TopicExists, UnknownGroup, UnknownTopic, ZBrokerError
+from zbroker.errors import (
+    AppFailed,
+    Forbidden,
+    InvalidApp,
+    InvalidRecord,
+    TopicExists,
+    UnknownGroup,
+    UnknownTopic,
+    ZBrokerError,
+)
+from zbroker.formats.row_versions import RESULTS, WINDOWS
 from zbroker.protocol import messages
 from zbroker.protocol.batch import DECODE_ERRORS, NO_PRODUCER, PayloadRecord, set_producer
 from zbroker.streams.tables import check_table, retention_warning, table_topics, topic_command
 from zbroker.streams.task.backfill import Ends, plan_backfill, present_ends
 from zbroker.streams.task.commit_log import encode_records
-from zbroker.streams.task.edits import Outline, check_borders, check_state, is_unused, outlines
+from zbroker.streams.task.edits import (
+    WAY_TO_KEEP,
+    Outline,
+    check_borders,
+    check_state,
+    edit_warning,
+    is_unused,
+    outlines,
+)
 from zbroker.streams.task.partition import RemotePartition, describe
 from zbroker.streams.task.progress import FORMAT, StateFormat, marked
 from zbroker.streams.task.scheduler import TOPIC_GONE, Scheduler
 from zbroker.streams.topology import Pipeline, commit_log_topic, internal_topic
+from zbroker.streams.worker.former_rows import withdraw_rows
 from zbroker.streams.worker.host import ClusterHost
-from zbroker.streams.worker.own_records import check_new_table, read_writers
+from zbroker.streams.worker.lost_input import incomplete_inputs, lost_inputs
+from zbroker.streams.worker.own_records import (
+    check_new_table,
+    former_writers,
+    read_writers,
+    remember_writers,
+    task_writers,
+)
 from zbroker.topics import MIB, app_errors
 from zbroker.version import __version__
 
@@ -89,6 +115,22 @@ def started(entry: PipelineEntry, pipeline: Pipeline) -> PipelineEntry:
         is_temporary=pipeline.is_temporary,
         is_emptying=False,
     )
+
+
+def commit_logs(app: str, entries: Iterable[PipelineEntry]) -> list[str]:
+    """Returns the names of the commit logs of some pipelines."""
+    return [commit_log_topic(app, stage) for entry in entries for stage in entry.stages]
+
+
+async def retire_writers(app: str, entry: PipelineEntry, scheduler: Scheduler) -> None:
+    """Remembers the producer ids of a pipeline whose state is about to be discarded."""
+    logs = commit_logs(app, [entry])
+    writers = await task_writers(logs, scheduler)
+    try:
+        lacks_input = bool(await lost_inputs(logs, entry.starts, scheduler))
+    except (AppFailed, Forbidden, InvalidApp):
+        lacks_input = True  # nothing shows that the results can be computed again
+    await remember_writers(internal_topic(app, REGISTRY), writers, scheduler, are_irreplaceable=lacks_input)
 
 
 def internal_topics(pipeline: Pipeline, partitions: Mapping[str, int], tasks: int | None) -> dict[str, dict[str, Any]]:
@@ -173,6 +215,8 @@ def register(
         with contextlib.suppress(TopicExists):
             host.client.create_topic(registry, 1, None, **COMPACTED)
     backfills = plan_backfills(host, pipelines, known) if backfill else {}
+    existing = _topics(host)
+    successors = _successors(pipelines, known, existing)
     _create_tables(host, pipelines)
     for name, entry in known.items():
         if entry.is_discarded:
@@ -184,6 +228,9 @@ def register(
         stored = known.get(pipeline.name)
         if stored is None or stored.is_discarded:
             entry = started(_create(host, pipeline, start, tasks, stored), pipeline)
+            if pipeline.table and pipeline.output in existing:
+                replaced = {name: known[name] for name, successor in successors.items() if successor is pipeline}
+                _take_over_table(host, pipeline, entry, replaced)
         else:
             entry = started(stored, pipeline)
         entry.backfill = backfills.get(pipeline.name, entry.backfill)
@@ -193,6 +240,71 @@ def register(
             write_record(host, registry, 0, pipeline.name.encode(), msgspec.json.encode(entry))
         entries[pipeline.name] = entry
     return entries
+
+
+def _successors(
+    pipelines: list[Pipeline], known: Mapping[str, PipelineEntry], topics: Mapping[str, messages.Topic]
+) -> dict[str, Pipeline]:
+    """Returns the new pipelines that write the tables of removed pipelines, by the names of the removed pipelines."""
+    stored = {name: entry for name, entry in known.items() if not entry.is_discarded}
+    new = [pipeline for pipeline in pipelines if pipeline.table and pipeline.name not in stored]
+    by_table = {topics[pipeline.output].topic_id: pipeline for pipeline in new if pipeline.output in topics}
+    removed = stored.keys() - {pipeline.name for pipeline in pipelines}
+    return {name: by_table[stored[name].table_id] for name in removed if stored[name].table_id in by_table}
+
+
+def _check_successor(host: ClusterHost, successor: Pipeline, name: str, entry: PipelineEntry) -> None:
+    """Raises `InvalidApp` if a new pipeline cannot compute the table of the pipeline that it replaces."""
+    lost = host.call(partial(lost_inputs, commit_logs(successor.app, [entry]), entry.starts))
+    if lost := lost or host.call(partial(incomplete_inputs, successor)):
+        raise InvalidApp(
+            f"the oldest records of {min(lost)} are gone, so pipeline {successor.name} cannot replace the rows that "
+            f"pipeline {name} has written to the table {successor.output}; {WAY_TO_KEEP}"
+        )
+
+
+def _reads_all_input(host: ClusterHost, pipeline: Pipeline, entry: PipelineEntry) -> bool:
+    """Returns whether a new pipeline gets all records that its inputs have ever had."""
+    if any(any(offsets.values()) for offsets in entry.starts.values()):
+        return False
+    topics = _topics(host)
+    streams = [topics[source.topic] for source in pipeline.sources if not source.is_table]
+    if pipeline.table in (WINDOWS, RESULTS) and any(topic.settings["cleanup"] != "delete" for topic in streams):
+        return False  # compaction keeps each key, but not the records of its old windows
+    return not host.call(partial(incomplete_inputs, pipeline))
+
+
+def _take_over_table(
+    host: ClusterHost, pipeline: Pipeline, entry: PipelineEntry, replaced: Mapping[str, PipelineEntry]
+) -> None:
+    """Withdraws the app's earlier rows from a new pipeline's table, if the pipeline reads all input again.
+
+    The state of the `replaced` pipelines is discarded with their rows, which that state would not write again.
+    """
+    app = pipeline.app
+    registry = internal_topic(app, REGISTRY)
+    reads_all = _reads_all_input(host, pipeline, entry)
+    for name, earlier in replaced.items() if reads_all else ():
+        with contextlib.suppress(*TOPIC_GONE):  # another worker was faster
+            host.call(partial(retire_writers, app, earlier))
+        _discard(host, app, name, msgspec.structs.replace(earlier, is_discarded=True))
+        write_record(host, registry, 0, name.encode(), None)
+    former = host.call(partial(former_writers, registry))
+    writers = set(former.ids) - former.irreplaceable if reads_all else set()
+    try:
+        remaining = host.call(partial(withdraw_rows, pipeline, writers))
+    except Forbidden:  # an app needs no right to read its output
+        if former.ids:
+            host.warn(
+                f"app {app} may not read the table {pipeline.output}, so any rows of an earlier pipeline stay there; "
+                "to see only new rows, name a new topic"
+            )
+        return
+    if remaining:
+        host.warn(
+            f"the table {pipeline.output} keeps {format_count(remaining, 'earlier row')}, since nothing shows that "
+            f"pipeline {pipeline.name} reads the same input again; to see only new rows, name a new topic"
+        )
 
 
 def _create_tables(host: ClusterHost, pipelines: list[Pipeline]) -> None:
@@ -291,7 +403,7 @@ def _check_new_tables(
     """Checks the uncompacted topics in which tables begin. Once a table has begun, no stray record stops its app."""
     app = pipelines[0].app
     begun = {entry.table_id for entry in known.values()}
-    logs = [commit_log_topic(app, stage) for entry in known.values() for stage in entry.stages]
+    logs = commit_logs(app, known.values())
     for pipeline in pipelines:
         topic = topics.get(str(pipeline.output)) if pipeline.table else None
         if topic and topic.settings["cleanup"] == "delete" and topic.topic_id not in begun:
@@ -325,6 +437,7 @@ def _check_entries(
     workers = _workers(host, app)
     may_discard = is_trial or not workers
     by_name = {pipeline.name: pipeline for pipeline in pipelines}
+    successors = _successors(pipelines, known, _topics(host))
     checked = dict(known)
     for name, entry in sorted(known.items()):
         if entry.is_discarded:
@@ -336,22 +449,32 @@ def _check_entries(
         elif name not in by_name:
             # A pipeline that did not begin at the earliest records has a position to lose.
             discards = may_discard and not entry.starts and not _lost_topic(host, entry) and is_untouched()
-            if not discards:
+            if name in successors and not may_discard:
+                raise _still_running(app, workers, name)
+            if name in successors and not discards:
+                _check_successor(host, successors[name], name, entry)
+            elif not discards:
                 host.warn(
                     f"app {app} has the state of a pipeline {name}, which this program lacks; it is kept until you "
                     f"run `{command_line('app reset', app, pipeline=name)}`"
                 )
         elif _fits(host, by_name[name], entry, workers, is_untouched):
             discards = may_discard and start == "earliest" and bool(entry.starts) and is_untouched()
+            if (warning := edit_warning(by_name[name], entry.outlines)) and not is_untouched():
+                host.warn(warning)
         elif may_discard:
             discards = True
         else:
-            raise InvalidApp(
-                f"app {app} is running ({', '.join(workers)}) with another pipeline {name}; stop it first, or wait "
-                "until the session of a killed worker has ended"
-            )
+            raise _still_running(app, workers, name)
         checked[name] = msgspec.structs.replace(entry, is_discarded=discards)
     return checked
+
+
+def _still_running(app: str, workers: list[str], pipeline: str) -> InvalidApp:
+    return InvalidApp(
+        f"app {app} is running ({', '.join(workers)}) with another pipeline {pipeline}; stop it first, or wait until "
+        "the session of a killed worker has ended"
+    )
 
 
 def _check_rights(host: ClusterHost, pipelines: list[Pipeline]) -> None:

@@ -1,0 +1,74 @@
+"""Withdraws the rows that a reset or replaced pipeline has left in a table, before a pipeline computes it again.
+
+Workers may start together. A withdrawal is appended only if its worker has read all records before it, so it never
+removes a row that a faster worker has already computed. No record is deleted.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from contextlib import suppress
+
+from zbroker.client.batch_records import records_of
+from zbroker.errors import Conflict
+from zbroker.formats.row_versions import key_row, kind_in, replaced_in, row_in
+from zbroker.protocol.batch import NO_PRODUCER, read_header, set_producer
+from zbroker.protocol.chunks import Batch
+from zbroker.streams.emptying import Row, withdrawals
+from zbroker.streams.task.partition import RemotePartition, partitions_of
+from zbroker.streams.task.scheduler import Scheduler
+from zbroker.streams.topology import Pipeline
+from zbroker.streams.worker.own_records import task_writers
+
+
+async def withdraw_rows(pipeline: Pipeline, writers: Collection[int], scheduler: Scheduler) -> int:
+    """Withdraws some producer ids' rows from a pipeline's table. Returns how many rows of other pipelines remain."""
+    remaining: list[int] = []
+    for partition in await partitions_of(scheduler, [str(pipeline.output)]):
+        remaining += await _TablePartition(partition, pipeline.table).withdraw(writers)
+    logs = [stage.commit_log for stage in pipeline.stages]
+    own = await task_writers(logs, scheduler) if remaining else []
+    return sum(writer not in own for writer in remaining)
+
+
+class _TablePartition:
+    """The present rows in one partition of a table."""
+
+    def __init__(self, partition: RemotePartition, kind: bytes) -> None:
+        self._partition = partition
+        self._kind = kind
+        self._offset = 0
+        self._rows: dict[bytes, tuple[int, Row]] = {}
+        """By its id, each row with the producer id of its newest version."""
+
+    async def withdraw(self, writers: Collection[int]) -> list[int]:
+        """Withdraws the rows of some producer ids. Returns the producer id of each other row."""
+        while True:
+            await self._read_to_end()
+            with suppress(Conflict):
+                await self._append([row for writer, row in self._rows.values() if writer in writers])
+                return [writer for writer, _ in self._rows.values() if writer not in writers]
+
+    async def _read_to_end(self) -> None:
+        ends = await self._partition.offsets()
+        end = min(ends.offset, ends.high_watermark)
+        self._offset = max(self._offset, ends.log_start_offset)
+        await self._partition.read(self._offset, end, self._take)
+        self._offset = end
+
+    def _take(self, batch: Batch) -> None:
+        for record in records_of(batch, self._partition.topic.name, self._partition.number, self._offset):
+            if name := row_in(record.headers):
+                row = Row(name, record.key, record.timestamp, kind_in(record.headers) or self._kind)
+                self._rows[name] = batch.header.producer_id, row
+            elif record.key is not None:  # another program has set or deleted the key
+                self._rows.pop(key_row(record.key), None)
+            for removed in replaced_in(record.headers):
+                self._rows.pop(removed, None)
+
+    async def _append(self, rows: list[Row]) -> None:
+        end = self._offset
+        for batch in withdrawals(self._partition.topic, rows):
+            set_producer(batch, NO_PRODUCER, -1, -1)
+            await self._partition.append_at(end, batch)
+            end += read_header(batch).span

@@ -1,0 +1,47 @@
+"""Finds the inputs whose deleted records keep a pipeline's results from being computed again."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from zbroker.protocol.unreadable import VOID
+from zbroker.streams.task.commit_log import read_progress
+from zbroker.streams.task.partition import describe, partitions_of
+from zbroker.streams.task.progress import Offsets, Place
+from zbroker.streams.task.scheduler import Scheduler
+from zbroker.streams.topology import Pipeline, is_app_topic
+
+
+async def first_processed(logs: list[str], starts: Offsets, scheduler: Scheduler) -> list[Place]:
+    """Returns the first record that the tasks with some commit logs have processed of each input partition."""
+    places = []
+    for log in await partitions_of(scheduler, logs):
+        for one in (await read_progress(log)).positions.values():
+            first = max(one.first, starts.get(one.topic_id, {}).get(one.partition, 0))
+            if first < one.offset and not is_app_topic(one.topic):
+                places.append(Place(one.topic, one.topic_id, one.partition, first))
+    return places
+
+
+async def expired_topics(places: Iterable[Place], scheduler: Scheduler) -> set[str]:
+    """Returns the topics that have lost any of some records. A recreated input counts as a corrected input."""
+    needed = list(places)
+    inputs = await partitions_of(scheduler, sorted({place.topic for place in needed}))
+    ends = {(one.topic.topic_id, one.number): await one.offsets() for one in inputs}
+    starts = {place: one.log_start_offset for place, one in ends.items() if one.removed_until != VOID}
+    return {place.topic for place in needed if place.offset < starts.get((place.topic_id, place.partition), 0)}
+
+
+async def incomplete_inputs(pipeline: Pipeline, scheduler: Scheduler) -> set[str]:
+    """Returns the inputs of a pipeline that have lost any record."""
+    inputs = await partitions_of(scheduler, [source.topic for source in pipeline.sources])
+    return await expired_topics((Place(one.topic.name, one.topic.topic_id, one.number, 0) for one in inputs), scheduler)
+
+
+async def lost_inputs(logs: list[str], starts: Offsets, scheduler: Scheduler) -> set[str]:
+    """Returns the topics that have lost records, or were deleted, since the tasks with some commit logs read them."""
+    places = await first_processed(logs, starts, scheduler)
+    topics = await describe(scheduler, sorted({place.topic for place in places}))
+    ids = {topic.topic_id for topic in topics.values()}
+    deleted = {place.topic for place in places if place.topic_id not in ids}
+    return deleted | await expired_topics(places, scheduler)
