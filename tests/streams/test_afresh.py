@@ -158,7 +158,7 @@ def test_windows_from_to_are_withdrawn_for_a_table(deployment, tmp_path, window)
 
 def test_a_queue_on_an_output_is_named(deployment):
     deployment.create("in", "out")
-    deployment.admin.create_queue("tickets", ["out"])
+    deployment.admin.declare_queue("tickets", "out")
     deployment.send([1])
     counting(end="to").run(until_end=True)
     [warning] = FreshStart(deployment.admin, counting(end="to").pipelines()).warnings()

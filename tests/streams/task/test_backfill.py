@@ -251,7 +251,7 @@ def test_the_warning_names_the_worst_lateness_and_the_option():
     assert "key 'k', whose time 2" in warning
     assert "01:00:00 UTC is 10d behind event time" in warning
     assert "start it with --afresh --backfill" in warning
-    assert "first replace its output topics with empty topics" in warning
+    assert "replaces all its results" in warning
 
 
 def results_of(monkeypatch, owner, name):

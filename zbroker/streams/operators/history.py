@@ -28,8 +28,8 @@ from zbroker.streams.operators.blocks import Blocks
 from zbroker.streams.state_store import StateStore, time_at, time_bytes
 
 BEYOND_HISTORY = (
-    "the app no longer has its key's results of that time, since its history is full or began later; to keep results "
-    "for longer, raise App(history=…)"
+    "the app no longer has its key's results of that time, since its history is full or began later; if it is full, "
+    "raise App(history=…)"
 )
 SPARE_SHARE = 64
 """Discarding frees this part of the budget more than it has to, so that it seldom writes the keys' edges."""

@@ -79,7 +79,7 @@ def table_version(pipeline: Pipeline, topics: Mapping[str, messages.Topic]) -> s
     The text is empty if neither a table nor a later aggregate keeps the pipeline's rows.
     """
     if pipeline.table and pipeline.output in topics:
-        topic_id = topics[pipeline.output].topic_id
+        topic_id = topics[str(pipeline.output)].topic_id
     elif any(repeats_rows(stage, planned) for stage in pipeline.stages for planned in stage.steps):
         topic_id = ""
     else:

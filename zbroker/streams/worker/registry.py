@@ -248,7 +248,7 @@ def _successors(
     """Returns the new pipelines that write the tables of removed pipelines, by the names of the removed pipelines."""
     stored = {name: entry for name, entry in known.items() if not entry.is_discarded}
     new = [pipeline for pipeline in pipelines if pipeline.table and pipeline.name not in stored]
-    by_table = {topics[pipeline.output].topic_id: pipeline for pipeline in new if pipeline.output in topics}
+    by_table = {topics[str(pipeline.output)].topic_id: pipeline for pipeline in new if pipeline.output in topics}
     removed = stored.keys() - {pipeline.name for pipeline in pipelines}
     return {name: by_table[stored[name].table_id] for name in removed if stored[name].table_id in by_table}
 
