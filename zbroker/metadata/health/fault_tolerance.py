@@ -45,8 +45,8 @@ def rack_losses(state: ClusterState) -> dict[str, str]:
     rack, so nothing can be said then either.
     """
     racks = state.racks()
-    names = set(racks.values())
-    if len(names) < 2 or not all(names):
+    names = {rack for rack in racks.values() if rack}
+    if len(names) < 2 or not all(racks.values()):
         return {}
     return {
         name: _why_not_enough(state, {node for node, rack in racks.items() if rack != name and state.is_up(node)})
