@@ -255,6 +255,13 @@ def test_a_delayed_change_does_not_bring_a_removed_user_back(lab: Lab) -> None:
     wait_for(lambda: "changed: user admin sent alter_users for 'late (removed)' (done)" in lab.node.said(), PATIENCE)
 
 
+def test_a_look_at_the_moves_is_not_logged_as_a_change(lab: Lab) -> None:
+    lab.admin.moves()
+    topic = lab.topic()
+    wait_for(lambda: f"sent create_topic for {topic!r}" in lab.node.said(), PATIENCE)
+    assert "changed: user admin sent validate_moves" not in lab.node.said()
+
+
 def test_a_stream_app_runs_with_the_least_rights(lab: Lab) -> None:
     source, results, internal = lab.topic(), lab.topic(), "_streams.least.*"
     lab.raw(lab.key).produce(source, b"1", b"1")

@@ -380,6 +380,6 @@ def _is_management(request: Any, need: Need) -> bool:
         if isinstance(request, messages.CommitOffsets):
             return not (request.member_id or request.transaction)
         return isinstance(request, changes | messages.AbortTransaction)
-    questions = messages.DescribeUsers | messages.ValidateTopic | messages.DescribeServices
+    questions = messages.DescribeUsers | messages.ValidateTopic | messages.ValidateMoves | messages.DescribeServices
     is_change = need in ("manage", "admin") and not isinstance(request, questions)
     return is_change and getattr(request, "accept", True)

@@ -15,7 +15,8 @@ from zbroker.cli.terminal import Interrupted, can_ask, confirm, print_info, prin
 if TYPE_CHECKING:
     from zbroker import Admin, MovePlan, MoveProgress
 
-WAIT_PAUSE_S = 0.5
+WAIT_PAUSE_S = 1.0
+"""Seconds between two looks at the progress. Each look has every node list its logs, while the moves keep it busy."""
 
 _yes_option = click.option("--yes", is_flag=True, help="Do not ask. A script is never asked.")
 _wait_option = click.option("--wait", is_flag=True, help="Show the progress and the time left, until the end.")

@@ -148,7 +148,7 @@ class AdminRequests(LoopHandler):
         routed = RoutedRequest(
             message, self._route(request.target, message, now), self.network, RetryBackoff(self._random), completed,
             now=now, deadline=now + timeout, attempt_timeout=request.timeout, rounds=request.attempts,
-            hedge_delay=CHANGE_HEDGE_DELAY if hasattr(message, "request_id") else HEDGE_DELAY,
+            hedge_delay=CHANGE_HEDGE_DELAY if _goes_to_controller(message) else HEDGE_DELAY,
             check=self._check_of(message, request.target), body=request.body,
             outlasts_slow_link=request.outlasts_slow_link, as_user=request.as_user,
         )  # fmt: skip
@@ -220,3 +220,8 @@ class AdminRequests(LoopHandler):
             self._held.pop().on_complete(error)
         for request in list(self._requests):
             request.fail(error, 0.0)
+
+
+def _goes_to_controller(message: messages.Request) -> bool:
+    """Returns whether nodes pass a request on, so that asking several of them multiplies the controller's work."""
+    return hasattr(message, "request_id") or isinstance(message, messages.ValidateMoves | messages.DescribeUsers)
