@@ -101,6 +101,30 @@ def test_an_answer_that_never_comes_to_hold_is_asked_for_again() -> None:
     assert len(stub.told) == 1
 
 
+def test_a_silent_controller_is_asked_ever_more_rarely_and_a_refusing_one_soon() -> None:
+    stub = StubSurroundings()
+    number = stub.ask()
+    times = []
+    for now in range(0, 3700, 100):
+        stub.sent.clear()
+        stub.channel.on_tick(now, 0)
+        times += [now] * len(stub.sent)
+        if now == 3400:
+            stub.channel.on_forwarded_reply(ForwardedReply(number=number, code="not_ready", message="not yet"))
+    assert times == [200, 600, 1400, 2400, 3400, 3600]
+
+
+def test_the_own_controller_is_asked_again_only_after_a_refusal() -> None:
+    stub = StubSurroundings()
+    stub.leader = "n1"
+    stub.ask()
+    stub.channel.on_tick(1000, 0)
+    assert len(stub.taken) == 1
+    stub.taken[0][2](ControllerResult(0, error=NotReady("not yet")))
+    stub.channel.on_tick(1100, 0)
+    assert len(stub.taken) == 2
+
+
 def test_a_request_whose_time_is_up_is_told_so_once() -> None:
     stub = StubSurroundings()
     number = stub.ask(timeout=300)

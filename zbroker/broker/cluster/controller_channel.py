@@ -9,7 +9,7 @@ state    on                                       next     effect
 ======== ======================================== ======== ========================================================
 asked    an answer that another try can better    asked    asked again after `RETRY_MS`
 asked    any other answer                         answered waits for the metadata
-asked    another controller, or `RETRY_MS` passed asked    asked again
+asked    another controller, or `RETRY_MS` passed asked    asked again; silence doubles that time, up to a limit
 asked    its time is up                           done     told that the outcome is unknown
 answered the metadata are applied so far          done     told the result, or the refusal
 answered they are not after `APPLY_TIMEOUT_MS`    asked    asked again: no controller can have meant that answer
@@ -42,6 +42,7 @@ from zbroker.protocol.peer_messages import ControllerRequest, ForwardedReply, Fo
 RETRY_MS = 200
 """How long an answer is waited for before the question is repeated, and as much again for each `BACKLOG` that wait."""
 BACKLOG = 50
+RETRY_MAX_MS = 1000
 APPLY_TIMEOUT_MS = 10_000
 READ_INDEX_MS = 1000
 """How long the controller has to say how far the metadata are committed: a client asks another node meanwhile."""
@@ -61,6 +62,7 @@ class _PendingRequest(msgspec.Struct):
     spares_reserve: bool
     sent_at: int = -1_000_000
     sent_to: str | None = None
+    backoff: int = RETRY_MS
     result: ControllerResult | None = None
     result_at: int = 0
     retry_reason: str = ""
@@ -184,11 +186,18 @@ class ControllerChannel:
                 del self._pending[pending.number]
                 why = pending.retry_reason or "the controller did not answer in time"
                 pending.on_result(ControllerResult(0, error=NotReady(why, outcome_unknown=True)))
-            elif pending.result is None and now - pending.sent_at >= pause:
-                self._send(pending)
+            elif pending.result is None and now - pending.sent_at >= max(pause, pending.backoff):
+                self._repeat(pending)
             elif pending.result is not None and now - pending.result_at >= APPLY_TIMEOUT_MS + allowance:
                 pending.result = None
                 self._send(pending)
+
+    def _repeat(self, pending: _PendingRequest) -> None:
+        """Sends a request again, but ever more rarely to a silent controller: repeats add to a slow one's queue."""
+        if pending.sent_to is None or pending.sent_to != self._quorum.leader:
+            self._send(pending)
+        elif pending.sent_to != self._node:  # this node's own controller loses no request
+            self._send(pending, backoff=min(2 * pending.backoff, RETRY_MAX_MS))
 
     def on_metadata(self, now: int) -> None:
         """The metadata grew, or another node leads them."""
@@ -202,7 +211,8 @@ class ControllerChannel:
                 del self._pending[pending.number]
                 pending.on_result(pending.result)
 
-    def _send(self, pending: _PendingRequest) -> None:
+    def _send(self, pending: _PendingRequest, backoff: int = RETRY_MS) -> None:
+        pending.backoff = backoff
         leader = self._quorum.leader
         pending.sent_to, pending.sent_at = leader, self._now
         number = pending.number
@@ -231,6 +241,7 @@ class ControllerChannel:
             return
         if isinstance(result.error, NotReady):
             pending.sent_to = None
+            pending.backoff = RETRY_MS
             pending.retry_reason = str(result.error)
             return  # asked again when its time comes
         pending.result, pending.result_at = result, self._now
