@@ -115,6 +115,18 @@ def test_an_epoch_counts_as_begun_only_once_that_is_on_disk() -> None:
     assert bench.run()[-1].durable_epoch == 5
 
 
+def test_a_lost_acceptance_and_a_lost_gap_are_repeated_in_the_same_session() -> None:
+    bench = FollowerHarness()
+    bench.fill(2)
+    for _ in range(2):
+        bench.hear(1, 2, probe=True, prev_epoch=1, epoch_starts=[(5, 2)])
+        answer = bench.run()[0]
+        assert (answer.status, answer.log_end) == ("ok", 2)
+    for _ in range(2):
+        bench.hear(1, 3)
+        assert [(answer.status, answer.log_end) for answer in bench.run()] == [("gap", 2)]
+
+
 def test_what_it_has_is_acknowledged_again_and_a_hole_is_told() -> None:
     bench = FollowerHarness()
     bench.hear(1, 0, probe=True, epoch_starts=[(5, 0)])

@@ -331,16 +331,31 @@ def test_who_may_lead_next_discards_nothing_although_it_is_out_of_the_isr() -> N
     assert [message for node, message in bench.sent if node == "b"][-1].full_resync
 
 
-def test_what_is_not_answered_is_asked_again_in_a_new_session() -> None:
+def test_what_is_not_answered_is_asked_again_and_at_last_in_a_new_session() -> None:
     bench = LeaderHarness()
     bench.hear("b", 10)
+    bench.now += 1
+    bench.leader.set_time(bench.now)
     bench.append()
     bench.flush()
     session = bench.session("b")
     bench.leader.on_tick(bench.now + RESEND_MS)
     _, message = [item for item in bench.sent if item[0] == "b"][-1]
+    assert (message.probe, message.base_offset, message.session) == (False, 11, session)
+    bench.leader.on_tick(bench.now + bench.leader.settings.max_lag_ms - RETRY_MS)
+    _, message = [item for item in bench.sent if item[0] == "b"][-1]
     assert (message.probe, message.base_offset) == (True, 10)
     assert bench.session("b") == session + 1
+
+
+def test_a_stale_answer_shows_that_a_voter_is_alive_and_commits_nothing() -> None:
+    bench = LeaderHarness(quorum=True)
+    bench.append()
+    bench.flush()
+    bench.now += 500
+    assert not bench.leader.heard_majority_since(bench.now)
+    assert bench.hear("b", 11, session=bench.session("b") - 1) == -1
+    assert bench.leader.heard_majority_since(bench.now)
 
 
 def test_a_silent_follower_lags_only_once_the_leader_has_flushed() -> None:

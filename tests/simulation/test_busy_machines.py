@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from itertools import permutations
+
 import pytest
 from simulation.busy_machines import longest_wait, starve
 from simulation.scenario import Scenario
@@ -10,6 +12,7 @@ from zbroker.broker.cluster.pauses import ALLOWANCE_MAX_MS, BUSY_MS, PAUSE_MAX_M
 from zbroker.protocol.messages import ListOffsets, ListOffsetsReply, Metadata
 from zbroker.testing.simulator import clients
 from zbroker.testing.simulator.group_members import GroupDeliveries, SimulatedMember
+from zbroker.testing.simulator.timeline import MS
 
 
 @pytest.fixture(autouse=True)
@@ -67,6 +70,33 @@ def test_busy_nodes_replace_a_dead_controller_in_one_election(fault, seed):
     scenario.cluster.run(10)
     assert seconds_until_fenced(scenario, scenario.controller, fault) < 50
     assert scenario.controller.broker.quorum.replica.epoch == epoch + 1
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(3))
+def test_late_answers_change_no_leader_and_fence_nobody(seed):
+    scenario = Scenario(seed)
+    cluster = scenario.cluster
+    producer = ready_producer(scenario)
+    metadata_log = scenario.controller.broker.quorum.replica
+    before = (metadata_log.epoch, scenario.state.epoch, scenario.state.version)
+    for pair in permutations(cluster.names, 2):
+        cluster.network.delays[pair] = 220 * MS
+    assert longest_wait(scenario, producer, 10) < 1
+    assert (metadata_log.epoch, scenario.state.epoch, scenario.state.version) == before
+    assert not scenario.invariants.metadata.fenced
+
+
+@pytest.mark.slow
+def test_a_node_whose_answers_are_late_comes_back_after_a_restart():
+    scenario = Scenario()
+    cluster = scenario.cluster
+    late = next(each for each in scenario.followers if each is not scenario.controller)
+    seconds_until_fenced(scenario, late, "kill")
+    for name in cluster.names:
+        cluster.network.delays[late.name, name] = 400 * MS
+    late.start()
+    cluster.run_until(scenario.in_sync, 10, "it is in sync again")
 
 
 @pytest.mark.slow

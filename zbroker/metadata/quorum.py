@@ -79,7 +79,7 @@ from zbroker.protocol.peer_messages import (
     VoteReply,
     VoteRequest,
 )
-from zbroker.replication.follower_link import FollowerLink
+from zbroker.replication.follower_link import NEVER, FollowerLink
 from zbroker.replication.leader import LeaderSettings
 from zbroker.replication.replica import LeaderAndIsr, Replica
 
@@ -244,8 +244,7 @@ class MetadataQuorum:
             for node, follower in leader.followers.items()
             if follower.durable_epoch >= leader.epoch
             and follower.flushed >= leader.high_watermark
-            and follower.has_answered
-            and follower.heard_at >= heard_since
+            and follower.answered_at >= heard_since
         ]
 
     def disk_token(self, disk_id: str) -> int | None:
@@ -257,7 +256,7 @@ class MetadataQuorum:
         """When this leader last received an answer from a node's present start, monotonic ms; None if never."""
         leader = self.replica.leader
         follower = None if leader is None else leader.followers.get(node)
-        return None if follower is None or not follower.has_answered else follower.heard_at
+        return None if follower is None or follower.answered_at == NEVER else follower.answered_at
 
     # Life ---
 

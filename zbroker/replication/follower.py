@@ -22,11 +22,13 @@ idle        tombstones are gone that it never had,   truncating  the log is begu
             or what is compacted would be cut                    that is allowed; else `full_resync`
 idle        the leader's log is compacted where      truncating  that is noted, fsynced
             this one is to go on
+idle        an empty append of the ended session     idle        `gap`
 truncating  log Truncated                            idle        following at once if the logs agree now, else `behind`
 truncating  a probe of a newer session               truncating  kept: looked at, as idle, once the log is cut
 truncating  anything else                            truncating  dropped: the leader asks again
 following   an append that continues the log         following   appended; acknowledged when written and when flushed
 following   an append of what is there already       following   acknowledged again
+following   the session's probe again                following   acknowledged again
 following   an append behind a hole                  idle        `gap`
 following   the leader compacted what is to come     idle        `gap`: the next probe tells
 following   log AppendFailed                         idle        `full`
@@ -151,8 +153,12 @@ class Follower:
                 self._begin_session(message)
             if self.state == "idle":
                 self._on_probe(message)
+            else:
+                self._answer("ok", end=self.log.end_offset)  # the first acceptance may be lost
         elif message.session == self._session and self.state == "following":
             self._on_batches(message, batches)
+        elif message.session == self._session and not batches:
+            self._end_session("gap")  # the answer that has ended the session may be lost
 
     def _begin_session(self, message: AppendEntries) -> None:
         self._session = message.session

@@ -16,7 +16,7 @@ from zbroker.replication.follower_link import NEVER, Append, FollowerLink, Queue
 State = Literal["probing", "streaming", "waiting"]
 
 RESEND_MS = 300
-"""How long a fast follower may leave something unanswered before the leader starts a new session."""
+"""How long a fast follower may leave something unanswered before the leader asks again."""
 RESEND_MAX_MS = 5000
 """The same where its answers are late: with thousands of partitions, or a slow link, they are all there, and queue."""
 
@@ -46,7 +46,7 @@ class FollowerProgress(msgspec.Struct):
         sent_at, heard_at: when something was last sent, and last heard; ms, monotonic.
         began_at: when the session began.
         asked_at: when the first thing was sent since it was last heard: heartbeats do not hide that none is answered.
-        has_answered: it was heard at all, in this start.
+        answered_at: when it last answered in any session. A stale answer still shows that the follower is alive.
         reply_timeout: how long it may leave something unanswered, ms: twice what its last answer took.
         retry_at: when a waiting follower is tried again. `gap_at`: when it last missed something.
         disk_full: its disk is full.
@@ -84,7 +84,7 @@ class FollowerProgress(msgspec.Struct):
     began_at: int = 0
     asked_at: int = 0
     heard_at: int = 0
-    has_answered: bool = False
+    answered_at: int = NEVER
     reply_timeout: int = RESEND_MS
     retry_at: int = 0
     gap_at: int = -1000

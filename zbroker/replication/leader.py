@@ -13,11 +13,12 @@ state      on                              next       effect
 ========== =============================== ========== =================================================================
 probing    `ok`                            streaming  sends what follows
 probing    `behind`, `diverged`            probing    probes where the two epoch tables agree, or at the log start
-probing    no answer for `reply_timeout`   probing    probes again, in a new session
+probing    no answer for `reply_timeout`   probing    probes again
 streaming  `ok`                            streaming  sends on, within the follower's limit and the link's window
 streaming  `gap`                           probing    a new session, at the follower's end
 streaming  `gap` again at once             waiting    the same after `RETRY_MS`
-streaming  no answer for `reply_timeout`   probing    a new session, at what was acknowledged
+streaming  no answer for `reply_timeout`   streaming  an empty append, whose answer is `gap` if something was lost
+streaming  no answer for much longer       probing    a new session, at what was acknowledged
 any        `not_ready`                     waiting    probes again after `reply_timeout`
 waiting    `ready`                         probing    the follower has taken up the leader epoch
 any        `full`                          waiting    probes again after `FULL_MS`
@@ -28,9 +29,10 @@ any        a new incarnation               probing    a new session, from the st
 any        a probe below the log start     waiting    metadata only: `needs_snapshot` is set; `resume` once it is there
 ========== =============================== ========== =================================================================
 
-Silence ends no session while the batches are only queued (`follower_link`), or within the allowance for busy nodes. The
-leader then asks again in the same session, since a new session would make the answers on their way stale. Time in the
-queue does not count as lag either, unless the follower alone is slow, or its link is stalled.
+A missing answer is usually just late. So the leader asks again in the same session, since a new session would make the
+answers on their way stale. Only a long silence ends a session, as followers of older releases repeat neither an
+acceptance nor a `gap`. Time in the link's queue (`follower_link`) ends no session. It does not count as lag either,
+unless the follower alone is slow, or its link is stalled.
 
 The high watermark moves to the offset that every member of ISR and pending ISR has (or a majority of the voters), as
 the topic's `fsync` counts; not before each of them has acknowledged the beginning of this epoch, not while the ISR is
@@ -250,6 +252,7 @@ class Leader:
             return
         follower.update_reply_timeout(self._now)
         follower.link.heard_at = self._now
+        follower.answered_at = self._now
         if answer.session != follower.session:
             return
         if follower.acked_read_round < answer.read_round <= self._read_round:  # what was never asked confirms nothing
@@ -275,7 +278,6 @@ class Leader:
             case "stale":
                 follower.wait_until(self._now + RETRY_MS)
         follower.heard_at = self._now
-        follower.has_answered = True
 
     def _on_ok(self, follower: FollowerProgress, answer: AppendEntriesReply) -> None:
         if follower.state == "waiting":
@@ -376,7 +378,7 @@ class Leader:
                     self._probe_again(follower)
             elif silent >= follower.reply_timeout and self._is_unanswered(follower):
                 is_explained = is_queued or now - follower.level_at < self.settings.max_lag_ms
-                if silent >= follower.reply_timeout + follower.link.allowance and not is_explained:
+                if silent >= self._silence_max(follower) and not is_explained:
                     self._begin_session(follower, follower.written)
                 elif now - follower.sent_at >= follower.reply_timeout:
                     self._send_append(follower, [], follower.next_offset)
@@ -484,11 +486,15 @@ class Leader:
         self._probe(follower, base)
 
     def _probe_again(self, follower: FollowerProgress) -> None:
-        """Repeats a probe: in a new session, unless a busy follower may still answer in this one."""
-        if follower.state == "probing" and self._now - follower.began_at < follower.link.allowance:
+        """Repeats a probe: in a new session, unless the follower may still answer in this session."""
+        if follower.state == "probing" and self._now - follower.began_at < self._silence_max(follower):
             self._probe(follower, follower.next_offset)
         else:
             self._begin_session(follower, follower.next_offset)
+
+    def _silence_max(self, follower: FollowerProgress) -> int:
+        """Returns the ms of silence that end a session: late, but in time for the follower to stay in the ISR."""
+        return follower.reply_timeout + follower.link.allowance + self.settings.max_lag_ms // 2
 
     def resume(self, node: str, offset: int, now: int) -> None:
         """A follower has everything below an offset, by other ways than its log."""
@@ -500,7 +506,7 @@ class Leader:
         self._now = max(self._now, now)
         follower = self.followers[node]
         follower.heard_at = self._now
-        follower.has_answered = True
+        follower.answered_at = self._now
 
     def _probe(self, follower: FollowerProgress, base: int) -> None:
         follower.needs_snapshot = self.settings.by_majority and base < self.log.first_offset
@@ -710,7 +716,7 @@ class Leader:
 
     def heard_majority_since(self, since: int) -> bool:
         """Whether a majority of the voters, the leader counted in, answered since a time (check-quorum)."""
-        heard = [node for node, follower in self.followers.items() if follower.heard_at >= since]
+        heard = [node for node, each in self.followers.items() if max(each.heard_at, each.answered_at) >= since]
         return is_majority([*heard, self.settings.node], self.isr)
 
     # In-sync replicas ---
