@@ -287,7 +287,9 @@ PLAIN = {"key": "key", "behind": (), "merge": "", "late": None}
 CHANGES = [
     Change(
         "changing a function's code or the type in `app.stream`; adding or removing `filter`, `map` or `flat_map`",
-        "The state is kept. Each record is processed either by the old steps or by the new steps",
+        "The state is kept. Each record is processed either by the old steps or by the new steps. Running totals "
+        "pass the new steps again, on their way to a table or to a later aggregate. If an aggregate or a table keeps "
+        "results of the old functions, the app warns once",
         "goes on",
         [
             setting("code", ANY, factor=(2, 5)),
@@ -371,7 +373,7 @@ CHANGES = [
         "lowering `grace` below its original value, or changing any of these:<br>• the inputs, where they are merged, "
         "the field of `time=`, or `broadcast`<br>• the field or position of `.key()`<br>• the type in `State[…]`"
         "<br>• anything else about windows, aggregates or joins",
-        "The app refuses to start. Reset or rename the pipeline",
+        "The app refuses to start. [Compute afresh](#computing-afresh)",
         "refused",
         [
             setting("input", ANY, reversible=False, source=("in", "other")),
@@ -395,7 +397,7 @@ CHANGES = [
         "aggregate or join:<br>• shortening the window's `allowed_lateness`"
         "<br>• removing the window's `.changes()`, or adding it before a join"
         "<br>• adding `ttl` to the later aggregate",
-        "The app refuses to start, because a correction could be counted twice. Reset or rename the pipeline",
+        "The app refuses to start, because a correction could be counted twice. [Compute afresh](#computing-afresh)",
         "refused",
         [
             setting("less lateness in a chain", CHAINS, reversible=False, lateness=("1h", "30m")),
@@ -406,7 +408,7 @@ CHANGES = [
     Change(
         "adding or removing either of these:<br>• a `.process` before a stateful step, with no `.key()` in between"
         "<br>• the only step between `.key()` and a join with a `broadcast` table",
-        "The app refuses to start, because its stages would change. Reset or rename the pipeline",
+        "The app refuses to start, because its stages would change. [Compute afresh](#computing-afresh)",
         "refused",
         [
             adding("process", "behind", NOT_BROADCAST),

@@ -161,3 +161,38 @@ def test_only_an_edit_that_misses_old_rows_is_reported(chain, warns):
     chain(before.stream("in"), is_any)
     chain(after.stream("in"), is_odd)
     assert bool(edit_warning(after.pipelines()[0], outlines(before.pipelines()[0]))) == warns
+
+
+def defined(source, limit):
+    """Returns the function `keep` of a program's file."""
+    module = {"__name__": "program"}
+    exec(source.replace("?", str(limit)), module)
+    return module["keep"]
+
+
+def test_an_edited_constant_applies_to_all_rows(admin):
+    for limit, expected in [(1, [("0", 2), ("1", 4)]), (3, [("1", 4)])]:
+        app = App("app")
+        keep = defined("VIP = ?; keep = lambda row: row['n'] > VIP", limit)
+        app.stream("in").aggregate(n=total()).filter(keep).to_table("out")
+        assert run(app) == expected
+
+
+@pytest.mark.parametrize(
+    ("source", "is_edit"),
+    [
+        ("vip = ?; keep = lambda n: any(one > vip for one in n)", True),
+        ("TIERS = {'gold': {?, 7}}; keep = lambda n: n in TIERS['gold']", True),
+        ("helper = lambda n: n > ? and helper(n - 1); keep = lambda n: helper(n)", True),
+        ("keep = (lambda limit: lambda n: n > limit)(?)", True),
+        ("keep = lambda n, limit=?: n > limit", True),
+        ("import functools; keep = functools.partial(lambda limit, n: n > limit, ?)", True),
+        ("seen = [?]; keep = lambda n: seen.append(n)", False),
+        ("real = ?; keep = lambda n: n.real", False),
+        ("LOOP = [object()]; LOOP.append(LOOP); keep = lambda n: LOOP", False),
+    ],
+)
+def test_constants_and_helpers_belong_to_a_function(source, is_edit):
+    before, same, after = (program(defined(source, limit)).pipelines()[0] for limit in (1, 1, 2))
+    assert not edit_warning(same, outlines(before))
+    assert bool(edit_warning(after, outlines(before))) == is_edit

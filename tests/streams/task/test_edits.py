@@ -106,7 +106,7 @@ def test_new_code_on_both_sides_of_records_is_refused_and_the_same_code_is_not()
 def test_the_bytecode_of_another_python_is_no_edit(monkeypatch):
     with stopped_between_stages(renaming("heat")) as test:
         monkeypatch.setattr("zbroker.streams.task.edits._COMPILER", "another")
-        monkeypatch.setattr("zbroker.streams.task.edits._code_of", lambda _function: "other bytecode")
+        monkeypatch.setattr("zbroker.streams.task.edits.code_of", lambda _function: "other bytecode")
         test.finish()
         assert counts(test) == [("a", 0, 60_000, 1)]
 

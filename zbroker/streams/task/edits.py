@@ -8,13 +8,9 @@ moves across `.key()`, the record could pass a step twice or never.
 
 from __future__ import annotations
 
-import inspect
 import sys
-from collections.abc import Callable, Iterable, Iterator, Mapping
-from functools import partial
+from collections.abc import Iterable, Iterator, Mapping
 from operator import lt
-from types import CodeType
-from typing import Any
 from zlib import crc32
 
 import msgspec
@@ -25,6 +21,7 @@ from zbroker.protocol import messages
 from zbroker.streams.events import END_OF_TIME, Origin
 from zbroker.streams.lineage import has_replaced_updates, lateness_of
 from zbroker.streams.task.commit_log import read_progress
+from zbroker.streams.task.function_marks import code_of, meaning_of
 from zbroker.streams.task.grace import added_grace
 from zbroker.streams.task.partition import CATCH_UP_WAIT_MS, RemotePartition, describe, partitions_of
 from zbroker.streams.task.progress import Offsets, Position, unmarked
@@ -50,7 +47,8 @@ class Outline(msgspec.Struct, frozen=True):
         code: a checksum of the bytecode of the program's functions. `compiler`: the Python that has made it.
         corrections: for each input of each step with state, for how many ms the step takes corrections from it.
         table: the kind of table that the pipeline writes, if any.
-        lasting: as `code`, for the steps whose edits reach only new records. None before version 0.17.0.
+        lasting: a checksum of the functions, helpers and constants whose edits reach only new records. None before
+            version 0.17.0.
     """
 
     wiring: tuple[str, ...]
@@ -84,7 +82,9 @@ def table_version(pipeline: Pipeline, topics: Mapping[str, messages.Topic]) -> s
         topic_id = ""
     else:
         return ""
-    program = _checksum([(outline.steps, outline.code) for outline in outlines(pipeline).values()])
+    steps = [planned.step for stage in pipeline.stages for planned in stage.steps]
+    meanings = [meaning_of(function) for step in steps for function in step.functions]
+    program = _checksum([[outline.steps for outline in outlines(pipeline).values()], meanings])
     return f"{topic_id} {program:08x}"
 
 
@@ -112,9 +112,9 @@ def _outline(stage: Stage) -> Outline:
         steps.append(sorted(pipeline.decoders()))
     else:
         steps.append([source.value_type for source in pipeline.sources])
-    code = [_code_of(function) for planned in stage.steps for function in planned.step.functions]
+    code = [code_of(function) for planned in stage.steps for function in planned.step.functions]
     lasting = [planned.step for index, planned in enumerate(stage.steps) if has_lasting_effect(stage, index)]
-    lasting_code = [_code_of(function) for step in lasting for function in step.functions]
+    lasting_code = [meaning_of(function) for step in lasting for function in step.functions]
     return Outline(
         tuple(wiring), _checksum(steps), _checksum(code), _COMPILER, tuple(_corrections(stage)),
         pipeline.table.decode(), _checksum(list(filter(None, lasting_code))),
@@ -133,28 +133,6 @@ def _corrections(stage: Stage) -> Iterator[int]:
 
 def _checksum(value: object) -> int:
     return crc32(ascii(value).encode())
-
-
-def _code_of(function: Callable[..., Any] | None) -> object:
-    """Returns what stands for a function's own code, whichever line it is in. zbroker's functions do not count."""
-    while isinstance(function, partial):
-        function = function.func
-    if function is None or str(getattr(function, "__module__", "")).startswith("zbroker."):
-        return None
-    function = inspect.unwrap(function)
-    code = getattr(function, "__code__", None) or getattr(type(function).__call__, "__code__", None)
-    return _constant(code) if isinstance(code, CodeType) else None
-
-
-def _constant(value: object) -> object:
-    """Returns a constant of compiled code in a form whose `repr` is the same in each process."""
-    if isinstance(value, CodeType):
-        return value.co_code, value.co_names, _constant(value.co_consts)
-    if isinstance(value, frozenset):
-        return sorted(map(ascii, value))
-    if isinstance(value, tuple):
-        return [_constant(item) for item in value]
-    return value
 
 
 def _path(stage: Stage, planned: StageInput) -> Iterator[tuple[str, str]]:
