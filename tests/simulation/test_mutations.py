@@ -106,6 +106,8 @@ def ignore_pending(patch: Patch) -> None:
     def propose(self: Leader, *args: Any) -> Any:
         wanted = real(self, *args)
         self.joining = set()
+        if self.proposed is not None:
+            self.awaited = ()
         return wanted
 
     patch.setattr(Leader, "isr_to_propose", propose)
