@@ -156,6 +156,20 @@ def test_windows_from_to_are_withdrawn_for_a_table(deployment, tmp_path, window)
     assert query(url, "select _key, n from t") == rows(archive=tmp_path / "archive") == [("1", 1)]
 
 
+def test_an_app_that_has_counted_a_part_of_the_old_results_stops(deployment):
+    deployment.create("in", "out")
+    writer, reader = App("app"), App("reader")
+    writer.stream("in").to("out")
+    reader.stream("out").key(lambda _value: "all").aggregate(n=count()).to_table("sums")
+    for apps in ([writer, reader], [writer]):
+        deployment.send([1])
+        for app in apps:
+            app.run(until_end=True)
+    afresh(deployment, writer)
+    with pytest.raises(AppFailed, match="out/0 cannot be read"):
+        reader.run(until_end=True)
+
+
 def test_a_queue_on_an_output_is_named(deployment):
     deployment.create("in", "out")
     deployment.admin.declare_queue("tickets", "out")

@@ -1,5 +1,7 @@
 """A table has only the new rows after a reset or a renaming, and an edit that misses old rows is reported."""
 
+import json
+
 import pytest
 from support.patience import PATIENCE
 
@@ -116,11 +118,13 @@ def test_a_slow_worker_withdraws_no_row_of_a_faster_worker(admin, monkeypatch, c
     assert (run(program(is_odd)), caplog.messages) == (ODD, [])
 
 
-def test_the_list_of_writers_of_an_earlier_version_is_read(admin):
+def test_the_list_of_writers_keeps_the_form_of_earlier_versions(admin, deployment):
     run(program())
     admin.reset_app("app")
     host, registry = ClusterHost(admin), "_streams.app.pipelines"
     former = host.call(lambda scheduler: former_writers(registry, scheduler))
+    with zbroker.Consumer(deployment.servers, registry, start="earliest", until_end=True) as consumer:
+        assert [json.loads(record.value) for record in consumer if record.key == WRITERS_KEY] == [former.ids]
     write_record(host, registry, 0, WRITERS_KEY, str(former.ids).encode())
     assert run(program(is_odd)) == ODD
 
@@ -163,14 +167,21 @@ def test_only_an_edit_that_misses_old_rows_is_reported(chain, warns):
     assert bool(edit_warning(after.pipelines()[0], outlines(before.pipelines()[0]))) == warns
 
 
-def defined(source, limit):
-    """Returns the function `keep` of a program's file."""
-    module = {"__name__": "program"}
-    exec(source.replace("?", str(limit)), module)
-    return module["keep"]
+@pytest.fixture
+def defined(tmp_path):
+    """Returns a function that saves a program's file with a limit, and returns that file's function `keep`."""
+
+    def defined(source, limit):
+        path = tmp_path / f"program{limit}.py"
+        path.write_text(source.replace("?", str(limit)))
+        module = {"__name__": "program"}
+        exec(compile(path.read_text(), path, "exec"), module)
+        return module["keep"]
+
+    return defined
 
 
-def test_an_edited_constant_applies_to_all_rows(admin):
+def test_an_edited_constant_applies_to_all_rows(admin, defined):
     for limit, expected in [(1, [("0", 2), ("1", 4)]), (3, [("1", 4)])]:
         app = App("app")
         keep = defined("VIP = ?; keep = lambda row: row['n'] > VIP", limit)
@@ -184,15 +195,13 @@ def test_an_edited_constant_applies_to_all_rows(admin):
         ("vip = ?; keep = lambda n: any(one > vip for one in n)", True),
         ("TIERS = {'gold': {?, 7}}; keep = lambda n: n in TIERS['gold']", True),
         ("helper = lambda n: n > ? and helper(n - 1); keep = lambda n: helper(n)", True),
-        ("keep = (lambda limit: lambda n: n > limit)(?)", True),
-        ("keep = lambda n, limit=?: n > limit", True),
-        ("import functools; keep = functools.partial(lambda limit, n: n > limit, ?)", True),
-        ("seen = [?]; keep = lambda n: seen.append(n)", False),
+        ("BASE = ?; VIP = 2 * BASE\ndef helper(n): return n > VIP\nkeep = lambda n: helper(n)", True),
+        ("import uuid; WORKER = str(uuid.uuid4()); keep = lambda n: WORKER  # ?", False),
         ("real = ?; keep = lambda n: n.real", False),
-        ("LOOP = [object()]; LOOP.append(LOOP); keep = lambda n: LOOP", False),
+        ("n = ?; helper = lambda n: n; keep = lambda n: helper(n)", False),
     ],
 )
-def test_constants_and_helpers_belong_to_a_function(source, is_edit):
+def test_constants_and_helpers_belong_to_a_function(defined, source, is_edit):
     before, same, after = (program(defined(source, limit)).pipelines()[0] for limit in (1, 1, 2))
     assert not edit_warning(same, outlines(before))
     assert bool(edit_warning(after, outlines(before))) == is_edit

@@ -111,6 +111,20 @@ def test_a_windows_result_that_has_waited_is_still_replaced_by_its_correction(wi
         assert ([row.value["n"] for row in test.rows("out")], test.warnings) == ([3], [])
 
 
+def test_a_waiting_session_that_a_filter_drops_leaves_no_earlier_row():
+    sessions = make_app(
+        lambda stream: stream.window(session("30s")).aggregate(n=count()),
+        lambda pairs: lefts(pairs).filter(lambda row: row["n"] != 2),
+    )
+    with sessions.simulate() as test:
+        start = test.now - 600_000
+        for second in range(3):
+            test.send("in", 1, "van", timestamp=start + second * 1000)
+            test.finish()
+        test.send("table", 1, "van")
+        assert [row.value["n"] for row in test.rows("out")] == [3]
+
+
 @pytest.mark.slow
 def test_an_alarm_gets_the_readings_that_have_waited():
     with make_app(after=lambda pairs: pairs.alarm(lambda pair: pair.left, above=5, after="1m")).simulate() as test:

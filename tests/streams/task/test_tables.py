@@ -275,6 +275,20 @@ def summed(stream):
     return stream.key(everything).aggregate(n=total("n"))
 
 
+def test_totals_that_are_sent_again_begin_no_window():
+    def program(keep):
+        app = App("app")
+        summed(counts(app).filter(keep)).window(tumbling("1m")).aggregate(n=last("n")).to_table("out")
+        return app
+
+    test = program(lambda row: row["n"] > 0).simulate()
+    send(test, a=1)
+    test.advance("1h")
+    edit(test, program(lambda row: row["n"] > -1))
+    test.finish()
+    assert len(test.rows("out")) == 1
+
+
 BETWEEN_TOTALS = [
     lambda totals: totals.key(lambda row: row["n"] > 1),
     lambda totals: totals.filter(lambda row: row["n"] > 2).key(everything),

@@ -195,7 +195,7 @@ class RunningAggregation(Aggregation):
     def _origin(self, key: bytes, time: int) -> Origin:
         last = self._origins.get(key)
         if last is None and not self.replaces_updates:
-            return Origin("aggregate", -1, -1, time, key)
+            return Origin("aggregate", -1, -1, time, key, repeats=key in self._repeated)
         ends_window, stamp = (last.ends_window, last.stamp) if last else (False, None)
         row = self._row_name + key_name(key) if self.replaces_updates else b""
         corrects = self.replaces_updates and self.store.was_stored(self.prefix + b"k" + key)

@@ -2,21 +2,19 @@
 
 from __future__ import annotations
 
-import contextlib
+import ast
 import dis
 import inspect
+import linecache
 from collections.abc import Callable, Iterator
-from datetime import date, time, timedelta
-from decimal import Decimal
-from functools import partial
+from functools import lru_cache, partial
 from types import CodeType, FunctionType
 from typing import Any
+from weakref import WeakKeyDictionary
 
-_SCALARS = (str, bytes, int, float, Decimal, date, time, timedelta)
-_CONTAINERS = (dict, list, set)
-ITEMS_MAX = 1000
-"""A larger collection is data, and no setting."""
-DEPTH_MAX = 4
+_DEFINITIONS = (ast.FunctionDef, ast.AsyncFunctionDef, ast.ClassDef)
+_known: WeakKeyDictionary[FunctionType, list[str]] = WeakKeyDictionary()
+"""The results of `_used_statements`. The file may be edited while its program runs."""
 
 
 def code_of(function: Callable[..., Any] | None) -> object:
@@ -42,34 +40,33 @@ def _constant(value: object) -> object:
 
 
 def meaning_of(function: Callable[..., Any] | None) -> list[object]:
-    """Returns `code_of` a function and of its module's helpers that it uses, and the values of their constants."""
-    found: list[object] = []
+    """Returns `code_of` a function, and the statements of its file that define the constants and helpers that it uses.
+
+    The variables' values do not count, since a counter or a host's name differs between workers of the same program.
+    """
     while isinstance(function, partial):
-        found.append(_setting((function.args, tuple(function.keywords.items())), may_be_mutable=False))
         function = function.func
-    if function is None or code_of(function) is None:
+    if function is None or (code := code_of(function)) is None:
         return []
-    functions = [inspect.unwrap(function)]
-    for one in functions:  # the list grows
-        found.append(code_of(one))
-        for name, value in _variables(one) if isinstance(one, FunctionType) else ():
-            if not isinstance(value, FunctionType):
-                # Capitals tell a table of prices from a list that the program fills while it runs.
-                found.append(_setting(value, may_be_mutable=name.isupper()))
-            elif value.__module__ == one.__module__ and value not in functions:
-                functions.append(value)
-    return [item for item in found if item is not None]
+    plain = inspect.unwrap(function)
+    if not isinstance(plain, FunctionType):
+        return [code]
+    if plain not in _known:
+        _known[plain] = _used_statements(plain.__code__)
+    return [code, *_known[plain]]
 
 
-def _variables(function: FunctionType) -> Iterator[tuple[str, object]]:
-    """Yields the names and values of a function's defaults, and of the outer variables that it may read."""
-    yield "", function.__defaults__
-    yield from (function.__kwdefaults__ or {}).items()
-    for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
-        with contextlib.suppress(ValueError):  # the variable is not assigned yet
-            yield name, cell.cell_contents
-    for name in _global_names(function.__code__):
-        yield name, function.__globals__.get(name)
+def _used_statements(code: CodeType) -> list[str]:
+    linecache.checkcache(code.co_filename)
+    definitions = _definitions("".join(linecache.getlines(code.co_filename)))
+    names = sorted(set(_global_names(code)))
+    used = []
+    for name in names:  # the list grows
+        for statement in definitions.get(name, ()):
+            used.append(ast.dump(statement))
+            arguments = {node.arg for node in ast.walk(statement) if isinstance(node, ast.arg)}
+            names += sorted(_names(statement, ast.Load).difference(_names(statement, ast.Store), arguments, names))
+    return used
 
 
 def _global_names(code: CodeType) -> Iterator[str]:
@@ -79,13 +76,19 @@ def _global_names(code: CodeType) -> Iterator[str]:
             yield from _global_names(inner)
 
 
-def _setting(value: Any, *, may_be_mutable: bool, depth: int = 0) -> object:
-    """Returns what stands for a number, a text, a time or a small collection; None for any other object."""
-    if isinstance(value, _SCALARS):
-        return value if type(value) in (str, bytes) else str(value)
-    is_collection = isinstance(value, tuple | frozenset) or (may_be_mutable and isinstance(value, _CONTAINERS))
-    if not is_collection or len(value) > ITEMS_MAX or depth > DEPTH_MAX:
-        return None
-    items = list(value.items() if isinstance(value, dict) else value)
-    marks = [_setting(item, may_be_mutable=may_be_mutable, depth=depth + 1) for item in items]
-    return marks if isinstance(value, tuple | list) else sorted(map(ascii, marks))
+@lru_cache(maxsize=4)
+def _definitions(source: str) -> dict[str, list[ast.stmt]]:
+    """Returns the top-level statements of a file, by the names that they define."""
+    try:
+        statements = ast.parse(source).body
+    except (SyntaxError, ValueError):  # a notebook's cell need not be plain Python
+        return {}
+    found: dict[str, list[ast.stmt]] = {}
+    for statement in statements:
+        for name in [statement.name] if isinstance(statement, _DEFINITIONS) else _names(statement, ast.Store):
+            found.setdefault(name, []).append(statement)
+    return found
+
+
+def _names(statement: ast.stmt, use: type[ast.expr_context]) -> set[str]:
+    return {node.id for node in ast.walk(statement) if isinstance(node, ast.Name) and isinstance(node.ctx, use)}

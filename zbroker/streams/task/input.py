@@ -31,7 +31,7 @@ from zbroker.streams.events import NO_TIME, Events, Origin
 from zbroker.streams.functions import Function, event_time
 from zbroker.streams.malformed import blame_record
 from zbroker.streams.task.partition import FETCH_BYTES, RemotePartition
-from zbroker.streams.task.progress import Position, Skip, StateFormat, failure
+from zbroker.streams.task.progress import Position, Progress, Skip, StateFormat, failure
 from zbroker.streams.task.scheduler import TOPIC_GONE, Scheduler
 from zbroker.streams.task.sink import SERIAL_HEADER, Serial
 from zbroker.streams.task.table_rows import may_have_rows
@@ -111,7 +111,7 @@ class Input:
 
     # Fetching ---
 
-    async def run(self, scheduler: Scheduler, *, skips_deleted: bool) -> None:
+    async def run(self, scheduler: Scheduler, progress: Progress, *, skips_deleted: bool) -> None:
         """Keeps the buffer filled."""
         while self.error is None:
             if self._buffered >= self.buffer_limit:  # else the next fetch leaves now, before the task computes
@@ -123,13 +123,18 @@ class Input:
             except ZBrokerError as error:
                 await scheduler.until(lambda: self.position.offset == self.fetched)
                 gap = find_gap(error, self.fetched)
-                if gap is not None and is_void(error):
+                if gap is not None and is_void(error) and self._can_start_over(progress):
                     self.fetched, self._fetched_epoch = gap.offsets.stop, -1
                 elif skips_deleted and gap is not None and gap.reason == "deleted":
                     scheduler.host.warn(f"{gap.describe(self.partition.name)}; going on at offset {gap.offsets.stop}")
                     self.fetched, self._fetched_epoch = gap.offsets.stop, -1
                 else:
                     self._fail(error)
+
+    def _can_start_over(self, progress: Progress) -> bool:
+        """Returns whether the records of an emptied input replace all that the task has taken from that input."""
+        has_rows = self.planned.is_table or self.planned.topic in progress.read_as_rows
+        return has_rows or self.position.offset == self.position.first
 
     async def _fetch(self, scheduler: Scheduler) -> None:
         wait_ms = FETCH_WAIT_MS if self.end >= 0 else 0

@@ -32,7 +32,7 @@ from zbroker.streams.task.progress import Clock, Progress, TaskSettings
 from zbroker.streams.task.row_headers import RowHeaders, step_name
 from zbroker.streams.task.row_history_rules import has_row_history
 from zbroker.streams.task.table_rows import TableWriter
-from zbroker.streams.task.update_rules import repeats_rows, replaces_updates, writes_table
+from zbroker.streams.task.update_rules import refuses_repeats, repeats_rows, replaces_updates, writes_table
 from zbroker.streams.topology import SINK, Stage, Step
 
 
@@ -58,6 +58,7 @@ class OperatorTree:
         self.output_watermark = NO_TIME
         self.is_behind = False
         self._stage = stage
+        self._refusing_repeats = {index for index, planned in enumerate(stage.steps) if refuses_repeats(planned.step)}
         self._context = context
         self._placement = placement
         self.rules = window_rules.choose(stage, settings, former_rules(stage, progress, context.store), context.warn)
@@ -206,6 +207,8 @@ class OperatorTree:
         """Gives events to a step."""
         if side == RIGHT and (step := self._stage.steps[target].step).is_join:
             events = matchable(events, has_parts=step.has_key_parts)
+        if target in self._refusing_repeats:
+            events = events.where(lambda origin: not origin.repeats)
         if not events.values:
             return
         if events.origins[0].withdraws:

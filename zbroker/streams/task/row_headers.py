@@ -120,18 +120,24 @@ class RowHeaders:
         if not self._origins:
             return events
         if self._unwritten:
-            events = self._replace_predecessors(events)
+            events = self._replace_predecessors(events, is_written=False)
         rows = zip(events.origins, events.headers or self._headers_of(events.origins), strict=True)
         origins = [msgspec.structs.replace(origin, headers=headers) for origin, headers in rows]
         return msgspec.structs.replace(events, origins=origins)
 
-    def _replace_predecessors(self, events: Events) -> Events:
-        """Returns the records for sessions' results, and notes that these now stand for their sessions."""
+    def _replace_predecessors(self, events: Events, *, is_written: bool = True) -> Events:
+        """Returns the records for sessions' results, and notes that these now stand for their sessions.
+
+        A result that is not written yet may still be filtered out, so its successor names its predecessors too.
+        """
         indexes: list[int] = []
         headers: list[Headers] = []
         for index, own in enumerate(self._headers_of(events.origins)):
             bounds, replaces, others = self._unwritten.pop(id(events.origins[index]))
-            replaces[:] = [bounds]
+            if is_written:
+                replaces.clear()
+            if bounds not in replaces:
+                replaces.append(bounds)
             for first in range(0, len(others) or 1, REPLACED_MAX):
                 indexes.append(index)
                 headers.append((*own, replaces_header(others[first : first + REPLACED_MAX])))

@@ -481,7 +481,7 @@ class Task:
             scheduler.spawn(self._read_tables_first(tables))
         for source in self.inputs:
             skips_deleted = self._settings.skips_deleted and source.planned.source is not None
-            scheduler.spawn(source.run(scheduler, skips_deleted=skips_deleted))
+            scheduler.spawn(source.run(scheduler, progress, skips_deleted=skips_deleted))
             if source.planned.sender is not None:
                 committed = partial(self._committed_offsets.__getitem__, source.name)
                 scheduler.spawn(purge(scheduler, source.partition, committed))

@@ -5,7 +5,7 @@ from __future__ import annotations
 from zbroker._util.text import command_line
 from zbroker.streams.lineage import later_steps, next_with_state, origins_of
 from zbroker.streams.operators.base import Context
-from zbroker.streams.topology import PlannedStep, Stage, Step
+from zbroker.streams.topology import PlannedStep, Stage, Step, has_running_totals
 
 ROWS_FORMAT = 6
 """An aggregate whose state began in an earlier format has taken updates as records, and cannot take them back."""
@@ -21,6 +21,11 @@ def repeats_rows(stage: Stage, planned: PlannedStep) -> bool:
     """Returns whether a step has running totals that it sends to a later aggregate again after an edit."""
     taker = next_with_state(stage, planned.target)
     return planned.step.is_running and taker is not None and taker.is_running and taker.takes_rows
+
+
+def refuses_repeats(step: Step) -> bool:
+    """Returns whether a step, such as a window, would take a total that is sent again for a new record."""
+    return step.keeps_records and not step.is_running and any(map(has_running_totals, step.inputs))
 
 
 def has_lasting_effect(stage: Stage, index: int) -> bool:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Collection
 from contextlib import suppress
+from typing import Any
 
 import msgspec
 
@@ -15,14 +16,16 @@ from zbroker._util.text import command_line
 from zbroker.client.batch_records import records_of
 from zbroker.errors import Forbidden, InvalidApp
 from zbroker.formats.row_versions import has_rows, has_updates, kind_in
-from zbroker.protocol.batch import DECODE_ERRORS, NO_PRODUCER, PayloadRecord, set_producer
+from zbroker.protocol.batch import DECODE_ERRORS, NO_PRODUCER, PayloadRecord, encode_batch, set_producer
 from zbroker.protocol.chunks import Batch
-from zbroker.streams.task.commit_log import encode_records, read_progress
+from zbroker.streams.task.commit_log import read_progress
 from zbroker.streams.task.partition import RemotePartition, partitions_of
 from zbroker.streams.task.scheduler import Scheduler
 from zbroker.streams.topology import Pipeline
 
 WRITERS_KEY = b""
+IRREPLACEABLE_HEADER = "irreplaceable"
+"""The record's value stays a plain list of ids, which versions up to 0.16.0 read and extend."""
 WRITERS_MAX = 2000
 """How many of the latest ids are remembered."""
 CHECKED_RECORDS = 1000
@@ -52,7 +55,9 @@ async def remember_writers(
     after = FormerWriters(ids, irreplaceable.intersection(ids))
     if after == before:
         return
-    batch = encode_records({WRITERS_KEY: msgspec.json.encode(after)})
+    headers = ((IRREPLACEABLE_HEADER, msgspec.json.encode(sorted(after.irreplaceable))),)
+    records: list[Any] = [PayloadRecord(0, WRITERS_KEY, msgspec.json.encode(ids), headers)]
+    batch = encode_batch(records, base_timestamp=0, max_timestamp=0, with_crc=False)
     set_producer(batch, NO_PRODUCER, -1, -1)
     for partition in await partitions_of(scheduler, [registry]):
         await partition.append(batch)
@@ -104,21 +109,22 @@ async def _foreign_offsets(partition: RemotePartition, writers: Collection[int],
 
 
 async def former_writers(registry: str, scheduler: Scheduler) -> FormerWriters:
-    """Returns the producer ids that a registry remembers. Versions up to 0.16.0 stored a plain list."""
-    latest = b"[]"
+    """Returns the producer ids that a registry remembers."""
+    latest = PayloadRecord(0, WRITERS_KEY, None, ())
 
     def on_records(records: list[PayloadRecord]) -> None:
         nonlocal latest
-        latest = next((one.value for one in reversed(records) if one.key == WRITERS_KEY and one.value), latest)
+        latest = next((one for one in reversed(records) if one.key == WRITERS_KEY and one.value), latest)
 
     for partition in await partitions_of(scheduler, [registry]):
         ends = await partition.offsets()
         await partition.scan(ends.log_start_offset, ends.offset, on_records)
     try:
-        stored: FormerWriters | list[int] = msgspec.json.decode(latest, type=FormerWriters | list[int])
+        ids = msgspec.json.decode(latest.value or b"[]", type=list[int])
+        irreplaceable = msgspec.json.decode(dict(latest.headers).get(IRREPLACEABLE_HEADER) or b"[]", type=set[int])
     except DECODE_ERRORS:
         return FormerWriters()  # the records of unknown writers are never deleted
-    return FormerWriters(stored) if isinstance(stored, list) else stored
+    return FormerWriters(ids, irreplaceable)
 
 
 async def _identity(log: RemotePartition) -> list[int]:
