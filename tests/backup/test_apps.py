@@ -9,11 +9,13 @@ import shutil
 import pytest
 
 from zbroker import Admin, Consumer, InvalidApp, Producer
-from zbroker.backup import app_backup, backup, restore
+from zbroker.backup import app_backup, app_logs, backup, restore
 from zbroker.backup.partition_copier import PartitionCopier
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.errors import NotLeader
-from zbroker.streams import App, State
+from zbroker.streams import App, State, total
+from zbroker.streams.admin import AppAdmin
+from zbroker.streams.afresh import FreshStart
 from zbroker.streams.task.outbox import Outbox
 from zbroker.testing.nodes import running_node, wait_for
 
@@ -145,6 +147,83 @@ def test_results_that_are_committed_and_not_known_as_delivered_are_there_once(sh
     assert restore(shop.new, shop.saved).notes == []
     assert (len(shop.read(shop.new, shop.output)) > 6) == is_delivered
     shop.check_goes_on()
+
+
+def test_results_that_afresh_has_discarded_are_neither_missed_nor_restored(shop):
+    shop.run(shop.old)
+    shop.back_up()
+    shop.run(shop.old)
+    with AppAdmin(shop.old) as admin:
+        FreshStart(admin, shop.app().pipelines()).apply()
+    shop.run(shop.old)
+    report = shop.back_up()
+    assert report.problems == []
+    assert [note for note in report.notes if not note.startswith("topic _streams.")] == []
+    restore(shop.new, shop.saved)
+    shop.check_goes_on()
+
+
+@pytest.mark.parametrize("saves_writers", [False, True])
+def test_an_app_that_was_once_reset_goes_on(shop, saves_writers, monkeypatch):
+    shop.run(shop.old)
+    with AppAdmin(shop.old) as admin:
+        admin.reset_app(shop.name)
+        admin.delete_records(shop.output, 0, 6)
+    shop.run(shop.old)
+    with monkeypatch.context() as patch:
+        if saves_writers:  # as up to version 0.17.0
+            patch.setattr(app_logs, "WRITERS_KEY", b"no such key")
+        shop.back_up()
+    assert restore(shop.new, shop.saved).apps == [shop.name]
+    shop.check_goes_on()
+
+
+def test_afresh_works_after_a_restore_once_the_restored_results_are_deleted(shop):
+    shop.run(shop.old)
+    shop.back_up()
+    restore(shop.new, shop.saved)
+    with AppAdmin(shop.new) as admin:
+        with pytest.raises(InvalidApp, match="topic delete-records"):
+            FreshStart(admin, shop.app().pipelines())
+        admin.delete_records(shop.output, 0, 6)
+        FreshStart(admin, shop.app().pipelines()).apply()
+    shop.check_goes_on()
+
+
+def test_a_restored_app_knows_its_table_in_which_somebody_has_set_a_key(shop):
+    app = App(shop.name, state_dir=shop.folder / "state")
+    app.stream(shop.input).key(lambda _value: "all").aggregate(n=total()).to_table(shop.output)
+    shop.send(shop.old, 3)
+    app.run(shop.old, until_end=True)
+    with Producer(shop.old, serializer="json") as producer:
+        producer.send(shop.output, {"n": 100}, key="target")
+    shop.back_up()
+    restore(shop.new, shop.saved)
+    shop.send(shop.new, 1)
+    app.run(shop.new, until_end=True)
+    with Consumer(shop.new, shop.output, start="earliest", until_end=True, deserializer="json") as consumer:
+        assert {record.key: record.value for record in consumer} == {b"all": {"n": 6}, b"target": {"n": 100}}
+
+
+def test_records_that_wait_for_a_tables_key_are_joined_after_a_restore(shop):
+    members = f"{shop.name}.members"
+    with Admin(shop.old) as admin:
+        admin.create_topic(members, cleanup="compact")
+    app = App(shop.name, state_dir=shop.folder / "state")
+    sales = app.stream(shop.input).key(lambda value: str(value % KEYS))
+    sales.join(app.table(members)).map(lambda pair: [pair.left, pair.right]).to(shop.output)
+
+    def add_member(servers, key, name):
+        with Producer(servers, serializer="json") as producer:
+            producer.send(members, name, key=key)
+        app.run(servers, until_end=True)
+
+    shop.send(shop.old)
+    add_member(shop.old, "0", "Ada")
+    shop.back_up()
+    restore(shop.new, shop.saved)
+    add_member(shop.new, "1", "Ben")
+    assert shop.read(shop.new, shop.output) == [[0, "Ada"], [3, "Ada"], [1, "Ben"], [4, "Ben"]]
 
 
 def test_a_backup_that_fails_keeps_the_earlier_state_of_the_app(shop):

@@ -32,6 +32,7 @@ class MemoryLog:
     def __init__(self):
         self.batches = []
         self.start = 0
+        self.is_emptied = False
         self.end = 0
         self.stable = None
         self.producers = ProducerStates(expiry=1 << 60)
@@ -232,7 +233,7 @@ class MemoryCluster:
     def _fetch(self, message, answer):
         log = self._log(message)
         if not log.start <= message.offset <= log.end:
-            raise errors.OffsetOutOfRange("that offset is not there", start=log.start, end=log.end)
+            raise errors.OffsetOutOfRange("that offset is not there", start=log.start, end=log.end, void=log.is_emptied)
         answers = [answer]
 
         def readable_end():

@@ -191,6 +191,21 @@ def test_retention_removes_waiting_messages_and_the_log_names_the_client(new_rig
     assert "MQTT client 'valve7' of user anonymous has lost 2 waiting messages of mqtt/0, which retention" in rig.log
 
 
+@pytest.mark.parametrize("restarts", [False, True])
+def test_results_that_an_app_has_discarded_are_no_lost_messages(new_rig, restarts):
+    rig = new_rig(backlog=2)
+    away(rig, name="display")
+    numbers(rig, range(6))
+    log = rig.cluster.logs["mqtt"][0]
+    log.start = rig.cluster.records("mqtt")[4].offset
+    log.is_emptied = True
+    if restarts:
+        rig.restart()
+    assert rig.connect("display", persistent=True).payloads() == [b"4", b"5"]
+    assert "lost" not in rig.log
+    assert "deleted" not in rig.log
+
+
 def test_a_session_expires_by_active_time_alone(rig):
     def is_present():
         client = rig.connect("s", clean=False, properties={SESSION_EXPIRY: 20})

@@ -14,6 +14,7 @@ import pytest
 from support.metrics import metrics_of
 from support.patience import PATIENCE
 from support.rawclient import RawClient
+from support.void import discard_results
 
 from zbroker import Admin, Consumer, Producer
 from zbroker.protocol.messages import (
@@ -254,6 +255,16 @@ def test_a_group_before_the_last_marker_is_not_behind(shared: NodeProcess, topic
         admin.reset_group(topic, 1, [(topic, 0)])
         admin.delete_records(topic, 0, 2)
     wait_for(lambda: metrics_of(shared).get(lag) == 0, PATIENCE, "no lag")
+    assert lag.replace("group_lag", "group_deleted_records") not in metrics_of(shared)
+
+
+def test_results_that_an_app_has_discarded_do_not_count_as_deleted(shared: NodeProcess, topic: str) -> None:
+    with Producer(shared.servers) as producer, Admin(shared.servers) as admin:
+        producer.send_many(topic, [b"a", b"b", b"c"], partition=0).result(PATIENCE)
+        admin.reset_group(topic, 0, [(topic, 0)])
+        discard_results(admin, topic, before=2)
+    lag = f'zbroker_group_lag{{group="{topic}",partition="0",topic="{topic}"}}'
+    wait_for(lambda: metrics_of(shared).get(lag) == 1, PATIENCE, "the lag of the one kept record")
     assert lag.replace("group_lag", "group_deleted_records") not in metrics_of(shared)
 
 

@@ -12,6 +12,7 @@ import zlib
 import pytest
 from support.inboxes import SECRET, MailServer, Webhook
 from support.patience import PATIENCE
+from support.void import discard_results
 
 from zbroker import Admin, KeyValueTable, Producer
 from zbroker.errors import GroupNotEmpty
@@ -384,6 +385,18 @@ def test_recipients_hear_once_of_records_deleted_before_they_were_sent(deleted, 
         expected += [f"alarms: {offsets} were deleted before they were sent, and may be alarms"]
         expected += (3 - deleted) * ["alarms oven: too hot"]
         assert bodies(inbox).splitlines() == expected
+
+
+def test_recipients_hear_nothing_of_results_that_an_app_has_discarded(node, admin, send, stack, start):
+    admin.create_topic("alarms", 1)
+    admin.reset_group("people", "latest", topics=["alarms"])
+    inbox = stack.enter_context(Webhook())
+    send("alarms", b"oven", b"outdated")
+    send("alarms", b"oven", b"too hot")
+    discard_results(admin, "alarms", before=1)
+    start(node.servers, inbox.url, "--topic", "alarms", "--group", "people")
+    wait_until_told(inbox, "too hot")
+    assert bodies(inbox).splitlines() == ["alarms oven: too hot"]
 
 
 def test_a_missing_topic_a_silent_key_and_its_return_are_told(node, admin, send, stack, start):

@@ -38,8 +38,11 @@ def test_a_damaged_chunk_is_fetched_again_but_not_for_ever():
 
 def test_reading_goes_on_only_further_on():
     deleted = OffsetOutOfRange("", start=5, end=9)
-    assert [find_gap(deleted, 2), find_gap(deleted, 12)] == [("deleted", range(2, 5)), None]
-    assert [find_gap(DataDamaged("", next=7), 2), find_gap(DataDamaged(""), 2)] == [("damaged", range(2, 7)), None]
+    assert [find_gap(deleted, 2), find_gap(deleted, 12)] == [("deleted", range(2, 5), True), None]
+    assert [find_gap(DataDamaged("", next=7), 2), find_gap(DataDamaged(""), 2)] == [
+        ("damaged", range(2, 7), True),
+        None,
+    ]
 
 
 def batch_of(records):

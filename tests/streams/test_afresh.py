@@ -179,6 +179,19 @@ def test_a_queue_on_an_output_is_named(deployment):
     assert warning.startswith("queue tickets gets a job for each new result in out")
 
 
+def test_a_queue_does_not_count_discarded_results_as_lost(deployment):
+    deployment.create("in", "out")
+    deployment.admin.declare_queue("tickets", "out")
+    deployment.send([1])
+    counting(end="to").run(until_end=True)
+    afresh(deployment, counting(end="to"))
+    offsets = []
+    with zbroker.QueueWorker(deployment.servers, "out", queue="tickets") as worker:
+        worker.run(lambda job: offsets.append(job.offset), until_empty=True)
+    assert offsets == [1]
+    assert deployment.admin.describe_queue("tickets").lost == 0
+
+
 def test_deleted_records_with_the_timestamp_zero_are_a_loss(deployment):
     deployment.create("in")
     counting().run(until_end=True)

@@ -20,6 +20,7 @@ import requests
 from support.patience import PATIENCE
 from support.rows import send_all, update, version
 from support.tools import need
+from support.void import discard_results
 from web.callers import parse_events
 
 from zbroker import Producer
@@ -453,6 +454,18 @@ def test_csv_without_a_limit_is_refused_if_records_are_damaged(monkeypatch):
     monkeypatch.setattr(pages, "read_page", AsyncMock(return_value=page))
     with pytest.raises(HttpError, match=r"offsets 3 to 5 are damaged.*`limit`"):
         asyncio.run(pages.read_whole(None, "ovens", parse_choices(Parameters(b""), "earliest", 0)))
+
+
+def test_results_that_an_app_has_discarded_are_no_gap(caller, admin, producer, topic):
+    with caller.follow(topic) as stream:
+        first_id = stream.first.id
+    producer.send_many(topic, [b"0", b"1", b"2"]).result()
+    discard_results(admin, topic, before=2)
+    page = caller.page(topic, from_=first_id)
+    assert not page.get("gaps")
+    assert [record["value"] for record in page["records"]] == [2]
+    with caller.follow(topic, first_id) as stream:
+        assert stream.next().data["value"] == 2
 
 
 def test_gaps_are_named(caller, admin, producer, topic):

@@ -39,14 +39,15 @@ from zbroker.client.topic_patterns import matches
 from zbroker.errors import BackupError, ClientClosed, ZBrokerError
 from zbroker.protocol import messages
 from zbroker.protocol.chunks import joined
+from zbroker.protocol.unreadable import LogGap
 from zbroker.streams.task.progress import Progress
 
 ROUNDS_MAX = 10
 
 
 class _Copier(PartitionCopier):
-    def _on_removed(self, _name: str, copy: SavedPartition, following: int) -> None:
-        copy.start_offset = copy.log_start = following  # the app has processed these
+    def _on_removed(self, _name: str, copy: SavedPartition, gap: LogGap) -> None:
+        copy.start_offset = copy.log_start = gap.offsets.stop  # the app has processed these
 
 
 class _Log:

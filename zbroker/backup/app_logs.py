@@ -14,6 +14,7 @@ from zbroker.protocol.chunks import Batch
 from zbroker.streams.task.commit_log import IDENTITY, PROGRESS
 from zbroker.streams.task.progress import Progress, StateFormat
 from zbroker.streams.topology import internal_topic, is_app_topic
+from zbroker.streams.worker.own_records import WRITERS_KEY
 from zbroker.streams.worker.registry import REGISTRY
 from zbroker.topics import is_repartition_topic
 
@@ -54,11 +55,16 @@ def saved_batches(folder: BackupFolder, copy: SavedPartition, start: int) -> Ite
 def saved_records(
     folder: BackupFolder, copy: SavedPartition, start: int = 0
 ) -> Iterator[tuple[int, bytes, bytes | None]]:
-    """The offsets, keys and values in a copy."""
+    """Yields the offsets, keys and values in a copy.
+
+    A registry's former writers are left out. Restored records have no producer ids, and another cluster gives the same
+    ids to other programs.
+    """
     for batch in saved_batches(folder, copy, start):
         for offsets, records in batch.slices(start):
             for offset, record in zip(offsets, records, strict=True):
-                yield offset, record.key or b"", record.value
+                if record.key != WRITERS_KEY:
+                    yield offset, record.key or b"", record.value
 
 
 def pack(records: Iterable[tuple[bytes, bytes]], time: int) -> Iterator[tuple[memoryview, int]]:

@@ -244,6 +244,7 @@ def _moved_entry(entry: PipelineEntry, ids: Mapping[str, str]) -> PipelineEntry:
         topics={name: (ids.get(topic_id, topic_id), count) for name, (topic_id, count) in entry.topics.items()},
         starts={ids.get(topic_id, topic_id): offsets for topic_id, offsets in entry.starts.items()},
         backfill={ids.get(topic_id, topic_id): offsets for topic_id, offsets in entry.backfill.items()},
+        table_id=ids.get(entry.table_id, entry.table_id),
     )
 
 

@@ -196,7 +196,7 @@ class PartitionCopier:
             if (gap := find_gap(error, offset)) is None:
                 raise _HistoryReplaced(f"its log ends before offset {offset}") from None
             following = gap.offsets.stop
-            self._on_removed(name, copy, following)
+            self._on_removed(name, copy, gap)
         except Diverged:
             raise _HistoryReplaced(f"those before offset {offset} are of another history") from None
         except DataDamaged as error:
@@ -216,13 +216,12 @@ class PartitionCopier:
         copy.end_offset, copy.epoch = following, -1
         return None
 
-    def _on_removed(self, name: str, copy: SavedPartition, following: int, /) -> None:
-        """The cluster has removed the records from the copy's end to an offset."""
-        if copy.files:
-            gap = LogGap("deleted", range(copy.end_offset, following))
+    def _on_removed(self, name: str, copy: SavedPartition, gap: LogGap, /) -> None:
+        """Notes that the cluster has removed the records that follow the copy's end."""
+        if not copy.files:
+            copy.start_offset = copy.log_start = gap.offsets.stop
+        elif gap.is_loss:
             self._report.notes.append(f"{gap.describe(name)} before they were saved")
-        else:
-            copy.start_offset = copy.log_start = following
 
     def _append(self, copy: SavedPartition, chunk: FetchedBatches) -> None:
         size = len(chunk.batches)

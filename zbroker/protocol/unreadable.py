@@ -18,6 +18,8 @@ class LogGap(NamedTuple):
 
     reason: Literal["deleted", "damaged"]
     offsets: range
+    is_loss: bool = True
+    """False if all records are `VOID`. A reader then passes over the gap without a report."""
 
     def describe(self, place: str = "") -> str:
         """Returns the beginning of a message, to which a reader adds the consequence.
@@ -39,7 +41,7 @@ def find_gap(error: ZBrokerError, position: int) -> LogGap | None:
     """Returns the gap that begins at a reader's next offset; None for other errors, as when the log ends earlier."""
     if isinstance(error, OffsetOutOfRange):
         deleted = range(position, error.details.get("start", 0))
-        return LogGap("deleted", deleted) if deleted else None
+        return LogGap("deleted", deleted, not is_void(error)) if deleted else None
     damaged = unreadable_offsets(error, position)
     return None if damaged is None else LogGap("damaged", damaged)
 

@@ -17,7 +17,7 @@ from zbroker.errors import DataDamaged, InvalidRecord, OffsetOutOfRange, ZBroker
 from zbroker.protocol import messages
 from zbroker.protocol.batch import PayloadRecord
 from zbroker.protocol.chunks import SLICE_BYTES, Batch
-from zbroker.protocol.unreadable import find_gap, is_void
+from zbroker.protocol.unreadable import find_gap
 from zbroker.security.keys import KeyFile
 from zbroker.serving.chunk import Chunk
 
@@ -113,7 +113,7 @@ def _gap(error: ZBrokerError, partition: int, offset: int) -> Chunk:
     """Returns an empty chunk that describes an error's gap. Raises the error if it means no gap."""
     if (gap := find_gap(error, offset)) is None:
         raise error
-    if is_void(error):
+    if not gap.is_loss:
         return Chunk([], gap.offsets.stop, error.details["end"], 0)
     cause = {DataDamaged: ", because they are damaged", InvalidRecord: f" ({error})"}.get(type(error), "")
     return Chunk([], gap.offsets.stop, gap.offsets.stop, 0, f"partition {partition}: {gap.describe()}{cause}")

@@ -17,6 +17,8 @@ from zbroker.streams.events import END_OF_TIME
 
 ENTRY_OVERHEAD = 130
 """Bytes that Python needs for an entry of the cache, besides its key and value."""
+KEPT_RECORD_MAX = 6 << 20
+"""The most bytes that a task keeps of one input record, in its state or as a dead letter. They fit into a commit."""
 
 Changes = dict[bytes, bytes | None]
 """New values by key; None deletes."""

@@ -37,7 +37,7 @@ from zbroker.errors import (
     ZBrokerError,
 )
 from zbroker.protocol.messages import NO_TOPICS
-from zbroker.protocol.unreadable import LogGap, describe_unreadable, find_gap, is_void
+from zbroker.protocol.unreadable import LogGap, describe_unreadable, find_gap
 
 POLL_RECORDS = 5000
 REPLAY_POLL_RECORDS = 1000
@@ -400,7 +400,7 @@ class TopicReader:
             raise error
         tp = TopicPartition(details["topic"], details["partition"])
         if gap := find_gap(error, details["offset"]):
-            if not is_void(error):
+            if gap.is_loss:
                 report_deleted(self._job, tp, gap.offsets)
             self._steer(self._consumer.seek, tp, gap.offsets.stop)
         elif tp in self._placed:  # the source has lost records since

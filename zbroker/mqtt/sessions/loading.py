@@ -68,7 +68,7 @@ class Loading:
                 break
         for offset in wanted:
             backlog.keep((place, offset), None)
-        if wanted:
+        if wanted and (chunk.gap is None or chunk.gap.is_loss):
             sentence = f"{session} has lost {len(wanted):,} waiting messages of {place}, {_cause(chunk)}"
             self._events.on_dropped("deleted", session.key, sentence, len(wanted))
 
@@ -88,7 +88,7 @@ class Loading:
     def _list(self, session: Session, place: str, first: int, chunk: Chunk, end: int) -> int:
         """Lists a session's messages below an offset. Returns where to read on."""
         backlog = session.backlog
-        if chunk.gap is not None:
+        if chunk.gap is not None and chunk.gap.is_loss:
             sentence = f"{session} may have lost waiting messages, {_cause(chunk)}: {chunk.gap.describe(place)}"
             self._events.on_dropped("deleted", session.key, sentence)
         for record, is_own in self._records(chunk, first):

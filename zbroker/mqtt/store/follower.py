@@ -147,7 +147,7 @@ class Follower:
         track = self._track
         chunk = await fetch(self._requests, self._place, track.offset, epoch=self._epoch, wait=wait)
         events = self._requests.events
-        if chunk.gap is not None:
+        if chunk.gap is not None and chunk.gap.is_loss:
             events.log("mqtt_gap", self._place, f"{chunk.gap.describe(self._name)}, and reach no MQTT subscriber")
         if chunk.reply.next_offset > track.offset:
             for records, producer_id in chunk.runs(track.offset, events):

@@ -27,10 +27,8 @@ from zbroker.streams.operators.base import Context, KeyedOperator
 from zbroker.streams.operators.join import RIGHT, Pair
 from zbroker.streams.operators.key_queues import KeyQueues
 from zbroker.streams.operators.null_keys import matchable
-from zbroker.streams.state_store import time_bytes
+from zbroker.streams.state_store import KEPT_RECORD_MAX, time_bytes
 
-RECORD_BYTES_MAX = 6 << 20
-"""A waiting record has to fit into a commit."""
 LOST = (
     "a key has appeared in the table {table}, and the join lacks earlier records of that key, which exceeded "
     "App(history=…) or had values that state cannot hold; to join them too, compute the results again with "
@@ -157,7 +155,7 @@ class TableJoin(KeyedOperator):
                     records.append(b"")
                     continue
             record = _encode((time, mark, origin))
-            records.append(record if len(record) <= RECORD_BYTES_MAX else b"")
+            records.append(record if len(record) <= KEPT_RECORD_MAX else b"")
         return records
 
     def withdraw(self, events: Events, _side: int) -> None:

@@ -22,7 +22,7 @@ from zbroker.protocol.chunks import Batch, Grouping, complete_end, single_batche
 from zbroker.protocol.messages import ProtobufSchema
 from zbroker.protocol.runs import Run, join_runs
 from zbroker.protocol.timestamps import LIKELY_SECONDS, TIMESTAMP_MAX
-from zbroker.protocol.unreadable import find_gap, is_void
+from zbroker.protocol.unreadable import find_gap
 from zbroker.schemas.encodings import check_encoding, contradicts
 from zbroker.schemas.foreign_values import ADVICE, JSON_NULL, NULL_ADVICE, format_of
 from zbroker.schemas.protobuf import decoder_of
@@ -123,7 +123,7 @@ class Input:
             except ZBrokerError as error:
                 await scheduler.until(lambda: self.position.offset == self.fetched)
                 gap = find_gap(error, self.fetched)
-                if gap is not None and is_void(error) and self._can_start_over(progress):
+                if gap is not None and not gap.is_loss and self._can_start_over(progress):
                     self.fetched, self._fetched_epoch = gap.offsets.stop, -1
                 elif skips_deleted and gap is not None and gap.reason == "deleted":
                     scheduler.host.warn(f"{gap.describe(self.partition.name)}; going on at offset {gap.offsets.stop}")

@@ -26,6 +26,7 @@ from zbroker.schemas.encodings import check_encoding, contradicts, protobuf_mism
 from zbroker.streams.codec import Partial, new_packer, unpack
 from zbroker.streams.events import NO_TIME, Events, EventsFailed, Origin, apply
 from zbroker.streams.lineage import has_windows, last_steps
+from zbroker.streams.state_store import KEPT_RECORD_MAX
 from zbroker.streams.task.causes import describe_error
 from zbroker.streams.task.failed_records import (
     APP,
@@ -46,8 +47,6 @@ from zbroker.streams.values import all_to_json
 from zbroker.streams.values import to_json as to_json
 
 RECORD_OVERHEAD = 32
-DEAD_LETTER_MAX = 6 << 20
-"""Bytes of a failed record that are kept. It has to fit into a commit."""
 ERROR_TEXT_MAX = 500
 SERIAL_HEADER = "serial"
 """The header of the last record of each batch in a repartition topic. Its value is a `Serial`."""
@@ -167,7 +166,7 @@ class Sink:
             (PIPELINE, pipeline.name.encode()),
         )
         encoded = _readable(value)
-        room = max(0, min(self._limits[topic], DEAD_LETTER_MAX) - len(_encode((origin.key, headers))) - 2 * HEADER_SIZE)
+        room = max(0, min(self._limits[topic], KEPT_RECORD_MAX) - len(_encode((origin.key, headers))) - 2 * HEADER_SIZE)
         address = (RETRY, msgspec.json.encode(self._return_address(event)))
         if encoded is not None and len(encoded) > room:
             headers, encoded = (*headers, (TRUNCATED, b"%d" % len(encoded))), encoded[:room]
