@@ -182,6 +182,7 @@ def test_afresh_works_after_a_restore_once_the_restored_results_are_deleted(shop
     shop.run(shop.old)
     shop.back_up()
     restore(shop.new, shop.saved)
+    shop.run(shop.new)
     with AppAdmin(shop.new) as admin:
         with pytest.raises(InvalidApp, match="topic delete-records"):
             FreshStart(admin, shop.app().pipelines())

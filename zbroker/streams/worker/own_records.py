@@ -19,7 +19,7 @@ from zbroker.formats.row_versions import has_rows, has_updates, kind_in
 from zbroker.protocol.batch import DECODE_ERRORS, NO_PRODUCER, PayloadRecord, encode_batch, set_producer
 from zbroker.protocol.chunks import Batch
 from zbroker.streams.task.commit_log import read_progress
-from zbroker.streams.task.partition import RemotePartition, partitions_of
+from zbroker.streams.task.partition import CATCH_UP_WAIT_MS, RemotePartition, partitions_of
 from zbroker.streams.task.scheduler import Scheduler
 from zbroker.streams.topology import Pipeline
 
@@ -128,9 +128,16 @@ async def former_writers(registry: str, scheduler: Scheduler) -> FormerWriters:
 
 
 async def _identity(log: RemotePartition) -> list[int]:
-    """Returns the id of a task that has started. The first batch of its log has it, and is never compacted away."""
+    """Returns the id of a task that has started.
+
+    The first batch that the task writes has the id, and is never compacted away. Restored state comes before it.
+    """
     ends = await log.offsets()
-    writers: list[int] = []
-    end = min(ends.offset, ends.log_start_offset + 1)
-    await log.read(ends.log_start_offset, end, lambda batch: writers.append(batch.header.producer_id))
-    return [writer for writer in writers if writer != NO_PRODUCER]
+    offset = ends.log_start_offset
+    while offset < ends.offset:
+        reply, batches = await log.fetch(offset, wait_ms=CATCH_UP_WAIT_MS)
+        for batch in batches:
+            if batch.header.producer_id != NO_PRODUCER:
+                return [batch.header.producer_id]
+        offset = reply.next_offset
+    return []

@@ -303,7 +303,8 @@ def _take_over_table(
     if remaining:
         host.warn(
             f"the table {pipeline.output} keeps {format_count(remaining, 'earlier row')}, since nothing shows that "
-            f"pipeline {pipeline.name} reads the same input again; to see only new rows, name a new topic"
+            f"pipeline {pipeline.name} reads the same input again, as after expired input or a restore; to see only "
+            "new rows, name a new topic"
         )
 
 
