@@ -291,4 +291,10 @@ class KafkaClient(Relay):
 
     def command(self):
         settings = json.dumps(rdkafka(self.plant.gateways, self.key))
-        return [PROGRAMS / "kafka_client.py", self.name, settings, self.plant.kafka_session_s]
+        return [
+            PROGRAMS / "kafka_client.py",
+            self.name,
+            settings,
+            self.plant.kafka_session_s,
+            self.plant.kafka_commit_s,
+        ]

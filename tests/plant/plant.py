@@ -42,6 +42,8 @@ class Plant(contextlib.ExitStack):
         partitions: how many a reader's topic has.
         kafka_session_s: the session timeout of Kafka's consumer, which repeats messages if its session ends. When a
             node returns, the whole plant competes for the cores, and a heartbeat can take over 10 s.
+        kafka_commit_s: how often Kafka's consumer commits. Its requests are served one at a time, as in Kafka, so
+            commits that take longer than this interval pile up before its heartbeats.
     """
 
     def __init__(self, folder, database, nodes=3, kinds=PARTS):
@@ -67,6 +69,7 @@ class Plant(contextlib.ExitStack):
         self.readers = [part for part in self.parts if isinstance(part, Reader)]
         self.partitions = 2
         self.kafka_session_s = 30
+        self.kafka_commit_s = 1
         self.variables = {}
         self.run_code_in(None)
         self._admin = None

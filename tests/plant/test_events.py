@@ -330,6 +330,7 @@ def test_each_part_has_a_link_of_one_megabit(plant):
 def test_every_part_advances_on_every_partition_of_slow_machines(plant):
     slow = plant.folder / "slow"
     plant.variables["PLANT_SLOW_FLUSHES"] = str(slow)
+    plant.kafka_commit_s = 5  # librdkafka's default
     plant.open()
     slow.touch()
     began = time.monotonic()

@@ -78,6 +78,17 @@ class HeldGroup:
         """Whether no other gateway can have the group by now."""
         return bool(self.member_id) and monotonic() - self._renewed_at < SESSION_TIMEOUT
 
+    async def confirm(self) -> bool:
+        """Returns `is_held`, if need be after the heartbeat that is on its way.
+
+        A heartbeat waits for the group's commits, and so for the disks. A refusal meanwhile makes librdkafka connect
+        again and repeat its commits, which delays the next heartbeat too.
+        """
+        if self.is_held:
+            return True
+        async with self.lock:
+            return self.is_held
+
     async def acquire(self) -> None:
         """Holds the group. Raises `KafkaError` or `ZBrokerError`."""
         async with self.lock:

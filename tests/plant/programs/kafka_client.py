@@ -1,4 +1,7 @@
-"""The plant's program on librdkafka: `kafka_client.py TOPIC SETTINGS SESSION_S`. It relays numbers at least once."""
+"""The plant's program on librdkafka: `kafka_client.py TOPIC SETTINGS SESSION_S COMMIT_S`.
+
+It relays numbers at least once.
+"""
 
 import json
 import os
@@ -21,14 +24,18 @@ def exit_if_fatal(error):
         exit_on_failure(error, None)
 
 
-def main(topic, settings, session_s):
+def main(topic, settings, session_s, commit_s):
     stopping = threading.Event()
     signal.signal(signal.SIGTERM, lambda *_: stopping.set())
     producer = Producer(
         settings | {"enable.idempotence": True, "on_delivery": exit_on_failure, "error_cb": exit_if_fatal}
     )
     member = {"group.id": topic, "auto.offset.reset": "earliest", "enable.auto.offset.store": False}
-    quick = {"session.timeout.ms": session_s * 1000, "heartbeat.interval.ms": 1000, "auto.commit.interval.ms": 1000}
+    quick = {
+        "session.timeout.ms": session_s * 1000,
+        "heartbeat.interval.ms": 1000,
+        "auto.commit.interval.ms": commit_s * 1000,
+    }
     consumer = Consumer(settings | member | quick | {"topic.metadata.refresh.interval.ms": 2000})
     consumer.subscribe([topic])
     while not stopping.is_set():
@@ -50,6 +57,6 @@ def main(topic, settings, session_s):
 
 if __name__ == "__main__":
     try:
-        main(sys.argv[1], json.loads(sys.argv[2]), int(sys.argv[3]))
+        main(sys.argv[1], json.loads(sys.argv[2]), int(sys.argv[3]), int(sys.argv[4]))
     except KafkaError as fatal:  # the library raises a fatal error, and does not pass it to `error_cb`
         sys.exit(str(fatal))

@@ -117,7 +117,7 @@ async def held_group(session: Session, name: str) -> HeldGroup:
         if is_elsewhere or group is None or group.classic_generation is None:
             raise KafkaError(Code.NOT_COORDINATOR if is_elsewhere else Code.UNKNOWN_MEMBER_ID)
         held = await session.gateway.classic.acquire(name, session.client)
-    if not held.is_held:
+    if not await held.confirm():
         raise KafkaError(Code.COORDINATOR_NOT_AVAILABLE)
     return held
 
