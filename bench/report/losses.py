@@ -28,12 +28,20 @@ def describe_leaders(own: Row, others: Iterable[Row], titles: Mapping[str, str])
     return ", ".join(cells)
 
 
+def _rival(own: Row, clients: list[Row]) -> Row:
+    """Returns the peer's row to compare with: the same client's row for the gateway, and otherwise the best row."""
+    if own.system == "gateway":
+        clients = [row for row in clients if row.client == own.client]
+    return best(clients)
+
+
 def losses_in(results: Results, titles: Mapping[str, str]) -> Iterator[tuple[Row, str]]:
-    """Yields each of zbroker's rows that a peer's best client beats, with the systems that are ahead."""
+    """Yields each of zbroker's rows that a peer beats, with the systems that are ahead."""
     for own in results.rows:
         if own.system in further.OWN:
             peers = (results.of(own.scenario, own.case, own.metric, name) for name in titles if name not in further.OWN)
-            if leaders := describe_leaders(own, ranked([best(clients) for clients in peers if clients]), titles):
+            rivals = [_rival(own, clients) for clients in peers if clients]
+            if leaders := describe_leaders(own, ranked(rivals), titles):
                 yield own, leaders
 
 

@@ -77,6 +77,14 @@ def test_a_loss_is_against_the_best_client_of_each_peer() -> None:
     assert lost == [("records/s", "Kafka (2.0)"), ("ms", "Kafka (3.0)")]
 
 
+def test_a_loss_of_the_gateway_is_against_the_same_client() -> None:
+    found = Results()
+    for system, client, value in ("gateway", "a", 6), ("gateway", "b", 4), ("kafka", "a", 2), ("kafka", "b", 12):
+        found.add("gateway", "case", system, Client(client, (), frozenset()), "records/s", value)
+    lost = [(row.client, leaders) for row, leaders in losses.losses_in(found, further.SYSTEMS)]
+    assert lost == [("b", "Kafka (3.0)")]
+
+
 def test_each_loss_has_its_own_title() -> None:
     titles = [title for title, _ in losses.rows(pages.RESULTS)]
     assert len(set(titles)) == len(titles)
