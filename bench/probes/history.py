@@ -99,18 +99,31 @@ def fill(servers: str, topic: str, count: int) -> None:
             producer.send_many(topic, values[:size], keys[:size], timestamps=times).result()
 
 
+def skip_days(admin: Admin, servers: str, topic: str, days: int) -> None:
+    """Makes an empty topic's log begin at the offset that it has once the records of so many days have expired."""
+    with Producer(servers) as producer:
+        for _ in range(days):
+            producer.send_many(topic, [b""] * RECORDS_A_DAY).result()
+    admin.delete_records(topic, 0, days * RECORDS_A_DAY)
+
+
+def shifted(table: pa.Table, column: str, amount: int) -> pa.Table:
+    """Returns the table with an amount added to a column of integers or times."""
+    values = pc.add(table[column].cast(pa.int64()), amount)
+    return table.set_column(table.column_names.index(column), column, values.cast(table[column].type))
+
+
 def repeat_day(folder: Path, days: int) -> None:
-    """Makes years of files from a topic's only file, as they are once the log has deleted their records."""
+    """Makes years of files with consecutive offsets from a topic's only file, which has the last day's offsets."""
     (path,) = folder.glob("2*.parquet")
     table = pq.read_table(path)
     footer = table.schema.metadata[files.FOOTER_KEY]
-    times = table["_timestamp"].cast(pa.int64())
-    column = table.column_names.index("_timestamp")
     path.unlink()
     for day in range(days):
-        moved = table.set_column(column, "_timestamp", pc.add(times, day * DAY_MS).cast(table.schema[column].type))
-        number = day + 1  # also the generation, since all files have the same offsets
-        name = files.DataFile(files.day_of(FIRST_DAY_MS + day * DAY_MS), 0, number, number, 0, len(table)).name
+        moved = shifted(table, "_timestamp", day * DAY_MS)
+        moved = shifted(moved, "_offset", (day + 1 - days) * RECORDS_A_DAY)
+        date = files.day_of(FIRST_DAY_MS + day * DAY_MS)
+        name = files.DataFile(date, 0, day + 1, 1, day * RECORDS_A_DAY, (day + 1) * RECORDS_A_DAY).name
         with (folder / name).open("wb") as file:
             write_file(file, table.schema, footer, [moved])
 
@@ -160,13 +173,15 @@ def main(argv: Sequence[str] | None = None) -> int:
     parser.add_argument("--runs", type=int, default=3, help="3")
     args = parser.parse_args(argv)
     records = max(10, int(RECORDS * args.scale))
+    days = max(2, int(DAYS * args.scale))
     counts = {"idle": 1, "small": records // 10, "large": records, "years": RECORDS_A_DAY}
     with tempfile.TemporaryDirectory() as folder, running_node(Path(folder, "node")) as node:
         with Admin(node.servers) as admin:
             for topic, count in counts.items():
                 admin.create_topic(topic, fsync="never")
+                if topic == "years":
+                    skip_days(admin, node.servers, topic, days - 1)
                 fill(node.servers, topic, count)
-        days = max(2, int(DAYS * args.scale))
         runs = [measure(Path(folder), node.servers, run, records, days) for run in range(args.runs)]
     status = 0
     for figures in zip(*runs, strict=True):
