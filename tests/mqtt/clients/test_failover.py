@@ -28,6 +28,8 @@ LINE = re.compile(r"(acked )?reading,from=(\w+) n=(\d+)i")
 """A line is in InfluxDB's format, which Telegraf passes on."""
 TRAFFIC = re.compile(r"reading,from=|\[debug:print\]")
 PERIOD = 0.05
+STARTING_PERIOD = 0.5
+"""MQTT.js subscribes only after it has sent the lines that came during its start."""
 
 
 class Client:
@@ -75,6 +77,7 @@ class Traffic:
     def __init__(self, clients):
         self.clients = clients
         self.next_number = 0
+        self.period = STARTING_PERIOD
         self._due = 0.0
 
     def _give_if_due(self):
@@ -82,7 +85,7 @@ class Traffic:
             for client in self.clients:
                 client.give(self.next_number)
             self.next_number += 1
-            self._due = time.monotonic() + PERIOD
+            self._due = time.monotonic() + self.period
 
     def until(self, condition, what):
         def step():
@@ -95,13 +98,22 @@ class Traffic:
             pytest.fail("\n".join([str(error), *(client.log() for client in self.clients)]))
 
     def until_all_hear_all(self, lines):
-        """Goes on until each client has got a line of each that is at least so many lines ahead."""
-        least, names = self.next_number + lines, {client.name for client in self.clients}
+        """Goes on until each client has got a line of each that is at least so many lines ahead.
 
-        def hears_all(client):
-            return names == {name for name, number in client.received() if number >= least}
+        Each line renews the time-out. After an outage, MQTT.js sends its hundreds of stored lines one at a time, and
+        each line waits for two commits.
+        """
+        least = self.next_number + lines
+        while (heard := self._heard_by_all()) < least:
+            self.until(lambda: self._heard_by_all() > heard, f"all clients to hear each other after line {heard}")
 
-        self.until(lambda: all(map(hears_all, self.clients)), "all clients to hear each other")
+    def _heard_by_all(self):
+        """Returns the latest number that went from the slowest sender to the slowest receiver; -1 before the first."""
+        return min(
+            max((number for name, number in received if name == sender.name), default=-1)
+            for received in map(Client.received, self.clients)
+            for sender in self.clients
+        )
 
 
 def active_among(nodes):
@@ -157,6 +169,7 @@ def go_through(fault, folder, nodes_by_program, **settings):
         traffic = Traffic(clients)
         traffic.until_all_hear_all(lines=0)
         first = traffic.next_number  # all subscriptions are in place from here on
+        traffic.period = PERIOD
         traffic.until_all_hear_all(lines=10)
 
         fault(traffic, active, standbys)
