@@ -6,6 +6,7 @@ import pytest
 from released.folder_contents import contents
 from released.releases import FIRST, SECOND
 from released.stored import snapshot_of, unpack
+from support.patience import PATIENCE
 
 from zbroker import Admin, Consumer, Producer
 from zbroker.testing.nodes import ClusterProcesses, NodeProcess, wait_for
@@ -67,12 +68,12 @@ def test_a_node_that_was_left_on_the_first_release_is_named(tmp_path, install, m
                 patch.setenv(name, value)
             left.spawn()
         first.spawn()
-        wait_for(lambda: "node3 runs the first release" in first.said(), 40, "the reason in the log")
-        second.start(40)
-        wait_for(lambda: ("not_upgraded", "node3") in findings(), 40, "the finding")
+        wait_for(lambda: "node3 runs the first release" in first.said(), PATIENCE, "the reason in the log")
+        second.start(PATIENCE)
+        wait_for(lambda: ("not_upgraded", "node3") in findings(), PATIENCE, "the finding")
         left.stop()
-        left.start(40)
-        wait_for(lambda: ("not_upgraded", "node3") not in findings(), 40, "the finding to end")
+        left.start(PATIENCE)
+        wait_for(lambda: ("not_upgraded", "node3") not in findings(), PATIENCE, "the finding to end")
     finally:
         cluster.close()
 
@@ -89,7 +90,7 @@ def test_a_client_names_a_node_of_the_first_release(tmp_path, install, monkeypat
     try:
         with Admin(node.start().servers) as admin:
             admin.topics()
-            wait_for(lambda: "runs zbroker's first release" in caplog.text, 40, "the warning")
+            wait_for(lambda: "runs zbroker's first release" in caplog.text, PATIENCE, "the warning")
     finally:
         node.kill()
 
