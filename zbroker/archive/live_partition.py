@@ -88,6 +88,16 @@ class LivePartition(FileGaps):
             # Compaction may have removed a record because of a record that was written during the read.
             yield from reader.pieces(reader.compacted_below or reader.stable_end)
 
+    @property
+    def end(self) -> int:
+        """The offset at which reading ends."""
+        return self._end
+
+    def complete_from(self) -> int:
+        """Returns the time from which neither the files nor the log have lost a record."""
+        lost = [gap for gap in self.gaps if gap.reason in ("expired", "no_file", "not_archived")]
+        return max((min(self._newest_in(gap), LATEST - 1) + 1 for gap in lost), default=EARLIEST)
+
     def _find_log(self) -> Log:
         history = self.history
         continuation = Continuation(None, 0, 1)

@@ -42,6 +42,7 @@ class LogReader:
         is_at_damage: whether the reader has stopped before damaged offsets.
         removed: the offsets from the first to the last record that compaction has removed.
         compacted_below: as of the last fetch.
+        tombstones_removed_below: as of the last fetch.
         malformed: during `on_damage`, the header of the batch if only its records cannot be decoded.
     """
 
@@ -64,6 +65,7 @@ class LogReader:
         self.is_at_damage = False
         self.removed = range(0)
         self.compacted_below = 0
+        self.tombstones_removed_below = 0
         self.malformed: BatchHeader | None = None
         self._compacts = topic.settings["cleanup"] != "delete"
         self._stops_at_damage = stops_at_damage
@@ -123,6 +125,7 @@ class LogReader:
             fetched = read()  # only the batches show what compaction has removed
         self.stable_end = fetched.high_watermark
         self.compacted_below = fetched.compacted_below
+        self.tombstones_removed_below = fetched.tombstones
         if fetched.next_offset <= first:
             return
         expected = first

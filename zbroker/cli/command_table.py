@@ -23,6 +23,7 @@ SECTIONS = {
     ),
     "Programs": (
         ("app", "commands.app", "Run, show, reset and delete stream apps."),
+        ("view", "commands.view", "Keep a topic equal to the result of a query."),
         ("work", "commands.work", "Run a command for each job of a queue."),
         ("bridge", "commands.bridge", "Connect a topic to sockets, a cluster, MQTT, SQL or Parquet."),
         ("group", "commands.group", "List, describe, reset and delete consumer groups."),

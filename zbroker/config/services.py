@@ -47,7 +47,7 @@ class Needs(msgspec.Struct, frozen=True):
     runs_own_code: bool = False  # which may open any file
     is_app: bool = False  # two versions must not run together
     rereads_program: bool = False  # an edit needs no restart
-    reports: bool = False  # it tells its node what it moves and waits for
+    reports: bool = False  # it can fail without ending, and may tell its node what it moves and waits for
     is_notifier: bool = False
     serves_tls: bool = False  # with --tls-cert, whose files it follows, and whose end it tells its node
 
@@ -58,6 +58,7 @@ COMMANDS = {
     "work": Needs(runs_own_code=True, rereads_program=True),
     "table lock": Needs(runs_own_code=True),
     "bridge": Needs(reports=True),
+    "view run": Needs(reports=True),
     "notify": Needs(reports=True, is_notifier=True),
     "web": Needs(serves_tls=True),
     "console": Needs(serves_tls=True),

@@ -18,7 +18,7 @@ STEADY_S = 8.0
 _FOR_THE_OWNER = ("other_disk", "not_voting")
 """Findings whose remedy changes who votes."""
 _WHILE_ROLLING = ("service_not_running", "app_not_running", "never_there")
-_NOT_DOING_ITS_JOB = ("app_failing", "bridge_failing")
+_NOT_DOING_ITS_JOB = ("app_failing", "bridge_failing", "view_failing")
 _OF_THE_PAST = ("bridge_dropping",)
 """Findings that outlast their cause, which may be a restart of the deployment itself."""
 
@@ -162,7 +162,7 @@ def node_problems(steps: Sequence[Step], before: Health, now: Health, *, is_last
 
 
 def failing_parts(before: Health, now: Health, changed_apps: Collection[str] = ()) -> list[Finding]:
-    """Returns the findings about apps and bridges that do not do their job, if they are new or of a changed app."""
+    """Returns the findings about failing apps, bridges and views, if they are new or of a changed app."""
     known = {(finding.code, finding.subject) for finding in before.findings if finding.unhealthy}
     known -= {("app_failing", app) for app in changed_apps}
     failing = [each for each in now.findings if each.code in _NOT_DOING_ITS_JOB and each.unhealthy]

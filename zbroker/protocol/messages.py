@@ -1632,10 +1632,14 @@ class BridgeDrops(msgspec.Struct, omit_defaults=True, frozen=True):
 
 
 class BridgeFailure(msgspec.Struct, omit_defaults=True, frozen=True):
-    """A bridge that has failed, while other bridges of its file go on."""
+    """A bridge that has failed, while other bridges of its file go on; or a view that has failed."""
 
-    name: Annotated[str, Meta(description="of the bridge", max_length=255)] = ""
+    name: Annotated[str, Meta(description="of the bridge or the view", max_length=255)] = ""
     cause: Annotated[str, Meta(description="empty if the failure has ended", max_length=OUTCOME_ERROR_MAX)] = ""
+    is_view: Annotated[bool, Meta(description="an older node takes a view for a bridge")] = False
+    is_warning: Annotated[bool, Meta(description="the view still follows its input, and some rows may be wrong")] = (
+        False
+    )
 
 
 class ReportOutcomes(Message, tag_field="op", tag="report_outcomes"):
@@ -1657,7 +1661,7 @@ class ReportOutcomes(Message, tag_field="op", tag="report_outcomes"):
     ] = None
     failures: Annotated[
         list[BridgeFailure],
-        Meta(description="in a bridge's file; they may come from a reader", max_length=OUTCOME_PARTS_MAX),
+        Meta(description="of views, or in a bridge's file; they may come from a reader", max_length=OUTCOME_PARTS_MAX),
     ] = []
 
 

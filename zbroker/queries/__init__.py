@@ -11,6 +11,7 @@
 | `binding`, `exact_types`, `column_uses` | which columns get exact types, and which keep their former types |
 | `replaced_rows`, `parts_column` | the newest version of each row, and the column `_frames` |
 | `basis`, `pitfalls` | what an answer rests on, and notes about misleading SQL |
-| `sql_errors` | DuckDB's errors, with the column and a hint |
+| `names`, `sql_errors` | the topics that a query names; DuckDB's errors, with the column and a hint |
+| `json_rows` | a result's rows as JSON |
 | `frames` | a consumer's records as a DataFrame, without SQL |
 """

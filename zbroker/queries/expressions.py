@@ -16,6 +16,9 @@ CLOCK_NAMES = frozenset(("current_date", "current_timestamp", "localtimestamp"))
 """DuckDB parses these names as columns, and reads the clock if there is no such column."""
 
 _CLOCK_FUNCTIONS = CLOCK_NAMES | {"now", "today", "ago", "get_current_timestamp", "current_localtimestamp"}
+_CLOCK_CALLS = sorted({*_CLOCK_FUNCTIONS, "age", "current_localtime", "get_current_time", "transaction_timestamp"})
+_CLOCK_WORDS = sorted({*CLOCK_NAMES, "current_time", "localtime"})
+_CLOCK_TEXT = re.compile(rf"\b(({'|'.join(_CLOCK_CALLS)})\s*\(|({'|'.join(_CLOCK_WORDS)})\b)", re.IGNORECASE)
 _PURE_FUNCTION = re.compile(
     r"[-+*/]|\|\||to_\w+|make_\w+|date_?(add|trunc|part)|epoch\w*|trunc|strptime|timezone|time_bucket|last_day|year"
 )
@@ -90,6 +93,11 @@ class Expressions:
 def reads_clock(expression: Node) -> bool:
     """Returns whether an expression's value depends on when the query runs."""
     return any(function_of(node) in _CLOCK_FUNCTIONS or column_of(node) in CLOCK_NAMES for node in nodes_in(expression))
+
+
+def may_read_clock(sql: str) -> bool:
+    """Returns whether a query's result may depend on when it runs. The text decides, since a PIVOT has no tree."""
+    return _CLOCK_TEXT.search(sql) is not None
 
 
 def function_of(node: Node) -> str:

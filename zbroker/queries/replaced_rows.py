@@ -72,6 +72,15 @@ def without_replaced(connection: duckdb.DuckDBPyConnection, records: str, candid
 
     The replaced records are looked up once, so that the query's own conditions still skip row groups.
     """
+    is_kept = find_replaced(connection, candidates, layout)
+    if is_kept is None:
+        return records
+    kept = f"select * from ({records}) where {is_kept}"
+    return f"{kept} order by _partition, _generation, _offset"  # the lookup is a join, which keeps no order
+
+
+def find_replaced(connection: duckdb.DuckDBPyConnection, candidates: str, layout: Layout) -> str | None:
+    """Returns the condition that a record is no replaced candidate, or None if no candidate is replaced."""
     replaced = f"temp.main.{identifier(f'replaced in {layout.topic}')}"
     arrival = identifier(layout.arrival)
     connection.execute(f"""
@@ -123,6 +132,5 @@ def without_replaced(connection: duckdb.DuckDBPyConnection, records: str, candid
         select {_PLACE} as place from versions where is_present except select {_PLACE} from newest where is_present
     """)
     if not connection.execute(f"select 1 from {replaced} limit 1").fetchall():
-        return records
-    kept = f"select * from ({records}) where {_PLACE} not in (select place from {replaced})"
-    return f"{kept} order by _partition, _generation, _offset"  # the lookup is a join, which keeps no order
+        return None
+    return f"{_PLACE} not in (select place from {replaced})"

@@ -8,7 +8,7 @@ import shutil
 import tempfile
 import weakref
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -21,10 +21,9 @@ from zbroker.archive.gaps import describe_gaps
 from zbroker.archive.store import ArchiveError, Store
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.periods import ALWAYS, Period
-from zbroker.errors import InvalidRequest, UnknownTopic, ZBrokerError
+from zbroker.errors import InvalidRequest, ZBrokerError
 from zbroker.formats.record_json import VALUE
 from zbroker.formats.row_versions import UPDATE_HEADER
-from zbroker.formats.zones import parse_zone
 from zbroker.queries import basis, parts_column
 from zbroker.queries.binding import Binder, Input
 from zbroker.queries.catalog import Catalog, View
@@ -32,27 +31,23 @@ from zbroker.queries.checked_files import CheckedFiles
 from zbroker.queries.corrections import has_column, may_add_misfits
 from zbroker.queries.expressions import CLOCK_NAMES, Expressions
 from zbroker.queries.joins import join_notes, names_of_others
+from zbroker.queries.names import check_syntax, explaining_columns, explaining_topics, listed, topics_by_path
 from zbroker.queries.replaced_rows import has_repeated_updates, newest_files_have
 from zbroker.queries.scope import Rows, Scope
-from zbroker.queries.sql_errors import TypeMismatch, first_line, message_of, quoting_hints
+from zbroker.queries.sql_errors import first_line, message_of
 from zbroker.queries.statement import (
     Node,
-    TablePath,
-    literal,
     may_use,
     syntax_nodes,
-    table_paths,
     uses_positions,
     without_columns_of,
 )
 from zbroker.queries.topic_table import OnProgress, Selection, TableLoader, TopicTable, describe_outage, load_tables
 from zbroker.queries.views import needed_files, select_records, with_arrival_if_named
-from zbroker.queries.zone_names import set_time_zone
+from zbroker.queries.zone_names import set_named_zone
 from zbroker.schemas.foreign_values import ADVICE
-from zbroker.topics import closest_names
 
 MEMORY_BYTES = 512 << 20
-NAMES_SHOWN = 50
 LARGE_PART_BYTES = 16 << 10
 """Above this size of a message's further parts, a query has one thread, since each thread holds its own rows."""
 
@@ -84,7 +79,7 @@ class QuerySession:
         note: Callable[[str], None],
         on_progress: OnProgress,
     ) -> None:
-        self._store = None if archive is None else _open_archive(archive)
+        self._store = None if archive is None else open_archive(archive)
         self.part_bytes = 0
         self._selection = selection
         self._on_note = note
@@ -95,31 +90,18 @@ class QuerySession:
         self._on_progress = on_progress
         self._tables: dict[str, TopicTable] = {}
         self._folder = Path(tempfile.mkdtemp(prefix="zbroker-query-"))
-        self.connection = duckdb.connect(
-            config={
-                "autoinstall_known_extensions": False,
-                "autoload_known_extensions": False,
-                "enable_external_file_cache": False,
-                "memory_limit": f"{memory or MEMORY_BYTES}B",
-                "temp_directory": str(self._folder / "spilled"),
-            }
-        )
-        self._remove_folder = weakref.finalize(self.connection, shutil.rmtree, self._folder, ignore_errors=True)
         self._checked_files = CheckedFiles()
-        self.connection.register_filesystem(self._checked_files)
-        self.connection.execute("set python_enable_replacements = false")
-        # In a notebook without ipywidgets, the bar is off, and DuckDB refuses to set it.
-        with contextlib.suppress(duckdb.InvalidInputException):
-            self.connection.execute("set enable_progress_bar = false")
+        self.connection = connect(self._folder, memory or MEMORY_BYTES, self._checked_files)
+        self._remove_folder = weakref.finalize(self.connection, shutil.rmtree, self._folder, ignore_errors=True)
         self._catalog = Catalog(self.connection)
-        self._set_time_zone(time_zone or "local")
+        set_named_zone(self.connection, time_zone or "local", self._note)
 
     def run(
         self, client: BatchClient, sql: str, parameters: Any = None, *, is_fetched_now: bool = False
     ) -> duckdb.DuckDBPyRelation:
         """Reads the query's topics, and returns its result, which DuckDB computes when it is fetched."""
         with explaining_errors():
-            self._check_syntax(sql)  # a syntax error does not wait for the cluster
+            check_syntax(self.connection, sql)  # a syntax error does not wait for the cluster
         if self._selection.period.since > self._selection.period.until:
             self._note("the period has no records, because it ends before it begins; swap its two times")
         live = self._live_topics(client)
@@ -128,8 +110,7 @@ class QuerySession:
         if _SHOW_TABLES.fullmatch(sql):
             return self.connection.sql("select unnest(?::varchar[]) as name", params=[topics])
         with explaining_errors():
-            paths = {path: _topic_at(path, topics) for path in table_paths(self.connection, sql, topics)}
-            _check_case(filter(None, paths.values()))
+            paths = topics_by_path(self.connection, sql, topics)
             expressions = Expressions(self.connection, parameters)
             self._nodes = syntax_nodes(self.connection, sql)
             names = list(dict.fromkeys(filter(None, paths.values())))
@@ -141,7 +122,10 @@ class QuerySession:
             inputs = {name: Input(self._tables[name], self._select(name, sql), self._period_of(name)) for name in names}
             binder = Binder(self._catalog, expressions, {path: topic for path, topic in paths.items() if topic}, inputs)
             unknown = [path for path, topic in paths.items() if topic is None]
-            with self._explaining_names(unknown, topics, expressions):
+            with (
+                explaining_topics(unknown, topics),
+                explaining_columns(self._tables, self._catalog, self._nodes, expressions),
+            ):
                 result = binder.bind(sql, self._nodes, parameters)
             self._views = binder.views
             for note in dict.fromkeys([*binder.notes, *self._catalog.notes(sql, parameters, self._scopes)]):
@@ -173,24 +157,6 @@ class QuerySession:
     def _note(self, note: str) -> None:
         self._notes.append(note)
         self._on_note(note)
-
-    def _check_syntax(self, sql: str) -> None:
-        try:
-            self.connection.extract_statements(sql)
-        except duckdb.ParserException as error:
-            raise InvalidRequest(message_of(error, quoting_hints(self.connection, sql))) from None
-
-    def _set_time_zone(self, name: str) -> None:
-        try:
-            zone = parse_zone(name)
-        except ValueError as problem:
-            # DuckDB brings its own zones, also to a machine that has none.
-            known = "select name from pg_timezone_names() where lower(name) = lower(?)"
-            if not self.connection.execute(known, [name]).fetchall():
-                raise InvalidRequest(f"time zone: {problem}") from None
-            self.connection.execute(f"set TimeZone = {literal(name)}")
-        else:
-            set_time_zone(self.connection, zone, self._note)
 
     def _live_topics(self, client: BatchClient) -> list[str] | None:
         """Returns the cluster's topics, or None if only the archive can answer."""
@@ -242,29 +208,6 @@ class QuerySession:
     def _files_of(self, topic: str) -> TopicArchive | None:
         return None if self._store is None else TopicArchive(self._store, topic)
 
-    @contextlib.contextmanager
-    def _explaining_names(
-        self, unknown: list[TablePath], topics: list[str], expressions: Expressions
-    ) -> Iterator[None]:
-        try:
-            yield
-        except duckdb.CatalogException as error:
-            missing = [".".join(path) for path in unknown if ".".join(path) in str(error)]
-            if not missing:
-                raise
-            choices = closest_names(missing[0], topics)
-            raise UnknownTopic(f"there is no topic {missing[0]!r}; choose one of {choices}") from None
-        except duckdb.BinderException as error:
-            if "column" not in first_line(error).lower():
-                mismatch = TypeMismatch(error, expressions, self._catalog.view_names())
-                raise InvalidRequest(mismatch.message(self._nodes)) from None
-            columns = [
-                f"; {topic} has the columns {_listed(table.layout.star_names())}"
-                + (f"; {ADVICE[table.foreign_format]}" if table.foreign_format else "")
-                for topic, table in self._tables.items()
-            ]
-            raise InvalidRequest(first_line(error).rstrip("!.") + "".join(columns)) from None
-
     def _count_misfits(self, table: TopicTable) -> Counter[str]:
         is_corrected = may_add_misfits(table.layout, self._views[table.layout.topic].layout)
         if not is_corrected and not table.misfits and not any(file.has_misfits for file in table.archived):
@@ -281,7 +224,7 @@ class QuerySession:
         for note in (*table.notes, *describe_gaps(layout.topic, table.gaps)):
             self._note(note)
         if table.unanswered:
-            places = _listed([f"{layout.topic}/{number}" for number in table.unanswered])
+            places = listed([f"{layout.topic}/{number}" for number in table.unanswered])
             self._note(describe_outage(places, table.unanswered[min(table.unanswered)]))
         if table.lost and (count := basis.count_lost(self.connection, self._queried_rows(layout.topic), table.lost)):
             self._note(
@@ -355,6 +298,30 @@ class QuerySession:
             )
 
 
+def connect(folder: Path, memory: int, checked_files: CheckedFiles) -> duckdb.DuckDBPyConnection:
+    """Returns a database in memory that can read an archive's files, and spills to a folder."""
+    connection = duckdb.connect(
+        config={
+            "autoinstall_known_extensions": False,
+            "autoload_known_extensions": False,
+            "enable_external_file_cache": False,
+            "memory_limit": f"{memory}B",
+            "temp_directory": str(folder / "spilled"),
+        }
+    )
+    connection.register_filesystem(checked_files)
+    prepare_connection(connection)
+    return connection
+
+
+def prepare_connection(connection: duckdb.DuckDBPyConnection) -> None:
+    """Keeps a connection from taking Python's variables for tables, and from drawing a progress bar."""
+    connection.execute("set python_enable_replacements = false")
+    # In a notebook without ipywidgets, the bar is off, and DuckDB refuses to set it.
+    with contextlib.suppress(duckdb.InvalidInputException):
+        connection.execute("set enable_progress_bar = false")
+
+
 @contextlib.contextmanager
 def explaining_errors() -> Iterator[None]:
     """Turns DuckDB's errors into zbroker's."""
@@ -370,28 +337,8 @@ def explaining_errors() -> Iterator[None]:
         raise InvalidRequest(message_of(error)) from None
 
 
-def _open_archive(location: str) -> Store:
+def open_archive(location: str) -> Store:
+    """Returns an archive's store, or raises `ArchiveError`."""
     store = open_store(location)
     check_archive(store)
     return store
-
-
-def _topic_at(path: TablePath, topics: list[str]) -> str | None:
-    """Returns the topic that a table's name means. As in SQL, letter case counts only if it has to."""
-    name = ".".join(path)
-    if name in topics:
-        return name
-    similar = [topic for topic in topics if topic.casefold() == name.casefold()]
-    return similar[0] if len(similar) == 1 else None
-
-
-def _check_case(topics: Iterable[str]) -> None:
-    seen: dict[str, str] = {}
-    for topic in topics:
-        if seen.setdefault(topic.casefold(), topic) != topic:
-            raise InvalidRequest(f"DuckDB cannot tell {topic} from {seen[topic.casefold()]}; use two queries")
-
-
-def _listed(names: list[str]) -> str:
-    more = f" and {len(names) - NAMES_SHOWN} more" if len(names) > NAMES_SHOWN else ""
-    return (", ".join(names[:NAMES_SHOWN]) or "(none)") + more

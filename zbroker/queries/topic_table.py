@@ -15,7 +15,7 @@ from pathlib import Path
 
 import msgspec
 
-from zbroker.archive.columns import ColumnType, Layout, declared_types
+from zbroker.archive.columns import Column, ColumnType, Layout, declared_types
 from zbroker.archive.continuation import generations_before, generations_of, is_newer_than_archive
 from zbroker.archive.conversion import Converter
 from zbroker.archive.coverage import Gap, cover, lost_by_topic
@@ -130,6 +130,36 @@ class TopicTable:
     is_whole_in_log: bool = False
     partitions: int = 1
 
+    def add_columns(self, types: Mapping[str, ColumnType]) -> Layout:
+        """Gives new fields their columns, and returns the layout."""
+        # A query converts text to a time while it reads, and may also ask for the text with all its nanoseconds.
+        self.layout = self.layout.extended({name: "text" if one == "time" else one for name, one in types.items()})
+        return self.layout
+
+    def correct_types(self, has_misfits: Callable[[Column, bool], bool]) -> None:
+        """Fills `retyped` and `corrections`.
+
+        Args:
+            has_misfits: gets a column with its corrected type, and whether that type differs from the stored type.
+        """
+        self.add_columns(self.declared)  # so that a field without values is no error
+        # A column into which all values fit gives right answers, and programs rely on its type.
+        for column in corrected_layout(self.layout, self.declared).columns:
+            is_changed = column not in self.layout.columns
+            if is_changed:
+                self.retyped[column.field] = column.type
+            if has_misfits(column, is_changed) and column.field in self.declared:
+                self.corrections[column.field] = column.type
+
+
+def learn_newest_fields(client: BatchClient, histories: list[PartitionHistory], converter: Converter) -> None:
+    """Gives the fields of the newest records columns, so that a period without records is no error."""
+    for history in histories:
+        first = max(history.start, history.end - SAMPLE_RECORDS)
+        reader = LogReader(client, history.topic, history.partition, first, lambda _damaged: None)
+        for records in reader.pieces(history.end, PIECE_BYTES):
+            deque(converter.tables(records, 0), maxlen=0)
+
 
 class _ListingIsOld(Exception):
     """Retention has passed the end of the listed files. The archive may have more files by now."""
@@ -162,6 +192,9 @@ class TableLoader:
         client: None if the cluster does not have the topic.
         archive: None without an archive.
         folder: an empty folder for temporary files.
+
+    Attributes:
+        logs: the partitions for which the cluster has answered in the last load.
     """
 
     def __init__(
@@ -174,6 +207,7 @@ class TableLoader:
         folder: Path,
         on_progress: OnProgress,
     ) -> None:
+        self.logs: dict[int, LivePartition] = {}
         self._name = name
         self._client = client
         self._archive = archive
@@ -243,6 +277,7 @@ class TableLoader:
             if not is_last_attempt and self._is_listing_old(logs):
                 raise _ListingIsOld
             table.deleted = self._find_deleted(topic, partitions)
+        self.logs = logs
         table.is_newest_only = is_compacted and not self._selection.all_versions
         if self._archive is not None:
             schema = None if topic is None else topic.schema
@@ -392,16 +427,8 @@ class TableLoader:
         histories = [log.history for log in logs]
         ranges = [(log, offsets, generation) for log in logs for offsets, generation in log.reads]
         table.notes += [note for log in logs for note in log.notes]
-
-        def add_columns(types: Mapping[str, ColumnType]) -> Layout:
-            # A query converts text to a time while it reads, and may also ask for the text with all its nanoseconds.
-            table.layout = table.layout.extended(
-                {name: "text" if one == "time" else one for name, one in types.items()}
-            )
-            return table.layout
-
         declared = declared_types(topic.schema)
-        converter = Converter(table.layout, add_columns, declared, raw=True, schema=topic.schema)
+        converter = Converter(table.layout, table.add_columns, declared, raw=True, schema=topic.schema)
         self._decode_outdated(table.outdated, converter, declared)
         total = sum(len(offsets) for _, offsets, _ in ranges)
         done = 0
@@ -423,19 +450,16 @@ class TableLoader:
         table.foreign_format = converter.foreign_format
         with_misfits = set(converter.misfits)
         if self._selection.since is not None or self._selection.until is not None:
-            learner = Converter(table.layout, add_columns, declared, raw=False, schema=topic.schema)
-            self._learn_newest_fields(histories, learner)
+            learner = Converter(table.layout, table.add_columns, declared, raw=False, schema=topic.schema)
+            assert self._client is not None
+            learn_newest_fields(self._client, histories, learner)
             with_misfits.update(learner.misfits)
             table.is_table |= learner.is_table
-        add_columns(declared)  # so that a field without values is no error
-        # A column into which all values fit gives right answers, and programs rely on its type.
-        for column in corrected_layout(table.layout, declared).columns:
-            is_changed = column not in table.layout.columns
-            if is_changed:
-                table.retyped[column.field] = column.type
-            has_misfits = column.name in with_misfits or (is_changed and self._has_archived_misfits(column.name))
-            if has_misfits and column.field in declared:
-                table.corrections[column.field] = column.type
+        table.correct_types(
+            lambda column, is_changed: (
+                column.name in with_misfits or (is_changed and self._has_archived_misfits(column.name))
+            )
+        )
 
     def _decode_outdated(self, outdated: OutdatedFiles, converter: Converter, declared: Collection[str]) -> None:
         for done, file in enumerate(outdated.decodable):
@@ -456,15 +480,6 @@ class TableLoader:
         archive = self._archive
         files = (file for found in self._partitions.values() for file in reversed(found) if file.has_misfits)
         return archive is not None and any(column in archive.footer(file).misfits for file in files)
-
-    def _learn_newest_fields(self, histories: list[PartitionHistory], converter: Converter) -> None:
-        """Gives the fields of the newest records columns, so that a period without records is no error."""
-        assert self._client is not None
-        for history in histories:
-            first = max(history.start, history.end - SAMPLE_RECORDS)
-            reader = LogReader(self._client, history.topic, history.partition, first, lambda _damaged: None)
-            for records in reader.pieces(history.end, PIECE_BYTES):
-                deque(converter.tables(records, 0), maxlen=0)
 
     def _before_until(self, records: list[Record]) -> list[Record]:
         """Leaves out later records. An earlier record stays, because it can replace its key's record of the period."""

@@ -23,7 +23,7 @@ from zbroker.queries.replaced_rows import newest_files_have, without_replaced
 from zbroker.queries.statement import TablePath, identifier, literal
 from zbroker.queries.topic_table import Selection, TopicTable
 
-_SQL_TYPES = {
+SQL_TYPES = {
     pa.string(): "varchar",
     pa.binary(): "blob",
     pa.bool_(): "boolean",
@@ -52,9 +52,30 @@ def select_records(
     period: Period,
 ) -> str:
     """Returns the query that gives a topic's rows. Rows whose timestamps are not in `period` may be left out."""
+    rows = select_stored(connection, checked_files, table, archive, selection, period)
+    searched = ALWAYS if table.has_removable_rows else period & selection.period
+    if _hides_versions(table, archive, selection, period):
+        rows = without_replaced(connection, rows, of_period(rows, searched), table.layout)
+    if selection.until is not None:
+        rows = f"select * from ({rows}) where _timestamp < {time_literal(selection.until)}"
+    if table.is_newest_only:
+        rows = newest_of_each_key(connection, rows, table)
+    if selection.since is not None:
+        rows = f"select * from ({rows}) where _timestamp >= {time_literal(selection.since)}"
+    return with_null_keys(rows) if table.is_table else rows
+
+
+def select_stored(
+    connection: duckdb.DuckDBPyConnection,
+    checked_files: CheckedFiles,
+    table: TopicTable,
+    archive: TopicFiles | None,
+    selection: Selection,
+    period: Period,
+) -> str:
+    """Returns the query for the records in a topic's files, with all their versions."""
     schema = table.layout.schema(raw=True)
     parts = []
-    searched = ALWAYS if table.has_removable_rows else period & selection.period
     paths = [glob.escape(path) for path in table.live]
     if archive is not None and table.archived:
         copies = {file: list(map(glob.escape, found)) for file, found in table.outdated.copies.items()}
@@ -68,18 +89,12 @@ def select_records(
             paths = [path for found in sources for path in found] + paths
     if paths:
         parts.append(_select_from_files(paths, schema))
-    rows = " union all ".join(parts) or _select_nothing(schema)
-    if _hides_versions(table, archive, selection, period):
-        rows = without_replaced(connection, rows, of_period(rows, searched), table.layout)
-    if selection.until is not None:
-        rows = f"select * from ({rows}) where _timestamp < {_time(selection.until)}"
-    if table.is_newest_only:
-        rows = _newest_of_each_key(connection, rows, table)
-    if selection.since is not None:
-        rows = f"select * from ({rows}) where _timestamp >= {_time(selection.since)}"
-    if table.is_table:
-        rows = f"select * replace (nullif(_key, {literal(NULL_KEY.decode())}) as _key) from ({rows})"
-    return rows
+    return " union all ".join(parts) or _select_nothing(schema)
+
+
+def with_null_keys(rows: str) -> str:
+    """Returns a table's rows with null as the key of the group of nulls."""
+    return f"select * replace (nullif(_key, {literal(NULL_KEY.decode())}) as _key) from ({rows})"
 
 
 def _hides_versions(table: TopicTable, archive: TopicFiles | None, selection: Selection, period: Period) -> bool:
@@ -97,9 +112,9 @@ def _hides_versions(table: TopicTable, archive: TopicFiles | None, selection: Se
 def of_period(rows: str, period: Period) -> str:
     """Returns the rows whose timestamps are in a period."""
     if period.since > EARLIEST:
-        rows = f"select * from ({rows}) where _timestamp >= {_time(period.since)}"
+        rows = f"select * from ({rows}) where _timestamp >= {time_literal(period.since)}"
     if period.until < LATEST:
-        rows = f"select * from ({rows}) where _timestamp < {_time(period.until)}"
+        rows = f"select * from ({rows}) where _timestamp < {time_literal(period.until)}"
     return rows
 
 
@@ -133,7 +148,7 @@ def _select_from_files(paths: list[str], schema: pa.Schema) -> str:
     # With a schema, DuckDB need not open all files first, as it does for `union_by_name`.
     files = ", ".join(map(literal, paths))
     columns = ", ".join(
-        f"{literal(one.name)}: {{name: {literal(one.name)}, type: '{_SQL_TYPES[one.type]}', default_value: null}}"
+        f"{literal(one.name)}: {{name: {literal(one.name)}, type: '{SQL_TYPES[one.type]}', default_value: null}}"
         for one in schema
     )
     return f"select * from read_parquet([{files}], schema = map {{{columns}}}, hive_partitioning = false)"
@@ -155,24 +170,30 @@ def _select_from_bucket(
 
 
 def _select_nothing(schema: pa.Schema) -> str:
-    columns = ", ".join(f"null::{_SQL_TYPES[one.type]} as {identifier(one.name)}" for one in schema)
+    columns = ", ".join(f"null::{SQL_TYPES[one.type]} as {identifier(one.name)}" for one in schema)
     return f"select {columns} where false"
 
 
-def _newest_of_each_key(connection: duckdb.DuckDBPyConnection, rows: str, table: TopicTable) -> str:
+def last_in_partitions(rows: str) -> str:
+    """Returns the query for each key's last record in each partition."""
+    in_partition = f"partition by _partition, {_KEY} order by _generation desc, _offset desc"
+    return f"select * from ({rows}) qualify row_number() over ({in_partition}) = 1"
+
+
+def newest_of_each_key(connection: duckdb.DuckDBPyConnection, rows: str, table: TopicTable) -> str:
     """Returns the query for each key's newest value.
 
     Between partitions, believable timestamps decide in SQL. For the few other keys, `newest_partition` is asked.
     """
-    in_partition = f"partition by _partition, {_KEY} order by _generation desc, _offset desc"
-    rows = f"select * from ({rows}) qualify row_number() over ({in_partition}) = 1"
+    rows = last_in_partitions(rows)
     now = now_ms()
     times = believable_times(now)
     order = "_timestamp desc, _partition desc"
     doubtful = f"""
         select first({_KEY_BYTES}), map(list(_partition), list(epoch_ms(_timestamp))) from ({rows})
         where _key is not null group by {_KEY}
-        having count(*) > 1 and (min(_timestamp) < {_time(times.start)} or max(_timestamp) >= {_time(times.stop)})
+        having count(*) > 1
+            and (min(_timestamp) < {time_literal(times.start)} or max(_timestamp) >= {time_literal(times.stop)})
     """
     has_several = table.partitions > 1 or any(file.partition for file in table.archived)
     if has_several and (keys := connection.execute(doubtful).fetchall()):
@@ -184,5 +205,6 @@ def _newest_of_each_key(connection: duckdb.DuckDBPyConnection, rows: str, table:
     return f"select * from ({rows}) qualify row_number() over ({in_topic}) = 1 and not _tombstone"
 
 
-def _time(timestamp: int) -> str:
+def time_literal(timestamp: int) -> str:
+    """Returns a time in ms as SQL."""
     return f"make_timestamptz({timestamp * 1000}::bigint)"

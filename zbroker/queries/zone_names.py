@@ -15,7 +15,8 @@ from zoneinfo import ZoneInfo
 
 import duckdb
 
-from zbroker.formats.zones import change_between, offset_at
+from zbroker.errors import InvalidRequest
+from zbroker.formats.zones import change_between, offset_at, parse_zone
 from zbroker.queries.statement import literal
 
 YEAR_S = 366 * 86_400
@@ -26,6 +27,20 @@ AGREEMENT_S = 15 * YEAR_S
 
 Offsets = list[tuple[int, timedelta]]
 """A zone's offsets at some times, the newest first."""
+
+
+def set_named_zone(connection: duckdb.DuckDBPyConnection, name: str, note: Callable[[str], None]) -> None:
+    """Sets a connection's zone as the user has written it. Raises `InvalidRequest` for an unknown zone."""
+    try:
+        zone = parse_zone(name)
+    except ValueError as problem:
+        # DuckDB brings its own zones, also to a machine that has none.
+        known = "select name from pg_timezone_names() where lower(name) = lower(?)"
+        if not connection.execute(known, [name]).fetchall():
+            raise InvalidRequest(f"time zone: {problem}") from None
+        connection.execute(f"set TimeZone = {literal(name)}")
+    else:
+        set_time_zone(connection, zone, note)
 
 
 def set_time_zone(connection: duckdb.DuckDBPyConnection, zone: tzinfo | None, note: Callable[[str], None]) -> None:

@@ -5,9 +5,7 @@ from __future__ import annotations
 import contextlib
 import importlib.util
 import sys
-import threading
-from collections.abc import Callable, Iterator
-from concurrent.futures import Future, wait
+from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
 
@@ -18,13 +16,12 @@ from zbroker.archive.locations import check_location
 from zbroker.cli import terminal
 from zbroker.cli.help import epilog
 from zbroker.cli.parsing import LocalPath, ParsedText, check_exclusive, check_output_file, client_options
+from zbroker.cli.query_results.interruption import run_interruptibly
 from zbroker.errors import InvalidRequest
 from zbroker.formats.times import now_ms, parse_time
 from zbroker.formats.zones import parse_zone
 from zbroker.units import parse_size
 
-WAIT_S = 0.2
-INTERRUPTS_MAX = 10
 PLOT_SUFFIXES = (".png", ".svg", ".pdf")
 
 
@@ -33,6 +30,7 @@ PLOT_SUFFIXES = (".png", ".svg", ".pdf")
         'zbroker query "select _key, avg(celsius) from readings group by _key" --from -1h',
         "zbroker query \"select * from readings where _timestamp::date = '2026-03-03'\" --archive /mnt/nas/plant --csv",
         'zbroker query "select _timestamp, _key, celsius from readings" --from -7d --plot week.png',
+        'zbroker query "select _key, max(celsius) from readings group by all" --from -15m --follow',
         'zbroker query "describe readings"',
     )
 )
@@ -65,6 +63,7 @@ PLOT_SUFFIXES = (".png", ".svg", ".pdf")
     type=ParsedText(parse_size),
     help="Use temporary files above this much memory.  [default: 512MiB]",
 )
+@click.option("--follow", is_flag=True, help="Show the result again whenever it changes, until Ctrl-C.")
 @click.option("--csv", "as_csv", is_flag=True, help="Write CSV.")
 @click.option("--json", "as_json", is_flag=True, help="Write a JSON object for each row.")
 @click.option(
@@ -87,6 +86,7 @@ def query(
     all_versions: bool,
     verify: bool,
     memory: int | None,
+    follow: bool,
     as_csv: bool,
     as_json: bool,
     parquet: Path | None,
@@ -102,6 +102,14 @@ def query(
     from zbroker.queries.query import check_extra
 
     check_exclusive(csv=as_csv, json=as_json, parquet=parquet, plot=plot)
+    for name, value in {
+        "until": until,
+        "all-versions": all_versions,
+        "verify": verify,
+        "parquet": parquet,
+        "plot": plot,
+    }.items():
+        check_exclusive(follow=follow, **{name: value})
     if parquet is not None:
         check_output_file("--parquet", parquet)
     if plot is not None:
@@ -111,14 +119,23 @@ def query(
     check_extra()
     terminal.log_to_stderr()
     if sql == "-":
-        sql = _read_sql()
+        sql = read_sql()
+    if follow:
+        from zbroker.cli.query_results.following import follow_query
+        from zbroker.views.definition import Definition
+
+        first = "" if since is None else start or ""
+        definition = Definition(sql, start=first, time_zone=time_zone or "", archive=archive or "")
+        with printing_long_errors():
+            follow_query(definition, servers, timeout, memory, as_csv=as_csv, as_json=as_json)
+        return
 
     from zbroker.cli.query_results import query_output, query_plot
     from zbroker.client.admin.batch_client import BatchClient
     from zbroker.queries.session import QuerySession, explaining_errors
     from zbroker.queries.topic_table import Selection
 
-    with _printing_long_errors(), contextlib.ExitStack() as stack:
+    with printing_long_errors(), contextlib.ExitStack() as stack:
         bar = stack.enter_context(contextlib.ExitStack())
         show_progress = bar.enter_context(terminal.progress_bar())
         session = QuerySession(
@@ -145,14 +162,14 @@ def query(
         else:
             write = partial(query_output.write_table, result, bar.close, session.part_bytes)
         with explaining_errors():
-            _run_interruptibly(write, session.connection.interrupt)
+            run_interruptibly(write, session.connection.interrupt)
         if sys.stderr.isatty():
             bar.close()
-            _run_interruptibly(lambda: terminal.print_info(session.find_basis().summary), session.connection.interrupt)
+            run_interruptibly(lambda: terminal.print_info(session.find_basis().summary), session.connection.interrupt)
 
 
 @contextlib.contextmanager
-def _printing_long_errors() -> Iterator[None]:
+def printing_long_errors() -> Iterator[None]:
     """Prints an SQL error's further lines indented, so that text from a record cannot pass for a message of its own."""
     try:
         yield
@@ -173,7 +190,7 @@ def _check_plot(path: Path) -> None:
         raise click.ClickException(missing_extra("--plot", "plot"))
 
 
-def _read_sql() -> str:
+def read_sql() -> str:
     """Returns standard input as text, however an editor has saved it."""
     from zbroker.formats.file_text import read_text
     from zbroker.formats.rows import BadInput
@@ -182,32 +199,6 @@ def _read_sql() -> str:
         return "".join(read_text(filter(None, [sys.stdin.buffer.read()]), None, lambda _note: None))
     except BadInput:
         raise click.ClickException("the SQL on standard input is not in UTF-8; save it in that encoding") from None
-
-
-def _run_interruptibly(work: Callable[[], None], interrupt: Callable[[], None]) -> None:
-    """Works in a thread, because DuckDB lets no signal through while it computes."""
-    outcome: Future[None] = Future()
-
-    def run() -> None:
-        try:
-            work()
-            outcome.set_result(None)
-        except BaseException as error:
-            outcome.set_exception(error)
-
-    # A daemon, since the output may be a pipe that nobody reads.
-    threading.Thread(target=run, name="zbroker-query", daemon=True).start()
-    try:
-        while not outcome.done():
-            wait([outcome], WAIT_S)  # on Windows, Ctrl-C does not end a wait
-    except KeyboardInterrupt:
-        terminal.discard_output()
-        for _ in range(INTERRUPTS_MAX):  # an interrupt before the query has begun has no effect
-            interrupt()
-            if wait([outcome], WAIT_S).done:
-                break
-        raise
-    outcome.result()
 
 
 def _read_time(option: str, text: str | None, time_zone: str | None) -> int | None:

@@ -209,6 +209,8 @@ def _parse(service: ServiceConfig, config: Config) -> None:
             check_program(program[0])
         elif name == "bridge":
             _check_bridges(service, ctx)
+        elif service.words[:2] == ("view", "run"):
+            _check_views(ctx)
         elif service.needs.is_app:  # importing the app would run its code
             for file in itertools.filterfalse(os.path.isfile, references.of_service(service).files):
                 raise ConfigError(f"there is no file {Path(file).absolute()}")
@@ -225,6 +227,22 @@ def _check_bridges(service: ServiceConfig, ctx: click.Context) -> None:
     bridges = read_settings(ctx, options.pop("config"), options)
     if service.one_of and any(settings.source.kind == "sub" for settings in bridges.values()):
         raise ConfigError(SUB_NEEDS_NODE)
+
+
+def _check_views(ctx: click.Context) -> None:
+    """Checks the options and the SQL's syntax. Its names need the cluster."""
+    from zbroker.cli.commands.view import read_views
+    from zbroker.queries.query import check_extra
+
+    check_extra()
+    import duckdb
+
+    from zbroker.queries.names import check_syntax
+
+    definitions, _ = read_views(ctx, ctx.params)
+    with duckdb.connect() as connection:
+        for definition in definitions.values():
+            check_syntax(connection, definition.sql)
 
 
 def _check_notify(options: Mapping[str, Any]) -> None:

@@ -8,7 +8,6 @@ from __future__ import annotations
 import contextlib
 import itertools
 import os
-import re
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -19,7 +18,8 @@ from zbroker._util.text import escape_text
 from zbroker.cli import terminal
 from zbroker.formats.csv_output import text_cell
 from zbroker.formats.escapes import escape_json
-from zbroker.queries.statement import identifier, literal
+from zbroker.queries.json_rows import json_row, with_quoted_nan
+from zbroker.queries.statement import identifier
 
 ROWS_AT_ONCE = 2048
 GROUP_ROWS = 122_880
@@ -29,7 +29,6 @@ TABLE_ROWS_MAX = 1000
 PART_BYTES_AT_ONCE = 8 << 20
 """Fewer rows are taken at a time if they have more than this of messages' further parts."""
 
-_STRING_OR_NAN = re.compile(r'"(?:[^"\\]++|\\.)*+"|-?(NaN|Infinity)')
 _NUMBERS = ("TINYINT", "SMALLINT", "INTEGER", "BIGINT", "HUGEINT", "FLOAT", "DOUBLE", "DECIMAL")
 
 
@@ -69,22 +68,9 @@ def write_csv(result: duckdb.DuckDBPyRelation, before_output: Callable[[], None]
 
 def write_json(result: duckdb.DuckDBPyRelation, before_output: Callable[[], None], part_bytes: int = 0) -> None:
     """Writes JSON Lines. JSON has no NaN and no infinity, so these are strings."""
-    pairs = []
-    for number, (name, kind) in enumerate(zip(_distinct(result.columns), result.types, strict=True), 1):
-        value = f"to_json(#{number})"
-        if str(kind) in ("FLOAT", "DOUBLE"):
-            value = f"if(isfinite(#{number}), {value}, to_json(#{number}::varchar))"
-        pairs.append(f"{literal(name)}, {value}")
-    lines = result.project(f"json_object({', '.join(pairs)})::varchar")
+    lines = result.project(json_row(result))
     for rows in _pages(lines, _rows_at_once(result, part_bytes), before_output):
-        terminal.write(b"".join(escape_json(_with_quoted_nan(line).encode()) + b"\n" for (line,) in rows), [])
-
-
-def _with_quoted_nan(line: str) -> str:
-    """Returns JSON with strings for NaN and infinity, which DuckDB leaves bare within lists and objects."""
-    if "NaN" not in line and "Infinity" not in line:
-        return line
-    return _STRING_OR_NAN.sub(lambda found: f'"{float(found[0])}"' if found[1] else found[0], line)
+        terminal.write(b"".join(escape_json(with_quoted_nan(line).encode()) + b"\n" for (line,) in rows), [])
 
 
 def write_parquet(result: duckdb.DuckDBPyRelation, path: Path, part_bytes: int = 0) -> None:
@@ -114,16 +100,6 @@ def are_numbers(result: duckdb.DuckDBPyRelation) -> list[bool]:
     """Returns for each column whether it is numeric."""
     names = [str(kind).removeprefix("U") for kind in result.types]
     return [name.startswith(_NUMBERS) and not name.endswith("]") for name in names]
-
-
-def _distinct(names: list[str]) -> list[str]:
-    """Returns the names, with a number behind each that is repeated."""
-    distinct: list[str] = []
-    for name in names:
-        numbered = (f"{name}_{number}" for number in itertools.count(2))
-        candidates = itertools.chain([name], (one for one in numbered if one not in names))
-        distinct.append(next(one for one in candidates if one not in distinct))
-    return distinct
 
 
 def _as_texts(result: duckdb.DuckDBPyRelation) -> duckdb.DuckDBPyRelation:

@@ -19,27 +19,35 @@ SEARCHED_BYTES_MAX = 4 << 20
 
 Ends = dict[TopicPartition, range | ZBrokerError]
 """The offsets from each partition's last stable offset to its high watermark, or why they are not known."""
+Listed = dict[TopicPartition, messages.ListOffsetsReply | ZBrokerError]
 
 
 def take_ends(client: Admin, topics: Sequence[messages.Topic]) -> Ends:
     """Returns the ends of all partitions. All requests are sent before an answer is awaited."""
-    return run_operation(client, lambda: _take_ends(topics)) if topics else {}
+    return {
+        tp: found if isinstance(found, ZBrokerError) else range(found.high_watermark, found.offset)
+        for tp, found in list_ends(client, topics).items()
+    }
 
 
-def _take_ends(topics: Sequence[messages.Topic]) -> Operation[Ends]:
+def list_ends(client: Admin, topics: Sequence[messages.Topic]) -> Listed:
+    """Returns what `take_ends` rests on, which also says where each log starts."""
+    return run_operation(client, lambda: _list_ends(topics)) if topics else {}
+
+
+def _list_ends(topics: Sequence[messages.Topic]) -> Operation[Listed]:
     ids = {TopicPartition(topic.name, part.partition): topic.topic_id for topic in topics for part in topic.partitions}
     outcomes = yield [
         AdminRequest(messages.ListOffsets(topic=tp.topic, topic_id=topic_id, partition=tp.partition), tp)
         for tp, topic_id in ids.items()
     ]
-    ends: Ends = {}
+    listed: Listed = {}
     for tp, outcome in zip(ids, outcomes, strict=True):
         try:
-            reply = expect_reply(outcome, messages.ListOffsetsReply)
-            ends[tp] = range(reply.high_watermark, reply.offset)
+            listed[tp] = expect_reply(outcome, messages.ListOffsetsReply)
         except ZBrokerError as error:
-            ends[tp] = error
-    return ends
+            listed[tp] = error
+    return listed
 
 
 def may_hold_back(topic: messages.Topic, partition: int, held: range, period: Period) -> Operation[bool]:

@@ -1,4 +1,4 @@
-"""The checks for apps and bridges that do not do their job. `checks` has their table."""
+"""The checks for apps, bridges and views that do not do their job. `checks` has their table."""
 
 from __future__ import annotations
 
@@ -96,6 +96,13 @@ def bridge_dropping(facts: NodeFacts) -> Iterator[Problem]:
             f"the bridge {name} of the topic {bridge.topic} {what}{since}.{sender} The last cause: {bridge.cause}",
             is_warning=not is_recent or losses_of_all < DROPS_MIN,
         )
+
+
+def view_failing(facts: NodeFacts) -> Iterator[Problem]:
+    """Yields the views that do not follow their input, and as warnings the views that may have wrong rows."""
+    for view in sorted(facts.failed_views, key=lambda view: view.is_warning)[:NAMED_MAX]:
+        what = "may have wrong rows" if view.is_warning else "is not up to date; it keeps its rows, and keeps trying"
+        yield Problem(view.name, f"the view {view.name} {what}. The cause: {view.cause}", is_warning=view.is_warning)
 
 
 def _describe(part: FailingPart) -> str:

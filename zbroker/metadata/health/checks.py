@@ -20,6 +20,7 @@ from zbroker.metadata.health.app_checks import (
     app_without_workers,
     bridge_dropping,
     bridge_failing,
+    view_failing,
 )
 from zbroker.metadata.health.cluster_checks import (
     ClusterFacts,
@@ -185,6 +186,13 @@ NODE_CHECKS = (
         True,
         "in the last hour, a bridge has dropped messages; a warning if few, or none for 5 minutes",
         bridge_dropping,
+        quotes_data=True,
+    ),
+    Check(
+        "view_failing",
+        True,
+        "a view does not follow its input; a warning if it follows, and some rows may be wrong",
+        view_failing,
         quotes_data=True,
     ),
     Check(

@@ -17,6 +17,7 @@ from zbroker.metadata.health.problem import DEPLOY, Problem
 from zbroker.metadata.health.queue_report import HeldPartition, QueueReport
 from zbroker.metadata.health.service_checks import ServiceFacts
 from zbroker.mqtt_shared.report import Crowding
+from zbroker.protocol.messages import BridgeFailure
 from zbroker.topics import is_internal
 
 ENOUGH_FREE = 32 << 20
@@ -164,6 +165,7 @@ class NodeFacts(msgspec.Struct, kw_only=True):
         apps_without_workers: the apps that were started by hand and have ended, while their input waits.
         failing_parts: the pipelines and bridges that do not do their job, sorted.
         failed_bridges: why bridges have failed while others of their files go on, by name.
+        failed_views: the views that do not follow their input, or may have wrong rows.
         dropping_bridges: the bridges that have dropped messages in the last hour, the most recent drop first.
         gateway_certificates: by each gateway's title, a clause if its certificate ends soon; else an empty text.
         service_certificates: the same by each service's name.
@@ -209,6 +211,7 @@ class NodeFacts(msgspec.Struct, kw_only=True):
     failing_parts: list[FailingPart] = []
     dropping_bridges: list[DroppingBridge] = []
     failed_bridges: dict[str, str] = {}
+    failed_views: Sequence[BridgeFailure] = ()
     is_deployed: bool = False
     apps_left_stopped: Sequence[str] = ()
     mqtt_outage: MqttOutage | None = None

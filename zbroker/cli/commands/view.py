@@ -1,0 +1,225 @@
+"""`zbroker view`: keeps topics equal to the results of queries."""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Mapping
+from concurrent.futures import wait
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from zbroker._util.working_folder import working_folder
+from zbroker.archive.locations import check_location
+from zbroker.cli.errors import CommandGroup, advising_to_wait, error_sentence
+from zbroker.cli.help import epilog
+from zbroker.cli.parsing import ParsedText, TopicName, client_options, wait_for_cluster_option
+from zbroker.cli.query_results.interruption import start_thread
+from zbroker.cli.terminal import log_to_stderr, print_error, print_info
+from zbroker.errors import InvalidRequest
+from zbroker.formats.times import now_ms, parse_time
+from zbroker.formats.zones import parse_zone
+from zbroker.units import parse_duration, parse_size
+
+if TYPE_CHECKING:
+    from zbroker.views.definition import Definition
+    from zbroker.views.view import Messages
+    from zbroker.views.worker import Settings, Worker
+
+TICK_S = 1.0
+STOP_S = 5.0
+"""For how long a stopped worker may finish its transaction and commit its offsets."""
+
+_HOURLY = "select _key as oven, time_bucket(interval 1 hour, _timestamp) as hour, avg(celsius) from ovens group by all"
+_EXAMPLES = (
+    'zbroker view run statuses "select status, count(*) as n from orders group by all"',
+    f'zbroker view run hourly "{_HOURLY}" --each hour --time-zone Europe/Berlin',
+    "zbroker view run --config views.yaml",
+)
+
+
+@click.group(cls=CommandGroup, epilog=epilog(_EXAMPLES[0]))
+def view() -> None:
+    """Keep a topic equal to the result of a query."""
+
+
+def _read_start(text: str) -> str:
+    if text == "earliest":
+        return ""
+    parse_time(text, now_ms())
+    return text
+
+
+def _read_zone(text: str) -> str:
+    parse_zone(text)
+    return text
+
+
+@view.command(epilog=epilog(*_EXAMPLES))
+@click.argument("topic", type=TopicName(new=True), required=False)
+@click.argument("sql", required=False)
+@click.option(
+    "--config",
+    metavar="FILE",
+    type=click.Path(readable=False, path_type=Path),
+    help="Run the views of this YAML file, in place of TOPIC SQL.",
+)
+@click.option(
+    "--key-field",
+    "key_fields",
+    metavar="NAME",
+    multiple=True,
+    help="A column that identifies a row. Can be repeated.  [default: the columns of the outermost GROUP BY]",
+)
+@click.option(
+    "--each",
+    type=click.Choice(["hour", "day", "week", "month"]),
+    help="Run the SQL for each period of _timestamp separately, and keep its rows after its records have expired.",
+)
+@click.option(
+    "--margin",
+    metavar="TIME",
+    type=ParsedText(parse_duration),
+    help="With --each, a run also sees this much before and after its period, as lag() and lead() need.",
+)
+@click.option(
+    "--whole",
+    metavar="TOPIC",
+    type=TopicName(),
+    multiple=True,
+    help="Each run sees all of this topic, as it sees all of a compacted topic. Can be repeated.",
+)
+@click.option(
+    "--from",
+    "start",
+    metavar="TIME",
+    type=ParsedText(_read_start),
+    help="Only records from this time on, such as -15m. With --each, earlier periods keep their rows.",
+)
+@click.option(
+    "--time-zone",
+    metavar="ZONE",
+    type=ParsedText(_read_zone),
+    help="Read and write times in this zone, such as Europe/Berlin. --each requires it.  [default: local]",
+)
+@click.option(
+    "--archive",
+    metavar="FOLDER",
+    type=ParsedText(lambda text: text and check_location(text)),
+    envvar="ZBROKER_ARCHIVE",
+    show_envvar=True,
+    help="Also read the files that a bridge to parquet: has written to this folder or S3 URL.",
+)
+@click.option(
+    "--memory",
+    metavar="SIZE",
+    type=ParsedText(parse_size),
+    help="Use temporary files above this much memory, for all views together.  [default: 192MiB]",
+)
+@click.option("--until-end", is_flag=True, help="Bring the rows up to date with the existing records, and exit.")
+@wait_for_cluster_option
+@client_options
+@click.pass_context
+def run(ctx: click.Context, /, **options: Any) -> None:
+    """Keep a topic equal to a query's result, until Ctrl-C.
+
+    SQL is a query as for `zbroker query`, or - to read it from standard input. TOPIC is created as a compacted topic,
+    and gets one JSON record for each row that changes. The view's lag is that of the group TOPIC.
+
+    A view of records that expire needs --each or --from. A view that has worked before keeps its rows if it fails,
+    raises the finding view_failing, and keeps trying.
+    """
+    from zbroker.cli.commands.query import read_sql
+    from zbroker.queries.query import check_extra
+
+    check_extra()
+    if options["sql"] == "-":
+        options["sql"] = read_sql()
+    definitions, settings = read_views(ctx, options)
+    if options["config"] is not None:
+        ctx.with_resource(working_folder(options["config"].absolute().parent))
+    log_to_stderr()
+
+    from zbroker.views.worker import Worker
+
+    is_named = options["config"] is not None
+    worker = Worker(definitions, settings, partial(_messages, is_named=is_named), error_sentence)
+    if _work_until_stopped(worker):
+        with advising_to_wait(is_waiting=settings.wait_for_cluster):
+            _report_errors(worker, is_named=is_named)
+
+
+def read_views(ctx: click.Context, options: Mapping[str, Any]) -> tuple[dict[str, Definition], Settings]:
+    """Returns the views of a command line by their topics, and what holds for all of them."""
+    from zbroker.cli.config_files import view_file
+
+    # Absolute, since a file's views run in its folder.
+    key = os.environ.get("ZBROKER_KEY")
+    options = {**options, "key": os.path.abspath(os.path.expanduser(key)) if key else ""}
+    if options["config"] is not None:
+        for param in ctx.command.params:
+            is_given = ctx.get_parameter_source(str(param.name)) is click.core.ParameterSource.COMMANDLINE
+            if is_given and param.name not in ("config", *view_file.OF_WORKER):
+                what = str(param.name).upper() if isinstance(param, click.Argument) else param.opts[0]
+                raise click.UsageError(f"with --config, {what} belongs in the file")
+        return view_file.read_views(options["config"], ctx, options)
+    if options["sql"] is None:
+        raise click.UsageError(
+            'name a TOPIC and its SQL, such as totals "select count(*) from orders", or --config FILE'
+        )
+    try:
+        return {options["topic"]: view_file.definition_of(options)}, view_file.settings_of(options)
+    except InvalidRequest as problem:
+        raise click.UsageError(str(problem)) from None
+
+
+def _messages(name: str, *, is_named: bool) -> Messages:
+    from zbroker.views.view import Messages
+
+    prefix = f"{name}: " if name else ""
+    warn_prefix = prefix if is_named else ""
+    return Messages(lambda text: print_info(prefix + text), lambda text: print_error(warn_prefix + text, "warning"))
+
+
+def _work_until_stopped(worker: Worker) -> bool:
+    """Runs a worker in a thread, because DuckDB lets no signal through. Returns whether it has ended by itself."""
+    from zbroker.views.findings import Reporter
+
+    outcome = start_thread(worker.run)
+    reporter = Reporter(worker.client)
+    try:
+        while not wait([outcome], TICK_S).done:  # on Windows, Ctrl-C does not end a wait
+            reporter.report(worker.troubles, time.monotonic())
+    except KeyboardInterrupt:
+        worker.stop()
+        deadline = time.monotonic() + STOP_S
+        while not wait([outcome], TICK_S).done and time.monotonic() < deadline:
+            worker.interrupt()
+        return False
+    finally:
+        wait([start_thread(partial(reporter.report, {}, time.monotonic()))], TICK_S)
+        if outcome.done():
+            worker.close()  # otherwise the next worker removes the copies
+    outcome.result()
+    return True
+
+
+def _report_errors(worker: Worker, *, is_named: bool) -> None:
+    """Ends the command with the errors that have ended its views."""
+    from zbroker.cli.commands.query import printing_long_errors
+    from zbroker.views.view import Replaced
+
+    errors = worker.errors
+    for name, error in errors.items():
+        if is_named:
+            print_error(f"{name}: {worker.explain(error)}")
+        elif isinstance(error, Replaced):
+            print_error(str(error))
+        else:
+            with printing_long_errors():
+                raise error
+    if errors:
+        raise click.exceptions.Exit(1)

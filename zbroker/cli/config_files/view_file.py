@@ -1,0 +1,64 @@
+"""The file of `zbroker view run --config`. Its keys are the command's options, and are read as those are."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from zbroker.cli.config_files.options import params_by_key, read_option, read_options
+from zbroker.config import yaml
+from zbroker.errors import InvalidRequest
+from zbroker.views.definition import Definition
+from zbroker.views.rules import check_options
+
+if TYPE_CHECKING:
+    from zbroker.views.worker import Settings
+
+OF_WORKER = ("servers", "key", "timeout", "memory", "until_end", "wait_for_cluster")
+"""The options that hold for all views, since the views share their copies of topics."""
+DEFAULTS = ("time_zone", "archive")
+"""The options that may stand both at the top and in a view."""
+
+
+def read_views(file: Path, ctx: click.Context, given: Mapping[str, Any]) -> tuple[dict[str, Definition], Settings]:
+    """Returns a file's views by their topics, and the worker's settings. Raises `ConfigError`, with the line.
+
+    Args:
+        given: the options of the command line.
+    """
+    params = params_by_key(ctx)
+    top = yaml.read(file).fields(
+        [*OF_WORKER, *DEFAULTS, "views"], required=["views"], expected="a mapping with `views:`"
+    )
+    listed = top.pop("views")
+    shared = {**given, **read_options(top, params, ctx)}
+    own_keys = [key for key in params if key not in (*OF_WORKER, "config", "topic")]
+    definitions = {}
+    for name, (key, entry) in listed.entries("views by their topics").items():
+        read_option(key, params["topic"], ctx)
+        fields = entry.fields(own_keys, required=["sql"], expected=f"the view {name!r}")
+        try:
+            definitions[name] = definition_of(shared | read_options(fields, params, ctx))
+        except InvalidRequest as problem:
+            key.fail(str(problem))
+    if not definitions:
+        listed.fail("found no view, expected one such as totals: {sql: 'select count(*) as n from orders'}")
+    return definitions, settings_of(shared)
+
+
+def definition_of(options: Mapping[str, Any]) -> Definition:
+    """Returns the view with some options. Raises `InvalidRequest` if they do not fit together."""
+    given = {name: options[name] for name in Definition.__struct_fields__ if options[name]}
+    definition = Definition(**given | {"sql": options["sql"].strip()})
+    check_options(definition)
+    return definition
+
+
+def settings_of(options: Mapping[str, Any]) -> Settings:
+    """Returns the worker's part of some options."""
+    from zbroker.views.worker import Settings
+
+    return Settings(**{name: options[name] for name in OF_WORKER})

@@ -1,0 +1,14 @@
+"""Views: queries that stay up to date. A worker runs the SQL again over its own copy of the topics.
+
+| module | has |
+|---|---|
+| `definition` | a view's SQL and options, and the note that stores them in the cluster; pure |
+| `rules`, `schedule`, `default_key` | what is refused; which periods are due, and the pace; a row's key; all pure |
+| `cache`, `topic_copy`, `archived` | the disposable database, a topic's table in it, and an archive's records |
+| `feed`, `feeds` | keeps one copy up to date; all copies of a process, and the wait for new records |
+| `live_query`, `calendar` | a query over the copies; its hours, days, weeks and months |
+| `result`, `split_check` | a run's rows with their keys; the check that periods equal the plain query |
+| `output`, `progress` | the view's topic; its group's offsets and its note |
+| `view`, `worker`, `findings` | one view's steps; the loop over all views; what the nodes are told |
+| `follow` | `zbroker query --follow` |
+"""

@@ -1,0 +1,100 @@
+"""What a view is, and how the cluster stores it. Pure, and without DuckDB, so that any admin client can read it.
+
+A view commits its offsets to the group with its topic's name. The offset of each input's partition 0 carries a `Note`.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterable
+from hashlib import blake2b
+from typing import Literal
+
+import msgspec
+from msgspec.structs import replace
+
+from zbroker.client.periods import EARLIEST
+from zbroker.formats.times import parse_time
+from zbroker.formats.zones import parse_zone
+from zbroker.protocol.messages import GroupOffset
+
+Each = Literal["hour", "day", "week", "month"]
+
+NOTE_MAX = 4096
+"""The most characters of an offset's metadata."""
+
+
+class Definition(msgspec.Struct, frozen=True, omit_defaults=True):
+    """A view's SQL, and the options on which its rows depend.
+
+    Attributes:
+        margin: in ms.
+        start: the text of `--from`, such as `-3d`.
+        archive: a folder or an S3 URL.
+    """
+
+    sql: str
+    key_fields: tuple[str, ...] = ()
+    each: Each | None = None
+    margin: int = 0
+    whole: tuple[str, ...] = ()
+    start: str = ""
+    time_zone: str = ""
+    archive: str = ""
+
+    @property
+    def digest(self) -> str:
+        """Changes with each edit. The archive does not count, since its path may differ between machines."""
+        return digest_of(replace(self, archive=""))
+
+    @property
+    def has_moving_start(self) -> bool:
+        """Whether `--from` is a duration before the present."""
+        return self.start.startswith("-")
+
+    def since(self, now: int) -> int:
+        """Returns the time that `--from` means at some time."""
+        return parse_time(self.start, now, parse_zone(self.time_zone or "local")) if self.start else EARLIEST
+
+
+class Note(msgspec.Struct, frozen=True, omit_defaults=True, tag_field="kind", tag="view"):
+    """What the cluster stores of a view.
+
+    Attributes:
+        definition: without the archive. With `is_cut`, it has only the beginning of the SQL.
+        digest: that of the whole definition.
+        turn: grows with each worker that takes the view over.
+        refreshed_at: when the rows were last brought up to date, in ms; 0 before the first time.
+    """
+
+    definition: Definition
+    digest: str
+    turn: int
+    refreshed_at: int = 0
+    is_cut: bool = False
+
+
+def digest_of(value: object) -> str:
+    """Returns a short hash of anything that JSON can express."""
+    return blake2b(msgspec.json.encode(value), digest_size=6).hexdigest()
+
+
+def encode_note(definition: Definition, turn: int, refreshed_at: int) -> str:
+    """Returns a note as an offset's metadata."""
+    note = Note(replace(definition, archive=""), definition.digest, turn, refreshed_at)
+    text = msgspec.json.encode(note).decode()
+    while len(text) > NOTE_MAX:
+        sql = note.definition.sql
+        shorter = replace(note.definition, sql=sql[: len(sql) * 9 // 10]) if sql else Definition("")
+        note = replace(note, definition=shorter, is_cut=True)
+        text = msgspec.json.encode(note).decode()
+    return text
+
+
+def find_note(offsets: Iterable[GroupOffset]) -> Note | None:
+    """Returns the newest note among a group's offsets, or None if the group is no view's."""
+    notes = []
+    for offset in offsets:
+        with contextlib.suppress(msgspec.DecodeError):
+            notes.append(msgspec.json.decode(offset.metadata, type=Note))
+    return max(notes, key=lambda note: (note.turn, note.refreshed_at), default=None)

@@ -1,0 +1,61 @@
+"""Tells all nodes which views fail, for the finding `view_failing`. A worker without trouble sends nothing."""
+
+from __future__ import annotations
+
+import contextlib
+import math
+from collections.abc import Mapping
+from typing import NamedTuple
+
+from zbroker.client.admin.batch_client import BatchClient
+from zbroker.client.outcomes import IDLE_INTERVAL_S, reportable
+from zbroker.errors import ZBrokerError
+from zbroker.protocol.messages import BridgeFailure, ReportOutcomes
+
+
+class Trouble(NamedTuple):
+    """What is wrong with a view.
+
+    Attributes:
+        topics: those on which the view should have a right. A node takes a report only in the name of such a topic.
+        is_warning: whether the view still follows its input.
+    """
+
+    cause: str
+    topics: tuple[str, ...]
+    is_warning: bool
+
+
+class Reporter:
+    """Repeats the reports, since nodes forget what they do not hear again. Times are monotonic seconds."""
+
+    def __init__(self, client: BatchClient) -> None:
+        self._client = client
+        self._reported: Mapping[str, Trouble] = {}
+        self._reported_at = -math.inf
+        self._topics: dict[str, str] = {}
+        """By view, the topic in whose name it was reported."""
+
+    def report(self, troubles: Mapping[str, Trouble], now: float) -> None:
+        """Sends the reports that are due, also for the troubles that have ended."""
+        if troubles == self._reported and (not troubles or now < self._reported_at + IDLE_INTERVAL_S):
+            return
+        with contextlib.suppress(ZBrokerError):  # the views themselves tell of an outage
+            topics = self._choose_topics(troubles)
+            ended = [(topic, name) for name, topic in self._topics.items() if topics.get(name) != topic]
+            failures = [(topic, BridgeFailure(name, is_view=True)) for topic, name in ended]
+            for name, topic in topics.items():
+                cause, _, is_warning = troubles[name]
+                failures.append((topic, BridgeFailure(name, reportable(cause), is_view=True, is_warning=is_warning)))
+            self._client.report_outcomes([ReportOutcomes(topic=topic, failures=[one]) for topic, one in failures])
+            self._topics = topics
+            self._reported = troubles
+            self._reported_at = now
+
+    def _choose_topics(self, troubles: Mapping[str, Trouble]) -> dict[str, str]:
+        known = [topic.name for topic in self._client.metadata().topics] if troubles else []
+        # A view with a mistyped name has no topic of its own yet.
+        chosen = {
+            name: [*(one for one in trouble.topics if one in known), *known] for name, trouble in troubles.items()
+        }
+        return {name: topics[0] for name, topics in chosen.items() if topics}

@@ -1,0 +1,116 @@
+"""A view's group: the offsets up to which its rows are written, and the note with its definition."""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Iterable, Mapping
+
+from zbroker._util.text import command_line
+from zbroker.client.admin.batch_client import BatchClient
+from zbroker.client.network.request_size import split_list
+from zbroker.errors import InvalidRequest
+from zbroker.protocol.messages import GroupOffset
+from zbroker.views.definition import Definition, Note, encode_note, find_note
+from zbroker.views.feed import Feed
+
+COMMIT_S = 5.0
+RENEWAL_S = 86_400.0
+"""The group of an idle view would expire without a commit."""
+
+Place = tuple[str, str, int]
+"""A topic's name, its id and a partition."""
+Offsets = dict[Place, int]
+
+
+def offsets_of(feeds: Iterable[Feed], *, at_start: bool = False) -> Offsets:
+    """Returns where the copies of some topics end, or where they start."""
+    return {
+        (feed.topic.name, feed.topic.topic_id, number): offset
+        for feed in feeds
+        for number, offset in (feed.starts if at_start else feed.positions).items()
+    }
+
+
+class Progress:
+    """The group of one view.
+
+    Attributes:
+        note: as of the last look or commit.
+        committed: likewise.
+        done: the offsets whose rows are written.
+        turn: that of this worker; None before it has taken the view over.
+        refreshed_at: see `Note`.
+    """
+
+    def __init__(self, client: BatchClient, name: str, definition: Definition) -> None:
+        self.note: Note | None = None
+        self.committed: Offsets = {}
+        self.done: Offsets = {}
+        self.turn: int | None = None
+        self.refreshed_at = 0
+        self._client = client
+        self._name = name
+        self._definition = definition
+        self._committed_at = -math.inf
+
+    @property
+    def is_stored(self) -> bool:
+        """Whether the cluster has this definition, and so it has worked before."""
+        return self.note is not None and self.note.digest == self._definition.digest
+
+    @property
+    def is_taken(self) -> bool:
+        """Whether a newer worker has taken the view over from this worker."""
+        return self.turn is not None and self.note is not None and self.note.turn > self.turn
+
+    def look(self) -> None:
+        """Fetches the offsets and the note."""
+        offsets = [one for one in self._client.committed(self._name) if one.offset >= 0]
+        self.note = find_note(offsets)
+        self.committed = {(one.topic, one.topic_id, one.partition): one.offset for one in offsets}
+
+    def check_group(self, topics: Iterable[str]) -> None:
+        """Raises `InvalidRequest` if the view would move another reader's offsets."""
+        shared = sorted({topic for topic, _, _ in self.committed}.intersection(topics))
+        if self.note is None and self.turn is None and shared:
+            raise InvalidRequest(
+                f"a view keeps its offsets in the group with its topic's name, and the group {self._name} has another "
+                f"reader's offsets in {shared[0]}; name another topic, or if that reader is gone, run "
+                f"`{command_line('group delete', self._name)}`"
+            )
+
+    def take_turn(self, starts: Offsets) -> None:
+        """Stores the definition, which also tells an earlier worker that it was replaced."""
+        before = self.note
+        self.turn = max(self.turn or 0, before.turn if before else 0) + 1
+        self.refreshed_at = max(self.refreshed_at, before.refreshed_at if before else 0)
+        self.done = {place: self.done.get(place, self.committed.get(place, start)) for place, start in starts.items()}
+        # The topics that an edited view no longer reads would show a growing lag.
+        self.commit(dict.fromkeys(self.committed.keys() - starts.keys(), -1) if before else {})
+
+    def commit_at(self) -> float:
+        """Returns when the next commit is due."""
+        note = self.note
+        is_current = (
+            note is not None
+            and (note.turn, note.refreshed_at) == (self.turn, self.refreshed_at)
+            and self.done.items() <= self.committed.items()
+        )
+        return self._committed_at + (RENEWAL_S if is_current else COMMIT_S)
+
+    def commit(self, others: Mapping[Place, int] | None = None) -> None:
+        """Commits `done`, with the note."""
+        assert self.turn is not None
+        self._committed_at = time.monotonic()
+        note = encode_note(self._definition, self.turn, self.refreshed_at)
+        offsets = [
+            GroupOffset(
+                topic=topic, topic_id=topic_id, partition=number, offset=offset, metadata="" if number else note
+            )
+            for (topic, topic_id, number), offset in {**(others or {}), **self.done}.items()
+        ]
+        for part in split_list(offsets):
+            self._client.commit(self._name, part)
+        self.note = find_note(offsets)
+        self.committed = dict(self.done)

@@ -1,0 +1,145 @@
+"""Decides which periods a view computes, in which order, and how long it rests. Pure.
+
+A view without `--each` has the one period `ALWAYS`. Timestamps are in ms, and other times are monotonic seconds.
+"""
+
+from __future__ import annotations
+
+import bisect
+from collections.abc import Callable
+from typing import NamedTuple
+
+from zbroker.client.periods import ALWAYS, EARLIEST, Period
+
+CPU_SHARE = 0.2
+"""Of one core, for one view that is up to date."""
+CLOCK_S = 1.0
+"""How often a query that depends on the clock is run."""
+RETRY_MIN_S = 1.0
+RETRY_MAX_S = 15.0
+RETRY_FACTOR = 10
+"""A failed run is repeated no sooner than after so many times its duration."""
+
+
+def rest_after(cpu_seconds: float) -> float:
+    """Returns the pause after some work that keeps a view within its share of a core."""
+    return cpu_seconds * (1 / CPU_SHARE - 1)
+
+
+def retry_pause(last_pause: float, duration: float) -> float:
+    """Returns the pause after a failure. It doubles, and a run that took long is repeated seldom."""
+    return max(RETRY_MIN_S, min(2 * last_pause, RETRY_MAX_S), RETRY_FACTOR * duration)
+
+
+def widened(period: Period, margin: int) -> Period:
+    """Returns the timestamps that a period's run sees."""
+    return period if period == ALWAYS else Period(period.since - margin, period.until + margin)
+
+
+def covers(outer: Period, inner: Period) -> bool:
+    """Returns whether one period lies within another."""
+    return outer & inner == inner
+
+
+class _Failure(NamedTuple):
+    error: Exception
+    pause: float
+    retry_at: float
+
+
+class Schedule:
+    """The periods that have records and are not final.
+
+    Args:
+        period_at: returns the period of a timestamp.
+
+    Attributes:
+        floor: a period that needs an earlier timestamp is final.
+        due: the periods whose rows may be outdated, the longest waiting first.
+    """
+
+    def __init__(self, period_at: Callable[[int], Period], margin: int) -> None:
+        self.floor = EARLIEST
+        self.due: dict[Period, None] = {}
+        self._period_at = period_at
+        self._margin = margin
+        self._periods: list[Period] = []
+        self._failures: dict[Period, _Failure] = {}
+
+    @property
+    def error(self) -> Exception | None:
+        """Why the newest of the failed periods has failed."""
+        return self._failures[max(self._failures, key=_since)].error if self._failures else None
+
+    @property
+    def retry_at(self) -> float | None:
+        """When a failed period is tried next."""
+        return min((failure.retry_at for failure in self._failures.values()), default=None)
+
+    def is_final(self, period: Period) -> bool:
+        """Returns whether any of a period's input is gone, so that its rows stay as they are."""
+        return widened(period, self._margin).since < self.floor
+
+    def open_from(self) -> int:
+        """Returns where the first period begins that is not final."""
+        if self.floor == EARLIEST:
+            return EARLIEST
+        period = self._period_at(self.floor + self._margin)
+        return period.until if self.is_final(period) else period.since
+
+    def touch(self, oldest: int, newest: int) -> None:
+        """Notes a change of records whose timestamps lie in one period."""
+        if newest < self.floor:
+            return
+        at = bisect.bisect_right(self._periods, oldest, key=_since)
+        if not at or oldest not in self._periods[at - 1]:
+            period = self._period_at(oldest)
+            if not self.is_final(period):
+                self._periods.insert(at, period)
+        first = bisect.bisect_right(self._periods, oldest - self._margin, key=lambda period: period.until)
+        last = bisect.bisect_right(self._periods, newest + self._margin, key=_since)
+        self.due |= dict.fromkeys(self._periods[first:last])
+
+    def touch_all(self) -> None:
+        """Notes a change that may affect any period."""
+        self.due |= dict.fromkeys(reversed(self._periods))
+
+    def raise_floor(self, floor: int) -> None:
+        """Forgets the periods that have become final."""
+        self.floor = max(self.floor, floor)
+        while self._periods and self.is_final(self._periods[0]):
+            self.finish(self._periods.pop(0))
+
+    def ready(self, present: int, complete: Period, now: float) -> list[Period]:
+        """Returns the due periods that can be computed, with the present period first.
+
+        Args:
+            complete: the timestamps of which the copies have all records.
+        """
+        ready = [
+            period
+            for period in self.due
+            if covers(complete, widened(period, self._margin))
+            and (period not in self._failures or self._failures[period].retry_at <= now)
+        ]
+        return sorted(ready, key=lambda period: present not in period)
+
+    def finish(self, period: Period) -> None:
+        """Notes that a period needs no run any more."""
+        self.due.pop(period, None)
+        self._failures.pop(period, None)
+
+    def fail(self, period: Period, error: Exception, duration: float, now: float) -> None:
+        """Notes that a period's run has failed. The period stays due, and the other periods go on."""
+        before = self._failures.get(period)
+        pause = retry_pause(before.pause if before else 0, duration)
+        self._failures[period] = _Failure(error, pause, now + pause)
+
+    def latest(self, count: int, present: int) -> list[Period]:
+        """Returns the last periods up to the present, in their order. Later periods only fill up the count."""
+        end = max(count, bisect.bisect_right(self._periods, present, key=_since))
+        return self._periods[end - count : end]
+
+
+def _since(period: Period) -> int:
+    return period.since

@@ -1,0 +1,468 @@
+"""One view: which records it needs, and the steps from new records to written rows."""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Callable
+from typing import NamedTuple
+
+import duckdb
+
+from zbroker._util.log_limits import LogLimiter
+from zbroker._util.text import format_count
+from zbroker.client.admin.partition_history import find_topic
+from zbroker.client.periods import ALWAYS, EARLIEST, Period
+from zbroker.client.producer.producer import Producer
+from zbroker.errors import InvalidRequest, TopicChanged, UnknownTopic
+from zbroker.formats.times import now_ms
+from zbroker.queries.expressions import may_read_clock
+from zbroker.queries.json_rows import distinct_names
+from zbroker.queries.session import explaining_errors
+from zbroker.queries.statement import syntax_tree
+from zbroker.views import result, rules, split_check
+from zbroker.views.cache import limiting_time
+from zbroker.views.calendar import Calendar
+from zbroker.views.default_key import grouped_columns
+from zbroker.views.definition import Definition
+from zbroker.views.feed import SLICE_S, Feed
+from zbroker.views.feeds import LOOK_S, Feeds
+from zbroker.views.live_query import InputIsEmpty, LiveQuery
+from zbroker.views.output import Output, create_topic
+from zbroker.views.progress import Offsets, Progress, offsets_of
+from zbroker.views.result import Rows
+from zbroker.views.schedule import CLOCK_S, Schedule, widened
+
+RECHECK_S = 60.0
+"""How often a view whose periods differ from the plain query is checked again, and a late record is logged."""
+LOSS_SHOWN_S = 86_400.0
+
+
+class Replaced(Exception):
+    """A newer worker writes the view."""
+
+
+class Messages(NamedTuple):
+    """Where a view's lines for the log go."""
+
+    say: Callable[[str], None]
+    warn: Callable[[str], None]
+
+
+class View:
+    """One view. The worker calls `plan`, reads the feeds, and calls `refresh`.
+
+    Attributes:
+        is_proven: whether this definition has worked before. Until then, an error means that the view is refused.
+        is_current: whether the last `refresh` has left nothing to do but to repeat failed periods.
+        is_waiting: whether the view waits for a topic's first records.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        definition: Definition,
+        feeds: Feeds,
+        new_producer: Callable[[], Producer],
+        messages: Messages,
+    ) -> None:
+        self.name = name
+        self.query = LiveQuery(feeds, definition.sql, definition.time_zone, definition.archive, messages.warn)
+        self.is_proven = False
+        self.is_current = False
+        self.is_waiting = False
+        self._definition = definition
+        self._feeds = feeds
+        self._new_producer = new_producer
+        self._messages = messages
+        self._calendar = Calendar(self.query.connection, definition.each) if definition.each else None
+        self._schedule = self._new_schedule()
+        self._progress = Progress(feeds.client, name, definition)
+        self._output: Output | None = None
+        self._limited: list[str] = []
+        self._since = EARLIEST
+        self._bound: tuple[duckdb.DuckDBPyRelation, Rows] | None = None
+        self._follows_clock = may_read_clock(definition.sql) or (definition.has_moving_start and not definition.each)
+        self._ticked_at = self._looked_at = self._checked_at = -math.inf
+        self._checked_in: Period | None = None
+        self._has_news_to_check = True
+        self._awaited: tuple[Offsets, set[Period]] | None = None
+        """Offsets that are done once some periods are."""
+        self._unread_while_replaced: Offsets = {}
+        self._counted: Offsets = {}
+        """Late records below these offsets have been logged."""
+        self._has_late_records = False
+        self._late_log = LogLimiter(RECHECK_S)
+        self._difference: str | None = None
+        self._strays: dict[Period, str] = {}
+        self._loss = (-math.inf, "")
+        self._written_before = 0
+
+    @property
+    def error(self) -> Exception | None:
+        """Why a period's rows are not up to date."""
+        return self._schedule.error
+
+    @property
+    def doubt(self) -> str:
+        """Why rows may be wrong although the view follows its input; empty if there is no such reason."""
+        lost_at, loss = self._loss
+        recent_loss = loss if time.monotonic() < lost_at + LOSS_SHOWN_S else ""
+        return self._difference or next(iter(self._strays.values()), recent_loss)
+
+    @property
+    def written(self) -> int:
+        """How many records the view has written since it last took its topic over."""
+        return 0 if self._output is None else self._output.written
+
+    def due_at(self) -> float:
+        """Returns when the view has something to do, unless records arrive earlier."""
+        inputs = self.query.inputs.values()
+        if not self.is_current or any(reader.spans or reader.is_reset for _, reader in inputs):
+            return -math.inf
+        times = [self._feeds.due_at(self.query.feeds), self._schedule.retry_at or math.inf]
+        if self._follows_clock and not self.is_waiting:
+            times.append(self._ticked_at + CLOCK_S)
+        if self._output is not None:
+            times.append(self._progress.commit_at())
+        return min(times)
+
+    def plan(self) -> list[Feed]:
+        """Returns the feeds to read, and tells them which records are needed."""
+        self.is_current = False
+        definition = self._definition
+        if not self.query.inputs:
+            self.query.topics_among([])  # a syntax error does not wait for the cluster
+            self._progress.look()
+            self.is_proven |= self._progress.is_stored
+            self.query.open()
+        sources = [rules.source_of(feed.topic, is_archived=bool(feed.archive)) for feed in self.query.feeds]
+        try:
+            rules.check_sources(self.name, definition, sources)
+            self._progress.check_group(self.query.inputs)
+        except InvalidRequest:
+            self.query.close()  # the next attempt looks the topics up again
+            raise
+        is_limited = definition.each or definition.start
+        self._limited = [one.name for one in sources if is_limited and not rules.is_whole(definition, one)]
+        now = now_ms()
+        self._since = max(self._since, definition.since(now))
+        urgent = None
+        if self._calendar is not None and self.is_proven:
+            urgent = widened(self._calendar.period_at(now), definition.margin)
+        for name in self.query.inputs:
+            self.query.ask(name, *((self._since, urgent) if name in self._limited else ()))
+        return self.query.feeds
+
+    def refresh(self) -> None:
+        """Brings rows up to date for a short while."""
+        try:
+            self._take_changes()
+            if time.monotonic() >= self._looked_at + LOOK_S or self._progress.is_taken:
+                self._look()
+            complete = self.query.complete()
+            if complete == ALWAYS:
+                self._refresh_all()
+            elif self.is_proven and self._schedule.ready(now_ms(), complete, time.monotonic()):
+                self._refresh_ahead(complete)
+        except BaseException:
+            self._looked_at = -math.inf
+            raise
+
+    def finish(self) -> None:
+        """Stores the progress, and waits until readers see all rows."""
+        if self._output is not None:
+            self._progress.look()
+            if not self._progress.is_taken:
+                self._progress.commit()
+                self._output.wait_for_readers()
+
+    def close(self) -> None:
+        """Stops writing, until the next `refresh` takes the topic over again."""
+        if self._output is not None:
+            self._output.close()
+            self._output = None
+            self._schedule.touch_all()
+
+    # What has changed ---
+
+    def _new_schedule(self) -> Schedule:
+        if self._calendar is not None:
+            return Schedule(self._calendar.period_at, self._definition.margin)
+        schedule = Schedule(lambda _timestamp: ALWAYS, 0)
+        schedule.touch(0, 0)
+        return schedule
+
+    def _take_changes(self) -> None:
+        split = self._split_feeds()
+        if any(reader.is_reset for feed, reader in self.query.inputs.values() if feed in split):
+            self._start_over()
+        if split:
+            self._raise_floor(max(self._since, *(feed.floor for feed in split)))
+        open_from = self._schedule.open_from()
+        for feed, reader in self.query.inputs.values():
+            if feed in split:
+                for oldest, newest in sorted(reader.spans.values(), reverse=True):
+                    self._has_late_records |= oldest < open_from
+                    self._schedule.touch(oldest, newest)
+            elif reader.spans or reader.is_reset:
+                self._schedule.touch_all()
+            reader.spans.clear()
+            reader.is_reset = False
+        if self._follows_clock and time.monotonic() >= self._ticked_at + CLOCK_S:
+            self._ticked_at = time.monotonic()
+            self._schedule.touch_all()
+
+    def _split_feeds(self) -> list[Feed]:
+        return [self.query.inputs[name][0] for name in self._limited] if self._calendar else []
+
+    def _start_over(self) -> None:
+        """Forgets the periods after a copy was begun again. The rows of a period without records are left alone."""
+        self.close()
+        self._schedule = self._new_schedule()
+        self._awaited = None
+        self._strays.clear()
+        for feed, reader in self.query.inputs.values():
+            if feed.copy is not None:
+                reader.add(feed.copy.all_spans())
+
+    def _raise_floor(self, floor: int) -> None:
+        schedule = self._schedule
+        before = schedule.open_from()
+        schedule.raise_floor(floor)
+        if schedule.open_from() > before:
+            self._strays = {period: text for period, text in self._strays.items() if not schedule.is_final(period)}
+            if self._output is not None:
+                self._output.forget_before(schedule.open_from())
+
+    def _report_lost_and_late(self) -> None:
+        """Tells of records that no row will ever count."""
+        progress = self._progress
+        open_from = self._schedule.open_from()
+        if self._calendar is None or open_from == EARLIEST:
+            return
+        for feed in self._split_feeds():
+            name = feed.topic.name
+            starts = offsets_of([feed], at_start=True)
+            if lost := {place: start for place, start in starts.items() if progress.done.get(place, start) < start}:
+                progress.done |= lost
+                first = self._calendar.describe(progress.refreshed_at) if progress.refreshed_at else "its start"
+                loss = (
+                    f"records of {name} expired or passed --from before the view had counted them, so rows before "
+                    f"{self._calendar.describe(open_from)} may be incomplete; the view was last up to date at {first}"
+                )
+                self._loss = (time.monotonic(), loss)
+        if self._has_late_records and self._late_log.admits(now=time.monotonic()):
+            self._has_late_records = False
+            for feed in self._split_feeds():
+                self._log_late_records(feed, open_from)
+
+    def _log_late_records(self, feed: Feed, open_from: int) -> None:
+        assert self._calendar is not None
+        assert feed.copy is not None
+        ends = offsets_of([feed])
+        starts = {place[2]: self._counted.get(place, end) for place, end in ends.items()}
+        self._counted |= ends
+        if count := feed.copy.count_older(open_from, starts):
+            self._messages.warn(
+                f"ignored {format_count(count, 'late record')} of {feed.topic.name}, because the rows before "
+                f"{self._calendar.describe(open_from)} are final"
+            )
+
+    # Who writes the topic ---
+
+    def _look(self) -> None:
+        """Notices a newer worker, and a topic that was deleted or restored."""
+        progress = self._progress
+        progress.look()
+        if progress.is_taken:
+            self.close()
+            # Beside other views the process goes on, and this view returns if the newer worker does not follow.
+            unread = self._unread_while_replaced
+            self._unread_while_replaced = offsets_of(self.query.feeds)
+            if not any(progress.committed.get(place, end) < end for place, end in unread.items()):
+                raise Replaced(f"a newer worker has taken over the view {self.name}; run each view only once")
+            progress.turn = None
+            progress.done = {}
+        self._unread_while_replaced = {}
+        if self._output is not None:
+            try:
+                topic = find_topic(self._feeds.client, self.name)
+                if topic.topic_id != self._output.topic.topic_id:
+                    raise TopicChanged(self.name)
+                rules.check_output(topic, self._definition)
+            except (UnknownTopic, TopicChanged):
+                self.close()
+        self._looked_at = time.monotonic()
+
+    def _take_over(self, rows: Rows, since: int) -> Output:
+        """Returns the output, after fencing the earlier worker if that has not been done yet."""
+        if self._output is not None and self._output.layout == rows.layout:
+            return self._output
+        self.close()
+        self._look()
+        client = self._feeds.client
+        topic = create_topic(client, self.name)
+        rules.check_output(topic, self._definition)
+        client.check_write_right(self.name)
+        output = Output(self._feeds.cache, self.query.connection, client, topic, rows.layout)
+        try:
+            output.take_over(self._new_producer, since if self._progress.is_stored else EARLIEST, self._final_before())
+            self._counted = self._counted or offsets_of(self.query.feeds) | self._progress.committed
+            self._progress.take_turn(offsets_of(self.query.feeds, at_start=True))
+        except BaseException:
+            output.close()
+            raise
+        self._output = output
+        self.is_proven = True
+        return output
+
+    def _final_before(self) -> int:
+        """Returns the time before which rows with periods cannot be computed again."""
+        if self._calendar is not None:
+            return self._schedule.open_from()
+        return max(self._since, *(feed.floor for feed in self.query.feeds))
+
+    # Runs ---
+
+    def _refresh_all(self) -> None:
+        try:
+            rows = self._bind()
+        except InputIsEmpty as empty:
+            if not self.is_waiting:
+                create_topic(self._feeds.client, self.name)  # its readers can start meanwhile
+                self._messages.say(str(empty))
+            self.is_waiting = self.is_current = True
+            return
+        self.is_waiting = False
+        schedule = self._schedule
+        if not self.is_proven:
+            self._check_split(rows)
+        if self._awaited is None or not schedule.due:
+            self._awaited = (offsets_of(self.query.feeds), set(schedule.due))
+        self._run_periods(rows, ALWAYS)
+        if self._output is None and not schedule.due:
+            self._take_over(rows, schedule.open_from())
+        self.is_current = not schedule.ready(now_ms(), ALWAYS, time.monotonic())
+        if self._output is not None:
+            self._report_lost_and_late()
+            self._store_progress()
+            if self.is_current and self._is_check_due():
+                self._check_split(rows)
+
+    def _refresh_ahead(self, complete: Period) -> None:
+        """Computes the present period while the copies still lack older records."""
+        try:
+            rows = self._bind()
+        except (InputIsEmpty, InvalidRequest):
+            return  # the older records may bring a missing column
+        self._run_periods(rows, complete)
+
+    def _bind(self) -> Rows:
+        with limiting_time(self.query.connection):
+            bound = self.query.bind(self._limited, Period(self._since, ALWAYS.until))
+            if self._bound is None or self._bound[0] is not bound:
+                if self._bound is not None and self._bound[0].columns != bound.columns:
+                    self._schedule.touch_all()  # as after a new field with `select *`
+                self._bound = (bound, result.rows_of(bound, self._definition, self._grouped_columns(bound)))
+        return self._bound[1]
+
+    def _grouped_columns(self, bound: duckdb.DuckDBPyRelation) -> list[str]:
+        if self._definition.key_fields or not self.query.nodes:
+            return []
+        select = syntax_tree(self.query.connection, self._definition.sql)["statements"][0]["node"]
+        return grouped_columns(select, distinct_names(bound.columns), self._feeds.cache.aggregates)
+
+    def _run_periods(self, rows: Rows, complete: Period) -> None:
+        deadline = time.monotonic() + SLICE_S
+        for period in self._schedule.ready(now_ms(), complete, time.monotonic()):
+            began = time.monotonic()
+            if began > deadline:
+                return
+            try:
+                self._compute(rows, period)
+            except InvalidRequest as error:
+                if not self.is_proven:
+                    raise
+                self._schedule.fail(period, self._naming(period, error), time.monotonic() - began, time.monotonic())
+                continue
+            self._write(rows, period)
+            self._schedule.finish(period)
+            self._has_news_to_check = True
+            if self._awaited is not None:
+                self._awaited[1].discard(period)
+
+    def _compute(self, rows: Rows, period: Period) -> None:
+        """Fills the table `fresh` with a period's rows."""
+        connection = self.query.connection
+        seen = widened(period, self._definition.margin)
+        with limiting_time(connection):
+            self.query.limit(seen & Period(self._since, ALWAYS.until))
+            result.store(connection, rows, "fresh")
+            result.check_keys(connection, rows, "fresh", period)
+            if self._calendar is None:
+                return
+            # The margins give rows of the neighbouring periods, which those periods' own runs write.
+            allowed = Period(self._calendar.period_at(seen.since).since, seen.until)
+            self._strays.pop(period, None)
+            if stray := result.find_stray(connection, "fresh", allowed):
+                self._strays[period] = (
+                    f"a row is left out, because its {rows.time_field} is not in the {self._definition.each} of its "
+                    f"records; let the result's first date or time follow _timestamp: {stray}"
+                )
+
+    def _write(self, rows: Rows, period: Period) -> None:
+        with explaining_errors():
+            output = self._take_over(rows, period.since)
+            try:
+                output.write("fresh", period, self._final_before())
+            except BaseException:
+                self.close()  # it is not known which rows the topic has now
+                raise
+            self.query.connection.execute("drop table fresh")
+
+    def _naming(self, period: Period, error: InvalidRequest) -> InvalidRequest:
+        if self._calendar is None:
+            return error
+        return InvalidRequest(f"in the {self._definition.each} from {self._calendar.describe(period.since)}: {error}")
+
+    def _store_progress(self) -> None:
+        progress = self._progress
+        assert self._awaited is not None
+        offsets, periods = self._awaited
+        if periods.isdisjoint(self._schedule.due):
+            self._awaited = None
+            if not self._schedule.due:
+                offsets = offsets_of(self.query.feeds)
+            if offsets != progress.done or self.written != self._written_before or not progress.refreshed_at:
+                progress.refreshed_at = now_ms()
+            progress.done = offsets
+            self._written_before = self.written
+        if time.monotonic() >= progress.commit_at():
+            self._look()  # a commit would overwrite a newer worker's note
+            progress.commit()
+
+    def _is_check_due(self) -> bool:
+        if self._calendar is None or not self._has_news_to_check:
+            return False
+        is_repeated = self._difference is not None and time.monotonic() >= self._checked_at + RECHECK_S
+        return is_repeated or self._checked_in != self._calendar.period_at(now_ms())
+
+    def _check_split(self, rows: Rows) -> None:
+        """Compares the last periods with the plain query. A difference refuses a view that is not proven."""
+        if self._calendar is None:
+            return
+        periods = self._schedule.latest(split_check.PERIODS, now_ms())
+        try:
+            with limiting_time(self.query.connection):
+                difference = split_check.find_difference(self.query, rows, periods, self._definition.margin)
+        except InvalidRequest as error:
+            if not self.is_proven:
+                raise
+            difference = None if self.error else f"the periods could not be compared with the plain query: {error}"
+        if difference and not self.is_proven:
+            raise InvalidRequest(difference)
+        self._difference = difference
+        self._has_news_to_check = False
+        self._checked_at = time.monotonic()
+        self._checked_in = self._calendar.period_at(now_ms())
