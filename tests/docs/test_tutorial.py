@@ -35,6 +35,7 @@ READY = {
     "zbroker dev": "is serving",
     "zbroker run": "is serving",
     "zbroker app run": "starting app",
+    "zbroker view run": "up to date",
     "zbroker web": "http://",
     "zbroker console": "#token=",
     "zbroker kafka": "is ready",
