@@ -20,9 +20,9 @@ from zbroker.queries.names import check_syntax, explaining_columns, topics_by_pa
 from zbroker.queries.scope import Scope
 from zbroker.queries.session import explaining_errors
 from zbroker.queries.statement import TablePath, identifier, may_use, syntax_nodes, uses_positions
-from zbroker.queries.views import with_arrival_if_named
+from zbroker.queries.views import time_literal, with_arrival_if_named
 from zbroker.queries.zone_names import set_named_zone
-from zbroker.views.feed import Feed, Need, Reader
+from zbroker.views.feed import NEVER, Feed, Need, Reader
 from zbroker.views.feeds import Feeds
 from zbroker.views.topic_copy import TopicCopy
 
@@ -56,6 +56,7 @@ class LiveQuery:
         self._told = LogLimiter()
         self._paths: dict[TablePath, str] = {}
         self._catalog = Catalog(self.connection)
+        self._limits: dict[str, int] = {}
         self._shape: object = None
         self._result: duckdb.DuckDBPyRelation | None = None
         set_named_zone(self.connection, time_zone or "local", self._note)
@@ -107,15 +108,18 @@ class LiveQuery:
     def complete(self) -> Period:
         """Returns the timestamps of which all copies have all records."""
         period = ALWAYS
-        for feed in self.feeds:
-            period &= feed.complete
+        for feed, reader in self.inputs.values():
+            # Another query's urgent period is of no use to a query that needs the whole topic.
+            period &= feed.complete if reader.need.urgent or feed.complete == ALWAYS else NEVER
         return period
 
     def limit(self, period: Period) -> None:
         """Sets the timestamps that the next runs see of the limited topics."""
         for name, time in (("since", period.since), ("until", period.until)):
-            micros = max(-_TIME_MAX, min(time, _TIME_MAX)) * 1000
-            self.connection.execute(f'set variable "zbroker {name}" = make_timestamptz({micros}::bigint)')
+            if self._limits.get(name) != time:
+                moment = time_literal(max(-_TIME_MAX, min(time, _TIME_MAX)))
+                self.connection.execute(f'set variable "zbroker {name}" = {moment}')
+                self._limits[name] = time
 
     def bind(self, limited: Collection[str], period: Period, *, afresh: bool = False) -> duckdb.DuckDBPyRelation:
         """Returns the query's result, which DuckDB computes each time it is fetched.
@@ -131,9 +135,9 @@ class LiveQuery:
         """
         copies = {name: feed.copy for name, (feed, _) in self.inputs.items() if feed.copy is not None}
         shape = ([copy.shape for copy in copies.values()], sorted(limited))
-        self.limit(period)
         if self._result is None or shape != self._shape or afresh or not self.nodes:  # a PIVOT's columns are data
             self._result = None
+            self.limit(period)
             try:
                 self._result = self._bind(copies, limited, has_notes=shape != self._shape)
             except InvalidRequest as error:

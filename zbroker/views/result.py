@@ -75,8 +75,9 @@ def _time_field(names: list[str], types: list[str], definition: Definition) -> s
     )
 
 
-def store(connection: duckdb.DuckDBPyConnection, rows: Rows, table: str, limit: int = ROWS_MAX) -> None:
+def store(connection: duckdb.DuckDBPyConnection, rows: Rows, table: str, periods: int = 1) -> None:
     """Runs the query, and replaces a temporary table with its rows."""
+    limit = periods * ROWS_MAX
     connection.execute(f"create or replace temp table {table} (key varchar, time bigint, value varchar)")
     rows.relation.limit(limit + 1).insert_into(table)
     if connection.execute(f"select count(*) from {table}").fetchall()[0][0] > limit:

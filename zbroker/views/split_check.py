@@ -8,7 +8,7 @@ from collections.abc import Sequence
 
 from zbroker.client.periods import Period
 from zbroker.views.live_query import LiveQuery
-from zbroker.views.result import ROWS_MAX, Rows, shortened, store, within
+from zbroker.views.result import Rows, shortened, store, within
 from zbroker.views.schedule import widened
 
 PERIODS = 3
@@ -25,7 +25,7 @@ def find_difference(query: LiveQuery, rows: Rows, periods: Sequence[Period], mar
     connection.begin()  # `now()` stays the same
     try:
         query.limit(widened(span, margin))
-        store(connection, rows, "plain", len(periods) * ROWS_MAX)
+        store(connection, rows, "plain", len(periods))
         connection.execute("create temp table split as from plain limit 0")
         for period in periods:
             query.limit(widened(period, margin))

@@ -235,8 +235,6 @@ def _spans_of(times: pa.ChunkedArray) -> Iterable[Span]:
         return []
     if limits["min"] // STEP_MS == limits["max"] // STEP_MS:
         return [(limits["min"], limits["max"])]
-    spans: dict[int, Span] = {}
-    for time in sorted(times.to_pylist()):
-        oldest, _ = spans.get(time // STEP_MS, (time, time))
-        spans[time // STEP_MS] = (oldest, time)
-    return spans.values()
+    steps = pa.table({"step": pc.divide(times, STEP_MS), "time": times})
+    found = steps.group_by("step", use_threads=False).aggregate([("time", "min"), ("time", "max")])
+    return zip(found["time_min"].to_pylist(), found["time_max"].to_pylist(), strict=True)

@@ -14,7 +14,7 @@ from zbroker._util.text import format_count
 from zbroker.client.admin.partition_history import find_topic
 from zbroker.client.periods import ALWAYS, EARLIEST, Period
 from zbroker.client.producer.producer import Producer
-from zbroker.errors import InvalidRequest, TopicChanged, UnknownTopic
+from zbroker.errors import InvalidRequest, MessageTooLarge, TopicChanged, UnknownTopic
 from zbroker.formats.times import now_ms
 from zbroker.queries.expressions import may_read_clock
 from zbroker.queries.json_rows import distinct_names
@@ -146,7 +146,10 @@ class View:
         is_limited = definition.each or definition.start
         self._limited = [one.name for one in sources if is_limited and not rules.is_whole(definition, one)]
         now = now_ms()
-        self._since = max(self._since, definition.since(now))
+        since = definition.since(now)
+        if since < self._since:  # the machine's clock was set back, so some periods are not final after all
+            self._start_over()
+        self._since = since
         urgent = None
         if self._calendar is not None and self.is_proven:
             urgent = widened(self._calendar.period_at(now), definition.margin)
@@ -326,6 +329,11 @@ class View:
     # Runs ---
 
     def _refresh_all(self) -> None:
+        schedule = self._schedule
+        if self._output is not None and not schedule.due and not self._is_check_due():
+            self.is_current = True
+            self._store_progress()
+            return
         try:
             rows = self._bind()
         except InputIsEmpty as empty:
@@ -335,17 +343,15 @@ class View:
             self.is_waiting = self.is_current = True
             return
         self.is_waiting = False
-        schedule = self._schedule
         if not self.is_proven:
             self._check_split(rows)
-        if self._awaited is None or not schedule.due:
+        if self._awaited is None:
             self._awaited = (offsets_of(self.query.feeds), set(schedule.due))
         self._run_periods(rows, ALWAYS)
         if self._output is None and not schedule.due:
             self._take_over(rows, schedule.open_from())
         self.is_current = not schedule.ready(now_ms(), ALWAYS, time.monotonic())
         if self._output is not None:
-            self._report_lost_and_late()
             self._store_progress()
             if self.is_current and self._is_check_due():
                 self._check_split(rows)
@@ -384,9 +390,13 @@ class View:
             except InvalidRequest as error:
                 if not self.is_proven:
                     raise
-                self._schedule.fail(period, self._naming(period, error), time.monotonic() - began, time.monotonic())
+                self._fail(period, error, began)
                 continue
-            self._write(rows, period)
+            try:
+                self._write(rows, period)
+            except MessageTooLarge as error:
+                self._fail(period, error, began)
+                continue
             self._schedule.finish(period)
             self._has_news_to_check = True
             if self._awaited is not None:
@@ -416,28 +426,38 @@ class View:
             output = self._take_over(rows, period.since)
             try:
                 output.write("fresh", period, self._final_before())
+            except MessageTooLarge:
+                raise  # the transaction was aborted
             except BaseException:
                 self.close()  # it is not known which rows the topic has now
                 raise
             self.query.connection.execute("drop table fresh")
 
-    def _naming(self, period: Period, error: InvalidRequest) -> InvalidRequest:
-        if self._calendar is None:
-            return error
-        return InvalidRequest(f"in the {self._definition.each} from {self._calendar.describe(period.since)}: {error}")
+    def _fail(self, period: Period, error: Exception, began: float) -> None:
+        if self._calendar is not None:
+            error = InvalidRequest(
+                f"in the {self._definition.each} from {self._calendar.describe(period.since)}: {error}"
+            )
+        now = time.monotonic()
+        self._schedule.fail(period, error, now - began, now)
 
     def _store_progress(self) -> None:
+        """Commits the offsets whose rows are written, even if newer records keep some period due."""
+        self._report_lost_and_late()
         progress = self._progress
-        assert self._awaited is not None
-        offsets, periods = self._awaited
-        if periods.isdisjoint(self._schedule.due):
+        due = self._schedule.due
+        done = progress.done
+        if self._awaited is None or self._awaited[1].isdisjoint(due):
+            if not due:
+                done = offsets_of(self.query.feeds)
+            elif self._awaited is not None:
+                done = self._awaited[0]
             self._awaited = None
-            if not self._schedule.due:
-                offsets = offsets_of(self.query.feeds)
-            if offsets != progress.done or self.written != self._written_before or not progress.refreshed_at:
+            if done != progress.done or self.written != self._written_before or not progress.refreshed_at:
                 progress.refreshed_at = now_ms()
-            progress.done = offsets
             self._written_before = self.written
+        starts = offsets_of(self.query.feeds, at_start=True)  # a topic may have been replaced meanwhile
+        progress.done = {place: done.get(place, start) for place, start in starts.items()}
         if time.monotonic() >= progress.commit_at():
             self._look()  # a commit would overwrite a newer worker's note
             progress.commit()

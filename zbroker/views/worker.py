@@ -16,8 +16,16 @@ from zbroker._util.heap import HeapKeeper
 from zbroker._util.text import format_count
 from zbroker.client.admin.batch_client import StreamsClient
 from zbroker.client.cluster_wait import is_cluster_away
+from zbroker.client.periods import ALWAYS
 from zbroker.client.producer.producer import Producer
-from zbroker.errors import InvalidRequest, ProducerFenced, ServersUnreachable, ZBrokerError
+from zbroker.errors import (
+    InvalidRequest,
+    ProducerFenced,
+    ServersUnreachable,
+    TransactionAborted,
+    WaitTimedOut,
+    ZBrokerError,
+)
 from zbroker.queries.session import explaining_errors
 from zbroker.security.keys import KeyOption
 from zbroker.views import rules
@@ -222,7 +230,7 @@ class Worker:
             self._on_failure(job, error, time.thread_time() - cpu_before)
         else:
             self._has_reached_cluster = True
-            if job.has_caught_up:
+            if job.has_caught_up and job.view.query.complete() == ALWAYS:  # a backlog is copied at full speed
                 job.rests_until = time.monotonic() + rest_after(time.thread_time() - cpu_before)
 
     def _on_success(self, job: _Job) -> None:
@@ -283,7 +291,8 @@ class Worker:
         error = job.error or view.error
         if error is None:
             return Trouble(view.doubt, topics, is_warning=True) if view.doubt else None
-        is_brief = _is_outage(error) and time.monotonic() < job.failing_since + OUTAGE_GRACE_S
+        may_pass = _is_outage(error) or isinstance(error, TransactionAborted | WaitTimedOut)
+        is_brief = may_pass and time.monotonic() < job.failing_since + OUTAGE_GRACE_S
         if is_brief or isinstance(error, Replaced | ProducerFenced):
             return None
         return Trouble(self.explain(error), topics, is_warning=False)

@@ -147,9 +147,14 @@ def run(ctx: click.Context, /, **options: Any) -> None:
 
     is_named = options["config"] is not None
     worker = Worker(definitions, settings, partial(_messages, is_named=is_named), error_sentence)
-    if _work_until_stopped(worker):
-        with advising_to_wait(is_waiting=settings.wait_for_cluster):
-            _report_errors(worker, is_named=is_named)
+    try:
+        _work(worker)
+    except KeyboardInterrupt:
+        if settings.until_end:  # the rows are not up to date
+            raise
+        return
+    with advising_to_wait(is_waiting=settings.wait_for_cluster):
+        _report_errors(worker, is_named=is_named)
 
 
 def read_views(ctx: click.Context, options: Mapping[str, Any]) -> tuple[dict[str, Definition], Settings]:
@@ -184,8 +189,8 @@ def _messages(name: str, *, is_named: bool) -> Messages:
     return Messages(lambda text: print_info(prefix + text), lambda text: print_error(warn_prefix + text, "warning"))
 
 
-def _work_until_stopped(worker: Worker) -> bool:
-    """Runs a worker in a thread, because DuckDB lets no signal through. Returns whether it has ended by itself."""
+def _work(worker: Worker) -> None:
+    """Runs a worker in a thread, because DuckDB lets no signal through, and reports its troubles meanwhile."""
     from zbroker.views.findings import Reporter
 
     outcome = start_thread(worker.run)
@@ -198,13 +203,12 @@ def _work_until_stopped(worker: Worker) -> bool:
         deadline = time.monotonic() + STOP_S
         while not wait([outcome], TICK_S).done and time.monotonic() < deadline:
             worker.interrupt()
-        return False
+        raise
     finally:
         wait([start_thread(partial(reporter.report, {}, time.monotonic()))], TICK_S)
         if outcome.done():
             worker.close()  # otherwise the next worker removes the copies
     outcome.result()
-    return True
 
 
 def _report_errors(worker: Worker, *, is_named: bool) -> None:
