@@ -192,6 +192,17 @@ class ViewProcess(contextlib.ExitStack):
             assert self._process.poll() is None, self.said
             timeout = 1.0
 
+    def wait_for_no_lag(self, view, topic):
+        """Waits until a view has committed the ends of a topic. Records that expire before that count as unread."""
+        ends = {number: end for number, end in self._admin.offsets(topic).items() if end}
+
+        def has_committed():
+            self.rows(view, 0.5)
+            offsets = self._admin.describe_group(view).offsets
+            return ends.items() <= {(one.partition, one.offset) for one in offsets if one.topic == topic}
+
+        wait_for(has_committed, PATIENCE, f"the offsets of {view}")
+
     def _has_created(self, view):
         assert self._process.poll() is None, self.said
         return any(topic.name == view for topic in self._admin.topics())

@@ -166,6 +166,8 @@ class History:
 
     def expire(self):
         """Deletes each partition's records up to the end of one of the last turns."""
+        for view in (view for view, options in VIEWS.items() if "each" in options):
+            self.worker.wait_for_no_lag(view, "readings")
         for topic in ("journal", "readings"):
             turns = self._ends[-3:]
             ends = {number: self.dice.choice(turns)[topic][number] for number in turns[0][topic]}

@@ -1,7 +1,7 @@
 """The views of the guides, with their SQL and options from the pages, after changes and late records.
 
 Each equals plain DuckDB over what was sent. Where the SQL could miss what the page promises, it equals plain Python.
-One node and one worker serve all tests but the last, and each test allows for the records of the others.
+One node and one worker serve all tests but that with PostgreSQL, and each test allows for the records of the others.
 """
 
 from __future__ import annotations
@@ -99,8 +99,10 @@ def sent(one_node):
 @pytest.fixture(scope="module")
 def worker(one_node, sent, tmp_path_factory):
     with ViewProcess(tmp_path_factory.mktemp("worker"), one_node.servers, VIEWS) as worker:
+        wait_for(lambda: all(f" {view}: " in worker.said for view in VIEWS), PATIENCE, "a line about each view")
+        first_lines = worker.said
         yield worker
-        assert "keeps trying" not in worker.said
+        assert re.findall(r".*(?:keeps trying|may be incomplete).*", worker.said.removeprefix(first_lines)) == []
 
 
 @pytest.fixture
@@ -198,6 +200,55 @@ def idle_customers(sent):
     dated = [order for order in sent.rows("orders") if order["day"] != "soon"]
     active = {order["customer"] for order in dated if date.fromisoformat(order["day"]) >= first}
     return [{"id": row["id"], "name": row["name"]} for row in sent.rows("customers") if row["id"] not in active]
+
+
+def test_a_join_equals_duckdb_in_postgresql_through_the_kill_of_a_worker_and_of_a_node(tmp_path, dice):
+    def in_postgresql():
+        try:
+            rows = query(postgres.url, "select city, orders from cities")
+        except sa.exc.ProgrammingError:  # the bridge has not created the table yet
+            return []
+        return [{"city": city, "orders": float(orders)} for city, orders in rows]
+
+    def expect_equal():
+        expected = by_duckdb(sent, "cities")
+        worker.expect("cities", expected)
+        wait_for(lambda: not difference(in_postgresql(), expected), PATIENCE, f"{expected} in PostgreSQL")
+
+    with (
+        Postgres() as postgres,
+        ClusterProcesses(tmp_path / "nodes", topics={"fsync": "never"}) as cluster,
+        Sent(cluster.servers) as sent,
+    ):
+        for topic in ("customers", "products", "orders"):
+            sent.create(topic, 3, cleanup="compact")
+        change_shop(sent, dice, 1)
+        with ViewProcess(tmp_path, cluster.servers, {"cities": VIEWS["cities"]}) as worker:
+            worker.rows("cities")
+            ends = ["topic:cities", f"sql:{postgres.url}"]
+            options = ["--servers", cluster.servers, "--table", "cities", "--group", "db"]
+            worker.callback(BridgeProcess(tmp_path / "bridge.log", [*ends, *options]).kill)
+            expect_equal()
+
+            change_shop(sent, dice, 0.3)
+            worker.kill()
+            change_shop(sent, dice, 0.3)
+            worker.start()
+            expect_equal()
+            assert "Graz" in [row["city"] for row in in_postgresql()]  # this row will have to be deleted
+
+            change_shop(sent, dice, 0.3)
+            cluster.kill(cluster.leader_of("cities"))
+            change_shop(sent, dice, 0.3)
+            for customer in sent.rows("customers"):
+                if customer["city"] == "Graz":
+                    sent.send("customers", customer["id"], None)
+            expect_equal()
+
+
+def test_each_view_waits_for_the_first_records(worker):
+    first_lines = [re.search(rf" {view}: (.*)", worker.said)[1] for view in VIEWS]
+    assert [line for line in first_lines if not line.startswith("waiting for the first records")] == []
 
 
 def test_joins_shares_rankings_and_idle_customers_follow_changing_tables(sent, worker, dice):
@@ -386,6 +437,7 @@ def test_a_silence_outlasts_the_retention_and_its_alarm_clears(one_node, sent, w
         Consumer(one_node.servers, "alarms", start="earliest", deserializer="json") as alarms,
     ):
         assert next_alarm() == ("gone", "alarm")
+        worker.wait_for_no_lag("heard", "beacons")
         sent.expire("beacons", sent.admin.offsets("beacons"))
         worker.kill()
         worker.start()
@@ -404,50 +456,3 @@ def test_a_silence_outlasts_the_retention_and_its_alarm_clears(one_node, sent, w
         sent.send("beacons", "gone", {"n": 2})
         expect_silent("fading")
         assert next_alarm() == ("gone", "cleared")
-
-
-# In a database ---
-
-
-def test_a_join_equals_duckdb_in_postgresql_through_the_kill_of_a_worker_and_of_a_node(tmp_path, dice):
-    def in_postgresql():
-        try:
-            rows = query(postgres.url, "select city, orders from cities")
-        except sa.exc.ProgrammingError:  # the bridge has not created the table yet
-            return []
-        return [{"city": city, "orders": float(orders)} for city, orders in rows]
-
-    def expect_equal():
-        expected = by_duckdb(sent, "cities")
-        worker.expect("cities", expected)
-        wait_for(lambda: not difference(in_postgresql(), expected), PATIENCE, f"{expected} in PostgreSQL")
-
-    with (
-        Postgres() as postgres,
-        ClusterProcesses(tmp_path / "nodes", topics={"fsync": "never"}) as cluster,
-        Sent(cluster.servers) as sent,
-    ):
-        for topic in ("customers", "products", "orders"):
-            sent.create(topic, 3, cleanup="compact")
-        change_shop(sent, dice, 1)
-        with ViewProcess(tmp_path, cluster.servers, {"cities": VIEWS["cities"]}) as worker:
-            worker.rows("cities")
-            ends = ["topic:cities", f"sql:{postgres.url}"]
-            options = ["--servers", cluster.servers, "--table", "cities", "--group", "db"]
-            worker.callback(BridgeProcess(tmp_path / "bridge.log", [*ends, *options]).kill)
-            expect_equal()
-
-            change_shop(sent, dice, 0.3)
-            worker.kill()
-            change_shop(sent, dice, 0.3)
-            worker.start()
-            expect_equal()
-            assert "Graz" in [row["city"] for row in in_postgresql()]  # this row will have to be deleted
-
-            change_shop(sent, dice, 0.3)
-            cluster.kill(cluster.leader_of("cities"))
-            change_shop(sent, dice, 0.3)
-            for customer in sent.rows("customers"):
-                if customer["city"] == "Graz":
-                    sent.send("customers", customer["id"], None)
-            expect_equal()
