@@ -235,6 +235,8 @@ def test_an_archive_and_its_queries(cli: CommandLine) -> None:
     assert cli("query 'select avg(celsius) as mean from history' --archive plant --csv").split() == ["mean", "184.0"]
     cli("query 'select _offset, celsius from history' --archive plant --plot ovens.png")
     assert Path("ovens.png").read_bytes().startswith(b"\x89PNG")
+    cli("view run means 'select avg(celsius) as mean from history' --archive plant --until-end")
+    assert cli("query 'select mean from means' --csv").split() == ["mean", "184"]
     cli("topic delete history")
     cli("topic create history")
     cli("topic purge-deleted history --archive plant --yes")

@@ -239,6 +239,14 @@ def test_the_cache_reaches_no_other_file(cache, tmp_path):
         cache.connect().execute(f"from read_csv('{tmp_path / 'own.csv'}')")
 
 
+def test_a_small_table_that_keeps_changing_does_not_grow(cache):
+    table = cache.new_table_name()
+    cache.connection.execute(f"create table {table} as from range(5000); delete from {table} where range > 1")
+    cache.checkpoint()
+    cache.connection.execute(f"insert into {table} values (7)")
+    assert cache.connection.execute(f"select rowid, range from {table}").fetchall() == [(0, 0), (1, 1), (2, 7)]
+
+
 def test_a_cache_removes_the_folders_of_killed_processes_only(state_folder):
     left = state_folder / "view-cache-left"
     left.mkdir(parents=True)

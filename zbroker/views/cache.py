@@ -25,6 +25,8 @@ MEMORY_BYTES = 192 << 20
 SPILL_MAX = "2GiB"
 RUN_MAX_S = 60.0
 _PREFIX = "view-cache-"
+_REWRITTEN = range(1000, 500_000)
+"""Sizes of tables, with their deleted rows. DuckDB frees such rows only by merging groups of 122,880 rows."""
 
 
 class Cache:
@@ -86,6 +88,11 @@ class Cache:
 
     def checkpoint(self) -> None:
         """Moves new rows from memory to the file, and frees the room of deleted rows."""
+        tables = "select table_name, estimated_size from duckdb_tables() where database_name = 'zbroker cache'"
+        for name, size in self.connection.execute(tables).fetchall():
+            table = f'"zbroker cache".main.{name}'
+            if size in _REWRITTEN and 2 * self.connection.execute(f"select count(*) from {table}").fetchall()[0][0] < size:
+                self.connection.execute(f"create or replace table {table} as from {table}")
         self.connection.execute('checkpoint "zbroker cache"')
 
     def interrupt(self) -> None:
