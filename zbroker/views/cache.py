@@ -91,7 +91,10 @@ class Cache:
         tables = "select table_name, estimated_size from duckdb_tables() where database_name = 'zbroker cache'"
         for name, size in self.connection.execute(tables).fetchall():
             table = f'"zbroker cache".main.{name}'
-            if size in _REWRITTEN and 2 * self.connection.execute(f"select count(*) from {table}").fetchall()[0][0] < size:
+            if (
+                size in _REWRITTEN
+                and 2 * self.connection.execute(f"select count(*) from {table}").fetchall()[0][0] < size
+            ):
                 self.connection.execute(f"create or replace table {table} as from {table}")
         self.connection.execute('checkpoint "zbroker cache"')
 

@@ -244,6 +244,7 @@ class Worker:
         job.is_over = self._settings.until_end and view.is_current
         if view.is_current and not job.has_caught_up:
             job.has_caught_up = True
+            job.logged = ""
             if not view.is_waiting and view.error is None:
                 job.messages.say(f"up to date, after writing {format_count(view.written, 'change')}")
 
