@@ -7,6 +7,7 @@ from zbroker.errors import UnknownGroup
 from zbroker.groups import coordinator, expiry
 from zbroker.groups.topic_catalog import CatalogTopic, TopicCatalog
 from zbroker.protocol.messages import CommitOffsets, DeleteGroup, DescribeGroup, FetchOffsets, GroupOffset
+from zbroker.views.definition import Definition, encode_note
 
 DAY = 86_400_000
 RETENTION = expiry.OffsetsRetention(7 * DAY, 365 * DAY)
@@ -117,6 +118,17 @@ def test_the_group_of_a_stream_app_lasts_as_long_as_the_app():
     harness = unused_group(a=1)
     harness.set_topics(topics({"a": 1, "_streams.g.pipelines": None}))
     assert wait(harness, 1000 * DAY) == ["g"]
+    harness.set_topics(topics({"a": 1}))
+    assert wait(harness, 0) == []
+
+
+def test_the_group_of_a_view_lasts_as_long_as_the_views_topic():
+    harness = unused_group(a=1)
+    offset = GroupOffset(topic="a", offset=1, metadata=encode_note(Definition("from a"), 1, 0))
+    harness.coordinator.commit(next(harness.numbers), CommitOffsets(group="v", offsets=[offset]), 0, harness.wall)
+    harness._take()
+    harness.set_topics(topics({"a": 1, "g": None, "v": None}))
+    assert wait(harness, 1000 * DAY) == ["v"]
     harness.set_topics(topics({"a": 1}))
     assert wait(harness, 0) == []
 

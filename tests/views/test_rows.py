@@ -7,6 +7,7 @@ from support.rows import START, replacing, send_result
 
 from zbroker import InvalidRequest, UnknownTopic
 from zbroker.client.admin.batch_client import BatchClient
+from zbroker.errors import NotReady
 from zbroker.formats.row_versions import NULL_KEY
 from zbroker.streams import App, count
 from zbroker.views import cache, feeds, result
@@ -144,6 +145,7 @@ def test_rows_follow_deleted_records_and_a_topic_that_was_created_again(site):
         other.send({}, key="b")
     running.settle()
     assert (site.rows(), running.worker.troubles) == ([{"k": "b", "n": 1}], {})
+    assert running.said.count("was deleted and created again") == 1
     site.admin.delete_topic(site.v)
     running.settle()
     assert site.rows() == [{"k": "b", "n": 1}]
@@ -164,6 +166,29 @@ def test_from_limits_logs_but_not_tables_and_the_copy_is_trimmed(site, monkeypat
     running.settle()
     assert site.rows() == [{"name": "Anna", "n": 2}]
     assert running.worker._feeds._feeds[site.t, ""].copy.count_values("n") == 1
+
+
+def test_an_outage_is_logged_once_and_only_if_it_lasts(site, monkeypatch):
+    site.create(retention="forever")
+    site.send({})
+    running = site.start(COUNTS)
+    running.settle()
+    running.log.clear()
+    attempts = []
+
+    def fail(_feed):
+        attempts.append(None)
+        raise NotReady(f"node{len(attempts)} does not answer")
+
+    with monkeypatch.context() as outage:
+        outage.setattr("zbroker.views.feed.Feed._read", fail)
+        running.until(lambda: len(attempts) >= 2)
+        assert running.log == []
+        outage.setattr("zbroker.views.worker.OUTAGE_GRACE_S", 0)
+        running.until(lambda: len(attempts) >= 5)
+    running.settle()
+    warning, end = running.log
+    assert ("does not answer" in warning, end) == (True, "up to date again")
 
 
 def test_an_empty_topic_makes_a_view_wait_and_say_so(site):

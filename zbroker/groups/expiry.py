@@ -2,7 +2,8 @@
 
 A group is in use while it has members or pending offsets, and whenever offsets are committed, also by a reset. Both
 times are recorded, so a change of the coordinator does not matter. An unused group lasts as long as the topic that
-keeps its records longest, within the cluster's bounds. The group of a stream app lasts as long as the app.
+keeps its records longest, within the cluster's bounds. The group of a stream app lasts as long as the app, and
+that of a view as long as the view's topic: only these offsets show that records have expired unread.
 
 Each expired offset leaves an `ExpiredRecord`, so that the next consumer can tell an expired group from a new group. The
 record stays until the partition is committed again, its topic is deleted, or newer ones push it out.
@@ -22,6 +23,7 @@ from zbroker.groups.records import ExpiredRecord, OffsetKey, OffsetRecord, Recor
 from zbroker.groups.state import Group, GroupsState
 from zbroker.groups.topic_catalog import TopicCatalog
 from zbroker.protocol.messages import TopicPartitions
+from zbroker.protocol.view_notes import is_view_note
 
 EXPIRED_MAX = 20_000
 """Expired offsets that one partition of the internal topic remembers."""
@@ -50,9 +52,15 @@ def unused_groups(state: GroupsState, catalog: TopicCatalog, run_time: int, leas
     found = []
     for group in state.groups.values():
         used = last_used(group)
-        if used is not None and run_time - used >= least and not catalog.has_app(group.name):
+        if used is not None and run_time - used >= least and not _is_kept(group, catalog):
             found.append((run_time - used, group))
     return sorted(found, key=lambda pair: -pair[0])
+
+
+def _is_kept(group: Group, catalog: TopicCatalog) -> bool:
+    """Returns whether a group belongs to an app or a view that still exists."""
+    notes = (value.metadata for positions in group.offsets.values() for value in positions.values())
+    return catalog.has_app(group.name) or (group.name in catalog.by_name and any(map(is_view_note, notes)))
 
 
 def lifetime(group: Group, catalog: TopicCatalog, retention: OffsetsRetention, *, is_remembered: bool) -> int:

@@ -17,6 +17,7 @@ from zbroker.client.periods import EARLIEST
 from zbroker.formats.times import parse_time
 from zbroker.formats.zones import parse_zone
 from zbroker.protocol.messages import GroupOffset
+from zbroker.protocol.view_notes import NOTE_TAG
 
 Each = Literal["hour", "day", "week", "month"]
 
@@ -57,7 +58,7 @@ class Definition(msgspec.Struct, frozen=True, omit_defaults=True):
         return parse_time(self.start, now, parse_zone(self.time_zone or "local")) if self.start else EARLIEST
 
 
-class Note(msgspec.Struct, frozen=True, omit_defaults=True, tag_field="kind", tag="view"):
+class Note(msgspec.Struct, frozen=True, omit_defaults=True, tag_field="kind", tag=NOTE_TAG):
     """What the cluster stores of a view.
 
     Attributes:

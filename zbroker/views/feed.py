@@ -116,6 +116,7 @@ class Feed:
         self._partitions: dict[int, _Partition] = {}
         self._copied = Need()
         """What the copy was made for. Its `urgent` is the period that was fetched ahead."""
+        self._topic_id = topic.topic_id
         self._origin: object = None
         self._is_first_load = True
         self._has_removable_rows = False
@@ -187,6 +188,9 @@ class Feed:
                 raise NotReady(f"{topic.name}/{partition.partition} has no leader")
         losses = {one.partition: one.lost_from for one in topic.partitions if one.lost_from >= 0}
         origin = (topic.topic_id, topic.settings["cleanup"], topic.schema, losses)
+        if topic.topic_id != self._topic_id:
+            self._topic_id = topic.topic_id
+            self._note(f"{topic.name} was deleted and created again, or restored; only its present records count")
         if origin != self._origin or need.since < self._copied.since or need.raw > self._copied.raw:
             self._discard()
         copy = self.copy or self._begin(need)

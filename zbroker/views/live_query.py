@@ -27,6 +27,8 @@ from zbroker.views.feeds import Feeds
 from zbroker.views.topic_copy import TopicCopy
 
 _LIMITS = "_timestamp >= getvariable('zbroker since') and _timestamp < getvariable('zbroker until')"
+_LACKS_COLUMN = re.compile("column|Referenced table")
+"""In a correlated subquery, DuckDB goes on to look for a missing column in the outer query, and misses the table."""
 _TIME_MAX = 10**15
 """In ms. No record's timestamp is as far from 1970."""
 
@@ -142,7 +144,7 @@ class LiveQuery:
                 self._result = self._bind(copies, limited, has_notes=shape != self._shape)
             except InvalidRequest as error:
                 empty = [name for name, copy in copies.items() if not copy.table.layout.columns]
-                if empty and "column" in str(error):
+                if empty and _LACKS_COLUMN.search(str(error)):
                     raise InputIsEmpty(f"waiting for the first records of {', '.join(empty)}") from error
                 raise
             self._shape = shape

@@ -16,7 +16,7 @@ from zbroker.views.feed import Feed
 
 COMMIT_S = 5.0
 RENEWAL_S = 86_400.0
-"""The group of an idle view would expire without a commit."""
+"""Nodes before 0.18.0 let the group of an idle view expire without a commit."""
 
 Place = tuple[str, str, int]
 """A topic's name, its id and a partition."""

@@ -18,6 +18,8 @@ ONLY_KEY = "all"
 """The key of a view with one row."""
 NO_PERIODS = "all"
 """The `layout` of each view without `--each`. Such a view has no final rows, so any edit can replace them all."""
+_HOUR = "time_bucket(interval 1 hour, _timestamp, timestamptz '2026-01-01')"
+"""`date_trunc` would merge the hour that is repeated in autumn."""
 
 
 class Rows(NamedTuple):
@@ -69,9 +71,10 @@ def _time_field(names: list[str], types: list[str], definition: Definition) -> s
     for name, kind in zip(names, types, strict=True):
         if kind.startswith(("DATE", "TIMESTAMP")) and not kind.endswith("]"):
             return name
+    truncated = f"date_trunc('{definition.each}', _timestamp)"
     raise InvalidRequest(
         f"with --each, the result needs a column with a date or a time, which assigns a row to its {definition.each}; "
-        f"add date_trunc('{definition.each}', _timestamp)"
+        f"add {_HOUR if definition.each == 'hour' else truncated}"
     )
 
 

@@ -15,13 +15,14 @@ import duckdb
 from zbroker._util.heap import HeapKeeper
 from zbroker._util.text import format_count
 from zbroker.client.admin.batch_client import StreamsClient
-from zbroker.client.cluster_wait import is_cluster_away
+from zbroker.client.cluster_wait import ClusterWait, is_cluster_away
 from zbroker.client.periods import ALWAYS
 from zbroker.client.producer.producer import Producer
 from zbroker.errors import (
     InvalidRequest,
     ProducerFenced,
     ServersUnreachable,
+    TopicChanged,
     TransactionAborted,
     WaitTimedOut,
     ZBrokerError,
@@ -39,7 +40,7 @@ from zbroker.views.schedule import rest_after, retry_pause
 from zbroker.views.view import Messages, Replaced, View
 
 OUTAGE_GRACE_S = 30.0
-"""An outage that ends sooner, such as a fail-over, is no finding."""
+"""An outage that ends sooner, such as a fail-over, is no finding, and is not logged."""
 FENCED_PAUSE_S = 10.0
 """Within this time a newer worker stores its note. Without such a note, the cluster has lost the producer's id."""
 REPLACED_PAUSE_S = 60.0
@@ -66,6 +67,7 @@ class _Job:
         error: why its last turn has failed.
         has_caught_up: whether it has been up to date, or has waited for a first record.
         logged: the last problem in the log.
+        is_outage_logged: whether that problem is an outage that still lasts.
     """
 
     view: View
@@ -78,6 +80,7 @@ class _Job:
     has_caught_up: bool = False
     is_over: bool = False
     logged: str = ""
+    is_outage_logged: bool = False
 
 
 class Worker:
@@ -103,6 +106,7 @@ class Worker:
         self._explain = explain
         self._is_stopping = False
         self._has_reached_cluster = False
+        self._cluster_wait = ClusterWait("the worker")
         self._heap = HeapKeeper()
         with contextlib.ExitStack() as stack:
             self.client = stack.enter_context(StreamsClient(settings.servers, settings.timeout, key=settings.key))
@@ -230,6 +234,7 @@ class Worker:
             self._on_failure(job, error, time.thread_time() - cpu_before)
         else:
             self._has_reached_cluster = True
+            self._cluster_wait.end()
             if job.has_caught_up and job.view.query.complete() == ALWAYS:  # a backlog is copied at full speed
                 job.rests_until = time.monotonic() + rest_after(time.thread_time() - cpu_before)
 
@@ -275,6 +280,12 @@ class Worker:
         if error is not None and (self.is_over or (self._settings.until_end and job.is_over)):
             return
         problem = job.view.doubt
+        if error is not None and _is_outage(error) and not self._has_reached_cluster:
+            self._cluster_wait.note(error, time.monotonic())
+            return
+        if error is not None and _may_pass(error) and (_is_brief(job) or job.is_outage_logged):
+            return  # the sentence names another node with each attempt
+        job.is_outage_logged = error is not None and _may_pass(error)
         if error is not None:
             outlook = "it stands by" if isinstance(error, Replaced) else "the view keeps its rows, and keeps trying"
             problem = f"{self.explain(error).rstrip('.')}; {outlook}"
@@ -292,15 +303,21 @@ class Worker:
         error = job.error or view.error
         if error is None:
             return Trouble(view.doubt, topics, is_warning=True) if view.doubt else None
-        may_pass = _is_outage(error) or isinstance(error, TransactionAborted | WaitTimedOut)
-        is_brief = may_pass and time.monotonic() < job.failing_since + OUTAGE_GRACE_S
-        if is_brief or isinstance(error, Replaced | ProducerFenced):
+        if (_may_pass(error) and _is_brief(job)) or isinstance(error, Replaced | ProducerFenced):
             return None
         return Trouble(self.explain(error), topics, is_warning=False)
 
 
 def _is_outage(error: Exception) -> bool:
     return isinstance(error, ZBrokerError) and is_cluster_away(error)
+
+
+def _may_pass(error: Exception) -> bool:
+    return _is_outage(error) or isinstance(error, TransactionAborted | WaitTimedOut | TopicChanged)
+
+
+def _is_brief(job: _Job) -> bool:
+    return time.monotonic() < job.failing_since + OUTAGE_GRACE_S
 
 
 def _views_read_by(view: View, names: list[str]) -> list[str]:

@@ -33,10 +33,10 @@ TICK_S = 1.0
 STOP_S = 5.0
 """For how long a stopped worker may finish its transaction and commit its offsets."""
 
-_HOURLY = "select _key as oven, time_bucket(interval 1 hour, _timestamp) as hour, avg(celsius) from ovens group by all"
+_DAILY = "select _key as oven, _timestamp::date as day, avg(celsius) from ovens group by all"
 _EXAMPLES = (
     'zbroker view run statuses "select status, count(*) as n from orders group by all"',
-    f'zbroker view run hourly "{_HOURLY}" --each hour --time-zone Europe/Berlin',
+    f'zbroker view run daily "{_DAILY}" --each day --time-zone Europe/Berlin',
     "zbroker view run --config views.yaml",
 )
 
