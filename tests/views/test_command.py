@@ -118,8 +118,17 @@ views:
     assert site.rows("U") == [{"k": "a", "n": 7}]
 
 
+@pytest.fixture
+def own_site(node, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("ZBROKER_SERVERS", node.servers)
+    with Admin(node.servers, PATIENCE) as admin, Site(node.servers, admin, "t") as found:
+        yield found
+
+
 @pytest.mark.keyless("the web server is asked without a key")
-def test_the_output_is_an_ordinary_table(site, tmp_path):
+def test_the_output_is_an_ordinary_table(own_site, tmp_path):
+    site = own_site
     cli = CommandLine()
     site.create(cleanup="compact")
     sql = site.named("select city, count(*) as n from T group by all")
@@ -137,7 +146,7 @@ def test_the_output_is_an_ordinary_table(site, tmp_path):
     address = f"127.0.0.1:{free_ports(1)}"
     with serving([*ZBROKER, "web", "--listen", address], address, tmp_path / "web.log"):
         opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-        with opener.open(f"http://{address}/v1/topics/{site.v}/records?from=last-values&until=latest") as answer:
+        with opener.open(f"http://{address}/topics/{site.v}/records?from=last-values&until=latest") as answer:
             values = [record["value"] for record in json.load(answer)["records"]]
     assert [value for value in values if value] == rows[::-1]
 
