@@ -15,6 +15,7 @@ The bridges' CPU time for each message: `python -m bench bridges`.
 The CPU time and memory of `zbroker web`: `python -m bench web`.
 The rates and costs of the plain port: `python -m bench plain`.
 Archives in Parquet, and queries: `python -m bench history`.
+Views beside PostgreSQL's materialized views: `python -m bench views --help`.
 What a node writes to its disk in a day: `python -m bench wear`.
 Many topics on a slow card: `python -m bench card`.
 """
@@ -72,6 +73,10 @@ def main(argv: Sequence[str] | None = None) -> int:
         from bench.probes import history  # it needs the extra `query`
 
         return history.main(argv[1:])
+    if argv[:1] == ["views"]:
+        from bench.views import command as views  # it needs the extras `query` and `sql`
+
+        return views.main(argv[1:])
     if argv[:1] == ["card"]:
         return card.main(argv[1:])
     if argv[:1] == ["wear"]:

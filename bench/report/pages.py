@@ -20,6 +20,7 @@ from bench.report.figures import TITLES, Figure, mine, peers
 from bench.scenarios import fleet
 from bench.usual import cases as usual_cases
 from bench.usual import page as usual_page
+from bench.views import page as views_page
 
 RESULTS = ROOT / "bench" / "results"
 PUBLISHED = RESULTS / "published.json"
@@ -154,6 +155,16 @@ def mqtt(path: Path) -> str:
     return "\n".join((mqtt_page.conditions(results), table(header, rows), goals))
 
 
+def views(path: Path) -> str:
+    """Returns the figures of `python -m bench views`, which has a file of its own."""
+    if not path.exists():
+        return "No run has been published.\n"
+    results = views_page.publishable(path)
+    header, *rows = views_page.medians(results)
+    goals = table(("a view's goal", "limit", "measured", "met"), views_page.goals(results))
+    return "\n".join((views_page.conditions(results), table(header, rows), goals))
+
+
 def lan(_published: Results) -> str:
     """Returns all figures of `python -m bench lan`, which has files of its own."""
     results = lan_page.publishable(RESULTS)
@@ -180,6 +191,7 @@ WRITERS: dict[str, Callable[[Results], str]] = {
     "losses": lambda _: table(LOSS_HEADER, losses.rows(RESULTS)),
     "queues": lambda _: queues(RESULTS / "queues.json"),
     "mqtt": lambda _: mqtt(RESULTS / "mqtt.json"),
+    "views": lambda _: views(RESULTS / "views.json"),
     **{name: partial(further_figures, name) for name in further.METRICS},
 }
 

@@ -16,7 +16,7 @@ from collections import Counter, defaultdict
 
 import pytest
 import zmq
-from plant import bridges, clients, mqtt_server, notify, outbox, plain_port, web  # noqa: F401  (they define the parts)
+from plant import bridges, clients, mqtt_server, notify, outbox, plain_port, view, web  # noqa: F401  (the parts)
 from plant.outcomes import GOES_ON, Event, Round
 from plant.part import KEYS, PARTS, PROGRAMS, ZBROKER, Message, Reader, Writer
 from support.bridges import Mosquitto
@@ -39,6 +39,7 @@ class Plant(contextlib.ExitStack):
 
     Attributes:
         variables: the environment of the nodes and parts that start from now on.
+        code: the folder with the zbroker that these processes run; None for today's.
         partitions: how many a reader's topic has.
         kafka_session_s: the session timeout of Kafka's consumer, which repeats messages if its session ends. When a
             node returns, the whole plant competes for the cores, and a heartbeat can take over 10 s.
@@ -102,6 +103,7 @@ class Plant(contextlib.ExitStack):
 
     def run_code_in(self, folder):
         """Has processes that start from now on use the zbroker in a folder. None is today's."""
+        self.code = folder
         paths = [PROGRAMS / "machine"] if folder is None else [PROGRAMS / "machine", folder]
         self.variables |= {"PYTHONPATH": os.pathsep.join(map(str, paths)), "PYTHONSAFEPATH": "1"}
 
@@ -184,9 +186,9 @@ class Plant(contextlib.ExitStack):
 
     # Messages ---
 
-    def send(self, topic, value, key, partition):
+    def send(self, topic, value, key, partition, timestamp=None):
         """For a part's `feed`."""
-        self._deliveries.append(self._producer.send(topic, value, key, partition))
+        self._deliveries.append(self._producer.send(topic, value, key, partition, timestamp=timestamp))
 
     def _give(self, parts, messages):
         with Producer(self.servers, key=self.key) as self._producer:

@@ -99,7 +99,7 @@ ACCEPTED_WARNINGS = {
 }
 SHIFTS = {
     "first": ("producer", "group", "worker", "app", "notify", "outbox", "sql", "pull"),
-    "second": ("watch", "loop", "kafka", "plain-group", "web-out", "push", "copy", "mqtt-in"),
+    "second": ("watch", "loop", "kafka", "plain-group", "web-out", "push", "copy", "mqtt-in", "view"),
 }
 """All parts at once would starve the nodes of a small machine."""
 

@@ -1,0 +1,1 @@
+"""`python -m bench views`: views beside PostgreSQL's materialized views and stream apps."""

@@ -1,0 +1,45 @@
+"""The names of the figures, the goals of views, and whether results meet them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from bench.harness.results import Results
+from bench.mqtt.goals import Goal
+
+SCENARIO = "views"
+SECONDS = 3.0
+"""The length of a run that may be published."""
+VIEW, POSTGRES, APP = "zbroker", "postgres", "app"
+SYSTEMS = {VIEW: "view", POSTGRES: "bridge and PostgreSQL", APP: "stream app"}
+
+COUNT, JOIN, MINUTES = LATENCIES = "latency of a count", "latency of a join", "latency of minute means"
+HISTORY, RESTART, MEMORY, IDLE = "history", "restart", "memory", "idle"
+
+MEDIAN, TAIL = "p50 ms", "p95 ms"
+SHORT_CPU, LONG_CPU, SLOWDOWN = "CPU ms of a refresh", "CPU ms with ten times the history", "ratio of these"
+PRESENT = "s until the present hour is up to date"
+PEAK, COPY = "highest resident MiB", "MiB of the copy"
+MEMORY_GROWTH, COPY_GROWTH = "memory, last third over middle third", "copy, last third over middle third"
+BUSY, WRITTEN = "% of a core", "records written"
+
+GOALS = (
+    *(Goal(f"{case}: median, ms", case, MEDIAN, 500) for case in LATENCIES),
+    *(Goal(f"{case}: median, PostgreSQL's as 1", case, MEDIAN, 0.5, POSTGRES) for case in LATENCIES),
+    Goal("ten times the history: a refresh's CPU time, the short history's as 1", HISTORY, SLOWDOWN, 1.25),
+    Goal("a restart: until the present hour is up to date, s", RESTART, PRESENT, 10),
+    Goal("ten views: memory, MiB", MEMORY, PEAK, 400),
+    Goal("ten views: memory in the last third, the middle third's as 1", MEMORY, MEMORY_GROWTH, 1.1),
+    Goal("ten views: the copy in the last third, the middle third's as 1", MEMORY, COPY_GROWTH, 1.25),
+    Goal("idle: % of a core", IDLE, BUSY, 1),
+    Goal("idle: records written", IDLE, WRITTEN, 0),
+)
+
+
+def measured(results: Results) -> Iterator[tuple[Goal, float]]:
+    """Yields each goal whose figures the results have, with the value that its limit applies to."""
+    for goal in GOALS:
+        medians = {row.system: row.median for row in results.of(SCENARIO, goal.case, goal.metric)}
+        divisor = medians.get(goal.peer) if goal.peer else 1
+        if VIEW in medians and divisor:
+            yield goal, medians[VIEW] / divisor

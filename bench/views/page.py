@@ -1,0 +1,51 @@
+"""The part of docs/reference/benchmarks.md that is written from `bench/results/views.json`."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from bench.harness.results import Results
+from bench.report import further
+from bench.report.figures import number, with_spread
+from bench.views.goals import GOALS, POSTGRES, SECONDS, SYSTEMS, VIEW, measured
+
+
+def publishable(path: Path) -> Results:
+    """Returns a file's results; ends the program unless they were measured by the method."""
+    results = further.read(path)
+    faults = {
+        "it has another --scale than 1": results.head["scale"] != 1,
+        f"it has a shorter --seconds than {SECONDS:g}": results.head["seconds"] < SECONDS,
+        "a figure is missing": len(list(measured(results))) < len(GOALS),
+    }
+    if reasons := [reason for reason, applies in faults.items() if applies]:
+        raise SystemExit(f"{path} cannot be published: {'; '.join(reasons)}.")
+    return results
+
+
+def conditions(results: Results) -> str:
+    """Returns a sentence on what was run, where, and beside what."""
+    head, machine, versions = results.head, results.head["machine"], results.head["versions"]
+    return (
+        f"`python -m bench views` measured commit `{head['commit']}` on {head['date'].split()[0]}: "
+        f"{machine['cores']} cores ({machine['cpu']}), Python {machine['python']}, "
+        f"{versions[VIEW]}, beside PostgreSQL {versions[POSTGRES]}.\n"
+    )
+
+
+def medians(results: Results) -> list[list[str]]:
+    """Returns a table with its header: a column for each system, and a row for each figure."""
+    cells: dict[str, dict[str, str]] = {}
+    for row in results.rows:
+        cell = with_spread(row) if len(row.values) > 1 else f"**{number(row.median)}**"
+        cells.setdefault(f"{row.case}: {row.metric}", {})[row.system] = cell
+    body = [[title, *(found.get(system, "") for system in SYSTEMS)] for title, found in cells.items()]
+    return [["case", *SYSTEMS.values()], *body]
+
+
+def goals(results: Results) -> list[list[str]]:
+    """Returns a row for each goal: its limit, what was measured, and whether that meets it."""
+    return [
+        [goal.title, goal.bound, number(value), "yes" if goal.is_met(value) else "**no**"]
+        for goal, value in measured(results)
+    ]
