@@ -29,6 +29,7 @@ def _keep_the_keys_of_the_tests(monkeypatch):
     monkeypatch.setattr(command.keys, "choose", lambda _keys: None)
 
 
+@pytest.mark.processes
 @pytest.mark.slow
 @pytest.mark.keyless("the benchmark has no keys")
 def test_a_restart_is_measured_on_a_view_with_final_rows(tmp_path, capsys):
