@@ -236,4 +236,4 @@ class Site(contextlib.ExitStack):
 
 
 def _hour_text(timestamp: int) -> bytes:
-    return datetime.fromtimestamp(timestamp / 1000, UTC).strftime("%Y-%m-%dT%H").encode()
+    return datetime.fromtimestamp(timestamp / 1000, UTC).strftime("%Y-%m-%d %H").encode()
