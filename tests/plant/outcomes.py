@@ -62,6 +62,7 @@ class Outcome:
         partly_lost: rounds of which each message is there once or not at all.
         repeated: rounds of which each message is there twice.
         says: a regular expression that the part's log matches.
+        may_say: a regular expression for true reports that only some runs have, and that so are no false alarms.
         is_warning: False if the line that `says` matches is only information.
         remedy: if the part stops, what the operator does with it before starting it again.
     """
@@ -71,6 +72,7 @@ class Outcome:
     partly_lost: tuple[Round, ...] = ()
     repeated: tuple[Round, ...] = ()
     says: str = ""
+    may_say: str = ""
     is_warning: bool = True
     remedy: Callable[..., None] | None = None
 

@@ -316,4 +316,5 @@ def false_alarms(outcome, said):
         return [line for line in said.splitlines() if line.startswith("Traceback")]
     reports = {kind.outcome(event).says for kind in PARTS for event in Event} - {GOES_ON.says}
     alarm = re.compile("|".join(["Traceback", "zbroker: error", *sorted(reports)]))
-    return [line for line in said.splitlines() if alarm.search(line)]
+    lines = [line for line in said.splitlines() if alarm.search(line)]
+    return [line for line in lines if not (outcome.may_say and re.search(outcome.may_say, line))]

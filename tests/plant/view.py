@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from dataclasses import replace
 from typing import ClassVar
 
 from plant.outcomes import Event, Outcome, Promise, Round
@@ -31,11 +32,11 @@ class View(Reader):
     outcomes: ClassVar = {
         Event.RESTORE: FOLLOWS_LOSS,
         Event.SITE_IMAGE: FOLLOWS_LOSS,
-        Event.ALL_IMAGES: FOLLOWS_LOSS,
+        Event.ALL_IMAGES: replace(FOLLOWS_LOSS, may_say="has lost its last transactions"),
         Event.NEW_TOPIC: Outcome(
             "The view computes each day that has records in the new topic from those records alone.",
             lost=(Round.BEFORE,),
-            says="was deleted and created again",
+            may_say="was deleted and created again",
         ),
         Event.AWAY_60_DAYS: Outcome(
             "The view keeps its rows, and reports that records have expired before it counted them.",
