@@ -36,7 +36,7 @@ class View(Reader):
         Event.NEW_TOPIC: Outcome(
             "The view computes each day that has records in the new topic from those records alone.",
             lost=(Round.BEFORE,),
-            may_say="was deleted and created again",
+            says="was deleted and created again",
         ),
         Event.AWAY_60_DAYS: Outcome(
             "The view keeps its rows, and reports that records have expired before it counted them.",
