@@ -17,6 +17,7 @@ class FaultSchedule:
         active: whether faults go on. Once they do not, `SimulatedCluster.heal` mends what is still wrong.
         done: how often each fault began.
         victim: the machine that the fault which begins now is aimed at, if it is aimed.
+        late_node: the node that gets the metadata late, or is about to miss some.
     """
 
     def __init__(self, cluster: SimulatedCluster) -> None:
@@ -25,6 +26,7 @@ class FaultSchedule:
         self.active = False
         self.done: Counter[str] = Counter()
         self.victim: Machine | None = None
+        self.late_node: str | None = None
         self._down: set[str] = set()
         """Machines whose start is scheduled already."""
 
