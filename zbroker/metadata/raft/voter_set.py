@@ -25,6 +25,7 @@ class VoterSet:
 
     Attributes:
         voters: the voters in the newest record of this node's log, committed or not, as disk ids by node name.
+        replaced_voters: the voters before that record, until this node knows it to be committed; else empty.
         peers: the other linked nodes.
 
     >>> seen = VoterSet("a", "d1")
@@ -42,6 +43,7 @@ class VoterSet:
         self.node = node
         self.disk_id = disk_id
         self.voters: Mapping[str, str] = {}
+        self.replaced_voters: Mapping[str, str] = {}
         self.peers: Mapping[str, PeerIncarnation] = {}
 
     @property
@@ -62,16 +64,15 @@ class VoterSet:
         return disk is not None and self.voters.get(node) == disk
 
     def reachable(self, answering: Collection[str]) -> dict[str, str]:
-        """The voters that answer and have their own disks, this node included, as disk ids by node name.
+        """Returns the voters that answer and have their own disks, as disk ids by node name.
+
+        This node is among them if it may stand for election.
 
         Args:
             answering: the other nodes that answer now. A link does not show that, since it may outlive the process.
         """
-        return {
-            node: disk
-            for node, disk in self.voters.items()
-            if self.disk_of(node) == disk and (node == self.node or node in answering)
-        }
+        others = {node: disk for node, disk in self.voters.items() if node in answering and self.disk_of(node) == disk}
+        return dict(sorted((others | {self.node: self.disk_id}).items())) if self.may_lead else others
 
     def missing(self, answering: Collection[str]) -> list[str]:
         """The voters that do not answer, if the others are too few to elect a controller; else none."""
@@ -87,8 +88,12 @@ class VoterSet:
 
     @property
     def may_lead(self) -> bool:
-        """Whether this node may stand for election."""
-        return self.voters.get(self.node) == self.disk_id
+        """Whether this node may stand for election.
+
+        A removed voter may stand until its removal is committed, since it may have the only log that is long enough.
+        Its own vote does not count then (Ongaro's dissertation, section 4.2.2).
+        """
+        return self.voters.get(self.node, self.replaced_voters.get(self.node)) == self.disk_id
 
     @property
     def may_vote(self) -> bool:
