@@ -440,7 +440,7 @@ def test_a_copy_of_which_nothing_is_kept_takes_no_room(world: World) -> None:
     world.log.retention.delete_before("token", 3)
     world.run()
     for _ in range(2):
-        world.log.retention.roll_as_follower(0)
+        world.log.retention.roll_if_due(-1, 0)
         world.run()
     assert (world.log.size, world.log.start_offset, world.log.end_offset) == (0, 3, 3)
     world.crash()

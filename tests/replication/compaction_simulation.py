@@ -56,7 +56,7 @@ class CompactionSimulation(ReplicationSimulation):
         if not (serves or replica.follower is not None):
             return
         if self.rng.random() < 0.5 and (serves or replica.follower is not None):
-            replica.log.retention.roll_as_follower(1 << 60)
+            replica.log.retention.roll_if_due(-1, 1 << 60)
         committed = max(replica.high_watermark, 0)
         replica.log.cleaner.start(committed, self.now, replica.everyone_has_below)
         self.compactions += replica.log.cleaner.is_running

@@ -106,6 +106,13 @@ def test_a_damaged_leader_lets_another_lead_but_not_for_ever(bench: ReplicaHarne
     assert not bench.replica.has_resigned
 
 
+def test_the_epoch_after_a_replicas_removal_does_not_end_a_resignation(bench: ReplicaHarness) -> None:
+    bench.replica.log.damaged = [(0, 5)]
+    bench.appoint("a", 3, {"a": 1, "b": 1, "c": 1})
+    bench.appoint("a", 4, {"a": 1, "b": 1})
+    assert bench.replica.has_resigned
+
+
 def test_damage_that_a_read_finds_is_mended_while_the_same_leader_leads(bench: ReplicaHarness) -> None:
     """Recovery does not read what lay on the disk at the last checkpoint; the leader must hear of it all the same."""
 

@@ -19,7 +19,7 @@ from zbroker.testing.simulator.cluster import SimulatedCluster
 
 SEEDS = 2
 """Of each profile: whoever changes what is decided here runs hundreds, by the command above."""
-MARKS = {"mixed": ()} | dict.fromkeys(["damage", "unreadable", "dark", "lying"], pytest.mark.slow)
+MARKS = {"mixed": ()} | dict.fromkeys(["damage", "unreadable", "dark", "lying", "late-mixed"], pytest.mark.slow)
 """The profiles that CI runs."""
 
 

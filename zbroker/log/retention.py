@@ -101,9 +101,19 @@ class Retention:
             floor: nothing at or above it is deleted for its age; None if no queue holds the log.
             stable: the same for transactions: where the last stable offset was `retention` ago.
         """
+        move = self.next_move(high_watermark, run_time, floor, stable)
+        self.roll_if_due(high_watermark, run_time, floor)
+        if move is not None:
+            self.moves.append(move)
+            self._log.proceed()
+
+    def next_move(
+        self, high_watermark: int, run_time: int, floor: int | None = None, stable: int | None = None
+    ) -> StartMove | None:
+        """Returns the move that `delete_old_segments` would make with these arguments; None if no segment would go."""
         log, self.held_until = self._log, None
         if log.state != "open" or log.is_truncating:
-            return
+            return None
         size_kept, start, reason = log.settings.retention_size, log.start_offset, ""
         excess = 0 if size_kept is None else log.size - size_kept
         for segment, following in pairwise(log.segments):
@@ -122,18 +132,18 @@ class Retention:
                 break
             start = max(start, segment.end_offset)
             reason = "retention_size" if by_size else "retention"
-        self._apply(start, reason, high_watermark, run_time, floor)
+        return StartMove(start, reason) if start > log.start_offset else None
 
-    def roll_as_follower(self, run_time: int, floor: int | None = None) -> None:
-        """Does a follower's part of `delete_old_segments`: the leader decides where the log starts."""
-        if self._log.state == "open" and not self._log.is_truncating:
-            self._apply(self._log.start_offset, "", -1, run_time, floor)
+    def roll_if_due(self, high_watermark: int, run_time: int, floor: int | None = None) -> None:
+        """Rolls the active segment if it is due, and deletes the files of sealed segments below the log start.
 
-    def _apply(self, start: int, reason: str, high_watermark: int, run_time: int, floor: int | None) -> None:
-        """Deletes the sealed segments below an offset, and rolls the active one where it is due."""
+        This removes no record. A follower passes -1 as `high_watermark`, since the leader decides what expires.
+        """
         log = self._log
-        if len(log.segments) > 1 and log.segments[0].end_offset <= start:
-            self.moves.append(StartMove(start, reason))
+        if log.state != "open" or log.is_truncating:
+            return
+        if len(log.segments) > 1 and log.segments[0].end_offset <= log.start_offset:
+            self.moves.append(StartMove(log.start_offset, ""))
         # Early compaction would take a queue's jobs away seconds after they were sent.
         if self._must_roll(high_watermark, run_time) or (floor is None and self._is_worth_compacting()):
             self._tail.roll(log.end_offset, log.settings.index_interval)

@@ -182,8 +182,10 @@ class Replica:
         if before is not None and leader_and_isr.epoch < before.epoch:
             return
         self.leader_and_isr = leader_and_isr
-        if before is not None and set(before.isr) != set(leader_and_isr.isr):
-            self._resigned_for = []  # the next election may choose a replica that has not led yet, or is repaired
+        if before is not None and _members(before) != _members(leader_and_isr):
+            # The next election may choose a replica that has not led yet, or is repaired. And the epoch that a
+            # replica's removal begins is no answer to a resignation.
+            self._resigned_for = []
         same = before is not None and leader_and_isr.epoch == before.epoch
         if same and before is not None and leader_and_isr.leader == before.leader:
             if self.leader is not None:
@@ -258,7 +260,7 @@ class Replica:
     def should_resign(self) -> bool:
         """Whether records are damaged here that another in-sync replica has: that one is to lead, and to mend this.
 
-        Only once for the same damage and ISR. A replica that is elected again leads, as others may be damaged too.
+        Only once for the same damage and replicas. A replica that is elected again leads, as others may be damaged too.
         """
         leader_and_isr, log = self.leader_and_isr, self.log
         return (
@@ -495,3 +497,7 @@ class Replica:
             leads = appointed is not None and appointed.leader == self.settings.node
             verified = self._others_in_sync().difference(appointed.unverified if appointed else ())
             self.has_resigned = leads and bool(verified)
+
+
+def _members(leader_and_isr: LeaderAndIsr) -> tuple[set[str], set[str]]:
+    return set(leader_and_isr.isr), set(leader_and_isr.replicas)

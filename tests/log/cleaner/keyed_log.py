@@ -89,7 +89,7 @@ class Keyed:
 
     def roll(self) -> None:
         """Seals the active segment."""
-        self.log.retention.roll_as_follower(1 << 60)
+        self.log.retention.roll_if_due(-1, 1 << 60)
         self.world.run()
 
     def compact(

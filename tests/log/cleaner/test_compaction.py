@@ -549,7 +549,7 @@ def test_it_waits_for_a_checkpoint_that_knows_its_segments(simulated: World) -> 
     """A restart in the middle knows by it what was exchanged, and what had been on disk."""
     keyed = Keyed(simulated)
     keyed.fill(60)
-    keyed.log.retention.roll_as_follower(1 << 60)
+    keyed.log.retention.roll_if_due(-1, 1 << 60)
     while keyed.log.segments[-1].base_offset < keyed.log.end_offset:
         simulated.storage.step()
     keyed.log.cleaner.start(keyed.log.written_offset, 0)

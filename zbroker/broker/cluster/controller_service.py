@@ -22,6 +22,7 @@ from typing import Any
 
 import msgspec
 
+from zbroker.broker.cluster.late_replicas import LateReplicas
 from zbroker.broker.cluster.peer_connections import PeerConnections
 from zbroker.broker.interfaces import BrokerSettings, NewId, ReportEvent
 from zbroker.errors import InvalidTopic, NotReady, UnsupportedVersion, ZBrokerError
@@ -42,6 +43,7 @@ from zbroker.metadata.controller import (
 )
 from zbroker.metadata.controller.batch_limit import check_batch_limit
 from zbroker.metadata.controller.partition_limit import check_partition_limit
+from zbroker.metadata.controller.replica_removal import with_new_epochs
 from zbroker.metadata.controller.slow_nodes import SlowNodeJudge
 from zbroker.metadata.quorum import MetadataQuorum
 from zbroker.metadata.records import (
@@ -116,6 +118,7 @@ class ControllerService:
     Attributes:
         decisions: what makes the decision on each type of request; from the table of all requests.
         is_leaving: says whether a node is about to stop, so that it gets no leaderships back.
+        late_replicas: the answers to `AlterTopic` that wait for the topic's replicas.
     """
 
     def __init__(
@@ -134,6 +137,7 @@ class ControllerService:
         """
         self.decisions: Mapping[type[Any], Decide] = {}
         self.is_leaving: Callable[[str], bool] = lambda _node: False
+        self.late_replicas = LateReplicas(quorum)
         self._settings = settings
         self._quorum = quorum
         self._peers = peers
@@ -192,13 +196,19 @@ class ControllerService:
             decided = self.decisions[type(request)](draft, node, request)
             if spares_reserve:
                 self._check_reserve(draft, decided)
-            records = decided
+            records = with_new_epochs(draft, decided)
             result = _result(draft, request, records)
         except ZBrokerError as error:
             refusal = error
 
         def committed(error: ZBrokerError | None) -> None:
-            on_result(ControllerResult(end, result, refusal if error is None else error))
+            if isinstance(request, AlterTopic) and error is None and refusal is None:
+                self.late_replicas.when_applied(request.name, applied, self._now)
+            else:
+                on_result(ControllerResult(end, result, refusal if error is None else error))
+
+        def applied(late: list[str]) -> None:
+            on_result(ControllerResult(end, {"late": late}))
 
         self._report_recoveries(draft, records)
         end = quorum.replica.log.end_offset + len(records)
@@ -230,7 +240,7 @@ class ControllerService:
         if records:
             self._report_recoveries(draft, records)
             with contextlib.suppress(NotReady):  # tried again with the next tick, where it is still wanted
-                self._quorum.propose(records, lambda _: None, self._wall)
+                self._quorum.propose(with_new_epochs(draft, records), lambda _: None, self._wall)
 
     def _report_recoveries(self, draft: ClusterState, records: Sequence[MetadataRecord]) -> None:
         """What an operator should know of the partitions with no replica that is known to be complete."""

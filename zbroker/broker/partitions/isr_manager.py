@@ -43,7 +43,7 @@ class IsrManager:
         if leader is not None and partition.state in ("open", "stopping"):
             wanted = leader.isr_to_propose(eligible, now)
             if wanted is not None:
-                self._change_isr(partition, wanted, lambda _: partition.on_isr_answer(epoch), now)
+                self._change_isr(partition, wanted, lambda _: partition.on_isr_answer(wanted), now)
             elif leader.proposed is None and leadership not in self._confirming:
                 self._confirm_isr(partition, leader, leadership, now)
         if partition.replica.has_resigned and leadership not in self._resigning:

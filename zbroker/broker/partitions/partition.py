@@ -593,10 +593,13 @@ class Partition:
         elif self.produce_purgatory.awaiting_write:
             self.acknowledge()
 
-    def on_isr_answer(self, epoch: int) -> None:
-        """The controller's answer is definite, and the metadata that it rests on are applied here."""
+    def on_isr_answer(self, proposal: list[str]) -> None:
+        """Ends a proposal that the controller has answered, once the metadata of that answer are applied here.
+
+        A late answer must not end a later proposal, even an equal one: its members may be in the ISR by now.
+        """
         leader = self.leader
-        if leader is not None and leader.epoch == epoch and leader.proposed is not None:
+        if leader is not None and leader.proposed is proposal:
             leader.on_isr_refused()
             self._on_replica_changed()
 
@@ -766,29 +769,52 @@ class Partition:
             self.is_flowing = False
             self._on_woken(self)
 
-    def on_second(self, now: int, floor: int | None = None) -> bool:
-        """Once a second, and less often where nothing happens: retention and rates.
-
-        Args:
-            floor: the offset from which queues keep the records.
+    def on_second(self, now: int) -> bool:
+        """Updates reports and rates: once a second, and less often where nothing happens.
 
         Returns:
             Whether there is something to do in the next second, too.
         """
         if has_news := self.reporter.has_news:
             self.reporter.on_second(now, leads=self.leads)
-        if self.log.retention.may_have_work(self.cluster_clock.run_time):
-            self._apply_retention(floor)
         if not self.log.is_idle:
             self.resume_ticks()
         self.ingest_meter.update_rates(now)
         return self.is_flowing or (has_news and self.reporter.has_news)
 
-    def _apply_retention(self, floor: int | None) -> None:
-        if self.state == "open" and self.serves and not self.restoring:
-            log, kept, stable = self.log, self.log.settings.retention, None
-            if log.producers.transactions and kept is not None and not log.full:
-                stable = self.watermarks.as_of(self.clock() - kept * 1000).offset  # age counts from when it was stable
-            log.retention.delete_old_segments(self.high_watermark, self.cluster_clock.run_time, floor, stable)
-        elif self.state == "open" and self.replica.follower is not None:
-            self.log.retention.roll_as_follower(self.cluster_clock.run_time, floor)
+    # Retention ---
+
+    def check_retention(self, floor: int | None) -> int:
+        """Rolls the log if that is due. Returns the offset below which retention would delete records; 0 if none.
+
+        Args:
+            floor: the offset from which queues keep the records.
+        """
+        retention, run_time = self.log.retention, self.cluster_clock.run_time
+        if self.state != "open" or not retention.may_have_work(run_time):
+            return 0
+        if self._decides_retention:
+            move = retention.next_move(self.high_watermark, run_time, floor, self._aged_below())
+            retention.roll_if_due(self.high_watermark, run_time, floor)
+            return 0 if move is None else move.offset
+        if self.replica.follower is not None:
+            retention.roll_if_due(-1, run_time, floor)
+        return 0
+
+    def delete_old_segments(self, below: int, floor: int | None) -> None:
+        """Deletes the segments that retention no longer keeps, but no record from an offset on."""
+        if self._decides_retention:
+            end = min(below, self.high_watermark)
+            self.log.retention.delete_old_segments(end, self.cluster_clock.run_time, floor, self._aged_below())
+            self.resume_ticks()
+
+    @property
+    def _decides_retention(self) -> bool:
+        return self.state == "open" and self.serves and not self.restoring
+
+    def _aged_below(self) -> int | None:
+        """Returns the offset below which transactions' records may expire: age counts from when they were stable."""
+        log, kept = self.log, self.log.settings.retention
+        if log.producers.transactions and kept is not None and not log.full:
+            return self.watermarks.as_of(self.clock() - kept * 1000).offset
+        return None

@@ -15,7 +15,7 @@ from zbroker.broker.cluster.controller_channel import ControllerChannel
 from zbroker.broker.cluster.peer_connections import PeerConnections
 from zbroker.broker.interfaces import BrokerSettings, ClientTransport, ReportEvent
 from zbroker.broker.partitions.bundler import Bundler
-from zbroker.broker.partitions.cleaner_scheduler import CleanerScheduler
+from zbroker.broker.partitions.cleanup_scheduler import CleanupScheduler
 from zbroker.broker.partitions.isr_manager import IsrManager
 from zbroker.broker.partitions.pacer import Pacer
 from zbroker.broker.partitions.partition import TOPICS_FOLDER, Partition, partition_folder
@@ -102,7 +102,6 @@ class ReplicaManager:
         self._all_settled = PartitionCheck(self._by_folder, lambda each: each.replica.is_settled)
         self._all_finished = PartitionCheck(self._by_folder, lambda each: each.state != "stopping")
         self._all_closed = PartitionCheck(self._by_folder, lambda each: each.state in ("closed", "deleted", "failed"))
-        self._cleaner_scheduler = CleanerScheduler()
         self.checkpoints = CheckpointScheduler(storage, settings.incarnation, settings.checkpoint_round)
         self.checkpoints.add(quorum.replica.log, partial(_metadata_needed_below, quorum))
         self._isr_manager = IsrManager(
@@ -119,6 +118,7 @@ class ReplicaManager:
         self._feature_level = 0
         self.pacer = Pacer()
         self.floors = RetentionFloors(settings.node, quorum, peers)
+        self._cleanup = CleanupScheduler(quorum, controller_channel, self.floors, self._is_disk_full)
         self._settings = settings
         self._quorum = quorum
         self._peers = peers
@@ -189,7 +189,8 @@ class ReplicaManager:
         if partition is None:
             if self._is_closing:  # nothing would close it again
                 return
-            if partition_folder(topic.topic_id, number) in self._deleting_folders:
+            folder = partition_folder(topic.topic_id, number)
+            if folder in self._deleting_folders or folder in self._by_folder:  # the earlier replica is not gone yet
                 self._postponed.add(topic.topic_id, number)
                 return
             if self.pacer.defers(partial(self._open_deferred, topic.topic_id, number)):
@@ -219,12 +220,21 @@ class ReplicaManager:
             self.apply_metadata({topic_id: {number}}, now)
 
     def close_unknown(self, now: int) -> None:
-        """Closes what the metadata do not mention, and leaves its files: only a deletion that is applied deletes."""
-        for topic_id in [each for each in self.partitions if each not in self._quorum.cluster_state.topics]:
-            for partition in self.partitions.pop(topic_id).values():
-                self._report("set_aside", partition=partition.name, folder=partition.log.folder)
-                partition.stop(now)
-                self._on_life_changed(partition)
+        """Closes the replicas that a snapshot does not have on this node, and leaves their files.
+
+        Only an applied record deletes files. After a quorum loss, a snapshot may be older than a move to this node.
+        """
+        for topic_id, partitions in list(self.partitions.items()):
+            topic = self._quorum.cluster_state.topics.get(topic_id)
+            states = [] if topic is None else topic.partitions
+            if topic is None:
+                del self.partitions[topic_id]
+            for number, partition in list(partitions.items()):
+                if number >= len(states) or self._settings.node not in states[number].replicas:
+                    del partitions[number]
+                    self._report("set_aside", partition=partition.name, folder=partition.log.folder)
+                    partition.stop(now)
+                    self._on_life_changed(partition)
 
     def _open(self, topic: TopicState, number: int, now: int) -> Partition:
         settings = self._settings
@@ -411,11 +421,13 @@ class ReplicaManager:
     def on_second(self, now: int) -> None:
         """Once a second: retention, rates, and compaction."""
         partitions = self._scheduler.due_for_second()
+        self._cleanup.on_second(partitions, now)
         for partition in partitions:
-            if not partition.on_second(now, self.floors.floor_of(partition)):
+            if not partition.on_second(now):
                 self._scheduler.settle(partition)
-            self.floors.on_retention(partition)
-        self._cleaner_scheduler.on_second(partitions)
+
+    def _is_disk_full(self) -> bool:
+        return any(log.full for log in (self._quorum.replica.log, *self.refused_logs))
 
     # Within ---
 
@@ -478,6 +490,7 @@ class ReplicaManager:
     def _forget(self, partition: Partition) -> None:
         self._by_folder.pop(partition.log.folder, None)
         self._scheduler.forget(partition)
+        self._cleanup.forget(partition)
         self.checkpoints.remove(partition.log)
         self.leaderless.pop(partition, None)
         self._subscribed.pop(partition, None)

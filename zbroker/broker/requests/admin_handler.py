@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
+from typing import TypeVar
 
 import msgspec
 
@@ -78,16 +79,40 @@ class _DeletedTopic(msgspec.Struct):
     topic_id: str
 
 
-def _deleted_topic(result: ControllerResult) -> _DeletedTopic:
-    """The controller's result, which may be anything that a peer says.
+class _AlteredTopic(msgspec.Struct):
+    """The controller's result of a change of settings. Controllers before 0.17.2 name no late replicas."""
+
+    late: list[str] = []
+
+
+_Result = TypeVar("_Result", _DeletedTopic, _AlteredTopic)
+
+
+def _checked(result: ControllerResult, kind: type[_Result]) -> _Result:
+    """Returns the values of the controller's result, which may be anything that a peer says.
 
     Raises:
         InternalError: it is not what was asked for.
     """
     try:
-        return msgspec.convert(result.values, _DeletedTopic)
+        return msgspec.convert(result.values, kind)
     except msgspec.ValidationError as error:
         raise InternalError(f"the controller's answer makes no sense: {error}") from None
+
+
+def _warnings_of_late_replicas(topic: str, result: ControllerResult) -> list[str]:
+    """Returns a sentence if some replicas had not applied a change of their topic when the controller answered."""
+    try:
+        late = _checked(result, _AlteredTopic).late
+    except InternalError as error:
+        return [f"topic {topic!r} was changed, but {error}"]
+    if not late:
+        return []
+    sentence = (
+        f"topic {topic!r} was changed, but the change has not yet reached its replicas on {', '.join(late)}. Until "
+        "then, they flush and check records by the former settings. Repeat the change to see whether it has arrived"
+    )
+    return [sentence]
 
 
 class AdminHandler:
@@ -325,16 +350,18 @@ class AdminHandler:
                 self._reply(to, UnknownTopic(f"topic {name!r} was deleted in the meantime"))
             else:
                 deadline = now + CONTROLLER_TIMEOUT_MS + LEADING_TIMEOUT_MS
-                self._replica_manager.when_leading(topic.topic_id, leading, deadline)
+                self._replica_manager.when_leading(topic.topic_id, partial(leading, result), deadline)
 
-        def leading(topic: TopicState | None) -> None:
+        def leading(result: ControllerResult, topic: TopicState | None) -> None:
             if topic is None:
                 self._reply(to, UnknownTopic(f"topic {name!r} was deleted"))
                 return
             state = self._quorum.cluster_state
             reply = TOPIC_REPLIES[type(request)](topic=_describe_topic(state, topic))
+            if isinstance(reply, messages.AlterTopicReply):
+                reply.warnings = _warnings_of_late_replicas(name, result)
             if isinstance(reply, messages.AlterTopicReply) and len(topic.partitions) > partitions_before:
-                reply.warnings = queues.warnings_of_new_partitions(state, topic, partial(may, to.principal, "group"))
+                reply.warnings += queues.warnings_of_new_partitions(state, topic, partial(may, to.principal, "group"))
             self._reply(to, reply)
 
         self._controller_channel.ask(
@@ -425,7 +452,7 @@ def _describe_change(state: ClusterState, request: ClusterChange, result: Contro
     """What came of a change, as the metadata have it by now; of a drained node, what nobody else can lead."""
     match request:
         case messages.DeleteTopic():
-            return messages.DeleteTopicReply(topic_id=_deleted_topic(result).topic_id)
+            return messages.DeleteTopicReply(topic_id=_checked(result, _DeletedTopic).topic_id)
         case messages.DeleteQueue():
             return messages.DeleteQueueReply()
         case messages.DrainNode():

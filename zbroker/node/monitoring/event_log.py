@@ -88,7 +88,7 @@ EVENTS: dict[str, tuple[int, str]] = {
     ),
     "set_aside": (
         logging.WARNING,
-        "{partition} was deleted while this node was away; its files are left in {folder}",
+        "the metadata no longer have {partition} on this node; its files are left in {folder}",
     ),
     "stopping": (logging.INFO, "stopping in order ({signal}); a second signal stops at once"),
     "signal_ignored": (
