@@ -11,18 +11,21 @@ import itertools
 import random
 import threading
 import time
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from typing import NamedTuple
 
 import pytest
 from support.fakebroker import FakeBroker, FakeCluster, FakePartition
 from support.patience import PATIENCE
 
-from zbroker import AsyncProducer, BufferFull, Producer, UnknownTopic
+from zbroker import AsyncProducer, BufferFull, MessageTooLarge, Producer, UnknownTopic
 from zbroker.client.aio.call_order import WAKE_MAX
 from zbroker.client.latch import on_client_thread
+from zbroker.client.producer.accumulator import Accumulator
+from zbroker.client.producer.bulk_send import BulkSend
 from zbroker.protocol import messages
 from zbroker.testing.nodes import wait_for
 
@@ -346,3 +349,74 @@ def test_calls_in_a_stopped_loop_hold_up_no_other_loop(broker):
         offset = asyncio.run(asyncio.wait_for(producer.send_and_wait("t", b"other loop"), PATIENCE)).offset
         stopped.run(producer.close())
     assert broker.values("t", 0)[offset] == b"other loop"
+
+
+def keyed(count, sizes=(50,)):
+    """Returns numbered values and their keys."""
+    values = [(b"%06d" % number).ljust(sizes[number % len(sizes)]) for number in range(count)]
+    return values, [b"key %d" % (number % 100) for number in range(count)]
+
+
+def take_all(accumulator, stored):
+    """Plays the client's thread: adds the buffer's values to their partitions, and frees the buffer."""
+    batches = accumulator.seal_all()
+    for batch in batches:
+        stored[batch.partition] += batch.values[: batch.count]
+    accumulator.finish(batches)
+
+
+@pytest.mark.parametrize("sizes", [(50,), (10, 10, 10, 3000, 10, 700, 10)], ids=["equal", "mixed"])
+@pytest.mark.parametrize("counts", [(2, 3), (1, 4), (5, 5)], ids=str)
+def test_a_keyed_send_many_takes_the_values_in_turn_while_partitions_are_added(counts, sizes):
+    accumulator = Accumulator(batch_bytes=4000, buffer_bytes=32_000, linger=1, delivery_timeout=60, record_max=1 << 20)
+    accumulator.batches_of("t")
+    accumulator.set_partitions("t", counts[0], 1 << 20)
+    values, keys = keyed(2000, sizes)
+    bulk_send = BulkSend(accumulator, "t", values, keys, None, None, (), None)
+    stored = defaultdict(list)
+    is_done = False
+    while not is_done:
+        is_done = bulk_send.advance()
+        assert sum(batch.size for batch in accumulator.incomplete) <= accumulator.buffer_bytes
+        take_all(accumulator, stored)
+        accumulator.set_partitions("t", counts[1], 1 << 20)
+        assert sorted(itertools.chain(*stored.values())) == values[: bulk_send.group.accepted()]
+    assert bulk_send.group.accepted() == len(values)
+    assert sorted(stored) == list(range(counts[1]))
+    assert all(partition == sorted(partition) for partition in stored.values())
+    assert accumulator.free_bytes == accumulator.buffer_bytes
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+def test_buffer_full_counts_the_first_values_of_a_keyed_send_many(is_async):
+    values, keys = keyed(1500)
+    options = {"batch_bytes": 4000, "buffer_bytes": 32_000, "block_on_full": False}
+
+    async def send(broker):
+        async with AsyncProducer(broker.server, **options) as producer:
+            await producer.send_and_wait("t", values[0], keys[0])
+            send_many = producer.send_many if is_async else partial(asyncio.to_thread, producer._producer.send_many)
+            broker.frozen = True
+            with pytest.raises(BufferFull) as raised:
+                await send_many("t", values[1:], keys[1:])
+            broker.frozen = False
+            await producer.flush(PATIENCE)
+            return 1 + raised.value.details["accepted"]
+
+    with FakeBroker({"t": 3}) as broker:
+        sent = asyncio.run(send(broker))
+        assert sent > 100
+        assert sorted(value for partition in range(3) for value in broker.values("t", partition)) == values[:sent]
+
+
+def test_a_keyed_send_many_ends_at_a_record_that_is_too_large():
+    accumulator = Accumulator(batch_bytes=4000, buffer_bytes=1 << 20, linger=1, delivery_timeout=60, record_max=4000)
+    accumulator.batches_of("t")
+    accumulator.set_partitions("t", 3, 4000)
+    values, keys = keyed(300)
+    values[200] = bytes(5000)
+    with pytest.raises(MessageTooLarge):
+        BulkSend(accumulator, "t", values, keys, None, None, (), None).advance()
+    stored = defaultdict(list)
+    take_all(accumulator, stored)
+    assert sorted(itertools.chain(*stored.values())) == values[:200]

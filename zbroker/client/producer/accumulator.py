@@ -20,6 +20,7 @@ import os
 import threading
 from collections.abc import Callable, Iterable, Sequence
 from time import monotonic, time
+from typing import cast
 
 from zbroker.client.base_client import FORKED
 from zbroker.client.latch import ON_CLIENT_THREAD, Latch, on_client_thread, wait_for
@@ -218,7 +219,7 @@ class Accumulator:
         """Appends records to one batch, all of them or none, without waiting.
 
         Args:
-            batches: the topic's batches for which `partition` was chosen; None if it was not chosen by key.
+            batches: the topic's batches for which `partition` was chosen; None if none was chosen.
             partition: the records' partition; None for any.
 
         Returns:
@@ -233,17 +234,46 @@ class Accumulator:
                 raise PartitionsChanged
             return self._append(present, None, partition, records)
 
+    def append_together(
+        self, batches: TopicBatches, shares: Sequence[tuple[int, PreparedRecords]]
+    ) -> list[Delivery] | None:
+        """Appends records to several partitions, all of them or none, without waiting.
+
+        Returns:
+            The delivery of each share's first record; None if the buffer is full.
+
+        Raises:
+            PartitionsChanged: the topic has other partitions than `batches`.
+        """
+        size = sum(records.size for _, records in shares)
+        with self.lock:
+            if batches is not self.batches_of(batches.topic):
+                raise PartitionsChanged
+            if self.free_bytes < size or self.full_reason:
+                return None
+            firsts = [self._append(batches, None, partition, records, True) for partition, records in shares]
+        return cast("list[Delivery]", firsts)
+
     def _append(
-        self, batches: TopicBatches, key: bytes | None, partition: int | None, records: PreparedRecords
+        self,
+        batches: TopicBatches,
+        key: bytes | None,
+        partition: int | None,
+        records: PreparedRecords,
+        is_admitted: bool = False,
     ) -> Delivery | None:
-        """Appends records to the open batch, or to a new one if that is full. None if the buffer is full."""
+        """Appends records to the open batch, or to a new one if that is full. None if the buffer is full.
+
+        Args:
+            is_admitted: the caller has found room for the records, so they are appended in any case.
+        """
         while True:
             index = self._choose_partition(batches, key, partition)
             batch = batches.by_partition[index]
             appender = batch.appender
             if batch.sealed or appender is None:
-                delivery = self._begin_batch(batches, index, records)
-                if delivery is None and not batches.by_partition[index].sealed:
+                delivery = self._begin_batch(batches, index, records, is_admitted)
+                if delivery is None and (is_admitted or not batches.by_partition[index].sealed):
                     continue  # a signal's handler has opened one meanwhile
                 return delivery
             try:
@@ -255,7 +285,9 @@ class Accumulator:
             self._seal(batch)
             self.wake(0.0)
 
-    def _begin_batch(self, batches: TopicBatches, partition: int, records: PreparedRecords) -> Delivery | None:
+    def _begin_batch(
+        self, batches: TopicBatches, partition: int, records: PreparedRecords, is_admitted: bool
+    ) -> Delivery | None:
         """Sends a lone record as soon as the linger allows, or opens a batch. Returns the same as `_open_batch`."""
         is_due = self._lone_records.on_batch(self._clock()) if self.expedites_lone else not self.linger
         is_lone = not (self._open_batches or self.sealed) and len(records.values) == 1
@@ -263,7 +295,8 @@ class Accumulator:
         delivery = None
         if goes_at_once and self.send_directly is not None:
             delivery = self.send_directly(batches.topic, partition, records)
-        return delivery or self._open_batch(batches, partition, records, 0.0 if goes_at_once else self.linger)
+        linger = 0.0 if goes_at_once else self.linger
+        return delivery or self._open_batch(batches, partition, records, linger, is_admitted)
 
     def contains(self, delivery: Delivery) -> bool:
         """Whether a batch that was sealed during an append has the record."""
@@ -384,7 +417,7 @@ class Accumulator:
         return batch
 
     def _open_batch(
-        self, batches: TopicBatches, partition: int, records: PreparedRecords, linger: float
+        self, batches: TopicBatches, partition: int, records: PreparedRecords, linger: float, is_admitted: bool
     ) -> Delivery | None:
         """Opens a batch with its first records. The batch waits `linger` seconds for more.
 
@@ -393,13 +426,16 @@ class Accumulator:
         """
         share = self.buffer_bytes // (BUFFER_DIVISOR * (len(self._open_batches) + 1))
         limit = max(min(self.batch_bytes, max(share, BATCH_BYTES_MIN), batches.record_max + 1), records.size + 1)
+        if is_admitted and limit > self.free_bytes:
+            limit = records.size + 1  # no room is left for further records
         batch = self.new_batch(batches.topic, partition if batches.partitions_known else UNKNOWN_PARTITION, limit)
         batch.reserved_bytes = min(limit, self.buffer_bytes)
         batch.due_at = batch.opened_at + linger
         batch.appender = BatchAppender(batch)
         delivery = batch.appender.append_prepared(records)
         # From here until the batch is registered everywhere nothing is called, so no signal's handler can run.
-        if self.free_bytes < batch.reserved_bytes or self.full_reason or not batches.by_partition[partition].sealed:
+        is_full = self.free_bytes < batch.reserved_bytes or self.full_reason
+        if (is_full and not is_admitted) or not batches.by_partition[partition].sealed:
             return None
         self.free_bytes -= batch.reserved_bytes
         batches.by_partition[partition] = batch

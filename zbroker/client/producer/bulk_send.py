@@ -2,16 +2,20 @@
 
 Owns which values are still to be appended. When the buffer is full, the caller waits, in a thread or in an event loop,
 and then continues with the rest. Never waits itself.
+
+Each step appends the next values of the list, so whatever happens between two steps finds no value ahead of its turn.
+Values with keys are grouped by partition, and therefore the slices of such a *run* are appended in one step.
 """
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Iterator, Sequence
 from math import inf
 from time import monotonic
-from typing import Any
+from typing import NamedTuple
 
-from zbroker.client.producer.accumulator import Accumulator, PartitionsChanged, record_size
+from zbroker.client.producer.accumulator import Accumulator, PartitionsChanged, TopicBatches, record_size
 from zbroker.client.producer.batch_appender import PreparedRecords
 from zbroker.client.producer.delivery import DeliveryGroup, OnDelivery
 from zbroker.client.producer.partitioner import crc32
@@ -24,8 +28,18 @@ SLICES_A_BATCH = 4
 """About how many slices fill a batch."""
 CLOCK_CHECK_INTERVAL = 64
 """Values between two checks of the time, when they are appended one by one."""
-SORTED_AT_ONCE = 4096
-"""Values that are grouped by partition at a time."""
+RUN_MAX = 4096
+"""Most values in a run."""
+RUNS_A_BUFFER = 4
+"""A run takes at most this part of the buffer, which is free when a wait for the buffer ends."""
+
+
+class _Slice(NamedTuple):
+    """Records of a run for one batch, and their positions in the list."""
+
+    partition: int
+    records: PreparedRecords
+    positions: Sequence[int]
 
 
 class BulkSend:
@@ -62,6 +76,7 @@ class BulkSend:
         self._headers = headers
         self._on_delivery = on_delivery
         self._record_overhead = record_size(None, None, headers)
+        self._run_bytes = accumulator.buffer_bytes // RUNS_A_BUFFER
         self.buffer_full = False
         """Whether `advance` ended because the buffer was full."""
         self._steps = self._run()
@@ -74,85 +89,121 @@ class BulkSend:
         return all(not self.buffer_full and monotonic() < until for _ in self._steps)
 
     def _run(self) -> Iterator[None]:
-        """Yields after each slice, and whenever the buffer is full (`buffer_full`)."""
-        if not self._plain:
+        """Yields after each slice or run, and whenever the buffer is full (`buffer_full`)."""
+        if not (self._plain and self._values):
             yield from self._one_by_one(range(len(self._values)))
         elif self._keys is None:
-            length = self._slice_length(self._values)
+            length = self._slice_length(0)
             for first in range(0, len(self._values), length):
                 part = self._values[first : first + length]
                 yield from self._without_keys(part, range(first, first + len(part)))
         else:
-            for first in range(0, len(self._values), SORTED_AT_ONCE):
-                yield from self._by_key(first)
+            positions = range(len(self._values))
+            while positions:
+                length = self._run_length(positions[0])
+                yield from self._by_key(positions[:length])
+                positions = positions[length:]
 
     def _without_keys(self, values: Sequence[bytes | None], positions: range) -> Iterator[None]:
         if self._partition is None:
-            return self._append_slice(None, None, values, None, positions)
+            return self._append_slice(None, None, values, positions)
         with self._accumulator.lock:
             batches = self._accumulator.batches_of(self._topic)
         if not batches.partitions_known:  # until then, the batch has to remember each record's partition
             return self._one_by_one(positions)
-        return self._append_slice(batches, self._partition, values, None, positions)
+        return self._append_slice(batches, self._partition, values, positions)
 
-    def _slice_length(self, values: Sequence[bytes | None]) -> int:
-        """How many values make a slice, judging by the size of the first."""
-        size = self._record_overhead + (len(values[0] or b"") if values else 0)
+    def _slice_length(self, first: int) -> int:
+        """How many values make a slice, judging by the size of the record at a position."""
         most = self._accumulator.max_batch(self._topic)
-        return max(1, min(SLICE_MAX, most // SLICES_A_BATCH // size))
+        return max(1, min(SLICE_MAX, most // SLICES_A_BATCH // self._size_at(first)))
 
-    def _by_key(self, first: int) -> Iterator[None]:
-        assert self._keys is not None
-        keys = self._keys[first : first + SORTED_AT_ONCE]
-        values = self._values[first : first + SORTED_AT_ONCE]
+    def _run_length(self, first: int) -> int:
+        """The same for a run. It leaves room for later values that are larger."""
+        return max(1, min(RUN_MAX, self._run_bytes * 3 // 4 // self._size_at(first)))
+
+    def _size_at(self, position: int) -> int:
+        return record_size(self._values[position], None if self._keys is None else self._keys[position], self._headers)
+
+    def _by_key(self, positions: range) -> Iterator[None]:
+        """Appends values with keys as one run, or as several if they are too large for that."""
         accumulator = self._accumulator
-        with accumulator.lock:
-            batches = accumulator.batches_of(self._topic)
-        count = batches.partition_count
-        if count == 1:
-            groups = [(0, list(range(first, first + len(values))))]
+        while len(positions) > 1:
+            with accumulator.lock:
+                batches = accumulator.batches_of(self._topic)
+            slices = self._slices_by_key(positions, batches.partition_count)
+            sizes = [each.records.size for each in slices]
+            if sum(sizes) > self._run_bytes or max(sizes) > batches.record_max:
+                middle = len(positions) // 2
+                yield from self._by_key(positions[:middle])
+                yield from self._by_key(positions[middle:])
+                return
+            with contextlib.suppress(PartitionsChanged):  # nothing is appended yet, so the values are grouped again
+                yield from self._append_run(batches, slices)
+                return
+        yield from self._one_by_one(positions)
+
+    def _slices_by_key(self, positions: range, partition_count: int) -> list[_Slice]:
+        assert self._keys is not None
+        groups: list[list[int]] = [[] for _ in range(partition_count)]
+        if partition_count == 1:
+            groups[0] += positions
         else:
-            indexes: list[list[int]] = [[] for _ in range(count)]
-            adders = [one.append for one in indexes]
-            for index, key in enumerate(keys, first):
-                adders[crc32(key) % count](index)  # type: ignore[arg-type]
-            groups = [(place, found) for place, found in enumerate(indexes) if found]
+            adders = [group.append for group in groups]
+            for position, key in enumerate(self._keys[positions.start : positions.stop], positions.start):
+                adders[crc32(key) % partition_count](position)  # type: ignore[arg-type]
+        length = self._slice_length(positions[0])
+        slices: list[_Slice] = []
+        for partition, group in enumerate(groups):
+            for at in range(0, len(group), length):
+                slices += self._keyed_slices(partition, group[at : at + length])
+        return slices
+
+    def _keyed_slices(self, partition: int, positions: list[int]) -> list[_Slice]:
+        """Returns one slice, or several if the records would take more than half a batch."""
         all_keys, all_values = self._keys, self._values
-        for partition, indexes_found in groups:
-            length = self._slice_length(values)
-            for at in range(0, len(indexes_found), length):
-                positions = indexes_found[at : at + length]
-                part_keys = [all_keys[index] for index in positions]
-                part = [all_values[index] for index in positions]
-                yield from self._append_slice(batches, partition, part, part_keys, positions)
+        assert all_keys is not None
+        keys = [all_keys[position] for position in positions]
+        values = [all_values[position] for position in positions]
+        size = self._record_overhead * len(values) + _total(values) + _total(keys)
+        if len(values) > 1 and size > self._accumulator.max_batch(self._topic) // 2:
+            middle = len(values) // 2
+            return self._keyed_slices(partition, positions[:middle]) + self._keyed_slices(partition, positions[middle:])
+        records = PreparedRecords(values, keys, self._headers, None, size)
+        self._add_timestamps(records, positions)
+        return [_Slice(partition, records, positions)]
+
+    def _append_run(self, batches: TopicBatches, slices: list[_Slice]) -> Iterator[None]:
+        shares = [(each.partition, each.records) for each in slices]
+        while (firsts := self._accumulator.append_together(batches, shares)) is None:
+            self.buffer_full = True
+            yield
+        for first, each in zip(firsts, slices, strict=True):
+            self.group.add(first._batch, first._index, each.positions)
+        yield
+
+    def _add_timestamps(self, records: PreparedRecords, positions: Sequence[int]) -> None:
+        if self._timestamps is not None:
+            records.timestamps = [self._timestamps[position] for position in positions]
+            records.timestamp = records.timestamps[0]  # a lone record may be sent without an appender
 
     def _append_slice(
-        self,
-        batches: Any,
-        partition: int | None,
-        values: Sequence[bytes | None],
-        keys: Sequence[bytes | None] | None,
-        positions: Sequence[int],
+        self, batches: TopicBatches | None, partition: int | None, values: Sequence[bytes | None], positions: range
     ) -> Iterator[None]:
+        """Appends values without keys."""
         accumulator = self._accumulator
-        length = _common_length(values) if keys is None else -1
-        size = self._record_overhead * len(values) + (
-            length * len(values) if length >= 0 else _total(values) + (0 if keys is None else _total(keys))
-        )
+        length = _common_length(values)
+        size = self._record_overhead * len(values) + (length * len(values) if length >= 0 else _total(values))
         if size > accumulator.max_batch(self._topic) // 2:
             if len(values) == 1:
                 yield from self._one_by_one(positions)
                 return
             middle = len(values) // 2
             for cut in (slice(0, middle), slice(middle, None)):
-                yield from self._append_slice(
-                    batches, partition, values[cut], None if keys is None else keys[cut], positions[cut]
-                )
+                yield from self._append_slice(batches, partition, values[cut], positions[cut])
             return
-        records = PreparedRecords(values, keys, self._headers, None, size, length)
-        if self._timestamps is not None:
-            records.timestamps = [self._timestamps[position] for position in positions]
-            records.timestamp = records.timestamps[0]  # a lone record may be sent without an appender
+        records = PreparedRecords(values, None, self._headers, None, size, length)
+        self._add_timestamps(records, positions)
         while True:
             try:
                 first = accumulator.append_prepared(self._topic, batches, partition, records)
