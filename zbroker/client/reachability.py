@@ -23,8 +23,9 @@ def unreachable_nodes(found: ClusterDescription, asker: str = "this command") ->
         return {}
     busy = {finding.subject for finding in found.findings if finding.code == "node_busy"}
     advice = (
-        "clients that cannot reach it there cannot use the partitions that it leads; unless its machine is overloaded, "
-        "correct its address in the cluster's configuration, or set `advertised` for it"
+        "clients that cannot reach it there cannot use the partitions that it leads; a link may be down, or its "
+        "machine overloaded. Only if that address never works from here, correct its address in the cluster's "
+        "configuration, or set `advertised` for it"
     )
     return {
         node.name: f"{node.name} is up, but did not answer {asker} at {node.host}:{node.port}: "

@@ -78,7 +78,8 @@ def test_the_told_address_first_and_then_the_one_that_was_typed(
     (said,) = caplog.messages
     assert said.startswith(
         "node1 is asked at localhost:15550: it does not answer at 172.17.0.2:5550, its address in the cluster's "
-        "configuration (nobody answers); correct that address, or set a separate address for clients"
+        "configuration (nobody answers); a link may be down, or a firewall in the way. Only if that address never works "
+        "from here, as behind NAT, correct that address, or set a separate address for clients"
     )
     assert said.endswith("advertised: HOST:PORT}`")
     # A node that starts again may have another address by then: what it tells is tried anew.
@@ -116,6 +117,44 @@ def test_no_way_to_a_node_that_is_up_is_an_error_that_says_whose_address_it_is(
     assert caplog.record_tuples == [("zbroker.client", logging.WARNING, str(error))]
     cluster.node_addresses._network.on_reply(TOLD, HelloReply(node="node1"), None, 9.0)
     assert cluster.node_addresses.unreachable_error(TOLD) is None
+
+
+def fail_for_long(cluster):
+    """Lets the node at `TOLD` stay silent, while the metadata say that it is up."""
+    lose(cluster, TOLD, 1.0)
+    for now in (1.0, 1.0 + UNREACHABLE_GRACE):
+        cluster.node_addresses.on_metadata("node2", now)
+
+
+@pytest.mark.parametrize("own", ["", str(OWN)])
+def test_silence_does_not_prove_an_address_wrong(own) -> None:
+    cluster = client(typed="node2", own=own)
+    fail_for_long(cluster)
+    said = str(cluster.node_addresses.never_reached_error(leader(cluster)))
+    assert "; a link may be down, or a firewall in the way. Only if that address never works from here" in said
+
+
+def test_the_answer_of_another_node_proves_an_address_wrong() -> None:
+    cluster = client(typed="node2")
+    cluster.node_addresses._network.on_reply(TOLD, HelloReply(node="node2"), None, 1.0)
+    said = str(cluster.node_addresses.unreachable_error(TOLD, at_once=True))
+    assert "answers there); correct that address" in said
+
+
+def test_no_address_is_blamed_for_the_time_in_which_the_clients_own_link_was_down() -> None:
+    cluster = client(typed="node2")
+    addresses = cluster.node_addresses
+    fail_for_long(cluster)
+    lose(cluster, TYPED, 5.0)
+    silence = ServersUnreachable(f"{TOLD}: nobody answers")
+    cluster.on_failure(TOLD, silence, 6.0)
+    assert "is up" not in str(cluster.no_answer(silence))
+    assert addresses.never_reached_error(TOLD) is None
+    addresses._network.on_reply(TYPED, HelloReply(node="node2"), None, 20.0)
+    addresses.on_metadata("node2", 20.0)
+    assert addresses.never_reached_error(TOLD) is None, "its connection may take a moment longer"
+    addresses.on_metadata("node2", 20.0 + UNREACHABLE_GRACE)
+    assert addresses.never_reached_error(TOLD) is not None
 
 
 @pytest.mark.parametrize(("controller", "alive"), [(None, True), ("node2", False)])

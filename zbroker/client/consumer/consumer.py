@@ -667,9 +667,9 @@ class Consumer(BaseConsumer[Value]):
             `"first"` up to but excluding `"next"`. Both are equal if the offsets are not known. The next call
             continues at `"first"`. Other elections lose nothing, and raise no error.
         TopicChanged: the topic was deleted and created again. The next call reads the new topic from its start.
-        ServersUnreachable: a node is up, but its advertised address cannot be reached from here. The error is raised
-            only until the consumer has reached all its partitions for the first time. After that, the consumer logs a
-            warning and keeps trying.
+        ServersUnreachable: a node is up, but cannot be reached from here: a link is down, or its address is wrong. The
+            error is raised only until the consumer has reached all its partitions for the first time. After that, the
+            consumer logs a warning and keeps trying.
         MemberFenced: the member was removed from its group. Its uncommitted records can no longer be committed, and
             other members may process them again. `details["reason"]` is `"session"` (no heartbeat in time),
             `"max_poll_interval"` (no call in time) or `"replaced"` (another process uses the same `instance`). After

@@ -10,9 +10,11 @@ first. If the node has never answered there, the client tries, in this order:
 
 So a forwarded port works as it was typed, and `advertised` is only needed for nodes that are not among the `servers`.
 If no address is left, all are tried again, for as long as it takes. A node that is up according to the cluster but has
-never answered this client has a wrong address. Waiting does not help then, so that is an error (`never_reached_error`).
-A client that has reached the node before only logs a warning, so that a mistake in the configuration does not end
-clients that work. Does no I/O. Nodes that are down are not its concern.
+never answered this client has a wrong address, or the link to it is down. Waiting may never help then, so that is an
+error (`never_reached_error`). A client that has reached the node before only logs a warning, so that a mistake in the
+configuration does not end clients that work. While the client reaches no node at all, no single node is blamed.
+
+Does no I/O. Nodes that are down are not its concern.
 """
 
 from __future__ import annotations
@@ -147,7 +149,10 @@ class NodeAddresses:
     def on_connect(self, address: Address, hello: messages.HelloReply, now: float) -> bool:
         """A node has answered, perhaps another one than expected. True if a node's address in use has changed."""
         changed = False
+        was_offline = len(self._network.connected) == 1
         for advertised, entry in self._nodes.items():
+            if was_offline and entry.unreachable_since is not None:
+                entry.unreachable_since = now  # the client's own link may have been down so far
             if self.address_of(advertised) == address and not self._has_answered(address, entry.node):
                 before = entry.override
                 other = "" if hello.cluster_id == self._cluster else " of another cluster"
@@ -164,6 +169,8 @@ class NodeAddresses:
         Args:
             at_once: do not require that, because the caller does not wait any longer.
         """
+        if not self._network.connected:
+            return None  # the client's own link may be down, and nobody can tell it whether the node is still up
         for advertised, entry in self._nodes.items():
             lasts = entry.unreachable_since is not None and (
                 at_once or self._described_at - entry.unreachable_since >= UNREACHABLE_GRACE
@@ -240,23 +247,26 @@ class NodeAddresses:
         elif (error := self.unreachable_error(advertised)) is not None and entry.warnings.admits(now=now):
             log.warning("%s", error)
 
-    @staticmethod
-    def _describe_failure(advertised: Address, entry: _NodeAddress, *, among: str = "") -> str:
-        """Which address is wrong, and in which setting; `among`: the address at which the node does answer."""
-        name, reason = entry.node.name, entry.reason
-        if entry.node.internal_address and among:
-            return (
-                f"it does not answer at {advertised}, its `advertised` address in the cluster's configuration "
-                f"({reason}); change `advertised` to what clients can reach"
+    def _describe_failure(self, advertised: Address, entry: _NodeAddress, *, among: str = "") -> str:
+        """Which address does not work, and what to do; `among`: the address at which the node does answer."""
+        node, reason = entry.node, entry.reason
+        if node.internal_address:
+            address = f"{advertised}, its `advertised` address in the cluster's configuration ({reason})"
+            remedy = "change `advertised` to what clients can reach"
+        else:
+            address = f"{advertised}, its address in the cluster's configuration ({reason})"
+            remedy = (
+                "correct that address, or set a separate address for clients: "
+                f"`{node.name}: {{address: {advertised}, advertised: HOST:PORT}}`"
             )
-        if entry.node.internal_address:
-            return (
-                f"it answers neither at {advertised}, its `advertised` address in the cluster's configuration "
-                f"({reason}), nor at {entry.node.internal_address}, by which the other nodes know it; "
-                f"change `advertised` to what clients can reach"
-            )
+        failure = f"it does not answer at {address}"
+        if node.internal_address and not among:
+            internal = f"{node.internal_address}, by which the other nodes know it"
+            failure = f"it answers neither at {address}, nor at {internal}"
+        # Only an answer of another node proves an address wrong. Silence may as well be a link that is down.
+        if advertised in self._network.hellos and not self._has_answered(advertised, node):
+            return f"{failure}; {remedy}"
         return (
-            f"it does not answer at {advertised}, its address in the cluster's configuration ({reason}); correct that "
-            f"address, or set a separate address for clients: `{name}: {{address: {advertised}, advertised: "
-            "HOST:PORT}`"
+            f"{failure}; a link may be down, or a firewall in the way. Only if that address never works from here, as "
+            f"behind NAT, {remedy}"
         )
