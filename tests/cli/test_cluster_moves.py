@@ -11,7 +11,8 @@ from zbroker import Admin, MovePlan, MoveProgress, NodeDescription, NodeShare
 from zbroker.cli.commands import cluster_moves
 from zbroker.client.empty_nodes import rebalance_hint
 from zbroker.deploy.run import Deployment
-from zbroker.errors import NotReady
+from zbroker.errors import InvalidRequest, NotReady
+from zbroker.protocol.messages import User
 
 cli = CommandLine()
 PLAN = MovePlan(2, 900, {"b": NodeShare(2, 1, 900)}, {"b": NodeShare()}, ("a",), ("scale",), ("b.lan:1883",))
@@ -45,6 +46,20 @@ def test_the_plan_is_shown_and_starts_only_with_consent(admin, command, method, 
 def test_services_and_mqtt_addresses_are_named_before_the_question(admin):
     said = cli("cluster remove b", stdin=b"n\n", status=1)
     assert said.index("scale") < said.index("b.lan:1883") < said.index("[y/N]")
+
+
+@pytest.mark.parametrize("option", ["", "--yes"])
+def test_key_refresh_is_named_before_the_removal_starts(admin, option):
+    admin.users.return_value = [User(name="sensor", keys=("k",))]
+    admin.remove_node.side_effect = InvalidRequest("the plan")
+    said = cli(f"cluster remove b {option}", status=1)
+    assert said.index("`zbroker key refresh FILE`") < said.index("the plan")
+
+
+@pytest.mark.parametrize("users", [[], [User(name="lamp", password_hash="h")], InvalidRequest("no keys")])
+def test_key_refresh_is_not_named_without_key_files(admin, users):
+    admin.users.side_effect = [users]
+    assert "key refresh" not in cli("cluster remove b --yes")
 
 
 def test_the_bar_follows_the_bytes_and_outlasts_a_controller(admin, monkeypatch):

@@ -113,6 +113,8 @@ def with_advice(error: ZBrokerError) -> str:
     servers = error.details.get("servers")
     if isinstance(error, errors.ServersUnreachable) and isinstance(servers, list) and len(servers) > 1:
         advice = "start those nodes with `zbroker run`, or name one that runs with --servers HOST:PORT"
+    if error.details.get("from_key_file"):
+        advice = ""  # the sentence has its own, and a device must not start a node
     if isinstance(error, errors.UnknownTopic) and "`zbroker topic create`" in message:
         advice = "list topics with `zbroker topic list`"
     if advice:

@@ -472,7 +472,8 @@ def forget_node(admin: Admin, node: str) -> None:
 
     The node must be down, keep no partitions (see `zbroker topic move`) and not vote (see `zbroker cluster
     remove-voter`). Its data folder cannot be used any more, but the node can join again with an empty folder. A node
-    that is down is removed automatically if no other node's configuration lists it.
+    that is down is removed automatically if no other node's configuration lists it. Update key files that list only
+    this node with `zbroker key refresh`.
     """
     admin.forget_node(node)
     print_info(f"removed {node} from the cluster; remove it from the other nodes' configuration, too")

@@ -11,6 +11,7 @@ from zbroker.cli.formatting import format_count, format_size
 from zbroker.cli.help import epilog
 from zbroker.cli.parsing import NodeName, with_admin
 from zbroker.cli.terminal import Interrupted, can_ask, confirm, print_info, print_table, progress_bar, watch
+from zbroker.errors import InvalidRequest
 
 if TYPE_CHECKING:
     from zbroker import Admin, MovePlan, MoveProgress
@@ -84,6 +85,7 @@ def remove(admin: Admin, node: str, yes: bool, wait: bool, cancel: bool) -> None
 
     The node may be up or down. This shows the plan, and asks. The cluster then moves the node's replicas, hands over
     its vote, and forgets it, even if this command ends. The node stops, and its data folder cannot be used any more.
+    Key files list the nodes, so update older key files with `zbroker key refresh` first.
 
     Even with --yes, this refuses if the remaining nodes, disks or voters would not suffice, or if the node may have the
     only copy of committed records.
@@ -107,6 +109,11 @@ def remove(admin: Admin, node: str, yes: bool, wait: bool, cancel: bool) -> None
 
 
 def _start_removal(admin: Admin, node: str, *, asks: bool) -> None:
+    if _has_key_files(admin):  # said first, because a script's removal starts with its plan
+        print_info(
+            f"a device whose key file lists only {node} cannot connect once {node} is removed: run `zbroker key "
+            "refresh FILE` for each key file that is older than the remaining nodes, and copy it to its device"
+        )
     plan = admin.remove_node(node, dry_run=asks)
     _print_plan(plan)
     print_info(f"the voters will be {', '.join(plan.voters)}")
@@ -120,6 +127,14 @@ def _start_removal(admin: Admin, node: str, *, asks: bool) -> None:
     if asks:
         confirm(lambda: f"remove {node} permanently?")
         admin.remove_node(node)
+
+
+def _has_key_files(admin: Admin) -> bool:
+    """Returns whether any user has a key file. The cluster does not know which nodes such a file lists."""
+    try:
+        return any(user.keys for user in admin.users())
+    except InvalidRequest:
+        return False  # the cluster has no keys
 
 
 def _print_plan(plan: MovePlan) -> None:

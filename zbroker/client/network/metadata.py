@@ -24,6 +24,7 @@ from collections.abc import Callable, Iterable
 import msgspec
 
 from zbroker._util.log_limits import USUAL_GAP_S
+from zbroker._util.text import quote_word
 from zbroker.client.lasting_warning import LastingWarning
 from zbroker.client.lineage import ancestors_of
 from zbroker.client.logger import log
@@ -414,10 +415,14 @@ class MetadataCache:
             reason = self.describe_failures()
         else:
             reason = f"{', '.join(map(str, self.bootstrap_servers))}: no answer"
+        advice = self.key_file_advice()
+        question = "; is the node running, and are these its host and port?"
         error = ServersUnreachable(
-            f"no server answered in time ({reason}); is the node running, and are these its host and port?",
+            f"no server answered in time ({reason}){advice or question}",
             servers=[str(server) for server in self.bootstrap_servers],
         )
+        if advice:
+            error.details["from_key_file"] = True
         error.__cause__ = last
         return error
 
@@ -443,7 +448,7 @@ class MetadataCache:
         address, self._refresh_request = self._refresh_request.answered_by, None
         self._last_refresh_at = now
         if not isinstance(outcome, messages.MetadataReply):
-            self.unreachable_reason = f"no server answers ({self.describe_failures()})"
+            self.unreachable_reason = f"no server answers ({self.describe_failures()}){self.key_file_advice()}"
             if self._is_needed():
                 gets_beacons = self._follow_changes and bool(self.nodes)
                 since = self._heard_at if gets_beacons else self._asked_at
@@ -565,6 +570,23 @@ class MetadataCache:
         """Which nodes did not answer, and why, for an error's sentence."""
         known = dict.fromkeys((*self.nodes.values(), *self.bootstrap_servers))
         return "; ".join(self.failures.get(address) or f"{address}: no answer yet" for address in known)
+
+    def key_file_advice(self) -> str:
+        """Returns the end of an error's sentence if no node of the key file has ever answered, and otherwise nothing.
+
+        A client that has had an answer knows the cluster's present nodes, and no longer depends on the file.
+        """
+        key = self._network.key_file
+        if key is None or key.in_memory or key.is_cluster_key or self._network.hellos:
+            return ""
+        if key.servers.replace(" ", "") != ",".join(map(str, self.bootstrap_servers)):
+            return ""
+        file = quote_word(str(key.path))
+        return (
+            f"; no node that {key.path} lists can be reached: check the network, and that the nodes run. If they were "
+            f"removed or have other addresses, run `zbroker key refresh {file} --key {file} --servers HOST:PORT` with "
+            "a present node"
+        )
 
 
 def _max_batch(setting: messages.SettingText | None) -> int:

@@ -27,7 +27,7 @@ from collections.abc import Callable
 from functools import cache
 from heapq import heappop, heappush
 from math import inf
-from typing import Literal, NamedTuple
+from typing import TYPE_CHECKING, Literal, NamedTuple
 
 import msgspec
 
@@ -47,6 +47,9 @@ from zbroker.protocol.messages import (
     RestoreRecords,
 )
 from zbroker.units import Address
+
+if TYPE_CHECKING:
+    from zbroker.security.keys import KeyFile
 
 Body = bytes | bytearray | memoryview | None
 ReplyOrError = Reply | ZBrokerError
@@ -129,6 +132,8 @@ class NetworkClient:
     def __init__(self) -> None:
         self.effects: list[Effect] = []
         self.has_key = False
+        self.key_file: KeyFile | None = None
+        """The client's key, for errors about the nodes that it lists."""
         self.acts_for_users = False
         """Whether requests are sent for other users, so that a refusal says nothing about the client's own key."""
         self.requests: dict[int, InFlightRequest] = {}

@@ -135,6 +135,7 @@ class ClientSockets:
         self._handshakes = Handshakes(key)
         self._has_warned = False
         handler.network.has_key = key is not None
+        handler.network.key_file = key
         handler.network.link_progress = self._link_progress
         self._handler = handler
         self._name = name

@@ -174,7 +174,7 @@ class SenderContext:
         if last is not None:
             reason = f"the last answer was: {last}"
         elif not self.metadata.update_count:
-            reason = f"no server answered ({self.metadata.describe_failures()})"
+            reason = f"no server answered ({self.metadata.describe_failures()}){self.metadata.key_file_advice()}"
         else:
             reason = "the partition's leader did not answer"
         if batch.maybe_appended:
