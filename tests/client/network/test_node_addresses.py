@@ -78,8 +78,8 @@ def test_the_told_address_first_and_then_the_one_that_was_typed(
     (said,) = caplog.messages
     assert said.startswith(
         "node1 is asked at localhost:15550: it does not answer at 172.17.0.2:5550, its address in the cluster's "
-        "configuration (nobody answers); a link may be down, or a firewall in the way. Only if that address never works "
-        "from here, as behind NAT, correct that address, or set a separate address for clients"
+        "configuration (nobody answers); a link may be down, or a firewall in the way. Only if that address never "
+        "works from here, as behind NAT, correct that address, or set a separate address for clients"
     )
     assert said.endswith("advertised: HOST:PORT}`")
     # A node that starts again may have another address by then: what it tells is tried anew.
