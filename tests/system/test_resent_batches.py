@@ -159,4 +159,6 @@ def test_a_failed_step_loses_nothing_and_is_repeated(call, monkeypatch):
 def test_the_finding_blames_disks_only_for_unreadable_records(folder, blames_disks):
     (problem,) = records_set_aside(SimpleNamespace(node="n1", set_aside={"c0ffee-0-epoch-3": "t", folder: "t"}))
     assert ("Check the disks" in str(problem)) == blames_disks
-    assert ("may never have been acknowledged" in str(problem)) != blames_disks
+    assert ("these were never acknowledged. Otherwise" in str(problem)) != blames_disks
+    assert ("acknowledged records of t may be lost:" in str(problem)) == blames_disks
+    assert "acknowledged records of t may be lost" in str(problem)

@@ -379,13 +379,21 @@ def records_set_aside(facts: NodeFacts) -> Iterator[Problem]:
     if facts.set_aside:
         names = sorted(set(facts.set_aside.values()))
         more = f" and {len(names) - NAMES_SHOWN:,} more" if len(names) > NAMES_SHOWN else ""
-        cause = "that it could not read at its start, or that a leader lacked or could not read. Check the disks"
+        loss = f"acknowledged records of {', '.join(names[:NAMES_SHOWN])}{more} may be lost"
+        event = (
+            f"{loss}: {facts.node} had records that it could not read at its start, or that a leader lacked or could "
+            "not read. Check the disks"
+        )
         if all(map(set_aside.is_epoch_folder, facts.set_aside)):
-            cause = "that a new leader lacked. After a crash of all nodes, they may never have been acknowledged"
+            # No disk shows whether the other replicas never got these records, or have lost them.
+            event = (
+                f"{facts.node} had records that a new leader lacked. If {facts.node} merely started last after a power "
+                "cut, and `acks` and `fsync` have their defaults, these were never acknowledged. Otherwise, as after "
+                f"`accept-loss` or if other disks have lost writes, {loss}"
+            )
         yield Problem(
             facts.node,
-            f"acknowledged records of {', '.join(names[:NAMES_SHOWN])}{more} may be lost: {facts.node} had records "
-            f"{cause}. What is left is in the folder {set_aside.FOLDER} in the data folder of {facts.node}. "
+            f"{event}. What is left is in the folder {set_aside.FOLDER} in the data folder of {facts.node}. "
             "Save what you need (see docs/guides/recovery.md), and then remove that folder",
             f"zbroker log show DATA/{set_aside.FOLDER} --records",
         )
