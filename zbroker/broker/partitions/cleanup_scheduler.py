@@ -4,14 +4,15 @@ A node may apply the metadata late, so its settings may no longer hold. It there
 and then asks the controller how far the metadata are committed. Once it has applied them, it removes what the settings
 still allow, but no more than it had noted. A record that was committed after the question is never removed.
 
-A node with a full disk does not ask. It takes no new records, and may need the room to apply the metadata at all.
+A disk must not stay full for want of that answer. So a full log does not wait while there is no controller. And no log
+waits while the metadata log is full, because the node needs the room to apply any answer.
 
 One log is compacted at a time, the dirtiest first, because a compaction takes memory for its keys.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
 from zbroker.broker.cluster.controller_channel import ControllerChannel
@@ -33,39 +34,36 @@ class _Compaction(NamedTuple):
 class CleanupScheduler:
     """The deletions and compactions of one node. Leaders decide on deletions, and each replica compacts for itself."""
 
-    def __init__(
-        self,
-        quorum: MetadataQuorum,
-        controller_channel: ControllerChannel,
-        floors: RetentionFloors,
-        is_disk_full: Callable[[], bool],
-    ) -> None:
+    def __init__(self, quorum: MetadataQuorum, controller_channel: ControllerChannel, floors: RetentionFloors) -> None:
         self._quorum = quorum
         self._controller_channel = controller_channel
         self._floors = floors
-        self._is_disk_full = is_disk_full
         self._is_asking = False
         self._deletions: dict[Partition, int] = {}
         """The offsets below which logs have records to delete, for the next question."""
         self._compacting: Partition | None = None
 
-    def on_second(self, partitions: Iterable[Partition], now: int) -> None:
+    def on_second(self, partitions: Sequence[Partition], now: int, *, has_controller: bool) -> None:
         """Notes what these partitions have to remove, and asks the controller unless a question is under way."""
-        partitions = list(partitions)
         for partition in partitions:
-            if start := partition.check_retention(self._floors.floor_of(partition)):
-                self._deletions[partition] = start
+            start = partition.check_retention(self._floors.floor_of(partition))
             self._floors.on_retention(partition)
+            if start and self._cannot_wait(partition, has_controller):
+                self._delete(partition, start)
+            elif start:
+                self._deletions[partition] = start
         compaction = self._next_compaction(partitions)
-        if not (self._deletions or compaction):
-            return
-        is_disk_full = self._is_disk_full()
-        if self._is_asking and not is_disk_full:
-            return
+        if compaction is not None and self._cannot_wait(compaction.partition, has_controller):
+            self._compact(compaction)
+            compaction = None
+        if (self._deletions or compaction) and not self._is_asking:
+            self._ask(compaction, now)
+
+    def _cannot_wait(self, partition: Partition, has_controller: bool) -> bool:
+        return bool(self._quorum.replica.log.full or (partition.log.full and not has_controller))
+
+    def _ask(self, compaction: _Compaction | None, now: int) -> None:
         deletions, self._deletions = self._deletions, {}
-        if is_disk_full:
-            self._remove(deletions, compaction)
-            return
 
         def on_caught_up(result: ControllerResult) -> None:
             self._is_asking = False
@@ -83,9 +81,12 @@ class CleanupScheduler:
     def _remove(self, deletions: dict[Partition, int], compaction: _Compaction | None) -> None:
         for partition, start in deletions.items():
             if self._has_newest_settings(partition):
-                partition.delete_old_segments(start, self._floors.floor_of(partition))
+                self._delete(partition, start)
         if compaction is not None and self._has_newest_settings(compaction.partition):
             self._compact(compaction)
+
+    def _delete(self, partition: Partition, below: int) -> None:
+        partition.delete_old_segments(below, self._floors.floor_of(partition))
 
     def _has_newest_settings(self, partition: Partition) -> bool:
         """Returns whether a partition has the applied settings. On the controller, an answer can come before them."""

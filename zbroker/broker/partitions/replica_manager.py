@@ -118,7 +118,7 @@ class ReplicaManager:
         self._feature_level = 0
         self.pacer = Pacer()
         self.floors = RetentionFloors(settings.node, quorum, peers)
-        self._cleanup = CleanupScheduler(quorum, controller_channel, self.floors, self._is_disk_full)
+        self._cleanup = CleanupScheduler(quorum, controller_channel, self.floors)
         self._settings = settings
         self._quorum = quorum
         self._peers = peers
@@ -418,16 +418,13 @@ class ReplicaManager:
             if not partition.beacon():
                 del self._subscribed[partition]
 
-    def on_second(self, now: int) -> None:
+    def on_second(self, now: int, *, has_controller: bool) -> None:
         """Once a second: retention, rates, and compaction."""
         partitions = self._scheduler.due_for_second()
-        self._cleanup.on_second(partitions, now)
+        self._cleanup.on_second(partitions, now, has_controller=has_controller)
         for partition in partitions:
             if not partition.on_second(now):
                 self._scheduler.settle(partition)
-
-    def _is_disk_full(self) -> bool:
-        return any(log.full for log in (self._quorum.replica.log, *self.refused_logs))
 
     # Within ---
 
