@@ -20,6 +20,8 @@ WRITERS = {
     "garage": "mqtt",
     "fleet": "streams/operators/key_windows.py",
     "kiln": "node/disk/reports_file.py",
+    "dairy": "streams/tables.py",
+    "cellar": "cli/loading/parquet_loading.py",
 }
 """The programs that leave files, each with the newest package or module that a release needs to run it."""
 

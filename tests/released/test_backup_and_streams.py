@@ -7,7 +7,7 @@ import shutil
 
 import pytest
 from released.programs import shop
-from released.releases import EIGHTH, FIFTH, FOURTH, HERE, NINTH, SECOND, SEVENTH, SIXTH, THIRD
+from released.releases import EIGHTH, FIFTH, FOURTH, HERE, NINTH, SECOND, SEVENTH, SIXTH, TENTH, THIRD
 
 from zbroker import Admin, Producer
 from zbroker.backup import backup, restore
@@ -22,7 +22,7 @@ pytestmark = [
 
 
 @pytest.fixture(
-    params=[SECOND, THIRD, pytest.param(FOURTH, marks=pytest.mark.long), FIFTH, SIXTH, SEVENTH, EIGHTH, NINTH]
+    params=[SECOND, THIRD, pytest.param(FOURTH, marks=pytest.mark.long), FIFTH, SIXTH, SEVENTH, EIGHTH, NINTH, TENTH]
 )
 def expected(request, tmp_path):
     shutil.unpack_archive(HERE / f"data/shop-{request.param}.tar.gz", tmp_path)

@@ -8,7 +8,7 @@ import shutil
 import msgspec
 import pytest
 from released.programs import mill
-from released.releases import EIGHTH, FIFTH, HERE, NINTH, SEVENTH, SIXTH
+from released.releases import EIGHTH, FIFTH, HERE, NINTH, SEVENTH, SIXTH, TENTH
 from support.bridges import stored
 from support.inboxes import Webhook
 from support.patience import PATIENCE
@@ -37,6 +37,7 @@ DAY = 86_400_000
         pytest.param(SEVENTH, marks=pytest.mark.long),
         pytest.param(EIGHTH, marks=pytest.mark.long),
         pytest.param(NINTH, marks=pytest.mark.long),
+        pytest.param(TENTH, marks=pytest.mark.long),
     ]
 )
 def commit(request):

@@ -6,7 +6,7 @@ import random
 import pytest
 from released.programs import open_windows
 from released.programs.shop import records
-from released.releases import EIGHTH, FIFTH, FOURTH, NINTH, SECOND, SEVENTH, SIXTH, THIRD
+from released.releases import EIGHTH, FIFTH, FOURTH, NINTH, SECOND, SEVENTH, SIXTH, TENTH, THIRD
 
 from zbroker import Admin, Producer
 
@@ -25,6 +25,7 @@ BEGIN = 1_767_225_600_000
         pytest.param(SEVENTH, "0_13", marks=pytest.mark.long),
         pytest.param(EIGHTH, "0_14", marks=pytest.mark.long),
         pytest.param(NINTH, "0_16", marks=pytest.mark.long),
+        pytest.param(TENTH, "0_17", marks=pytest.mark.long),
     ],
 )
 @pytest.mark.long_cases("450fbdc-*")

@@ -9,7 +9,7 @@ import msgpack
 import msgspec
 import pytest
 from released.programs.samples import with_defaults
-from released.releases import EIGHTH, FIFTH, FIRST, FOURTH, HERE, NINTH, SECOND, SEVENTH, SIXTH, THIRD
+from released.releases import EIGHTH, FIFTH, FIRST, FOURTH, HERE, NINTH, SECOND, SEVENTH, SIXTH, TENTH, THIRD
 
 from zbroker.broker.first_release import FIELDS, FirstReleaseClients
 from zbroker.broker.interfaces import RequestContext
@@ -121,6 +121,11 @@ def test_a_message_of_the_ninth_release_is_read_and_written_alike(one):
     assert_read_and_written_alike(one)
 
 
+@each(TENTH, *DECODERS, "part")
+def test_a_message_of_the_tenth_release_is_read_and_written_alike(one):
+    assert_read_and_written_alike(one)
+
+
 def first_client():
     clients = FirstReleaseClients()
     clients.translate_request(b"c", msgpack.packb({"op": "hello", "client": "mine"}), [])
@@ -188,6 +193,7 @@ def test_batches(codec):
     assert frozen(SEVENTH, "batch")[codec].data == second
     assert frozen(EIGHTH, "batch")[codec].data == second
     assert frozen(NINTH, "batch")[codec].data == second
+    assert frozen(TENTH, "batch")[codec].data == second
     assert (first_batch.to_current(first), first_batch.to_first(second)) == (second, first)
     ((_, header),) = iter_batches(second)
     assert (header.compression, header.base_timestamp, header.max_timestamp, header.append_time) == (codec, 10, 15, 20)
