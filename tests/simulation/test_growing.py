@@ -53,6 +53,10 @@ class Resizing(Simulation):
 
     def _run_with_faults(self):
         self.leaving = self.rng.choice(self.cluster.names)
+        # A second machine with the name of a removed node would join the cluster, and clients do not know it.
+        staying = [voter for voter in self.cluster.voters if voter != self.leaving]
+        start_twin = self.cluster.start_duplicate_node
+        self.cluster.start_duplicate_node = lambda node: start_twin(node if node in staying else staying[0])
         self.cluster.run(1)
         self._drain_new_nodes(undo=True)
         assert perform(self.admin, move_operations.rebalance(False)).partitions
