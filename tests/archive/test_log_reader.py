@@ -19,7 +19,7 @@ def read(batches, first, end, **options):
     def fetch(_topic, _partition, offset, _epoch, **_):
         chunk = b"".join(batch for batch in batches if read_header(batch).next_offset > offset)
         ends = {"next_offset": log_end, "high_watermark": log_end}
-        return SimpleNamespace(batches=chunk, compacted_below=0, next_epoch=-1, **ends)
+        return SimpleNamespace(batches=chunk, compacted_below=0, tombstones=0, next_epoch=-1, **ends)
 
     damage = []
     client = SimpleNamespace(read=fetch)
