@@ -254,7 +254,7 @@ def without_a_node(folder: Path, records: int, keys: int, segment: int) -> list[
     sys.setswitchinterval(SWITCH_INTERVAL_S)
     bare = Bare(folder, segment)
     log = bare.log
-    log.retention.roll_as_follower(1 << 60)
+    log.retention.roll_if_due(-1, 1 << 60)
     log.request_checkpoint()
     bare.until(lambda: log.checkpointer.sealed_below == log.segments[-1].base_offset == records)
     bare.holds.clear()
