@@ -98,4 +98,9 @@ with Admin(servers) as admin:
     else:
         sys.exit("a topic that does not exist was described")
 
-    print(msgspec.json.encode([admin.describe_topic(name), admin.describe_group(name), admin.cluster()]).decode())
+    # The end of the move begins a leader epoch, and a leader reports no offsets until its followers have joined it.
+    topic = admin.describe_topic(name)
+    while any(partition.high_watermark is None for partition in topic.partitions):
+        topic = admin.describe_topic(name)
+
+    print(msgspec.json.encode([topic, admin.describe_group(name), admin.cluster()]).decode())
