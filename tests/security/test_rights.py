@@ -53,6 +53,7 @@ NEEDS: dict[str, list[type[Any]]] = {
     ],
     "admin": [
         m.DrainNode,
+        m.PauseCommits,
         m.FinishUpgrade,
         m.ForgetNode,
         m.ValidateMoves,

@@ -15,6 +15,7 @@ from zbroker.broker.requests.transactional_produce import append_marker
 from zbroker.errors import InvalidRequest, TransactionAborted, TransactionBusy, UnknownPartition, UnknownTransaction
 from zbroker.groups.records import partition_of
 from zbroker.protocol import messages as m
+from zbroker.protocol.features import BACKUP_CUTS_LEVEL
 from zbroker.protocol.peer_messages import Marker, MarkersWritten, WriteMarkers
 
 
@@ -422,3 +423,79 @@ def test_a_deposed_leader_reports_no_loss_of_a_marker_that_its_successor_has(tol
     site.becomes_idle()
     assert site.values() == [b"a"]
     assert "records_lost" not in {each.code for each in deposed.broker.health.findings()}
+
+
+# A pause for a backup ---
+
+
+def pause(site, **fields):
+    return site.once(site.coordinator.name, m.PauseCommits(partition=site.stored().number, **fields))
+
+
+def counter(reply):
+    return reply.leader_epoch, reply.commit_counter
+
+
+def begin_commit(site):
+    return site.ask(site.coordinator.name, m.EndTransaction(commit=True, **site.named()))
+
+
+@pytest.mark.slow
+def test_a_renewed_pause_holds_a_commit_beyond_its_timeout_but_no_send_or_abort():
+    site = Site(timeout=1000)
+    first = pause(site)
+    site.write(b"aborted")
+    site.finish(commit=False)
+    assert isinstance(site.write(b"a"), m.ProduceReply)
+    answers = begin_commit(site)
+    for _ in range(4):
+        pause(site)
+        site.cluster.run(0.5)
+    assert not answers
+    assert counter(pause(site, resume=True)) == counter(first)
+    site.cluster.run_until(lambda: answers, 0.3, "the commit")
+    site.becomes_idle()
+    assert site.values() == [b"a"]
+
+
+@pytest.mark.slow
+def test_a_pause_ends_by_itself_and_the_counter_shows_the_commit():
+    site = Site()
+    site.write(b"a")
+    first = pause(site)
+    answers = begin_commit(site)
+    site.cluster.run_until(lambda: answers, 1.3, "the commit")
+    assert isinstance(answers[0], m.EndTransactionReply)
+    assert counter(pause(site)) != counter(first)
+
+
+@pytest.mark.slow
+def test_the_counter_shows_a_commit_after_the_coordinator_has_lost_power():
+    site = Site(1)
+    site.write(b"a")
+    first = pause(site)
+    site.finish()
+    site.coordinator.lose_power()
+    site.cluster.form()
+    site.becomes_idle()
+    assert pause(site, resume=True).commit_counter > first.commit_counter
+
+
+@pytest.mark.slow
+def test_a_pause_reports_a_commit_until_its_markers_have_arrived(monkeypatch):
+    site = Site()
+    site.write(b"a")
+    with monkeypatch.context() as patch:
+        patch.setattr(TransactionMarkers, "write", lambda *_: None)
+        site.finish()
+        assert pause(site).committing == 1
+    site.becomes_idle()
+    assert pause(site).committing == 0
+
+
+@pytest.mark.slow
+def test_a_pause_does_not_finish_an_upgrade():
+    site = Site(1, feature_level=BACKUP_CUTS_LEVEL - 1)
+    assert "finish-upgrade" in str(pause(site))
+    site.cluster.run(2)
+    assert site.invariants.metadata.feature_level == BACKUP_CUTS_LEVEL - 1

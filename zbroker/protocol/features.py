@@ -40,6 +40,8 @@ FLEET_USERS_LEVEL = 11
 """From this level on, a user's name may have `@`, and its rights for MQTT `%u` and `%c`."""
 LINKS_LEVEL = 12
 """From this level on, nodes tell each other about slow links and disks, and more replicas are eligible as leaders."""
+BACKUP_CUTS_LEVEL = 13
+"""From this level on, coordinators pause commits for a backup. Only `FinishUpgrade` raises a cluster to this level."""
 
 ADDED: dict[str, int] = {
     "User.rate": 3,
@@ -138,6 +140,7 @@ ADDED: dict[str, int] = {
     "SnapshotState.slow_nodes=link": LINKS_LEVEL,
     "Speeds": LINKS_LEVEL,
     "ChangeIsr.ineligible": LINKS_LEVEL,
+    "PauseCommits": BACKUP_CUTS_LEVEL,
 }
 """The level of everything that was added since: of a struct by its name, and of a field as `Struct.field`."""
 

@@ -960,6 +960,23 @@ class AbortTransactionReply(Message, tag_field="op", tag="abort_transaction"):
     """The transaction is aborted."""
 
 
+class PauseCommits(Message, tag_field="op", tag="pause_commits"):
+    """Makes the leader of one partition of `__transactions` hold back commits for the next second."""
+
+    partition: PartitionField = 0
+    resume: Annotated[bool, Meta(description="ends the pause instead")] = False
+
+
+class PauseCommitsReply(Message, tag_field="op", tag="pause_commits"):
+    """The coordinator's state when the request came."""
+
+    leader_epoch: LeaderEpoch = -1
+    commit_counter: Annotated[
+        int, Meta(description="no commit was decided between two replies with the same counter and leader epoch")
+    ] = 0
+    committing: Annotated[int, Meta(description="how many commits have not reached all partitions and groups")] = 0
+
+
 class ProducerInfo(msgspec.Struct, omit_defaults=True, kw_only=True):
     """An idempotent or transactional producer, as a partition knows it."""
 
@@ -1833,7 +1850,7 @@ Request = (
     | DescribeGroup | ListGroups | DeleteGroup | DescribeUsers | AlterUsers
     | ProduceIf | DeclareQueue | DeleteQueue | Work | DescribeQueue | ListJobs | AlterJobs
     | AddToTransaction | EndTransaction | ListTransactions | DescribeTransaction | AbortTransaction | DescribeProducers
-    | DescribeServices | RestartService | StopService | StartService | ReportOutcomes | ReserveProducerId
+    | DescribeServices | RestartService | StopService | StartService | ReportOutcomes | ReserveProducerId | PauseCommits
 )  # fmt: skip
 Reply = (
     HelloReply | MetadataReply | InitProducerIdReply | ProduceReply | RestoreRecordsReply
@@ -1847,5 +1864,5 @@ Reply = (
     | ProduceIfReply | DeclareQueueReply | DeleteQueueReply | WorkReply | DescribeQueueReply | ListJobsReply
     | AlterJobsReply | AddToTransactionReply | EndTransactionReply | ListTransactionsReply | DescribeTransactionReply
     | AbortTransactionReply | DescribeProducersReply | DescribeServicesReply | RestartServiceReply
-    | StopServiceReply | StartServiceReply | ReportOutcomesReply | ReserveProducerIdReply | ErrorReply
+    | StopServiceReply | StartServiceReply | ReportOutcomesReply | ReserveProducerIdReply | PauseCommitsReply | ErrorReply
 )  # fmt: skip

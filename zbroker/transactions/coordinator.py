@@ -12,6 +12,7 @@ idle       abort                                aborting   the same, without mar
 committing every marker is confirmed            idle       the outcome is kept for repeated requests
 aborting   every marker is confirmed            idle       the same
 any        add or init while markers are due    same       `TransactionBusy`: the caller holds the request
+open       commit while commits are paused      open       the same; no transaction times out during the pause
 idle       nothing for `EXPIRE_IDS_MS`          idle       the id is forgotten
 ========== ==================================== ========== ============================================================
 
@@ -71,6 +72,8 @@ class TransactionCoordinator:
         decided: the ids whose markers must be sent once all records so far are committed. The caller clears it.
         run_time: the cluster's run time in ms, set by the caller.
         refusal: why no record can be written now; set by the caller.
+        is_paused: a backup is reading its cut, so commits have to wait; set by the caller.
+        commits: how many commits this coordinator has decided.
     """
 
     def __init__(
@@ -93,6 +96,8 @@ class TransactionCoordinator:
         self.decided = [name for name in self.unfinished if transactions[name].is_ending]
         self.run_time = run_time
         self.refusal: ZBrokerError | None = None
+        self.is_paused = False
+        self.commits = 0
         self._least_decision = leader_epoch << 32
         self._new_producer_id = new_producer_id
         self._report = report
@@ -221,6 +226,8 @@ class TransactionCoordinator:
             if request.commit or request.keep_epoch:
                 raise InvalidTransactionState(f"{name!r} has no open transaction: nothing was added to one")
             old = self._opened(old)
+        if request.commit and self.is_paused:
+            raise TransactionBusy(f"the commit of {name!r} waits for a backup; try again in a moment")
         new = old if request.keep_epoch else self._next_epoch(old, "end")
         self._decide(name, old, replace(new, may_be_partial=False), commit=request.commit)
         self._report_if_unchecked(old, request)
@@ -277,6 +284,10 @@ class TransactionCoordinator:
         next_after = page[-1][0] if len(page) == LISTED_MAX else -1
         return [name for _, name in page], next_after
 
+    def count_committing(self) -> int:
+        """Returns how many commits are decided, but have markers under way."""
+        return sum(self.transactions[name].state == "committing" for name in self.unfinished)
+
     def outcomes(self, asked: list[Unfinished]) -> dict[int, Marker | None]:
         """Returns the known outcomes by index in `asked`: the marker, or None for an open transaction."""
         wanted = {each.producer_id for each in asked}
@@ -315,8 +326,9 @@ class TransactionCoordinator:
         now = self.run_time
         transactions = self.transactions
         opened = ((name, transactions[name]) for name in self.unfinished if transactions[name].state == "open")
-        for name in _some(name for name, each in opened if now - each.started >= each.timeout):
-            self._abort(name, transactions[name], "timeout")
+        if not self.is_paused:  # a commit that came in time may be waiting
+            for name in _some(name for name, each in opened if now - each.started >= each.timeout):
+                self._abort(name, transactions[name], "timeout")
         for name in _some(takewhile(lambda name: now - self._completed[name] >= COMPLETE_MS, self._completed)):
             self._write(name, transactions[name])
         for name in _some(self._unsaved_doubts):
@@ -362,6 +374,8 @@ class TransactionCoordinator:
             name, replace(new, state="committing" if commit else "aborting", marker=marker, decided_for=old.producer)
         )
         self.decided.append(name)
+        if commit:
+            self.commits += 1
 
     def _write(self, name: str, new: Transaction | None) -> None:
         if self.refusal is not None:

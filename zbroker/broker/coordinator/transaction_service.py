@@ -21,12 +21,21 @@ from zbroker.broker.interfaces import BrokerSettings, OnChecked, ReportEvent, Re
 from zbroker.broker.partitions.partition import Partition
 from zbroker.broker.partitions.replica_manager import ReplicaManager
 from zbroker.broker.request_channel import RequestChannel
-from zbroker.errors import InvalidRequest, NotReady, UnknownPartition, UnknownTopic, UnknownTransaction, ZBrokerError
+from zbroker.errors import (
+    InvalidRequest,
+    NotReady,
+    UnknownPartition,
+    UnknownTopic,
+    UnknownTransaction,
+    UnsupportedVersion,
+    ZBrokerError,
+)
 from zbroker.groups.records import partition_of
 from zbroker.groups.validation import check_group
 from zbroker.metadata.controller.topic_lifecycle import find_topic
 from zbroker.metadata.quorum import MetadataQuorum
 from zbroker.protocol import messages
+from zbroker.protocol.features import BACKUP_CUTS_LEVEL
 from zbroker.protocol.frames import from_error_reply, to_error_reply
 from zbroker.protocol.peer_messages import GROUP, AskCoordinator, CheckTransaction, CoordinatorAnswer, Question, Target
 from zbroker.topics import TRANSACTIONS_TOPIC, check_not_internal
@@ -155,6 +164,16 @@ class TransactionService(CoordinatorService["TransactionShard"]):
             return messages.ListTransactionsReply(transactions=listed, next=following)
 
         self._shard_at(request.partition).handle("", decide, partial(self._request_channel.reply, to), now)
+
+    def pause_commits(self, to: RequestContext, request: messages.PauseCommits, now: int, _wall: int) -> None:
+        """Pauses or resumes the commits of one partition's ids."""
+        if self._quorum.cluster_state.feature_level < BACKUP_CUTS_LEVEL:
+            raise UnsupportedVersion(
+                f"pausing commits needs feature level {BACKUP_CUTS_LEVEL}; run `zbroker cluster finish-upgrade`",
+                level=BACKUP_CUTS_LEVEL,
+            )
+        respond = partial(self._request_channel.reply, to)
+        self._shard_at(request.partition).pause_commits(respond, now, resume=request.resume)
 
     def _shard_at(self, number: int) -> TransactionShard:
         topic = self._quorum.cluster_state.topic_by_name(TRANSACTIONS_TOPIC)

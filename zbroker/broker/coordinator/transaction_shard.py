@@ -1,7 +1,7 @@
 """The transactional ids of one partition of `__transactions` on one node, and their requests while this node leads.
 
-Owns the requests that are held while markers are under way, and lets markers leave once their decision is committed.
-Never decides anything about a transaction: a `TransactionCoordinator` does.
+Owns the requests that are held while markers are under way or commits are paused, and lets markers leave once their
+decision is committed. Never decides anything about a transaction: a `TransactionCoordinator` does.
 """
 
 from __future__ import annotations
@@ -17,12 +17,15 @@ from zbroker.broker.interfaces import ReportEvent
 from zbroker.broker.partitions.partition import Partition
 from zbroker.errors import TransactionBusy, ZBrokerError
 from zbroker.protocol.batch import EncodedRecord
+from zbroker.protocol.messages import PauseCommitsReply
 from zbroker.protocol.peer_messages import Marker, Target
 from zbroker.transactions.coordinator import TransactionCoordinator
 from zbroker.transactions.records import Transaction, decode
 
 HOLD_MS = 5000
-"""How long a request waits for the markers of the transaction before."""
+"""How long a request waits for the markers of the transaction before, or for the end of a pause."""
+PAUSE_MS = 1000
+"""How long a pause of commits lasts unless it is renewed. A backup that dies delays commits by no more than this."""
 
 Decide = Callable[[TransactionCoordinator], Any]
 """Returns the answer to a request, or raises its refusal."""
@@ -67,6 +70,8 @@ class TransactionShard:
         self._wall, self._send_markers, self._new_producer_id = wall, send_markers, new_producer_id
         self._on_loaded, self._report = on_loaded, report
         self._held: dict[str, list[_Held]] = {}
+        self._paused_until = 0
+        self._loaded_offset = 0
 
     # Requests ---
 
@@ -79,6 +84,28 @@ class TransactionShard:
         self._replicated.check_loaded()
         self.partition.wake(now)
         self._replicated.propose(self._decide({name: [_Held(decide, on_answer, now + HOLD_MS)]}), self._wall(now))
+
+    def pause_commits(self, on_answer: OnAnswer, now: int, *, resume: bool) -> None:
+        """Begins, renews or ends a pause of commits. Raises the errors of `handle`."""
+
+        def decide(coordinator: TransactionCoordinator) -> PauseCommitsReply:
+            coordinator.is_paused = not resume
+            self._paused_until = now + PAUSE_MS
+            # Each commit takes an offset, so a coordinator that is loaded again never counts from a lower number.
+            return PauseCommitsReply(
+                leader_epoch=self.partition.replica.epoch,
+                commit_counter=self._loaded_offset + coordinator.commits,
+                committing=coordinator.count_committing(),
+            )
+
+        self.handle("", decide, on_answer, now)
+        if resume and self._held:
+            self._replicated.propose(self._decide(self._take_held()), self._wall(now))
+
+    def _take_held(self) -> dict[str, list[_Held]]:
+        held = self._held
+        self._held = {}
+        return held
 
     def _decide(self, requests: dict[str, list[_Held]], *, is_tick: bool = False) -> Decisions:
         coordinator, now = self.coordinator, self.partition.now
@@ -152,6 +179,7 @@ class TransactionShard:
         partition, now = self.partition, self.partition.now
         leadership = partition.replica.leader_and_isr
         assert leadership is not None
+        self._loaded_offset = partition.log.end_offset
         self.coordinator = TransactionCoordinator(
             self.transactions, leader_epoch=partition.replica.epoch, run_time=partition.cluster_clock.stamp_at(now),
             may_lack_records=leadership.unclean, new_producer_id=lambda: self._new_producer_id(partition.now),
@@ -164,10 +192,14 @@ class TransactionShard:
 
     def on_unloaded(self) -> Iterable[OnAnswer]:
         """This node coordinates no more. Returns the requests that are held."""
-        self.coordinator, held, self._held = None, self._held, {}
-        return [request.on_answer for waiting in held.values() for request in waiting]
+        self.coordinator = None
+        return [request.on_answer for waiting in self._take_held().values() for request in waiting]
 
     def on_tick(self, now: int) -> Decisions:
         """Ends what has waited, or was open, for too long."""
+        assert self.coordinator is not None
+        if self.coordinator.is_paused and now >= self._paused_until:
+            self.coordinator.is_paused = False
+            return self._decide(self._take_held(), is_tick=True)
         late = [name for name, waiting in self._held.items() if waiting[0].deadline <= now]
         return self._decide({name: self._held.pop(name) for name in late}, is_tick=True)

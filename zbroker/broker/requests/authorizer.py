@@ -381,5 +381,5 @@ def _is_management(request: Any, need: Need) -> bool:
             return not (request.member_id or request.transaction)
         return isinstance(request, changes | messages.AbortTransaction)
     questions = messages.DescribeUsers | messages.ValidateTopic | messages.ValidateMoves | messages.DescribeServices
-    is_change = need in ("manage", "admin") and not isinstance(request, questions)
+    is_change = need in ("manage", "admin") and not isinstance(request, questions | messages.PauseCommits)
     return is_change and getattr(request, "accept", True)

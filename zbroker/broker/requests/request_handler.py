@@ -84,8 +84,8 @@ from zbroker.protocol.messages import DeleteRecords, Fetch, ListOffsets, Produce
 from zbroker.topics import check_not_internal
 
 RAISE_LEVEL_MS = 1000
-RAISE_BY_THEMSELVES = (messages.DeclareQueue, messages.DeleteQueue)
-"""Requests whose handler raises the feature level, once it is known that they change something."""
+CHECK_OWN_LEVEL = (messages.DeclareQueue, messages.DeleteQueue, messages.PauseCommits)
+"""Requests whose handler checks the feature level. Queues raise it only for a change, and a backup never raises it."""
 VALIDATION_US = 5000
 """About what it costs to place the partitions of a large topic."""
 METADATA_ERRORS = (UnknownTopic, UnknownQueue, UnknownPartition, TopicChanged, MessageTooLarge, InvalidRecord)
@@ -207,6 +207,7 @@ class RequestHandler:
             messages.ListTransactions: Api("known", transactions.list_transactions),
             messages.DescribeTransaction: Api("group", transactions.handle),
             messages.AbortTransaction: Api("group", transactions.handle),
+            messages.PauseCommits: Api("admin", transactions.pause_commits),
             # Queues ---
             messages.Work: Api("group", queues.handle),
             messages.DescribeQueue: Api("group", queues.handle),
@@ -349,7 +350,7 @@ class RequestHandler:
         self._request_channel.add(to.client, wants_reply=True)
         try:
             level = self._quorum.cluster_state.feature_level
-            may_raise = level < self._settings.feature_level and not isinstance(request, RAISE_BY_THEMSELVES)
+            may_raise = level < self._settings.feature_level and not isinstance(request, CHECK_OWN_LEVEL)
             if may_raise and (needed := level_of(request)) > level:
                 self._raise_feature_level(needed, now)
             if isinstance(request, RestoreRecords | messages.ProduceIf) and to.principal.name in self._limits:

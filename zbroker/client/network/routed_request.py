@@ -54,9 +54,9 @@ READ_ONLY = (
     messages.DescribeGroup, messages.Fetch, messages.FetchOffsets, messages.FindCoordinator,
     messages.InitProducerId, messages.ListGroups, messages.Metadata, messages.ListOffsets, messages.Stats,
     messages.Status, messages.DescribeQueue, messages.ListJobs, messages.ListTransactions,
-    messages.DescribeTransaction, messages.DescribeProducers,
+    messages.DescribeTransaction, messages.DescribeProducers, messages.PauseCommits,
 )  # fmt: skip
-"""Requests that change nothing."""
+"""Requests that change nothing that is stored."""
 NO_ANSWER_CODES = (ServersUnreachable.code, RequestTimedOut.code)
 """Errors of requests that no node answered."""
 IDEMPOTENT = (messages.CreateTopic, messages.DeleteTopic, messages.RestoreRecords, messages.DeleteQueue)
