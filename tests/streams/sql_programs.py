@@ -162,10 +162,10 @@ def random_records(rng, *, ordered=False, count=150, minutes=90):
 
 
 def play(test, program, records, rng):
-    """Sends records, with pauses, crashes and ends of the input in between."""
+    """Sends records, with pauses, crashes and ends of the input in between. The value None is a tombstone."""
     for key, time, value in records:
         topic = program.topics[DEVICES.index(key) % len(program.topics)]
-        test.send(topic, {"n": 1, "v": value}, key, timestamp=time, run=rng.random() < 0.2)
+        test.send(topic, value and {"n": 1, "v": value}, key, timestamp=time, run=rng.random() < 0.2)
         chance = rng.random()
         if chance < 0.03:
             for _ in range(rng.randrange(40)):

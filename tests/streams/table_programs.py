@@ -14,23 +14,26 @@ KNOWN = ["a1", "a", "b2", "b", "all", "1"]
 
 
 class TableProgram(Program):
-    """An app from the topic `in` to the table `out`. Call `fill_table` before the first record."""
+    """An app from the topic `in` to the table `out`. Call `fill_table` before the first record.
+
+    With `of_rows`, the app reads the topic with `rows()`, and the query's input is the present rows.
+    """
 
     keys = KEYS | {"null": (lambda stream: stream.key(lambda row: row["v"] % 3 or None), "nullif(v % 3, 0)::varchar")}
 
-    def __init__(self, rng):
+    def __init__(self, rng, *, of_rows=False):
         self.app = App("app")
         self.query = "from input"
         self.steps = []
         self.topics = ["in"]
         self._rng = rng
-        self._stream = self.app.stream("in")
-        is_running = False
-        for level in range(rng.randint(1, 3)):
+        self._stream = self.app.table("in").rows() if of_rows else self.app.stream("in")
+        is_running = of_rows
+        for level in range(rng.randint(0, 2) if of_rows else rng.randint(1, 3)):
             is_running = is_running or rng.random() < 0.5
-            if level and is_running and rng.random() < 0.3:
+            if is_running and (level or of_rows) and rng.random() < 0.3:
                 self._through_table(f"between{level}")
-            if level and rng.random() < 0.15:
+            if (level or of_rows) and rng.random() < 0.15:
                 self._double()
             self._keep_rows()
             if is_running:

@@ -72,6 +72,24 @@ def test_a_join_equals_sql_whenever_the_tables_keys_arrive(seed):
         assert [line for line in test.warnings if "match" not in line] == []
 
 
+@pytest.mark.parametrize("seed", range(120))
+def test_results_of_a_compacted_topics_rows_equal_sql_over_its_present_rows(seed):
+    rng = random.Random(seed)
+    program = TableProgram(rng, of_rows=True)
+    newest = {}
+    with program.app.simulate(partitions=rng.choice([1, 2])) as test:
+        test.broker.alter_topic("in", cleanup="compact")
+        program.fill_table(test)
+        for _ in range(3):
+            *records, last = random_records(rng, count=20)
+            changes = [(key, time, rng.choice([value, value, None])) for key, time, value in records] + [last]
+            play(test, program, changes, rng)
+            newest |= {key: (time, value) for key, time, value in changes}
+            present = [(key, time, value) for key, (time, value) in newest.items() if value]
+            assert program.found(test) == program.expected(present), program.steps
+        assert [line for line in test.warnings if "match" not in line] == []
+
+
 @pytest.mark.parametrize("seed", range(80))
 def test_with_a_tiny_history_ordered_devices_lose_nothing(seed):
     rng = random.Random(seed)

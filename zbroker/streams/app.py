@@ -189,7 +189,6 @@ class App:
             deserializer: `"json"`, `"msgpack"`, or a function that decodes the bytes. `"json"` also reads a topic with
                 a Protobuf schema.
         """
-        nullable = type(None) in get_args(value_type)
         read_time = None if time is None else Function(getter(time, way_out="")).check(1)
         if time_zone is not None:
             if read_time is None:
@@ -197,37 +196,33 @@ class App:
                     "time_zone= is the zone of the field that time= names; for local days, give a window tz="
                 )
             read_time.call = partial(in_zone, read_time.call, _zone(time_zone))
+        source = self._source(topic, value_type, deserializer)
+        return Stream(self._builder, msgspec.structs.replace(source, time=read_time, time_field=field_name(time)))
+
+    def _source(self, topic: str, value_type: Any, deserializer: Deserializer) -> Source:
         decode = self._decoder(value_type, deserializer)
-        return Stream(
-            self._builder,
-            Source(
-                check_name(topic),
-                decode,
-                nullable,
-                read_time,
-                time_field=field_name(time),
-                value_type=f"{_name_of(value_type)} from {_name_of(deserializer)}",
-                is_typed=(get_origin(value_type) or value_type) not in (Any, object, dict, list, str, bytes),
-                encoding=encoding_of(decode, deserializer),
-            ),
+        return Source(
+            check_name(topic),
+            decode,
+            nullable=type(None) in get_args(value_type),
+            value_type=f"{_name_of(value_type)} from {_name_of(deserializer)}",
+            is_typed=(get_origin(value_type) or value_type) not in (Any, object, dict, list, str, bytes),
+            encoding=encoding_of(decode, deserializer),
         )
 
     def table(
         self, topic: str, value_type: Any = Any, *, deserializer: Deserializer = "json", broadcast: bool = False
     ) -> Table:
-        """Returns a table of the newest value of each key in a topic, for `Stream.join`. A null value deletes its key.
+        """Returns a table of the newest value of each key in a topic, for `Stream.join` and `Table.rows`.
 
-        The app reads the table to its end before it processes the joined stream. The other arguments are the same as
-        for `stream`.
+        A null value deletes its key. The app reads the table to its end before it processes the joined stream. The
+        other arguments are the same as for `stream`.
 
         Args:
             broadcast: keep the whole table in every task. Records then do not have to be repartitioned by key, and the
                 table can be partitioned in any way. Use this for small tables.
         """
-        decode = self._decoder(value_type, deserializer)
-        encoding = encoding_of(decode, deserializer)
-        source = Source(check_name(topic), decode, nullable=True, is_table=True, broadcast=broadcast, encoding=encoding)
-        return Table(source)
+        return Table(self._builder, self._source(topic, value_type, deserializer), broadcast)
 
     def each(
         self,

@@ -9,6 +9,7 @@ from zbroker.streams.aggregates import Aggregate
 from zbroker.streams.topology import SINK, Node, PlannedStep, Repartition, Source, Stage, StageInput, Step, has_updates
 from zbroker.streams.windows import Windows, describe_windows, reach_of, splits
 
+USE_VIEW = "keep an SQL query up to date as a view, with `zbroker view run`"
 _WAIT = "have the first window wait for late records with grace= in place of allowed_lateness="
 
 
@@ -76,10 +77,21 @@ def taker_of(stage: Stage, planned: StageInput) -> Step | None:
     return next_with_state(stage, planned.target) if planned.source and not planned.is_table else None
 
 
-def feeds_total(stage: Stage, planned: StageInput) -> bool:
-    """Returns whether a topic's records reach a running aggregate that can take rows."""
+def can_read_rows(stage: Stage, planned: StageInput) -> bool:
+    """Returns whether a topic's records reach a running aggregate, or a table, in which rows replace each other."""
     taker = taker_of(stage, planned)
-    return taker is not None and taker.is_running and taker.takes_rows
+    is_rows = planned.source is not None and planned.source.is_rows
+    if taker is None:
+        return is_rows and bool(stage.pipeline.table)
+    return taker.is_running and taker.takes_withdrawals and (is_rows or taker.needs_rows)
+
+
+def is_aggregated(stage: Stage, planned: StageInput) -> bool:
+    """Returns whether the records of an `App.stream` count in an aggregate, with no state but joins on their way."""
+    if planned.source is None or planned.from_start:
+        return False
+    steps = (later.step for _, later in later_steps(stage, planned.target))
+    return next((step.is_running or step.is_window for step in steps if step.keeps_records and not step.is_join), False)
 
 
 def shows_results(stage: Stage, target: int, side: int) -> bool:
@@ -168,8 +180,8 @@ def origins_of(node: Node) -> Iterator[Source | Step]:
 
 
 def has_replaced_updates(node: Node) -> bool:
-    """Returns whether a stream has updates that their aggregate can withdraw."""
-    return any(isinstance(one, Step) and one.updates and not one.is_join for one in origins_of(node))
+    """Returns whether a stream has updates that their aggregate, or `Table.rows`, can withdraw."""
+    return any(one.is_rows if isinstance(one, Source) else one.updates and not one.is_join for one in origins_of(node))
 
 
 def has_key_parts(node: Node) -> bool:
@@ -201,11 +213,19 @@ def update_cautions(
         yield f"{sentence}; how many there are depends on the commits, so a replay may differ; {advice}"
 
 
+def has_hidden_updates(node: Node) -> bool:
+    """Returns whether a stream has what a function with `State` has made of updates. Such results belong to no row."""
+    functions = (one for one in origins_of(node) if isinstance(one, Step) and one.state.startswith("State["))
+    return any(has_updates(one.inputs[0]) or has_hidden_updates(one.inputs[0]) for one in functions)
+
+
 def _way_to_rows(origin: Source | Step, step: Step, tables: Collection[str]) -> str:
     """Returns how an aggregate could use only the newest of some updates; empty if it does so."""
     if step.is_running and not step.takes_rows:
         return "leave ttl= out here, since a key goes with its last row, and reset the pipeline if it has run"
     if isinstance(origin, Source):
+        if origin.is_rows:
+            return f"a row belongs to no window, so put its period into .key(…), or {USE_VIEW}" if step.windows else ""
         if step.is_window:
             return "aggregate the results of windows without a topic in between"
         return "" if origin.topic in tables else "write them to a new topic with .to_table()"

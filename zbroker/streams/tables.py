@@ -7,22 +7,25 @@ from zbroker.errors import InvalidApp
 from zbroker.formats.row_versions import KEYS, RESULTS, TOTALS, WINDOWS
 from zbroker.protocol import messages
 from zbroker.streams.operators.base import Operator
-from zbroker.streams.operators.stateless import Filter, Map, Print
+from zbroker.streams.operators.stateless import Filter, Map, Print, RequireKey
 from zbroker.streams.operators.table_join import TableJoin
 from zbroker.streams.topology import Node, Pipeline, Repartition, Source
 
 COMPACTED = {"cleanup": "compact"}
 FOREVER = {"cleanup": "delete", "retention": "forever", "retention_size": "unlimited"}
-KEEP_ROWS = (Map, Filter, Print, TableJoin, Operator)
+KEEP_ROWS = (Map, Filter, Print, RequireKey, TableJoin, Operator)
 """The steps that make at most one event of each, under the same key. A plain `Operator` is a merge."""
 
 
 def table_kind(root: Node) -> bytes:
     """Returns the kind of table that a stream's rows form. Raises `InvalidApp` if its records are no rows."""
     if isinstance(root, Source):
+        if root.is_rows:
+            return KEYS
         raise InvalidApp(
             f"to_table writes the results of .aggregate(…), and the records of {root.topic} pass none; write them "
-            "with .to(), or keep each key's newest record with .aggregate(row=last())"
+            f'with .to(), read a compacted topic with app.table("{root.topic}").rows(), or keep the newest record of '
+            "each key of another topic with .aggregate(row=last())"
         )
     if isinstance(root, Repartition):
         return _sharing_keys(root.input)

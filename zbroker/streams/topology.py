@@ -47,6 +47,8 @@ class Source(msgspec.Struct, frozen=True, eq=False):
     """`"json"` or `"msgpack"`, if `decode` assumes that encoding."""
     is_typed: bool = False
     """Whether `decode` checks a value's fields."""
+    is_rows: bool = False
+    """Whether each record replaces or withdraws its key's row (`Table.rows`)."""
 
 
 class Step(msgspec.Struct, frozen=True, eq=False):
@@ -111,7 +113,7 @@ class Step(msgspec.Struct, frozen=True, eq=False):
     @property
     def keeps_records(self) -> bool:
         """Whether records that pass the step change its state. A join with a table only delays some records."""
-        return self.state not in ("", "table join")
+        return self.state not in ("", "rows", "table join")
 
     @property
     def takes_rows(self) -> bool:
@@ -321,7 +323,7 @@ def has_updates(node: Node, topics: Collection[str] = ()) -> bool:
     if isinstance(node, Repartition):
         return has_updates(node.input, topics)
     if isinstance(node, Source):
-        return node.topic in topics and not node.is_table
+        return node.is_rows or (node.topic in topics and not node.is_table)
     return node.updates if node.updates is not None else any(has_updates(child, topics) for child in node.inputs)
 
 
@@ -386,11 +388,8 @@ def _add(
     if isinstance(node, Source):
         description = f"{node.topic} with time {node.time_field}" if node.time else node.topic
         description += " as a whole" if node.broadcast else ""
-        stage.inputs.append(
-            StageInput(
-                node.topic, target, side, source=node, description=description, from_start=whole or node.is_table
-            )
-        )
+        whole = whole or node.is_table or node.is_rows
+        stage.inputs.append(StageInput(node.topic, target, side, node, description=description, from_start=whole))
     elif isinstance(node, Repartition):
         sender = Stage(
             stage.pipeline, f"{stage.pipeline.name}.key{next(numbers)}", repartitions=True, combines=node.combines

@@ -30,11 +30,10 @@ def test_sums_follow_updates_moves_deletions_and_repeats():
         ("1", "ann", "10.10"), ("1", "ann", "12.20"), ("2", "ann", "5"), ("3", "ann", "0.70"), ("3", "bob", "0.70"),
         ("2", None, None), ("4", None, None),
     ]  # fmt: skip
-    sums = {}
     for first in range(len(changes)):
         for key, customer, amount in changes[first:]:
             test.send("shop.public.orders", customer and {"id": key, "customer": customer, "amount": amount}, key=key)
-        sums |= {record.key: Decimal(record.value["amount"]) for record in test.read("revenue")}
+        sums = {record.key: Decimal(record.value["amount"]) for record in test.rows("revenue")}
         assert sums == {"ann": Decimal("12.20"), "bob": Decimal("0.70")}
 
 
@@ -43,5 +42,6 @@ def test_sums_are_right_again_after_null_and_nan():
     sums = []
     for customer, amount in ("ann", "10"), ("ann", "NaN"), ("ann", "500"), (None, "500"), ("ann", "7"), ("ann", None):
         test.send("shop.public.orders", {"customer": customer, "amount": amount}, key="1")
-        sums.append(Decimal(test.read("revenue")[-1].value["amount"]))
-    assert sums == [10, 0, 500, 0, 7, 0]
+        sums.append({row.key: Decimal(row.value["amount"]) for row in test.rows("revenue")})
+    assert sums == [{"ann": 10}, {"ann": 0}, {"ann": 500}, {}, {"ann": 7}, {"ann": 0}]
+    assert test.warnings == []

@@ -139,7 +139,7 @@ def test_what_may_be_right_over_updates_runs():
     for key in "aab":
         test.send("in", 1, key)
     assert (values(test)[-1], values(test, "most")[-1]) == ({"n": 3}, {"n": 2})
-    assert test.warnings == []
+    assert ["unless the function yields differences" in line for line in test.warnings] == [True]
 
 
 def test_a_total_of_totals_through_a_topic_is_warned_of():

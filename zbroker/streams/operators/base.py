@@ -104,6 +104,9 @@ class Context(Protocol):
     def warn(self, sentence: str) -> None:
         """Logs a sentence, unless the task has done so before."""
 
+    def warn_for_pipeline(self, sentence: str) -> None:
+        """Logs a sentence, unless any of the pipeline's tasks in this worker has done so before."""
+
     def report_late(self, events: Events, topic: str | None, why: str | None = None) -> None:
         """Counts late events, and writes them to a topic if one is set."""
 

@@ -13,7 +13,7 @@ from zbroker.client.records import Record
 from zbroker.streams.events import Events, EventsFailed
 from zbroker.streams.functions import Function
 from zbroker.streams.malformed import blame_record
-from zbroker.streams.operators.base import Operator, is_pending
+from zbroker.streams.operators.base import Operator, is_pending, require_keys
 
 
 class FunctionOperator(Operator):
@@ -94,6 +94,14 @@ class SelectKey(FunctionOperator):
             blame_record(error)
             raise
         return self.null_key if encoded is None else encoded
+
+
+class RequireKey(Operator):
+    """Fails the events without a key, and passes the others on."""
+
+    def process(self, events: Events, _side: int) -> None:
+        require_keys(events)
+        self.emit(events)
 
 
 class Print(Operator):

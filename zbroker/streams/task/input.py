@@ -165,7 +165,7 @@ class Input:
     @property
     def _takes_deletions(self) -> bool:
         source = self.planned.source
-        return source is not None and (source.is_table or source.nullable)
+        return source is not None and (source.is_rows or source.nullable)
 
     def _on_held_back(self, scheduler: Scheduler) -> None:
         """Names the open transaction once: at once if it lies before a required end, else if it stays open."""
@@ -317,9 +317,12 @@ class Input:
             Origin(topic, number, offset, time, record.key, record.value, record.headers, appended)
             for offset, time, record, appended in zip(*columns, strict=True)
         ]
-        if self.convert is None or not rows.origins:
-            return rows
-        return None if may_have_rows(rows) else self.convert(rows)
+        return None if self.convert and may_have_rows(rows) else self._converted(rows)
+
+    def _converted(self, rows: Events) -> Events:
+        converted = self.convert(rows) if self.convert and rows.origins else rows
+        self._has_converted |= converted is not rows
+        return converted
 
     def _unpack(self, batch: Batch) -> Events:
         offsets, records = batch.records(self.position.offset)
@@ -335,9 +338,7 @@ class Input:
                 Origin(topic, number, offset, time, record.key, record.value, record.headers, appended)
                 for offset, time, record in zip(offsets, times, records, strict=True)
             ]
-            converted = self.convert(rows) if self.convert and records else rows
-            self._has_converted |= converted is not rows
-            return converted
+            return self._converted(rows)
         if not records or self._is_repeated(batch.header.base_offset, records[-1]):
             return Events()
         sent: list[Any] = [_decode_row(record.value or b"") for record in records]

@@ -133,7 +133,9 @@ class Placement:
 
 
 def way_to_route(planned: StageInput) -> str:
-    """The change of the program after which it does not matter in which partitions an input's keys are."""
+    """Returns the change after which each of an input's keys reaches only the right task."""
+    if planned.source and planned.source.is_rows:
+        return f"write the present rows of {planned.topic} to a new topic with one kind of producer, read that topic"
     if planned.is_table or (planned.source and planned.source.was_table):
         return f'add broadcast=True to app.table("{planned.topic}")'
     return f'add .key() after app.stream("{planned.topic}")'

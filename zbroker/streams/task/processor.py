@@ -27,7 +27,6 @@ from zbroker._util.log_limits import LogLimiter
 from zbroker.errors import AppFailed, MessageTooLarge, SerializationError
 from zbroker.streams.codec import Partial
 from zbroker.streams.events import END_OF_TIME, NO_TIME, Events, EventsFailed, Origin
-from zbroker.streams.lineage import taker_of
 from zbroker.streams.operators.base import Halt, Job
 from zbroker.streams.operators.join_tally import JoinTally
 from zbroker.streams.state_store import Changes, StateStore
@@ -121,6 +120,7 @@ class Processor:
         self.history = HISTORY if settings.history is None else settings.history
         self.table_version = table_version
         self._warnings = LogLimiter()
+        self._outcomes = outcomes
         self.watermarks = Watermarks(progress.clocks, settings)
         self.error: AppFailed | None = None
         self.clock_moved = True
@@ -144,8 +144,9 @@ class Processor:
         self._tables = [source for source in inputs if source.planned.is_table]
         self._streams = [source for source in inputs if not source.planned.is_table]
         for source in self._streams:
-            if (taker := taker_of(stage, source.planned)) and taker.needs_rows:
-                source.convert = TableReader(stage, source.planned, source.name, self, progress).convert
+            is_compacted = source.partition.topic.settings["cleanup"] != "delete"
+            reader = TableReader(stage, source.planned, source.name, self, progress, is_compacted=is_compacted)
+            source.convert = reader.convert if reader.is_needed else None
         streams = [planned for planned in stage.inputs if not planned.is_table]
         self.mixes_partitions = len(progress.clocks) > 1 and (len(streams) > 1 or streams[0].sender is not None)
         self.mixes_partitions |= senders_mix
@@ -164,7 +165,6 @@ class Processor:
         self._set_aside: dict[Origin, Exception] = {}
         self._malformed: set[Origin] = set()
         """Those of `_set_aside` that could not be decoded, or that go to the app's own topic."""
-        self._outcomes = outcomes
         if progress.unretried is not None:
             outcomes.unretried.on_set_aside(progress.unretried)
         self._from_sources = 0
@@ -602,6 +602,10 @@ class Processor:
         if self._warnings.admits(sentence):
             self._host.warn(f"task {self._stage.name}/{self._task}: {sentence}")
 
+    def warn_for_pipeline(self, sentence: str) -> None:
+        if self._outcomes.warnings.admits(sentence):
+            self._host.warn(f"pipeline {self._stage.pipeline.name}: {sentence}")
+
     def admit(self, origin: Origin, value: Any) -> bool:
         self._last_origin = origin
         if not self._errors or origin not in self._errors:
@@ -631,7 +635,7 @@ class Processor:
         planned, *others = self._stage.inputs
         if others or planned.source is None or planned.source.encoding != "json" or planned.target == SINK:
             return None
-        if not origin.packed or origin.offset < 0 or not self._stage.steps[planned.target].step.state:
+        if not origin.packed or origin.offset < 0 or self._stage.steps[planned.target].step.state in ("", "rows"):
             return None
         return InputEvent(input_name(f"{origin.topic}/{origin.partition}", 0), origin.key, origin.timestamp, origin)
 

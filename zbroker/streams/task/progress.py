@@ -9,6 +9,7 @@ from typing import Literal, NamedTuple
 
 import msgspec
 
+from zbroker._util.log_limits import LogLimiter
 from zbroker.client.key_tally import KeyTally
 from zbroker.errors import AppFailed
 from zbroker.streams.events import NO_TIME
@@ -224,6 +225,7 @@ class Outcomes(msgspec.Struct):
     keys: RejectedKeys = msgspec.field(default_factory=RejectedKeys)
     unretried: UnretriedKeys = msgspec.field(default_factory=UnretriedKeys)
     tally: KeyTally = msgspec.field(default_factory=KeyTally)
+    warnings: LogLimiter = msgspec.field(default_factory=LogLimiter)
 
 
 class RateMeter:

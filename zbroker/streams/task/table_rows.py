@@ -19,10 +19,12 @@ from zbroker.formats.row_versions import (
     row_in,
 )
 from zbroker.streams.events import Events, Origin
-from zbroker.streams.lineage import feeds_total
+from zbroker.streams.lineage import USE_VIEW, can_read_rows, is_aggregated, taker_of
 from zbroker.streams.operators.base import Context
+from zbroker.streams.operators.row_ids import total_name
+from zbroker.streams.task.clock_names import parse_clock_name
 from zbroker.streams.task.progress import Progress
-from zbroker.streams.task.row_headers import REPLACED_MAX
+from zbroker.streams.task.row_headers import REPLACED_MAX, step_name
 from zbroker.streams.task.update_rules import ROWS_FORMAT, former_rule
 from zbroker.streams.topology import Stage, StageInput
 
@@ -34,6 +36,10 @@ NO_ROWS = (
     "topic {topic} has results that replace each other, and a window or an aggregate with ttl= treats each as a "
     "separate record; read a table with an aggregate that has neither, or add the window to the writing stream"
 )
+COMPACTED = (
+    "topic {topic} is compacted, and an aggregate over app.stream() counts replaced versions and misses deletions; to "
+    'use only present rows, aggregate app.table("{topic}").rows() without a window and run with --afresh, or '
+) + USE_VIEW
 
 
 class TableWriter:
@@ -97,33 +103,49 @@ class TableWriter:
 
 
 class TableReader:
-    """Prepares the records of one input partition for an aggregate."""
+    """Prepares the records of one input partition for an aggregate or a table. Skip it unless it `is_needed`."""
 
-    def __init__(self, stage: Stage, planned: StageInput, name: str, context: Context, progress: Progress) -> None:
+    def __init__(
+        self, stage: Stage, planned: StageInput, name: str, context: Context, progress: Progress, *, is_compacted: bool
+    ) -> None:
         self._stage = stage
         self._topic = planned.topic
-        self._feeds_total = feeds_total(stage, planned)
+        self._takes_rows = can_read_rows(stage, planned)
+        self._all_rows = self._takes_rows and planned.source is not None and planned.source.is_rows
         self._name = name.encode() + b" "
+        if self._all_rows:  # these ids may reach a table's headers, and stay the same if a key changes its partition
+            self._name = total_name(step_name(stage, b"%d" % parse_clock_name(name)[1]))
         self._context = context
         self._progress = progress
+        taker = taker_of(stage, planned)
+        self._needs_rows = self._takes_rows or (taker is not None and taker.needs_rows)
+        self._counts_versions = is_compacted and is_aggregated(stage, planned)
+        self.is_needed = self._needs_rows or self._counts_versions
 
     def convert(self, records: Events) -> Events:
         """Returns a batch's records, with those of a table as updates. Warns of updates that count as records."""
         topic, progress = self._topic, self._progress
         names = _header_names(records)
+        are_results = bool(names & {TABLE_HEADER, UPDATE_HEADER})
+        # Any program may delete keys from a table, so tombstones alone prove nothing.
+        if self._counts_versions and not are_results and any(origin.value for origin in records.origins):
+            self._context.warn_for_pipeline(COMPACTED.format(topic=topic))
+        if not self._needs_rows:
+            return records
         are_deletions = topic in progress.read_as_rows and all(origin.value is None for origin in records.origins)
-        if (TABLE_HEADER in names or are_deletions) and self._feeds_total and progress.first_format >= ROWS_FORMAT:
+        are_rows = self._all_rows or TABLE_HEADER in names or are_deletions
+        if are_rows and self._takes_rows and progress.first_format >= ROWS_FORMAT:
             if topic in progress.read_as_records:
                 self._context.warn(PLAIN_UPDATES.format(topic=topic))
             if topic not in progress.read_as_rows:
                 progress.read_as_rows += (topic,)
-            return _as_updates(records, self._name)
+            return _as_updates(records, self._name, all_rows=self._all_rows)
         if topic not in progress.read_as_records:
             progress.read_as_records += (topic,)
-        if TABLE_HEADER in names and self._feeds_total:
+        if TABLE_HEADER in names and self._takes_rows:
             self._context.warn(former_rule(self._stage))
-        elif names & {TABLE_HEADER, UPDATE_HEADER} and topic not in self._stage.pipeline.updated_topics:
-            self._context.warn((PLAIN_UPDATES if self._feeds_total else NO_ROWS).format(topic=topic))
+        elif are_results and topic not in self._stage.pipeline.updated_topics:
+            self._context.warn((PLAIN_UPDATES if self._takes_rows else NO_ROWS).format(topic=topic))
         return records
 
 
@@ -136,11 +158,12 @@ def _header_names(records: Events) -> set[str]:
     return {name for origin in records.origins if origin.headers for name, _ in origin.headers}
 
 
-def _as_updates(records: Events, reader: bytes) -> Events:
+def _as_updates(records: Events, reader: bytes, *, all_rows: bool) -> Events:
     """Returns an input's records with those of a table as updates, each behind the withdrawals that it carries.
 
     Args:
         reader: tells the rows of this input from those of other inputs.
+        all_rows: whether a value without a table's headers is a version of its key's row.
     """
     indexes, origins = [], []
     for index, origin in enumerate(records.origins):
@@ -153,6 +176,8 @@ def _as_updates(records: Events, reader: bytes) -> Events:
                 made.append(msgspec.structs.replace(origin, row=reader + row, corrects=True))
         elif origin.value is None and origin.key is not None:  # another program has deleted the key
             made = [msgspec.structs.replace(origin, row=reader + key_row(origin.key), withdraws=True)]
+        elif all_rows and origin.key is not None:
+            made = [msgspec.structs.replace(origin, row=reader + key_row(origin.key), corrects=True)]
         indexes += [index] * len(made)
         origins += made
     return msgspec.structs.replace(records.take(indexes), origins=origins)

@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 from zbroker._util.text import command_line
-from zbroker.streams.lineage import later_steps, next_with_state, origins_of
+from zbroker.streams.lineage import USE_VIEW, has_replaced_updates, later_steps, next_with_state, origins_of
 from zbroker.streams.operators.base import Context
 from zbroker.streams.topology import PlannedStep, Stage, Step, has_running_totals
 
 ROWS_FORMAT = 6
 """An aggregate whose state began in an earlier format has taken updates as records, and cannot take them back."""
+HIDDEN_UPDATES = (
+    "a function with State gets rows that replace each other, and the aggregate behind it treats each result as a "
+    f"separate record, so a row may count twice; unless the function yields differences, use map, or {USE_VIEW}"
+)
 
 
 def writes_table(stage: Stage, planned: PlannedStep) -> bool:
@@ -21,6 +25,12 @@ def repeats_rows(stage: Stage, planned: PlannedStep) -> bool:
     """Returns whether a step has running totals that it sends to a later aggregate again after an edit."""
     taker = next_with_state(stage, planned.target)
     return planned.step.is_running and taker is not None and taker.is_running and taker.takes_rows
+
+
+def passes_rows(stage: Stage, planned: PlannedStep) -> bool:
+    """Returns whether a step gets updates, of which a later aggregate or the table uses only each row's newest."""
+    taker = next_with_state(stage, planned.target)
+    return has_replaced_updates(planned.step.inputs[0]) and (taker.takes_rows if taker else bool(stage.pipeline.table))
 
 
 def refuses_repeats(step: Step) -> bool:
