@@ -95,6 +95,11 @@ def test_an_endless_consumer_reads_a_topic_that_was_created_again() -> None:
     assert said == "zbroker: warning: topic t was deleted and created again; reading its partition 2 from the start\n"
 
 
+def test_a_consumer_names_a_restore() -> None:
+    _, said = follow(1, TopicChanged("changed", topic="t", partition=2, restored=True), 2)
+    assert "topic t was restored from a backup;" in said
+
+
 def test_a_bounded_consumer_does_not_mix_two_topics_of_one_name() -> None:
     with pytest.raises(click.ClickException, match="topic t was deleted and created again while it was read"):
         follow(1, TopicChanged("changed", topic="t", partition=0), 2, ends=True)

@@ -72,7 +72,7 @@ class Consumer(Reader):
         Event.RESTORE: Outcome(
             "The consumer raises `TopicChanged`, and then reads the topic from the beginning.",
             repeated=(Round.BEFORE,),
-            says="TopicChanged",
+            says="TopicChanged.*restored from a backup",
         ),
         Event.NEW_TOPIC: Outcome(
             "The consumer raises `TopicChanged`, and then reads the topic from the beginning.", says="TopicChanged"

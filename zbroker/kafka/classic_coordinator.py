@@ -139,7 +139,7 @@ class HeldGroup:
                 self._lose()
 
     def _warn_of_new_topics(self) -> None:
-        """Logs topics that were created again. Kafka's protocol cannot tell a consumer that its position is void."""
+        """Logs topics that have a new id. Kafka's protocol cannot tell a consumer that its position is void."""
         subscribed = {name for member in self.group.members.values() for name in member.join.topics or ()}
         if self.group.is_taken_over and self.group.members:
             subscribed |= self._committed_topics
@@ -148,10 +148,13 @@ class HeldGroup:
             topic_id = self.client.topics[name].topic_id
             if self._topic_ids.get(name, topic_id) != topic_id:
                 reset = command_line("group reset", self._name, topic=name, to="earliest")
+                is_restored = self.client.topics[name].restored_from
+                cause = "restored from a backup" if is_restored else "created again"
+                skipped = "the first records that are written after the restore" if is_restored else "its first records"
                 warn(
                     "topic_changed",
-                    f"topic {name} was created again while group {self._name} was reading it; Kafka's consumers keep "
-                    "their positions, and may skip its first records; to read all that the topic has, stop the "
+                    f"topic {name} was {cause} while group {self._name} was reading it; Kafka's consumers keep "
+                    f"their positions, and may skip {skipped}; to read all that the topic has, stop the "
                     f"group's consumers and run `{reset}`",
                 )
             self._topic_ids[name] = topic_id

@@ -125,6 +125,8 @@ class TakeOver:
         if shared_end is None:
             offset = 0
             cause = "belongs to a topic that was deleted and created again"
+            if self._topics_by_name[place.topic].restored_from:
+                cause = "was restored from a backup of an earlier topic"
         elif position.offset > shared_end:
             offset = shared_end
             cause = f"was restored without its last records before offset {position.offset}"

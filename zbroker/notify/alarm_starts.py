@@ -22,7 +22,7 @@ Offsets = dict[tuple[str, int], int]
 ANSWER_MAX_S = 1.0
 """A slower answer may be about a later moment than the start, since the request has waited."""
 EXPIRED = "the group's offsets have expired, so alarms may be missing"
-RECREATED = "the topic was deleted and created again, so alarms may be missing"
+RECREATED = "the topic was deleted and created again, or restored, so alarms may be missing"
 
 
 class AlarmStarts:

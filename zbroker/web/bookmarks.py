@@ -183,7 +183,8 @@ def _carry_over(known: _TopicProgress, topic: Topic) -> list[Gap]:
     ancestors = {_id_tag(topic_id): topic_id for topic_id in Lineage(topic, 0).shared_ends}
     if known.id_tag not in ancestors:
         known.partitions = []
-        detail = f"topic {topic.name!r} was deleted and created again; the new topic is read from its start"
+        cause = "restored from a backup of an earlier topic" if topic.restored_from else "deleted and created again"
+        detail = f"topic {topic.name!r} was {cause}; the new topic is read from its start"
         return [Gap(topic.name, None, "topic_changed", detail)]
     gaps = []
     for number, progress in enumerate(known.partitions):

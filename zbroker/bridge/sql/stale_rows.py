@@ -33,7 +33,8 @@ class StaleRows:
         for tp in partitions:
             self._checked_at.pop(tp, None)
             if self._positions.is_recreated(tp):
-                self._warn(tp, f"topic {tp.topic!r} was created again")
+                is_restored = self._positions.topics[tp.topic].restored_from
+                self._warn(tp, f"topic {tp.topic!r} was {'restored from a backup' if is_restored else 'created again'}")
             elif (offset := self._positions.next_offset(tp)) is not None:
                 self._check_tombstones(tp, offset)
 

@@ -638,7 +638,8 @@ class ConsumeLoop:
             return []
         except TopicChanged as error:
             topic = error.details["topic"]
-            changed = f"topic {topic} was deleted and created again"
+            cause = "restored from a backup" if error.details.get("restored") else "deleted and created again"
+            changed = f"topic {topic} was {cause}"
             if self._has_end:  # the end that was asked for is gone with the old topic
                 raise click.ClickException(f"{changed} while it was read; run the command again") from error
             partition = error.details["partition"]

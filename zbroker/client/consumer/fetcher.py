@@ -274,7 +274,7 @@ class Fetcher:
                 self._partitions_by_id.pop((fetcher.topic_id, number), None)
                 self._partitions_by_id[(view.topic_id, number)] = fetcher
                 self._set_topic_id(tp, view.topic_id)
-                fetcher.on_topic_recreated(view.topic_id)
+                fetcher.on_topic_recreated(view.topic_id, is_restored=bool(view.ancestors))
         if view.name not in self._reported_errors:
             self._check_partitions_exist(view)
 

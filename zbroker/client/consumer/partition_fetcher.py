@@ -232,8 +232,8 @@ class PartitionFetcher:
         if self.state != "stopped":
             self._stop()
 
-    def on_topic_recreated(self, topic_id: str) -> None:
-        """The topic is another one under the same name; its records are read from the first on."""
+    def on_topic_recreated(self, topic_id: str, *, is_restored: bool) -> None:
+        """Reports that the topic has a new id, and prepares to read it from its first record."""
         self.close()
         self.topic_id = topic_id
         self.merger = FetchMerger(0)
@@ -246,7 +246,11 @@ class PartitionFetcher:
         self.emitted_position = -1
         topic, partition = self.tp
         sentence = f"topic {topic!r} was deleted and created again; the next call reads the new topic from its start"
-        self._stop_with_error(TopicChanged(sentence, topic=topic, partition=partition))
+        error = TopicChanged(sentence, topic=topic, partition=partition)
+        if is_restored:
+            sentence = f"topic {topic!r} was restored from a backup; the next call reads it from its start again"
+            error = TopicChanged(sentence, topic=topic, partition=partition, restored=True)
+        self._stop_with_error(error)
 
     def close(self) -> None:
         """Nothing more at all."""

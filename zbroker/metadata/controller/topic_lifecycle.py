@@ -164,8 +164,10 @@ def find_topic(state: ClusterState, name: str | None, topic_id: str | None) -> T
         if name is None:
             raise UnknownTopic(f"there is no topic with the id {topic_id[:40]!r}; it may be deleted")
         if name in state.topic_ids:
+            is_restored = state.topics[state.topic_ids[name]].restored_from
+            cause = "restored from a backup" if is_restored else "deleted and created again"
             raise TopicChanged(
-                f"topic {name!r} was deleted and created again: its id is {state.topic_ids[name]} now",
+                f"topic {name!r} was {cause}: its id is {state.topic_ids[name]} now",
                 topic_id=state.topic_ids[name],
             )
     elif name is not None:
