@@ -35,8 +35,8 @@ from zbroker.backup.backup_folder import BackupFolder
 from zbroker.backup.manifest import Manifest, SavedPartition, SavedTopic
 from zbroker.errors import InvalidApp
 from zbroker.protocol.batch import iter_batches, read_header
-from zbroker.streams.task.commit_log import IDENTITY, OPEN, OUTPUT, PROGRESS
-from zbroker.streams.task.progress import OutputProgress, Progress, StateFormat
+from zbroker.streams.task.commit_log import IDENTITY, OPEN, OUTPUT, PROGRESS, TABLE_IDS
+from zbroker.streams.task.progress import EarlierTopic, OutputProgress, Progress, StateFormat
 from zbroker.streams.worker.registry import PipelineEntry
 
 Place = tuple[str, int]
@@ -202,7 +202,8 @@ class AppRestore:
             entries = self._registries[topic.topic_id].items()
             yield from pack(((key, msgspec.json.encode(_moved_entry(entry, ids))) for key, entry in entries), time)
         elif place in self._tasks:
-            yield from pack(self._commit_log(copy, self._tasks[place], ids), time)
+            table_id = self._whole_table_of(topic.name)
+            yield from pack(self._commit_log(copy, self._tasks[place], ids, table_id), time)
         else:
             ahead = self._ahead.get(place)
             for piece, following in self._folder.batches(copy, copy.start_offset, size):
@@ -211,17 +212,33 @@ class AppRestore:
                 elif kept := [(at, header) for at, header in iter_batches(piece) if header.base_offset not in ahead]:
                     yield memoryview(b"".join(piece[at : at + one.size] for at, one in kept)), kept[-1][1].next_offset
 
+    def _whole_table_of(self, commit_log: str) -> str:
+        """Returns the saved id of a stage's table, if the table is sure to get all rows of the saved state.
+
+        A result that is left out may have made compaction remove its row's earlier version. And an earlier restore may
+        have used an older backup.
+        """
+        entries = (entry for registry in self._registries.values() for entry in registry.values())
+        table_id = next(entry.table_id for entry in entries if commit_log in entry.topics)
+        is_whole = self._states.get(table_id) in ("new", "begun") and not self.left_out[table_id]
+        return table_id if is_whole else ""
+
     def _commit_log(
-        self, copy: SavedPartition, task: _Task | None, ids: Mapping[str, str]
+        self, copy: SavedPartition, task: _Task | None, ids: Mapping[str, str], table_id: str
     ) -> Iterator[tuple[bytes, bytes]]:
         queued = {one.key for output in task.progress.outputs.values() for one in output.queue} if task else set()
+        table_ids: dict[str, str] = {}
         for _, key, value in saved_records(self._folder, copy):
             is_left = (
                 key in (OPEN, PROGRESS) or key.startswith(IDENTITY) or (key.startswith(OUTPUT) and key not in queued)
             )
-            if value is not None and not is_left:
+            if key == TABLE_IDS and value:
+                table_ids = msgspec.msgpack.decode(value, type=dict[str, str])
+            elif value is not None and not is_left:
                 yield key, value
         if task is not None:
+            if table_id:
+                yield TABLE_IDS, msgspec.msgpack.encode({ids[table_id]: table_ids.get(table_id, table_id)})
             yield PROGRESS, msgspec.msgpack.encode(_moved_progress(task.progress, ids))
 
 
@@ -242,14 +259,18 @@ def _moved_entry(entry: PipelineEntry, ids: Mapping[str, str]) -> PipelineEntry:
     return msgspec.structs.replace(
         entry,
         topics={name: (ids.get(topic_id, topic_id), count) for name, (topic_id, count) in entry.topics.items()},
-        starts={ids.get(topic_id, topic_id): offsets for topic_id, offsets in entry.starts.items()},
-        backfill={ids.get(topic_id, topic_id): offsets for topic_id, offsets in entry.backfill.items()},
+        starts=entry.starts | {ids.get(topic_id, topic_id): offsets for topic_id, offsets in entry.starts.items()},
+        backfill=entry.backfill
+        | {ids.get(topic_id, topic_id): offsets for topic_id, offsets in entry.backfill.items()},
         table_id=ids.get(entry.table_id, entry.table_id),
+        first_table_id=entry.first_table_id or entry.table_id,
     )
 
 
 def _moved_progress(progress: Progress, ids: Mapping[str, str]) -> Progress:
     for position in progress.positions.values():
+        if position.topic_id in ids and not app_of(position.topic):
+            position.earlier[position.topic_id] = EarlierTopic(position.offset, position.offset)
         position.topic_id, position.epoch = ids.get(position.topic_id, position.topic_id), -1
     for output in progress.outputs.values():
         output.topic_id = ids.get(output.topic_id, output.topic_id)

@@ -32,6 +32,7 @@ from zbroker.streams.skipping import find_skips
 from zbroker.streams.task.commit_log import read_progress_as
 from zbroker.streams.task.partition import RemotePartition, describe, partitions_of
 from zbroker.streams.task.progress import Destination, Offsets, Place, ProgressSummary
+from zbroker.streams.task.restored_inputs import carry_offsets
 from zbroker.streams.task.scheduler import Scheduler
 from zbroker.streams.topology import check_app_name, commit_log_topic, internal_topic, is_app_topic
 from zbroker.streams.worker.host import ClusterHost
@@ -388,7 +389,7 @@ async def _add_task(scheduler: Scheduler, footprint: Footprint, log: RemoteParti
             continue
         footprint.read.add(place.topic)
         partition = await find_partition(scheduler, place.topic, place.partition)
-        first_read = starts.get(place.topic_id, {}).get(place.partition, 0)
+        first_read = _offset_in(partition, starts)
         ends = await partition.offsets()
         if ends.log_start_offset > first_read and ends.removed_until != VOID:
             footprint.expired.add(place.topic)
@@ -410,9 +411,14 @@ async def _total_lag(
     return lag
 
 
+def _offset_in(partition: RemotePartition, offsets: Offsets) -> int:
+    return carry_offsets(offsets, [partition.topic]).get(partition.topic.topic_id, {}).get(partition.number, 0)
+
+
 async def _lag(partition: RemotePartition, position: Place) -> int:
     ends = await partition.offsets()
-    first = max(position.offset if position.topic_id == partition.topic.topic_id else 0, ends.log_start_offset)
+    offset = _offset_in(partition, {position.topic_id: {position.partition: position.offset}})
+    first = max(offset, ends.log_start_offset)
     if not is_app_topic(position.topic) or ends.offset - first > MARKERS_MAX:
         return max(0, ends.offset - first)
     counts: list[int] = []

@@ -21,6 +21,7 @@ from zbroker.streams.emptying import Output
 from zbroker.streams.task.edits import WAY_TO_KEEP
 from zbroker.streams.task.partition import partitions_of
 from zbroker.streams.task.progress import Place
+from zbroker.streams.task.restored_inputs import carry_offsets
 from zbroker.streams.task.scheduler import Scheduler
 from zbroker.streams.topology import Pipeline, internal_topic
 from zbroker.streams.worker.host import ClusterHost
@@ -155,7 +156,7 @@ class FreshStart:
         """Returns registrations from which the pipelines inherit their starts, or `start="latest"` would skip input."""
         starts: dict[str, dict[int, int]] = {}
         for entry in self._registry.values():
-            for topic_id, offsets in entry.starts.items():
+            for topic_id, offsets in carry_offsets(entry.starts, self._topics.values()).items():
                 earlier = starts.get(topic_id, offsets)
                 starts[topic_id] = {number: min(at, earlier.get(number, 0)) for number, at in offsets.items()}
         entries = dict(self._registry)
@@ -163,7 +164,7 @@ class FreshStart:
             entry = entries.get(pipeline.name, PipelineEntry("", {}, {}, starts))
             inputs = [self._topics[source.topic] for source in pipeline.sources if source.topic in self._topics]
             zeros = {topic.topic_id: dict.fromkeys(range(len(topic.partitions)), 0) for topic in inputs}
-            stored = {} if pipeline in self._reset else entry.starts
+            stored = {} if pipeline in self._reset else entry.starts | carry_offsets(entry.starts, inputs)
             entries[pipeline.name] = msgspec.structs.replace(entry, starts=zeros | stored)
         return entries
 

@@ -16,6 +16,7 @@ from zbroker.protocol import messages
 from zbroker.streams.task.commit_log import DELETED, SKIP, read_progress
 from zbroker.streams.task.partition import RemotePartition, describe, partitions_of
 from zbroker.streams.task.progress import Place, Position, Progress
+from zbroker.streams.task.restored_inputs import carry_position
 from zbroker.streams.task.scheduler import Scheduler
 from zbroker.streams.topology import is_app_topic
 
@@ -43,17 +44,10 @@ async def find_skips(scheduler: Scheduler, commit_logs: list[str]) -> list[TaskS
             skip.records[SKIP] = msgspec.msgpack.encode(progress.skip)
             skip.reasons.append(progress.error)
             deleted.pop(progress.skip.name, None)
-        skip.reasons.extend(_describe_loss(progress.positions[name], start) for name, start in deleted.items())
+        skip.reasons.extend(inputs.describe_loss(progress.positions[name], start) for name, start in deleted.items())
         if skip.records:
             skips.append(skip)
     return skips
-
-
-def _describe_loss(position: Position, start: Place) -> str:
-    partition = f"{start.topic}/{start.partition}"
-    if position.topic_id != start.topic_id:
-        return f"the topic of {partition} was deleted and created again"
-    return f"offsets {position.offset} to {start.offset - 1} of {partition} were deleted"
 
 
 class _Inputs:
@@ -76,9 +70,20 @@ class _Inputs:
         deleted = {}
         for name, position in positions.items():
             start = await self._start_of(position.topic, position.partition)
-            if start is not None and position.is_before(start):
+            topic = self._topics[position.topic]
+            if start is not None and topic is not None and carry_position(position, topic).is_before(start):
                 deleted[name] = start
         return deleted
+
+    def describe_loss(self, position: Position, start: Place) -> str:
+        """Returns a sentence about a result of `find_deleted`."""
+        topic = self._topics[start.topic]
+        assert topic is not None
+        position = carry_position(position, topic)
+        partition = f"{start.topic}/{start.partition}"
+        if position.topic_id != start.topic_id:
+            return f"the topic of {partition} was {'restored' if topic.restored_from else 'deleted and created again'}"
+        return f"offsets {position.offset} to {start.offset - 1} of {partition} were deleted"
 
     async def _start_of(self, name: str, number: int) -> Place | None:
         if name not in self._topics:

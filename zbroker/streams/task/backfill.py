@@ -14,8 +14,9 @@ from zbroker._util.text import command_line
 from zbroker.errors import InvalidApp
 from zbroker.streams.task.commit_log import read_progress
 from zbroker.streams.task.edits import has_records_between
-from zbroker.streams.task.partition import end_offsets, partitions_of
+from zbroker.streams.task.partition import describe, end_offsets, partitions_of
 from zbroker.streams.task.progress import Progress
+from zbroker.streams.task.restored_inputs import carry_offsets, carry_position
 from zbroker.streams.task.scheduler import Scheduler
 from zbroker.streams.topology import Pipeline
 
@@ -41,10 +42,15 @@ async def plan_backfill(pipeline: Pipeline, registered: Ends, workers: Sequence[
         InvalidApp: records that are in the inputs now would be late, or have been.
     """
     ends = await present_ends(pipeline, scheduler)
+    topics = await describe(scheduler, sorted({source.topic for source in pipeline.sources}))
+    registered = carry_offsets(registered, topics.values()) or registered
     if not ends or ends == registered:
         return ends
     logs = await partitions_of(scheduler, [stage.commit_log for stage in pipeline.stages])
     tasks = [await read_progress(log) for log in logs]
+    for task in tasks:
+        inputs = {name: one for name, one in task.positions.items() if one.topic in topics}
+        task.positions |= {name: carry_position(one, topics[one.topic]) for name, one in inputs.items()}
     if not any(_has_closed_windows(task, in_backfill=bool(registered)) for task in tasks):
         if workers and not registered:
             raise InvalidApp(f"app {pipeline.app} is running ({', '.join(workers)}); stop it before a backfill")

@@ -13,6 +13,8 @@ key                              value
 `waive`                          a `Skip`, written by `zbroker app skip`
 `waive-deleted`                  from the same command: a `Place` for each input that has lost records
 `retry/<partition>/<offsets>`    a `Parcel` of records from `zbroker app retry`, until they are processed
+`former-identity/<producer id>`  from a restore: the task has written restored results with this id
+`table-ids`                      from a restore: by a restored table's id, the id that the state knows
 ================================ =========================================================================
 
 All owners of a task write with the same producer id. Each takes a higher epoch, so the broker refuses earlier owners.
@@ -38,6 +40,8 @@ from zbroker.streams.task.scheduler import Scheduler
 IDENTITY, OPEN, OUTPUT, PROGRESS, SKIP = b"identity/", b"open", b"o/", b"progress", b"waive"
 DELETED = b"waive-deleted"
 RETRY = b"retry/"
+FORMER_IDENTITY = b"former-identity/"
+TABLE_IDS = b"table-ids"
 _CHECKPOINT = b"checkpoint"
 
 T = TypeVar("T")

@@ -25,6 +25,7 @@ from zbroker.streams.task.function_marks import code_of, meaning_of
 from zbroker.streams.task.grace import added_grace
 from zbroker.streams.task.partition import CATCH_UP_WAIT_MS, RemotePartition, describe, partitions_of
 from zbroker.streams.task.progress import Offsets, Position, unmarked
+from zbroker.streams.task.restored_inputs import carry_offsets, carry_position
 from zbroker.streams.task.scheduler import Scheduler
 from zbroker.streams.task.update_rules import has_lasting_effect, repeats_rows
 from zbroker.streams.task.watermarks import Marker
@@ -71,13 +72,19 @@ def outlines(pipeline: Pipeline) -> dict[str, Outline]:
     return {stage.name: _outline(stage) for stage in pipeline.stages}
 
 
-def table_version(pipeline: Pipeline, topics: Mapping[str, messages.Topic]) -> str:
+def table_version(
+    pipeline: Pipeline, topics: Mapping[str, messages.Topic], former_ids: Mapping[str, str] | None = None
+) -> str:
     """Returns a text that changes with a table's topic and with the program, since either may outdate rows.
 
     The text is empty if neither a table nor a later aggregate keeps the pipeline's rows.
+
+    Args:
+        former_ids: by the id of a table that was restored together with the state, the id that the state knows.
     """
     if pipeline.table and pipeline.output in topics:
         topic_id = topics[str(pipeline.output)].topic_id
+        topic_id = (former_ids or {}).get(topic_id, topic_id)
     elif any(repeats_rows(stage, planned) for stage in pipeline.stages for planned in stage.steps):
         topic_id = ""
     else:
@@ -195,10 +202,13 @@ async def is_unused(app: str, pipeline: str, stages: Iterable[str], starts: Offs
 
 async def _can_be_read_again(scheduler: Scheduler, position: Position, starts: Offsets) -> bool:
     topic = (await describe(scheduler, [position.topic])).get(position.topic)
-    if topic is None or topic.topic_id != position.topic_id:
+    if topic is None or position.partition >= len(topic.partitions):
+        return False
+    carried = carry_position(position, topic)
+    if carried.topic_id != topic.topic_id or carried.offset < position.offset:
         return False
     first = (await RemotePartition(scheduler, topic, position.partition).offsets()).log_start_offset
-    return first <= starts.get(topic.topic_id, {}).get(position.partition, 0)
+    return first <= carry_offsets(starts, [topic]).get(topic.topic_id, {}).get(position.partition, 0)
 
 
 def _changed_stages(pipeline: Pipeline, former: Mapping[str, Outline]) -> set[str]:

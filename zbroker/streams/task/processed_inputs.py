@@ -24,7 +24,8 @@ class ProcessedInputs:
         for source in inputs:
             position = source.position
             if source.last_processed >= 0 and not is_app_topic(position.topic):
-                key = (position.topic, position.topic_id, position.partition)
+                topic_id = Lineage(source.partition.topic, position.partition).first_written_in(source.last_processed)
+                key = (position.topic, topic_id, position.partition)
                 self._offsets[key] = max(source.last_processed, self._offsets.get(key, 0))
 
     def take_losses(self, topics: Mapping[str, messages.Topic]) -> list[str]:

@@ -82,12 +82,25 @@ class Goal(msgspec.Struct, frozen=True, array_like=True):
 NO_GOAL = Goal()
 
 
+class EarlierTopic(NamedTuple):
+    """An input partition as it was before a restore.
+
+    Attributes:
+        end: the offset below which the present partition has the same records.
+        read: how far the task had read the earlier partition. A newer backup may bring back what lies beyond `end`.
+    """
+
+    end: int
+    read: int
+
+
 class Position(msgspec.Struct, array_like=True):
     """The next offset to process in an input partition, and the leader epoch of the record before it.
 
     Attributes:
         serials: in a repartition topic, the serial number and the offset of each sender's last batch.
         first: the offset at which the task began; 0 if that is not known.
+        earlier: by the ids that the topic had before restores.
     """
 
     topic: str
@@ -97,6 +110,7 @@ class Position(msgspec.Struct, array_like=True):
     epoch: int = -1
     serials: dict[int, tuple[int, int]] = {}
     first: int = 0
+    earlier: dict[str, EarlierTopic] = {}
 
     def is_before(self, start: Place) -> bool:
         """Returns whether the next record is gone from a partition that begins at `start`."""

@@ -26,7 +26,7 @@ from zbroker.streams.events import NO_TIME
 from zbroker.streams.operators.base import Halt
 from zbroker.streams.state_store import Changes, LocalStore, LocalStoreDamaged, StateStore
 from zbroker.streams.task.clock_names import input_name, parse_clock_name, sender_name
-from zbroker.streams.task.commit_log import DELETED, PROGRESS, SKIP, CommitLog, TaskMigrated
+from zbroker.streams.task.commit_log import DELETED, PROGRESS, SKIP, TABLE_IDS, CommitLog, TaskMigrated
 from zbroker.streams.task.deferred import Deferred
 from zbroker.streams.task.edits import describe_change, table_version
 from zbroker.streams.task.grace import added_grace
@@ -57,6 +57,7 @@ from zbroker.streams.task.progress import (
 )
 from zbroker.streams.task.purge import purge
 from zbroker.streams.task.rest import RestingSenders
+from zbroker.streams.task.restored_inputs import carry_offsets, carry_position
 from zbroker.streams.task.retries import Retries
 from zbroker.streams.task.scheduler import TOPIC_GONE, Host, Scheduler
 from zbroker.streams.task.sink import Sink
@@ -96,6 +97,7 @@ FILL_TIMEOUT = 0.1
 PROGRESS_BYTES = 4096
 """Room in a commit for the `Progress`, besides its entries for each partition."""
 ENTRY_BYTES = 1000
+EARLIER_TOPIC_BYTES = 60
 
 
 class Task:
@@ -297,6 +299,11 @@ class Task:
 
     async def _open(self, topics: dict[str, messages.Topic], earlier: Mapping[str, messages.Topic]) -> None:
         progress, skip = self.progress, self._log.get(SKIP, Skip)
+        self._starts = carry_offsets(self._starts, topics.values())
+        self._backfill = carry_offsets(self._backfill, {**earlier, **topics}.values())
+        restored = self._follow_restores(topics)
+        if skip is not None and skip.kind == "input" and skip.name in restored:
+            skip = None  # the restore may have brought the records back, or have given their offsets to new records
         await self._open_inputs(topics, skip)
         if not progress.life:
             progress.life = self._host.new_nonce()[:6].hex()
@@ -315,6 +322,7 @@ class Task:
         entries = (*progress.skipped, *progress.outputs, *progress.positions, *progress.clocks, *self._outputs)
         reserved = PROGRESS_BYTES + 2 * len(progress.fingerprint)
         reserved += sum(ENTRY_BYTES + 2 * len(name) for name in entries)
+        reserved += sum(len(source.position.earlier) for source in self.inputs) * EARLIER_TOPIC_BYTES
         reserved += sum(planned.step.is_keyed for planned in self.stage.steps) * ENTRY_BYTES
         reserved += sum(planned.step.is_join for planned in self.stage.steps) * ENTRY_BYTES
         self._pending = PendingStore(self._log.local)
@@ -327,7 +335,8 @@ class Task:
             store=StateStore(state, self.memory // 2), commit_bytes=commit_bytes,
             sink=Sink(self.stage, self.number, outputs, progress), placement=self._placement, halt=self._halt,
             outcomes=self._outcomes, senders_mix=_senders_mix(self.stage, earlier, self._backfill),
-            tasks=len(self._log.partition.topic.partitions), table_version=table_version(self.stage.pipeline, topics),
+            tasks=len(self._log.partition.topic.partitions),
+            table_version=table_version(self.stage.pipeline, topics, self._log.get(TABLE_IDS, dict[str, str])),
         )  # fmt: skip
         progress.window_clocks = self.processor.tree.window_clocks()
         progress.window_rules = self.processor.tree.rules
@@ -342,6 +351,23 @@ class Task:
             progress.goal, progress.finished = NO_GOAL, False
         await self._commit(dict.fromkeys(self._log.local.get_many([SKIP, DELETED])), {})
         await self._until_written()
+
+    def _follow_restores(self, topics: Mapping[str, messages.Topic]) -> set[str]:
+        """Moves the positions into restored topics, and returns the names of these inputs."""
+        restored = set()
+        for name, old in self.progress.positions.items():
+            if old.topic not in topics or is_app_topic(old.topic):
+                continue
+            new = self.progress.positions[name] = carry_position(old, topics[old.topic])
+            if new.topic_id != old.topic_id:
+                restored.add(name)
+            if new.offset < old.offset:
+                self._host.warn(
+                    f"{old.topic}/{old.partition} was restored from a backup without offsets {new.offset} to "
+                    f"{old.offset - 1}, which task {self.name} had passed. The task continues at offset {new.offset}, "
+                    "and keeps its totals; to count only what the topic has now, start the app with --afresh"
+                )
+        return restored
 
     async def _open_inputs(self, topics: Mapping[str, messages.Topic], skip: Skip | None) -> None:
         tasks, clocks = len(self._log.partition.topic.partitions), []
@@ -359,6 +385,7 @@ class Task:
                 partition = RemotePartition(self.scheduler, topic, number)
                 name = input_name(partition.name, index)
                 position = await self._find_position(name, partition, skip, {} if planned.from_start else self._starts)
+                position = carry_position(position, topic)  # a new position learns the topic's earlier ids
                 source = Input(name, planned, partition, position, self.stage.pipeline.decoders())
                 source.backfill_end = self._backfill.get(topic.topic_id, {}).get(number, 0)
                 self.inputs.append(source)
@@ -383,13 +410,16 @@ class Task:
             skip = Skip("input", name, start.offset)
         if skip is not None and (skip.kind, skip.name) == ("input", name):
             self._host.warn(f"task {self.name} skips to offset {skip.at} of {partition.name}")
-            first = position.first if position and position.topic_id == topic.topic_id else skip.at
-            return at(skip.at, serials=position.serials if position else {}, first=first)
+            if position is not None and position.topic_id == topic.topic_id:
+                return msgspec.structs.replace(position, offset=skip.at, epoch=-1)
+            return at(skip.at, serials=position.serials if position else {}, first=skip.at)
         if position is not None and position.topic_id == topic.topic_id:
             return position
         earliest = (await partition.offsets()).log_start_offset
         if position is not None:
             sentence = f"topic {topic.name} was deleted and created again, perhaps with records that were not processed"
+            if topic.restored_from:
+                sentence = f"topic {topic.name} was restored, and nothing shows which of its records were processed"
             if not self._settings.skips_deleted:
                 advice = (
                     "to count only the new topic, start the app with --afresh, which also empties its outputs. "
@@ -472,9 +502,10 @@ class Task:
                 return
             if progress.goal != goal_of(self.ends):
                 progress.goal, progress.finished = goal_of(self.ends), False
+            ends = carry_offsets(self.ends, topics.values())
             for source in self.inputs:
                 if source.planned.source is not None:
-                    source.limit = source.required = self.ends.get(source.position.topic_id, {}).get(
+                    source.limit = source.required = ends.get(source.position.topic_id, {}).get(
                         source.position.partition, 0
                     )
         elif tables := [source for source in self.inputs if source.planned.is_table]:

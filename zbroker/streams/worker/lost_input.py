@@ -8,18 +8,23 @@ from zbroker.protocol.unreadable import VOID
 from zbroker.streams.task.commit_log import read_progress
 from zbroker.streams.task.partition import describe, partitions_of
 from zbroker.streams.task.progress import Offsets, Place
+from zbroker.streams.task.restored_inputs import carry_offsets, carry_position
 from zbroker.streams.task.scheduler import Scheduler
 from zbroker.streams.topology import Pipeline, is_app_topic
 
 
 async def first_processed(logs: list[str], starts: Offsets, scheduler: Scheduler) -> list[Place]:
     """Returns the first record that the tasks with some commit logs have processed of each input partition."""
+    tasks = [await read_progress(log) for log in await partitions_of(scheduler, logs)]
+    positions = [one for task in tasks for one in task.positions.values() if not is_app_topic(one.topic)]
+    topics = await describe(scheduler, sorted({one.topic for one in positions if one.first < one.offset}))
+    starts = {**starts, **carry_offsets(starts, topics.values())}
     places = []
-    for log in await partitions_of(scheduler, logs):
-        for one in (await read_progress(log)).positions.values():
-            first = max(one.first, starts.get(one.topic_id, {}).get(one.partition, 0))
-            if first < one.offset and not is_app_topic(one.topic):
-                places.append(Place(one.topic, one.topic_id, one.partition, first))
+    for stored in positions:
+        one = carry_position(stored, topics[stored.topic]) if stored.topic in topics else stored
+        first = max(one.first, starts.get(one.topic_id, {}).get(one.partition, 0))
+        if first < one.offset:
+            places.append(Place(one.topic, one.topic_id, one.partition, first))
     return places
 
 

@@ -23,6 +23,7 @@ import msgspec
 
 from zbroker._util.text import command_line, format_count
 from zbroker.client.cluster_wait import is_cluster_away
+from zbroker.client.lineage import Lineage
 from zbroker.client.records import APP_NOTES, GroupDescription
 from zbroker.errors import (
     AppFailed,
@@ -51,6 +52,7 @@ from zbroker.streams.task.edits import (
 )
 from zbroker.streams.task.partition import RemotePartition, describe
 from zbroker.streams.task.progress import FORMAT, StateFormat, marked
+from zbroker.streams.task.restored_inputs import carry_offsets, under_all_ids
 from zbroker.streams.task.scheduler import TOPIC_GONE, Scheduler
 from zbroker.streams.topology import Pipeline, commit_log_topic, internal_topic
 from zbroker.streams.worker.former_rows import withdraw_rows
@@ -88,6 +90,7 @@ class PipelineEntry(msgspec.Struct):
         is_temporary: whether the pipeline only prints, and is discarded at the next start.
         is_emptying: whether `--afresh` has passed its checks, and has not finished.
         table_id: the id of the topic that `.to_table()` has written since the latest start.
+        first_table_id: that topic's oldest id, if it was restored. Every later restore remembers this id.
     """
 
     owner: str
@@ -102,6 +105,12 @@ class PipelineEntry(msgspec.Struct):
     is_temporary: bool = False
     is_emptying: bool = False
     table_id: str = ""
+    first_table_id: str = ""
+
+    @property
+    def table_ids(self) -> tuple[str, str]:
+        """The ids by which the table is recognised."""
+        return self.table_id, self.first_table_id
 
 
 def started(entry: PipelineEntry, pipeline: Pipeline) -> PipelineEntry:
@@ -235,6 +244,7 @@ def register(
             entry = started(stored, pipeline)
         entry.backfill = backfills.get(pipeline.name, entry.backfill)
         table = _topics(host).get(str(pipeline.output)) if pipeline.table else None
+        entry.first_table_id = _ids_of(table)[0] if table and table.restored_from else ""
         entry.table_id = table.topic_id if table else ""
         if entry != stored:
             write_record(host, registry, 0, pipeline.name.encode(), msgspec.json.encode(entry))
@@ -248,9 +258,15 @@ def _successors(
     """Returns the new pipelines that write the tables of removed pipelines, by the names of the removed pipelines."""
     stored = {name: entry for name, entry in known.items() if not entry.is_discarded}
     new = [pipeline for pipeline in pipelines if pipeline.table and pipeline.name not in stored]
-    by_table = {topics[str(pipeline.output)].topic_id: pipeline for pipeline in new if pipeline.output in topics}
+    tables = [(topics[str(pipeline.output)], pipeline) for pipeline in new if pipeline.output in topics]
+    by_table = {topic_id: pipeline for topic, pipeline in tables for topic_id in _ids_of(topic)}
     removed = stored.keys() - {pipeline.name for pipeline in pipelines}
-    return {name: by_table[stored[name].table_id] for name in removed if stored[name].table_id in by_table}
+    return {name: by_table[one] for name in removed for one in stored[name].table_ids if one in by_table}
+
+
+def _ids_of(topic: messages.Topic) -> list[str]:
+    """Returns a topic's ids from before any restores, the oldest first, and then its present id."""
+    return list(Lineage(topic, 0).shared_ends)
 
 
 def _check_successor(host: ClusterHost, successor: Pipeline, name: str, entry: PipelineEntry) -> None:
@@ -403,11 +419,11 @@ def _check_new_tables(
 ) -> None:
     """Checks the uncompacted topics in which tables begin. Once a table has begun, no stray record stops its app."""
     app = pipelines[0].app
-    begun = {entry.table_id for entry in known.values()}
+    begun = {topic_id for entry in known.values() for topic_id in entry.table_ids}
     logs = commit_logs(app, known.values())
     for pipeline in pipelines:
         topic = topics.get(str(pipeline.output)) if pipeline.table else None
-        if topic and topic.settings["cleanup"] == "delete" and topic.topic_id not in begun:
+        if topic and topic.settings["cleanup"] == "delete" and begun.isdisjoint(_ids_of(topic)):
             writers = host.call(partial(read_writers, internal_topic(app, REGISTRY), logs))
             host.call(partial(check_new_table, pipeline, set(writers)))
 
@@ -575,9 +591,10 @@ def _create(
         for source in pipeline.sources
         if start != "earliest"
     }
-    for topic_id, offsets in discarded.starts.items() if discarded else ():
+    for topic_id, offsets in carry_offsets(discarded.starts, topics.values()).items() if discarded else ():
         if topic_id in starts:
             starts[topic_id] = {number: min(at, offsets.get(number, 0)) for number, at in starts[topic_id].items()}
+    starts = under_all_ids(starts, topics.values())
     wanted = internal_topics(pipeline, {name: len(topic.partitions) for name, topic in topics.items()}, tasks)
     for name, settings in wanted.items():
         with contextlib.suppress(TopicExists):
