@@ -63,6 +63,9 @@ class Cluster:
     def describe_topic(self, name: str) -> Topic:
         raise AssertionError(f"without users, nothing can hide {name}")
 
+    def transactions_topic(self) -> Topic:
+        return Topic(name="__transactions", error="unknown_topic")
+
     def declared_queues(self) -> list[Any]:
         return []
 

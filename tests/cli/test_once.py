@@ -17,6 +17,7 @@ from zbroker.cli.loading.file_checkpoints import LABEL, Checkpoint, Checkpoints
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.formats import csv_input
 from zbroker.formats.growing import TEXT_ENDS, whole_lines
+from zbroker.protocol.features import BACKUP_CUTS_LEVEL
 from zbroker.security.rights import forbidden
 from zbroker.testing.nodes import running_node
 
@@ -196,7 +197,8 @@ def rows(count):
 
 @pytest.mark.parametrize("before", [0, 10])
 def test_a_restored_topic_continues_after_its_last_row(admin, tmp_path, monkeypatch, before):
-    """Loads go on during the backup, so each partition is saved at another row, and later than the checkpoint."""
+    """A backup without a cut saves each partition at another row of the loads, and later than the checkpoint."""
+    monkeypatch.setattr(BatchClient, "feature_level", lambda _: BACKUP_CUTS_LEVEL - 1)
     topic = Topic(admin, partitions=3)
     options = "--csv", "--key-field", "room"
     topic.load(rows(before), *options)

@@ -496,6 +496,10 @@ def test_a_pause_reports_a_commit_until_its_markers_have_arrived(monkeypatch):
 @pytest.mark.slow
 def test_a_pause_does_not_finish_an_upgrade():
     site = Site(1, feature_level=BACKUP_CUTS_LEVEL - 1)
+    site.cluster.settings = {**site.cluster.settings, "feature_level": BACKUP_CUTS_LEVEL}
+    site.coordinator.lose_power()
+    site.cluster.form()
+    assert site.admin.call(m.Status()).feature_level == BACKUP_CUTS_LEVEL
     assert "finish-upgrade" in str(pause(site))
     site.cluster.run(2)
     assert site.invariants.metadata.feature_level == BACKUP_CUTS_LEVEL - 1

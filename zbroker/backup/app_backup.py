@@ -84,7 +84,7 @@ class _Log:
 
 
 class AppBackup:
-    """The apps of one run of `backup`: `cut` comes before the other topics are saved, and `finish` after."""
+    """The apps of one run of `backup`: `catch_up` comes before the other topics are saved, and `finish` after."""
 
     def __init__(
         self, client: BatchClient, folder: BackupFolder, manifest: Manifest, report: BackupReport, main: PartitionCopier
@@ -93,6 +93,8 @@ class AppBackup:
         self._client, self._folder, self._manifest, self._report = client, folder, manifest, report
         self._advance = main.advance
         self._logs: list[_Log] = []
+        self._order: list[str] = []
+        """The commit logs in the order in which they are copied."""
         self._failed: dict[str, str] = {}
         """Why an app is not saved, by its name."""
         self._partial: dict[str, str] = {}
@@ -103,8 +105,8 @@ class AppBackup:
         """The names of the topics that apps write."""
         return {name for log in self._logs for name in _outputs(log)}
 
-    def cut(self, topics: Iterable[messages.Topic]) -> None:
-        """Copies apps' internal topics, into folders that the manifest does not name yet."""
+    def add(self, topics: Iterable[messages.Topic]) -> None:
+        """Adds apps' internal topics. Their copies get folders that the manifest does not name yet."""
         for topic in topics:
             before = self._manifest.topic(topic.topic_id)
             saved = SavedTopic(topic.name, topic.topic_id, dict(topic.settings))
@@ -113,26 +115,43 @@ class AppBackup:
                 name = next_folder(known[0].folder) if known else partition_folder(topic.name, topic.topic_id, number)
                 saved.partitions.append(SavedPartition(number, name))
                 self._logs.append(_Log(topic, saved, number))
-        order: list[str] = []
-        for _ in range(ROUNDS_MAX):
-            self._copy(log for log in self._logs if log.compacts and log.topic.name not in order)
-            for name in order:
-                self._copy(log for log in self._logs if log.topic.name == name)
-            self._copy(log for log in self._logs if not log.compacts)
-            self._read()
-            used, order, positions = order, self._readers_first(), self._positions()
-            late = {
-                log.app
-                for log in self._logs
-                if order != used or log.copy.start_offset > positions.get((log.topic.topic_id, log.number), 1 << 62)
-            }
-            if late <= self._failed.keys():
-                return
-        self._failed = dict.fromkeys(late, "it deletes records faster than they are read") | self._failed
 
-    def _copy(self, logs: Iterable[_Log]) -> None:
+    def catch_up(self) -> None:
+        """Copies the apps' internal topics until the copies fit together. It may be called again."""
+        for _ in range(ROUNDS_MAX):
+            self.copy_round()
+            late = self.check_round()
+            if not late:
+                return
+        self._failed |= dict.fromkeys(late, "it deletes records faster than they are read")
+
+    def copy_round(self, on_step: Callable[[], None] = lambda: None) -> None:
+        """Adds the new records to the copies, and calls `on_step` after each fetch."""
+        self._copy((log for log in self._logs if log.compacts and log.topic.name not in self._order), on_step)
+        for name in self._order:
+            self._copy((log for log in self._logs if log.topic.name == name), on_step)
+        self._copy((log for log in self._logs if not log.compacts), on_step)
+
+    def check_round(self) -> set[str]:
+        """Reads what the last round has copied, and returns the apps that need another round."""
+        self._read()
+        used = self._order
+        self._order = self._readers_first()
+        positions = self._positions()
+        late = {
+            log.app
+            for log in self._logs
+            if self._order != used or log.copy.start_offset > positions.get((log.topic.topic_id, log.number), 1 << 62)
+        }
+        return late - self._failed.keys()
+
+    def _copy(self, logs: Iterable[_Log], on_step: Callable[[], None]) -> None:
+        def advance(size: int, _done: int, _count: int) -> None:
+            on_step()
+            self._advance(size)
+
         found = BackupReport()
-        copier = _Copier(self._client, self._folder, self._manifest, found, lambda size, *_: self._advance(size))
+        copier = _Copier(self._client, self._folder, self._manifest, found, advance)
 
         def copy(log: _Log) -> None:
             try:
@@ -239,7 +258,7 @@ class AppBackup:
             self._report.partitions += len(logs)
 
     def _check_meanwhile(self, chosen: dict[str, int], before: set[str], patterns: list[str]) -> None:
-        """A task that began after the cut has written results that no saved commit tells from those of others."""
+        """Fails the apps with a task that began after the last round: no saved commit identifies its results."""
         apps, began = {log.app for log in self._logs}, "it began while the backup ran; run the backup again"
         for topic in self._client.metadata().topics:
             app = app_of(topic.name)

@@ -1,26 +1,31 @@
 """`backup`: saves what a cluster has committed in a folder, and in later runs only what is new.
 
 Groups, queues and the MQTT server's table are read before the records, so that no offset points behind the last saved
-record, and stream apps in between. What the cluster has deleted stays in the folder until `prune`. A backup changes
-nothing in the cluster.
+record, and stream apps in between. If the cluster has transactions, the copies are then extended to a cut (see `cut`),
+whose offsets replace those of the groups. What the cluster has deleted stays in the folder until `prune`. A backup
+stores nothing in the cluster.
 """
 
 from __future__ import annotations
 
 import contextlib
 import posixpath
-from collections.abc import Callable, Iterator, Sequence
+import time
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from pathlib import Path
 
 from zbroker.backup.app_backup import AppBackup
 from zbroker.backup.app_logs import app_of
 from zbroker.backup.backup_folder import BackupFolder, partition_folder
-from zbroker.backup.manifest import Manifest, SavedOffset, SavedPartition, SavedTopic
+from zbroker.backup.cut import Cut, CutSpoiled, copy_to, take_cut
+from zbroker.backup.cut_restore import takes_part_in_cuts
+from zbroker.backup.manifest import OUTSIDE_CUT, Manifest, SavedOffset, SavedPartition, SavedTopic
 from zbroker.backup.parallel import run_parallel
-from zbroker.backup.partition_copier import BackupReport, PartitionCopier, Progress, now_ms
+from zbroker.backup.partition_copier import BackupReport, PartitionCopier, Place, Progress, now_ms
 from zbroker.backup.queues import save_queues
 from zbroker.backup.service_stops import save_stops
+from zbroker.backup.transaction_watch import TransactionWatch
 from zbroker.backup.users import save_users
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.lineage import ancestors_of
@@ -30,6 +35,7 @@ from zbroker.errors import (
     ClientClosed,
     Forbidden,
     InvalidTopic,
+    NotReady,
     ServersUnreachable,
     TopicChanged,
     UnknownQueue,
@@ -42,6 +48,12 @@ from zbroker.protocol import messages
 FILE_NAME_MAX = 255
 TIMEOUTS_MAX = 3
 """Partitions in a row whose leaders do not answer. Then the backup ends."""
+CUTS_MAX = 8
+"""Attempts to take a cut and to copy up to it."""
+CUT_BACKOFF_S = 0.1
+"""Seconds by which the wait between two attempts grows. Commits go on meanwhile."""
+
+Groups = dict[str, list[SavedOffset]]
 
 
 def backup(
@@ -56,6 +68,7 @@ def backup(
     """Backs up records, topics, offsets, queues, stream apps and users to a folder. Later runs are incremental.
 
     The backup on disk is always consistent. After an error or Ctrl-C, the backup contains the data copied so far.
+    A run that reports no problem and no warning has each transaction with all its records and offsets, or not at all.
 
     Args:
         topics: names, or patterns such as `sensors.*`. Defaults to all topics.
@@ -93,6 +106,11 @@ class BackupJob:
         self._folder = folder
         self._manifest = manifest = self._load()
         self._copier = PartitionCopier(client, folder, manifest, self.report, progress)
+        self._apps = AppBackup(client, folder, manifest, self.report, self._copier)
+        self._topics: dict[str, tuple[messages.Topic, SavedTopic]] = {}
+        """The chosen topics and their copies by id, without the internal topics of apps."""
+        self._is_saved: dict[Place, bool] = {}
+        """For each partition that was read, whether it is saved to its end."""
         self._has_user = False
         self._timeouts = 0
         self._failed: set[str] = set()
@@ -150,19 +168,27 @@ class BackupJob:
         ]
         chosen = [topic for topic in chosen if not topic.restoring]
         ids = {topic.name: topic.topic_id for topic in chosen if not app_of(topic.name)}
+        watch = TransactionWatch(self._client, cluster, [topic for topic in chosen if takes_part_in_cuts(topic.name)])
         groups = self._committed_offsets({*ids.values()})
         save_queues(self._client, manifest, report, ids, self._is_hidden)
         save_users(self._client, cluster, manifest, report)
         save_stops(self._client, manifest, report)
         try:
-            self._save_topics(chosen, found, patterns)
+            self._apps.add(topic for topic in chosen if app_of(topic.name))
+            self._add_topics(topic for topic in chosen if not app_of(topic.name))
+            self._catch_up()
+            lacks_results = self._copier.has_given_up  # they may lie behind the open transaction
+            cut = self._reach_cut(watch, patterns, is_complete=groups is not None and not self._failed)
+            self._finish_apps(chosen, found, patterns)
         except BaseException:
             # After a second Ctrl-C, other threads may still append. The lock keeps each piece whole.
             with contextlib.suppress(OSError, BackupError), self._copier.lock:
                 self._clamp_offsets()
                 folder.save(manifest)
             raise
-        if groups and self._copier.has_given_up:  # their results may lie behind the open transaction
+        if cut is not None:
+            groups = self._apply_cut(cut, groups or {})
+        if groups and lacks_results:
             report.problems.append("the offsets of groups stay in the backup as they were, since records are missing")
         elif groups is not None:
             manifest.groups = groups
@@ -174,22 +200,21 @@ class BackupJob:
         report.damaged = folder.find_missing(manifest)
         return report
 
-    def _save_topics(self, chosen: list[messages.Topic], found: list[messages.Topic], patterns: list[str]) -> None:
-        jobs = {topic.name: list(self._partition_jobs(topic)) for topic in chosen if not app_of(topic.name)}
-        self._copier.count = sum(map(len, jobs.values()))
+    def _catch_up(self) -> None:
+        """Saves each partition up to its present end."""
         # The MQTT server's positions must not point behind the saved records.
-        if snapshot := jobs.pop(STATE_TOPIC, []):
-            run_parallel(snapshot, self._client.close)
-        apps = AppBackup(self._client, self._folder, self._manifest, self.report, self._copier)
-        apps.cut(topic for topic in chosen if app_of(topic.name))
+        self._save_topics(lambda name: name == STATE_TOPIC)
+        self._apps.catch_up()
         # Results come before the inputs: one that a restore leaves out can then be computed again.
-        outputs = apps.outputs
-        for are_results in (True, False):
-            if phase := [job for name, some in jobs.items() if (name in outputs) == are_results for job in some]:
-                run_parallel(phase, self._client.close)
+        outputs = self._apps.outputs
+        self._save_topics(lambda name: name in outputs)
+        self._save_topics(lambda name: name not in outputs and name != STATE_TOPIC)
+
+    def _finish_apps(self, chosen: list[messages.Topic], found: list[messages.Topic], patterns: list[str]) -> None:
         names = {topic.name for topic in found}
-        apps.finish(
-            {topic.name: len(topic.partitions) for topic in chosen},
+        newest = [topic for topic, _ in self._topics.values()]
+        self._apps.finish(
+            {topic.name: len(topic.partitions) for topic in chosen + newest},
             self._failed,
             lambda name: name in names or self._refusal(name) is not None,
             {topic.topic_id for topic in found},
@@ -199,6 +224,7 @@ class BackupJob:
     def _save(self, *, prune: bool) -> None:
         if prune:
             self._prune()
+        self._manifest.choose_format()
         self._folder.save(self._manifest)
         self._folder.remove_unlisted(self._manifest)
 
@@ -232,8 +258,13 @@ class BackupJob:
             topic.deleted = True
             self.report.notes.append(f"topic {topic.name} was deleted in the cluster")
 
-    def _partition_jobs(self, topic: messages.Topic) -> Iterator[Callable[[], None]]:
-        """Adds a topic to the manifest, and yields a job for each partition."""
+    def _add_topics(self, topics: Iterable[messages.Topic]) -> None:
+        for topic in topics:
+            self._add_topic(topic)
+        self._copier.count = sum(len(topic.partitions) for topic, _ in self._topics.values())
+
+    def _add_topic(self, topic: messages.Topic) -> None:
+        """Adds a topic and its partitions to the manifest, or updates them there."""
         saved = self._manifest.topic(topic.topic_id)
         if saved is None:
             saved = SavedTopic(topic.name, topic.topic_id, {})
@@ -243,14 +274,23 @@ class BackupJob:
         if (saved.schema, saved.protobuf) != (topic.json_schema, topic.protobuf):
             saved.schema, saved.protobuf = topic.json_schema, topic.protobuf
             self._manifest.choose_format()
-        self.report.topics += 1
+        self._topics[topic.topic_id] = topic, saved
         for part in topic.partitions:
             folder = partition_folder(topic.name, topic.topic_id, part.partition)
             if part.partition >= len(saved.partitions):
                 saved.partitions.append(SavedPartition(part.partition, folder))
             elif max(map(len, saved.partitions[part.partition].folder.split("/"))) > FILE_NAME_MAX:
                 saved.partitions[part.partition].folder = folder  # an earlier version chose it, and could not make it
-            yield partial(self._save_partition, topic, saved, part.partition)
+
+    def _save_topics(self, is_due: Callable[[str], bool]) -> None:
+        jobs = [
+            partial(self._save_partition, topic, saved, part.partition)
+            for topic, saved in self._topics.values()
+            if is_due(topic.name)
+            for part in topic.partitions
+        ]
+        if jobs:
+            run_parallel(jobs, self._client.close)
 
     def _save_partition(self, topic: messages.Topic, saved: SavedTopic, number: int) -> None:
         """Saves a partition. Most errors are only reported, since other partitions can still be saved."""
@@ -267,25 +307,106 @@ class BackupJob:
             self._timeouts = self._timeouts + 1 if isinstance(problem, ServersUnreachable) else 0
             if isinstance(problem, UnknownTopic | TopicChanged):
                 self._mark_deleted(saved)
-            elif problem is None:
-                self.report.partitions += 1
-            elif self._timeouts >= TIMEOUTS_MAX:
+            elif problem is not None and self._timeouts >= TIMEOUTS_MAX:
                 raise problem
-            else:
+            elif problem is not None:
                 self._failed.add(topic.name)
                 self.report.problems.append(f"partition {topic.name}/{number} was not saved to its end: {problem}")
-            copier.done += 1
+            self._is_saved[topic.topic_id, number] = problem is None
+            copier.done = len(self._is_saved)
             copier.advance(0)
+
+    # Transactions ---
+
+    def _reach_cut(self, watch: TransactionWatch, patterns: list[str], *, is_complete: bool) -> Cut | None:
+        """Extends the copies to a cut if the cluster has transactions, or reports why the backup has no cut.
+
+        Args:
+            is_complete: all offsets and partitions could be read so far.
+        """
+        try:
+            coordinators = watch.find_coordinators()
+            if coordinators is None:
+                return None
+            self._mark_copies(OUTSIDE_CUT)
+            if not is_complete:
+                raise NotReady("offsets or records are missing")
+            advice = watch.advice()
+            if not advice:
+                return self._try_cuts(coordinators, patterns)
+            if watch.has_met_transaction():
+                self.report.warnings.append(
+                    f"transactions that ran during the backup may be saved in part; to prevent that, {advice}"
+                )
+            else:
+                self._mark_copies(0 if coordinators.error else self._manifest.started)
+        except (BackupError, ClientClosed):
+            raise
+        except (CutSpoiled, ZBrokerError) as error:
+            self.report.problems.append(f"transactions may be saved in part until you run the backup again: {error}")
+        return None
+
+    def _try_cuts(self, coordinators: messages.Topic, patterns: list[str]) -> Cut:
+        """Returns the cut at which all copies end, or raises the last attempt's error."""
+        attempt = 0
+        while True:
+            attempt += 1
+            try:
+                return self._copy_to_cut(coordinators, patterns)
+            except (BackupError, ClientClosed):
+                raise
+            except (CutSpoiled, ZBrokerError) as error:
+                self._catch_up()  # also after the last attempt, since the apps' commits are now ahead of the records
+                # A request that has failed was already repeated for the whole timeout.
+                if attempt == CUTS_MAX or self._failed or isinstance(error, ZBrokerError):
+                    raise
+            time.sleep(attempt * CUT_BACKOFF_S)
+
+    def _copy_to_cut(self, coordinators: messages.Topic, patterns: list[str]) -> Cut:
+        def is_chosen(topic: messages.Topic) -> bool:
+            is_named = not patterns or matches(patterns, topic.name)
+            return is_named and takes_part_in_cuts(topic.name) and not topic.restoring
+
+        self._apps.catch_up()  # so that little is left to copy during the pause
+        cut = take_cut(self._client, coordinators, is_chosen, self._apps.copy_round)
+        if self._apps.check_round():
+            raise CutSpoiled("a stream app deletes its records faster than they are read")
+        if cut.ends.keys() != self._copies().keys():
+            self._add_topics(cut.topics)
+            raise CutSpoiled("topics were created, deleted or given more partitions meanwhile")
+        copy_to(cut, self._copies(), self._copier, self._client.close)
+        return cut
+
+    def _copies(self) -> dict[Place, SavedPartition]:
+        """Returns the copies that a cut goes through."""
+        return {
+            (topic.topic_id, copy.partition): copy
+            for topic, saved in self._topics.values()
+            if takes_part_in_cuts(topic.name) and not saved.deleted
+            for copy in saved.partitions[: len(topic.partitions)]
+        }
+
+    def _mark_copies(self, cut: int) -> None:
+        for copy in self._copies().values():
+            copy.cut = cut
+            copy.omitted = []
+
+    def _apply_cut(self, cut: Cut, groups: Groups) -> Groups:
+        """Records a cut in the copies, and returns the groups with the cut's offsets. One write must save both."""
+        for place, copy in self._copies().items():
+            copy.cut = cut.time
+            copy.omitted = cut.omitted[place]
+        chosen = {topic.topic_id for topic in cut.topics}
+        groups = _offsets_outside(groups, chosen)
+        for name, committed in cut.offsets.items():
+            _add_offsets(groups, name, committed, chosen)
+        return groups
 
     # Groups ---
 
-    def _committed_offsets(self, chosen: set[str]) -> dict[str, list[SavedOffset]] | None:
+    def _committed_offsets(self, chosen: set[str]) -> Groups | None:
         """Groups' offsets: new ones in the chosen topics, the saved ones in others. None if no coordinator answers."""
-        groups: dict[str, list[SavedOffset]] = {}
-        for name, offsets in self._manifest.groups.items():
-            kept = [one for one in offsets if one.topic_id not in chosen]
-            if kept:
-                groups[name] = kept
+        groups = _offsets_outside(self._manifest.groups, chosen)
         try:
             listed = self._client.groups()
             for name in sorted(self._manifest.groups.keys() - {group.name for group in listed}):
@@ -301,10 +422,7 @@ class BackupJob:
                     if group.name in self._manifest.groups:
                         groups[group.name] = self._manifest.groups[group.name]
                     continue
-                for one in committed:
-                    if one.topic_id in chosen and one.offset >= 0:
-                        saved = SavedOffset(one.topic_id, one.partition, one.offset, one.metadata, one.first_added)
-                        groups.setdefault(group.name, []).append(saved)
+                _add_offsets(groups, group.name, committed, chosen)
         except ZBrokerError as error:
             self.report.problems.append(f"the offsets of groups were not saved: {error}")
             return None
@@ -349,6 +467,8 @@ class BackupJob:
 
     def _count_totals(self) -> None:
         report = self.report
+        report.topics += len(self._topics)
+        report.partitions += sum(self._is_saved.values())
         report.groups = len(self._manifest.groups)
         report.queues = sum(not queue.deleted for queue in self._manifest.queues)
         living = {app_of(topic.name) for topic in self._manifest.topics if not topic.deleted}
@@ -360,3 +480,16 @@ class BackupJob:
                 report.records += 0 if app_of(topic.name) else sum(file.records for file in copy.files)
                 report.bytes += size
                 report.removed_bytes += size - sum(file.size for file in present)
+
+
+def _offsets_outside(groups: Groups, topic_ids: set[str]) -> Groups:
+    """Returns the groups without their offsets in some topics."""
+    kept = {name: [one for one in offsets if one.topic_id not in topic_ids] for name, offsets in groups.items()}
+    return {name: offsets for name, offsets in kept.items() if offsets}
+
+
+def _add_offsets(groups: Groups, name: str, committed: list[messages.GroupOffset], topic_ids: set[str]) -> None:
+    for one in committed:
+        if one.topic_id in topic_ids and one.offset >= 0:
+            saved = SavedOffset(one.topic_id, one.partition, one.offset, one.metadata, one.first_added)
+            groups.setdefault(name, []).append(saved)

@@ -26,7 +26,9 @@ UNFINISHED = "manifest.tmp"
 LOCK = "lock"
 LOCK_BY_NAME = "lock.held"
 TOPICS = "topics"
-FORMAT = 5
+FORMAT = 6
+"""That of a backup that omits a transaction. An older tool would restore a part of the transaction."""
+FORMAT_WITHOUT_OMISSIONS = 5
 """That of a backup with Protobuf schemas. An older tool would drop them, and readers would see only bytes."""
 FORMAT_WITHOUT_PROTOBUF = 4
 """That of a backup with MQTT users. An older tool would drop their passwords and rights."""
@@ -35,6 +37,8 @@ FORMAT_WITHOUT_MQTT = 3
 FORMAT_WITHOUT_SCHEMAS = 2
 """That of a backup with queues. A tool that knows only format 1 would drop them, and workers would repeat every job."""
 FORMAT_WITHOUT_QUEUES = 1
+OUTSIDE_CUT = -1
+"""The `cut` of a partition that may have a part of a transaction."""
 
 
 class SavedFile(msgspec.Struct):
@@ -60,6 +64,9 @@ class SavedPartition(msgspec.Struct):
         read_in_epoch: the only leader epoch for which `read_at` holds, until the copy reaches the end; then -1.
         tombstones: the cluster had removed the tombstones below this offset when the copy was begun.
         behind: the last run ended before it had saved the whole partition.
+        cut: the time of the cut at which the copy ends, in ms since the epoch, or `OUTSIDE_CUT`. It is 0 if the
+            cluster had no transactions, or if an older version saved the partition.
+        omitted: the records of transactions that were open at the cut, as ranges: first offset, and offset behind.
     """
 
     partition: int
@@ -74,6 +81,14 @@ class SavedPartition(msgspec.Struct):
     behind: bool = False
     files: list[SavedFile] = []
     removed_until: int | None = None
+    cut: int = 0
+    omitted: list[tuple[int, int]] = []
+
+    def leave_cut(self) -> None:
+        """Notes that the copy goes beyond its cut. The omitted records were committed since, so they now count."""
+        if self.cut:
+            self.cut = OUTSIDE_CUT
+            self.omitted = []
 
     def files_from(self, offset: int) -> list[SavedFile]:
         """The files with records from an offset on."""
@@ -167,13 +182,15 @@ class Manifest(msgspec.Struct):
         self.choose_format()
 
     def choose_format(self) -> None:
-        """Takes the oldest format that can have the queues, the schemas and the users."""
+        """Takes the oldest format that can have the queues, the schemas, the users and the omitted records."""
         needed = FORMAT_WITHOUT_SCHEMAS if self.queues else FORMAT_WITHOUT_QUEUES
         if any(topic.schema is not None for topic in self.topics):
             needed = FORMAT_WITHOUT_MQTT
         if any(map(uses_mqtt, self.users or ())):
             needed = FORMAT_WITHOUT_PROTOBUF
         if any(topic.protobuf is not None for topic in self.topics):
+            needed = FORMAT_WITHOUT_OMISSIONS
+        if any(copy.omitted for topic in self.topics for copy in topic.partitions):
             needed = FORMAT
         if needed != self.format:
             self.format, self.software = needed, __version__

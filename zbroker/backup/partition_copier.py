@@ -2,7 +2,7 @@
 
 A partition is read up to its high watermark at the first read, so transactions that are open then are waited for. If
 the topic is compacted, it is read as far as the last read could have, since a newer record may be the reason why an
-older one is gone.
+older one is gone. `extend` then adds the records up to the end that the partition had at a cut.
 
 ================================================ =====================================================================
 the cluster                                      the copy
@@ -20,6 +20,7 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable
+from typing import NamedTuple
 
 import msgspec
 
@@ -27,9 +28,10 @@ from zbroker.backup.backup_folder import BackupFolder
 from zbroker.backup.manifest import Manifest, SavedPartition, SavedTopic
 from zbroker.client.admin.batch_client import BatchClient, FetchedBatches
 from zbroker.client.held_back import open_transaction
-from zbroker.errors import DataDamaged, Diverged, LimitReached, NotReady, OffsetOutOfRange
+from zbroker.errors import DataDamaged, Diverged, LimitReached, NotReady, OffsetOutOfRange, TopicChanged, UnknownTopic
 from zbroker.protocol import messages
-from zbroker.protocol.batch import read_header
+from zbroker.protocol.batch import iter_batches, read_header
+from zbroker.protocol.markers import is_blank
 from zbroker.protocol.unreadable import LogGap, find_gap
 from zbroker.units import parse_duration
 
@@ -44,6 +46,22 @@ HELD_BACK_PAUSE = 0.1
 
 Progress = Callable[[int, int, int], None]
 """Gets the number of bytes that were copied, and how many partitions of how many are done."""
+Place = tuple[str, int]
+"""A topic's id, and a partition."""
+
+
+class PartitionEnd(NamedTuple):
+    """A partition at a cut.
+
+    Attributes:
+        offset: its high watermark.
+        epoch: the leader epoch of the record before that offset, or -1.
+        open_from: the first offset of each open transaction, by producer id.
+    """
+
+    offset: int
+    epoch: int
+    open_from: dict[int, int]
 
 
 class BackupReport(msgspec.Struct):
@@ -65,7 +83,7 @@ class BackupReport(msgspec.Struct):
         notes: informational messages.
         problems: a message for everything that could not be saved.
         damaged: a message for each missing or truncated file.
-        warnings: a message for each sign that the backup is in the wrong place.
+        warnings: a message for each sign that the backup is in the wrong place, or may have a part of a transaction.
     """
 
     topics: int = 0
@@ -135,7 +153,8 @@ class PartitionCopier:
                 pass
             except _HistoryReplaced as reason:
                 difference = str(reason)
-            copy = SavedPartition(number, next_folder(copy.folder))
+            copy = SavedPartition(number, next_folder(copy.folder), cut=present.cut)
+            copy.leave_cut()
             self._folder.remove(copy.folder)
         else:
             raise NotReady("it is compacted faster than it is read; give the topic a longer tombstone_grace")
@@ -149,6 +168,37 @@ class PartitionCopier:
                     f"the cluster has other records in {topic.name}/{number} than the backup ({difference}): it was "
                     f"saved again, and the old copy stays in {present.folder}"
                 )
+
+    def extend(self, topic: messages.Topic, copy: SavedPartition, end: PartitionEnd) -> list[tuple[int, int]] | None:
+        """Extends a copy that `update` has just saved, up to a cut.
+
+        Returns:
+            The offsets that a restore must omit, as `SavedPartition.omitted` has them. None if the partition no longer
+            has the records that it had at the cut.
+
+        Raises:
+            ZBrokerError: as for `update`.
+        """
+        omitted: list[tuple[int, int]] = []
+        # A record that the restore omits must not have replaced an earlier record.
+        stable_end = min([end.offset, *end.open_from.values()])
+        moved_at = time.monotonic()
+        while copy.end_offset < end.offset:
+            try:
+                chunk = self._client.read(topic, copy.partition, copy.end_offset, copy.epoch, size=CHUNK)
+            except (OffsetOutOfRange, Diverged, DataDamaged, UnknownTopic, TopicChanged):
+                return None
+            if chunk.compacted_below > stable_end or chunk.tombstones > copy.end_offset or _overlaps(copy, chunk):
+                return None
+            if chunk.next_offset <= copy.end_offset:
+                self._wait(open_transaction(topic.name, copy.partition, chunk.high_watermark), moved_at)
+                continue
+            moved_at = time.monotonic()
+            chunk = _before(chunk, end.offset)
+            _add_open_records(omitted, chunk, end.open_from)
+            self._append(copy, chunk)
+        is_same_history = copy.epoch == end.epoch or min(copy.epoch, end.epoch) < 0
+        return omitted if copy.end_offset == end.offset and is_same_history else None
 
     def _copy(self, topic: messages.Topic, copy: SavedPartition) -> None:
         compacts = topic.settings.get("cleanup", "delete") != "delete"
@@ -176,6 +226,9 @@ class PartitionCopier:
                 self._wait(open_transaction(topic.name, copy.partition, chunk.high_watermark), moved_at)
             elif end < target:  # a new leader does not know its end yet, or a loss was accepted
                 self._wait(f"offset {target} of {topic.name}/{copy.partition}, which now ends at {end}", moved_at)
+            if _overlaps(copy, chunk):
+                ended = copy.files[-1].end_offset
+                raise _HistoryReplaced(f"a batch begins before offset {ended}, where another ended")
             self._append(copy, chunk)
         copy.behind = False
         copy.read_at, copy.read_in_epoch, copy.tombstones = begun, -1, 0
@@ -225,12 +278,9 @@ class PartitionCopier:
 
     def _append(self, copy: SavedPartition, chunk: FetchedBatches) -> None:
         size = len(chunk.batches)
-        # Behind a gap, a batch may begin before `end_offset`, but never before the end of the last file.
-        ended = copy.files[-1].end_offset if copy.files else 0
-        if size and read_header(chunk.batches).base_offset < ended:
-            raise _HistoryReplaced(f"a batch begins before offset {ended}, where another ended")
         with self.lock:
             if size:
+                copy.leave_cut()
                 self._folder.append(copy, chunk.batches, chunk.records, chunk.next_offset)
             copy.end_offset, copy.epoch = chunk.next_offset, chunk.next_epoch
             self._report.new_bytes += size
@@ -244,6 +294,34 @@ class PartitionCopier:
 def now_ms() -> int:
     """The current time, in ms since the epoch."""
     return int(time.time() * 1000)
+
+
+def _overlaps(copy: SavedPartition, chunk: FetchedBatches) -> bool:
+    """Returns whether a chunk begins inside the last file. Behind a gap, it may rightly begin before `end_offset`."""
+    return bool(copy.files and chunk.batches) and read_header(chunk.batches).base_offset < copy.files[-1].end_offset
+
+
+def _before(chunk: FetchedBatches, end: int) -> FetchedBatches:
+    """Returns a chunk without the batches from an offset on."""
+    if chunk.next_offset <= end:
+        return chunk
+    kept = [header for _, header in iter_batches(chunk.batches) if header.base_offset < end]
+    reaches_end = bool(kept) and kept[-1].next_offset >= end
+    return chunk._replace(
+        batches=chunk.batches[: sum(header.size for header in kept)],
+        records=sum(header.span for header in kept if not is_blank(header)),
+        next_offset=kept[-1].next_offset if reaches_end else end,
+        next_epoch=kept[-1].leader_epoch if reaches_end else -1,
+    )
+
+
+def _add_open_records(ranges: list[tuple[int, int]], chunk: FetchedBatches, open_from: dict[int, int]) -> None:
+    """Adds the offsets of the chunk's batches that belong to open transactions. An aborted batch has no producer."""
+    for _, header in iter_batches(chunk.batches) if open_from else ():
+        if header.producer_id in open_from and header.base_offset >= open_from[header.producer_id]:
+            is_adjacent = bool(ranges) and ranges[-1][1] == header.base_offset
+            first = ranges.pop()[0] if is_adjacent else header.base_offset
+            ranges.append((first, header.next_offset))
 
 
 def _lacks_tombstones(copy: SavedPartition, chunk: FetchedBatches, grace: int) -> bool:

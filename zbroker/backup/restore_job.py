@@ -29,6 +29,7 @@ from zbroker._util.text import command_line
 from zbroker.backup.app_logs import app_of, is_registry
 from zbroker.backup.app_restore import AppRestore
 from zbroker.backup.backup_folder import BackupFolder
+from zbroker.backup.cut_restore import abort_open, is_omitted, note_cuts
 from zbroker.backup.manifest import Manifest, SavedFile, SavedOffset, SavedPartition, SavedTopic
 from zbroker.backup.parallel import run_parallel
 from zbroker.backup.queues import QueueRestore
@@ -216,6 +217,7 @@ class _RestoreJob:
             for copy in (copy for topic in chosen for copy in topic.partitions):
                 copy.start_offset = max(copy.start_offset, copy.log_start)
         report.notes = list(_note_incomplete_backup(manifest, chosen))
+        report.notes += note_cuts(chosen)
         earlier = list(note_earlier_topics(manifest, patterns, self._folder.path))
         report.notes += earlier
         if dry_run:
@@ -370,7 +372,8 @@ class _RestoreJob:
             for piece, _ in self._folder.read(copy, file, PIECE):
                 for _, header in iter_batches(piece):
                     largest = max(largest, header.size, header.uncompressed_length)
-                    records += header.span if header.next_offset > copy.start_offset and not is_blank(header) else 0
+                    has_records = not is_blank(header) and not is_omitted(copy, header.base_offset)
+                    records += header.span if header.next_offset > copy.start_offset and has_records else 0
                 self._advance(len(piece))
         except BackupError as error:
             damage = str(error)
@@ -466,7 +469,7 @@ class _RestoreJob:
         number = copy.partition
         end = self._client.restore(topic, number, b"", 0)
         after = 0
-        for piece, following in pieces:
+        for piece, following in abort_open(copy, pieces):
             if following > max(end, copy.start_offset):
                 end = self._client.restore(topic, number, piece, after)
                 after = following

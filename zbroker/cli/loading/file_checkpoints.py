@@ -1,8 +1,8 @@
 """Where `produce --once` continues: stores its checkpoints, and finds the rows that a topic has beyond one.
 
 A checkpoint is the metadata of a group's offset, and is committed in one transaction with its rows. So it ends with its
-topic, and is in every backup. But a backup saves groups before records, and each partition at another moment. Hence
-each record also has a label, which tells what a restored topic has beyond the restored checkpoint.
+topic, and is in every backup. But a backup without a cut saves groups before records, and each partition at another
+moment. Hence each record also has a label, which tells what a restored topic has beyond the restored checkpoint.
 """
 
 from __future__ import annotations

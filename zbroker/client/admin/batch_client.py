@@ -22,6 +22,7 @@ from zbroker.client.admin.operations import (
     ask,
     delete_records,
     encode_settings,
+    expect_reply,
     metadata,
     new_request_id,
     optional_request,
@@ -40,6 +41,7 @@ from zbroker.protocol.chunks import joined
 from zbroker.protocol.markers import is_blank
 from zbroker.security.read_probes import read_probes, refused_topics
 from zbroker.security.rights import forbidden
+from zbroker.topics import TRANSACTIONS_TOPIC
 
 FRAME_MAX = 64 << 10
 """Bytes that every node takes in a frame."""
@@ -88,6 +90,24 @@ class BatchClient(Admin):
     def metadata(self) -> messages.MetadataReply:
         """Returns the metadata of the cluster and of all topics except internal topics."""
         return retry_if_suspended(lambda: self._run(metadata(None)), self._timeout)
+
+    def transactions_topic(self) -> messages.Topic:
+        """Returns the metadata of `__transactions`, which have an error if the topic is unknown or forbidden."""
+        reply = retry_if_suspended(lambda: self._run(metadata([TRANSACTIONS_TOPIC])), self._timeout)
+        return next(topic for topic in reply.topics if topic.name == TRANSACTIONS_TOPIC)
+
+    def feature_level(self) -> int:
+        """Returns the cluster's feature level."""
+        (outcome,) = self.ask_all([AdminRequest(messages.Status())])
+        return expect_reply(outcome, messages.StatusReply).cluster_feature_level
+
+    def ask_all(self, requests: list[AdminRequest]) -> list[ReplyOrError]:
+        """Sends requests side by side, and returns the reply or the error of each."""
+
+        def operation() -> Operation[list[ReplyOrError]]:
+            return (yield requests)
+
+        return self._run(operation())
 
     def frame_max(self) -> int:
         """Returns the largest frame size, in bytes, that all connected nodes accept."""

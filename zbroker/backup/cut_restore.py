@@ -1,0 +1,57 @@
+"""What a backup's cut means for a restore: the transactions that were open at the cut are aborted. Pure."""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections import defaultdict
+from collections.abc import Iterable, Iterator
+from operator import itemgetter
+
+from zbroker._util.text import format_count
+from zbroker.backup.app_logs import app_of
+from zbroker.backup.manifest import OUTSIDE_CUT, SavedPartition, SavedTopic
+from zbroker.backup.topic_choice import join_names
+from zbroker.mqtt_shared.routes import STATE_TOPIC
+from zbroker.protocol.batch import iter_batches
+from zbroker.protocol.markers import blank
+
+
+def takes_part_in_cuts(topic: str) -> bool:
+    """Returns False for the state of apps and of the MQTT server, which has to be older than the saved records."""
+    return not app_of(topic) and topic != STATE_TOPIC
+
+
+def is_omitted(copy: SavedPartition, offset: int) -> bool:
+    """Returns whether the record at an offset belongs to a transaction that was open at the cut."""
+    after = bisect_right(copy.omitted, offset, key=itemgetter(0))
+    return after > 0 and offset < copy.omitted[after - 1][1]
+
+
+def abort_open(copy: SavedPartition, pieces: Iterable[tuple[memoryview, int]]) -> Iterator[tuple[memoryview, int]]:
+    """Yields a partition's pieces with a blank for each omitted batch, as readers get them after an abort."""
+    for piece, following in pieces:
+        if not copy.omitted or following <= copy.omitted[0][0]:
+            yield piece, following
+            continue
+        batches = (
+            blank(header) if is_omitted(copy, header.base_offset) else piece[at : at + header.size]
+            for at, header in iter_batches(piece)
+        )
+        yield memoryview(b"".join(batches)), following
+
+
+def note_cuts(topics: list[SavedTopic]) -> Iterator[str]:
+    """Yields the notes about omitted transactions, and about topics that were not saved at the same cut."""
+    names: dict[int, list[str]] = defaultdict(list)
+    for topic in topics:
+        if count := sum(end - first for copy in topic.partitions for first, end in copy.omitted):
+            records = format_count(count, "record")
+            yield f"topic {topic.name} is restored without {records} of transactions that were open during the backup"
+        if takes_part_in_cuts(topic.name):
+            cuts = {copy.cut for copy in topic.partitions}
+            names[cuts.pop() if len(cuts) == 1 else OUTSIDE_CUT].append(topic.name)
+    if outside := names.pop(OUTSIDE_CUT, None):
+        yield f"the backup has no cut of {join_names(outside)}, so a transaction there may be restored in part"
+    if len(names) > 1:
+        listed = "; then ".join(join_names(names[cut]) for cut in sorted(names))
+        yield f"different runs of the backup have saved {listed}. A transaction across them may be restored in part"

@@ -1,0 +1,68 @@
+"""Tells whether a backup needs a cut, and whether a backup that may not take a cut has met a transaction.
+
+A transaction can be saved in part only if it ends while the backup runs. It then leaves a marker behind the offset at
+which one of the saved partitions ended when the backup began.
+"""
+
+from __future__ import annotations
+
+from zbroker.backup.partition_copier import CHUNK
+from zbroker.client.admin.batch_client import BatchClient
+from zbroker.client.admin.log_ends import take_ends
+from zbroker.errors import Forbidden, TopicChanged, UnknownTopic, ZBrokerError
+from zbroker.protocol import messages
+from zbroker.protocol.batch import NO_PRODUCER, iter_batches
+from zbroker.protocol.features import BACKUP_CUTS_LEVEL
+from zbroker.protocol.markers import is_blank
+
+
+class TransactionWatch:
+    """Watches the chosen topics during one run of `backup`. It must be created before the groups' offsets are read."""
+
+    def __init__(self, client: BatchClient, cluster: messages.MetadataReply, topics: list[messages.Topic]) -> None:
+        self._client = client
+        self._lacks_right = cluster.is_admin is False
+        self._topics = {topic.name: topic for topic in topics}
+        self._ends = take_ends(client, topics) if self.find_coordinators() and self.advice() else None
+
+    def find_coordinators(self) -> messages.Topic | None:
+        """Returns the topic `__transactions`, or None if there is none. For some users, it has only an error."""
+        topic = self._client.transactions_topic()
+        return topic if topic.error in (None, Forbidden.code) else None
+
+    def advice(self) -> str:
+        """Returns what the user has to do before backups can take a cut, or an empty string."""
+        steps = []
+        if self._client.feature_level() < BACKUP_CUTS_LEVEL:
+            steps.append("upgrade all nodes and run `zbroker cluster finish-upgrade`")
+        if self._lacks_right:
+            steps.append("back up with an administrator's key")
+        return ", and ".join(steps)
+
+    def has_met_transaction(self) -> bool:
+        """Returns whether a transaction may have ended in the topics since the backup began."""
+        if self._ends is None:
+            return True  # the cluster's first transactional producer has started meanwhile
+        for partition, now in take_ends(self._client, list(self._topics.values())).items():
+            before = self._ends[partition]
+            if isinstance(now, UnknownTopic | TopicChanged):
+                continue
+            if isinstance(before, ZBrokerError) or isinstance(now, ZBrokerError):
+                return True
+            if self._may_have_marker(self._topics[partition.topic], partition.partition, before.stop, now.stop):
+                return True
+        return False
+
+    def _may_have_marker(self, topic: messages.Topic, number: int, offset: int, end: int) -> bool:
+        while offset < end:
+            try:
+                chunk = self._client.read(topic, number, offset, size=CHUNK)
+            except ZBrokerError:
+                return True
+            is_held_back = chunk.next_offset <= offset
+            # A blank with a producer is a fence, which has nothing to do with transactions.
+            blanks = (header for _, header in iter_batches(chunk.batches) if is_blank(header))
+            if is_held_back or any(header.producer_id == NO_PRODUCER for header in blanks):
+                return True
+            offset = chunk.next_offset
+        return False
