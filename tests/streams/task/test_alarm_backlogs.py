@@ -290,3 +290,49 @@ def test_each_excursion_is_reported_once_through_backlogs_merges_and_crashes(see
             first_live = next((time for time, _, arrival in run if arrival < time + SECOND), run[0][0])
             assert alarm["since"] in (run[0][0], first_live)
             assert cleared["worst"] == max(value for time, value, _ in run if time >= alarm["since"])
+
+
+@pytest.mark.parametrize("behind", [0, 20, -20])
+@pytest.mark.parametrize("prepare", [lambda app, readings: readings, keyed], ids=["direct", "keyed"])
+@pytest.mark.parametrize("ends_in_time", [False, True])
+def test_an_old_reading_does_not_raise_a_held_alarm_early(prepare, behind, ends_in_time):
+    with simulate(prepare, hold=True) as test:
+        live(test, [30], warm=[30], behind=behind)
+        go_to(test, 32 + behind)
+        send(test, [1])
+        go_to(test, 34.5 + behind)
+        if ends_in_time:
+            send(test, [34.5])
+        assert periods(test) == []
+        # Behind `.key()` the watermark counts, and silence does not move it beyond the broker's time.
+        go_to(test, 35.5 + (max(0, behind) if prepare is keyed else behind))
+        assert periods(test) == ([] if ends_in_time else [(30,)])
+
+
+def test_a_held_value_ends_by_a_reading_in_another_partition_while_the_app_catches_up():
+    with simulate(keyed, partitions=2, hold=True) as test:
+        go_to(test, 120)
+        for minute in range(0, 60, 10):
+            for partition, celsius in enumerate([WARM, COLD]):
+                time = START + (minute + partition) * MINUTE
+                value = {"celsius": celsius, "unit": "van"}
+                test.send("live", value, partition=partition, timestamp=time, arrival=time, run=False)
+        go_to(test, 130)
+        assert periods(test) == []
+
+
+def test_with_the_shared_clock_another_keys_timestamp_raises_a_held_alarm():
+    with simulate(hold=True, clock="shared") as test:
+        send(test, [0], warm=[0])
+        send(test, [10], key="fast")
+        assert periods(test) == [(0,)]
+
+
+def test_the_end_of_a_backlog_that_an_earlier_version_has_left_among_the_readings_counts(monkeypatch):
+    monkeypatch.setattr("zbroker.streams.operators.alarm.AlarmRule.read", lambda _rule, value: value["celsius"])
+    with simulate(hold=True) as test:
+        live(test, [30])
+        send(test, range(20), warm=range(2, 10))
+        assert periods(test) == []
+        test.send("live", {"celsius": "ended"}, "van")
+        assert periods(test) == [(2,), (2, 10)]

@@ -4,7 +4,7 @@ import pytest
 from streams.apps import send_at, times
 
 from zbroker.streams import App, Timer
-from zbroker.streams.operators import process
+from zbroker.streams.operators import key_timers
 from zbroker.streams.simulation import START
 from zbroker.topics import DAY
 
@@ -45,7 +45,7 @@ def test_a_timer_with_a_long_period_fires_through_a_gap_of_years():
 
 
 def test_a_timer_fires_through_years_in_which_other_keys_have_records(monkeypatch):
-    monkeypatch.setattr(process, "SKIPPED_REPEATS_MIN", 10)
+    monkeypatch.setattr(key_timers, "SKIPPED_REPEATS_MIN", 10)
     test = watchdog("10d").simulate()
     send_at(test, -805 * DAY, key="silent", run=False)
     send_at(test, *range(-800 * DAY, 1, 8 * DAY), key="busy", run=False)
@@ -54,8 +54,8 @@ def test_a_timer_fires_through_years_in_which_other_keys_have_records(monkeypatc
 
 
 def test_many_repetitions_in_a_shorter_gap_are_announced(monkeypatch):
-    monkeypatch.setattr(process, "SKIPPED_REPEATS_MIN", 10)
-    monkeypatch.setattr(process, "ANNOUNCED_REPEATS_MIN", 100)
+    monkeypatch.setattr(key_timers, "SKIPPED_REPEATS_MIN", 10)
+    monkeypatch.setattr(key_timers, "ANNOUNCED_REPEATS_MIN", 100)
     test = watchdog("1d").simulate()
     send_at(test, -200 * DAY - 1, 0)
     assert len(times(test, "out")) == 200
