@@ -171,7 +171,7 @@ def test_a_bridge_reports_what_waited_in_a_deleted_topic(archive, topic, admin, 
     running = bridge(*archive.arguments).ready()
     wait_for_position(admin, topic, 0)
     admin.delete_topic(topic)
-    running.wait_to_say(f"was deleted, and at least offsets 0 to 2 of {topic}/0 were not archived")
+    running.wait_to_say(f"was deleted or lost, and at least offsets 0 to 2 of {topic}/0 were not archived")
 
 
 @pytest.mark.long

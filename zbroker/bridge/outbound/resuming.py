@@ -40,17 +40,24 @@ def resume(job: BridgeRun, source: PartitionHistory, positions: Iterable[Positio
     if found.offset is None:
         return _choose_after_divergence(job, source, last)
     if found.lost is not None:
-        cause = "was restored from a backup that lacks" if found.lost is Verdict.NOT_RESTORED else "has lost"
-        job.warn(
-            f"{place} {cause} records that {job.settings.sink} has got, from offset {found.offset} on; they stay "
-            "there, and the bridge goes on with the records that have these offsets now"
-        )
+        # A restore also leaves out records below the backup's end, such as results that their app computes again.
+        is_restore = last.topic_id != source.topic.topic_id or found.lost is Verdict.NOT_RESTORED
+        job.warn(describe_loss(job, source, found.offset, is_restore=is_restore))
     elif _is_unverified_restore(source, last):
         job.warn(
             f"{place} was restored, and neither it nor the bridge's position says where the backup ended; the bridge "
             f"goes on at offset {found.offset}, and skips new records if the backup ended before that"
         )
     return found.offset
+
+
+def describe_loss(job: BridgeRun, source: PartitionHistory, offset: int, *, is_restore: bool) -> str:
+    """Returns the warning that the sink has records which the source lacks from an offset on."""
+    cause = "was restored from a backup that lacks" if is_restore else "has lost"
+    return (
+        f"{source.topic.name}/{source.partition} {cause} records that {job.settings.sink} has got, from offset "
+        f"{offset} on; they stay there, and the bridge goes on with the records that have these offsets now"
+    )
 
 
 def _offset_by_epochs(job: BridgeRun, source: PartitionHistory, last: Position) -> int | None:

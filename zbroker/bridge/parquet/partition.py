@@ -8,7 +8,7 @@ from collections import Counter
 from dataclasses import dataclass
 from functools import partial
 from math import inf
-from typing import Any
+from typing import Any, NamedTuple
 
 import pyarrow as pa
 import pyarrow.compute as pc
@@ -32,7 +32,7 @@ from zbroker.archive.folders import TopicArchive, is_archive
 from zbroker.archive.log_reader import LogReader, append_time_at
 from zbroker.archive.store import Store
 from zbroker.bridge.endpoint import BridgeRun, HeldBack, NeedsRepair, Stopped
-from zbroker.bridge.outbound.resuming import find_open_topic, resume
+from zbroker.bridge.outbound.resuming import describe_loss, find_open_topic, resume
 from zbroker.bridge.outbound.topic_reader import report_deleted
 from zbroker.bridge.parquet.schedule import Limits, bytes_behind
 from zbroker.client.admin.batch_client import BatchClient
@@ -41,11 +41,19 @@ from zbroker.client.lineage import Lineage
 from zbroker.client.positions import Position
 from zbroker.errors import UnknownGroup
 from zbroker.formats.times import now_ms
+from zbroker.protocol.messages import Topic
 from zbroker.protocol.unreadable import VOID, describe_unreadable
 from zbroker.schemas.foreign_values import ADVICE
 
 CLOCK_TOLERANCE_S = 60.0
 COLUMN_WARNING_S = 3600.0
+
+
+class Waiting(NamedTuple):
+    """The offsets of a partition that no file had at the last look."""
+
+    topic: Topic
+    offsets: range
 
 
 @dataclass
@@ -88,19 +96,20 @@ class PartitionArchiver:
 
     Attributes:
         offset: the files have all records before it that they will ever have; None until the store was asked.
+        topic: the topic to which `offset` refers.
     """
 
     def __init__(
         self, job: BridgeRun, admin: BatchClient, store: Store, tp: TopicPartition, start: Any, *, is_new_archive: bool
     ) -> None:
         self.offset: int | None = None
+        self.topic = Topic(name=tp.topic, topic_id="")
         self._job = job
         self._admin = admin
         self._tp = tp
         self._start = start
         self._is_new_archive = is_new_archive
         self._archive = TopicArchive(store, tp.topic)
-        self._topic_id = ""
         self._since = 0.0
         """The monotonic time from which records may be waiting."""
         self._log_size = 0
@@ -112,7 +121,7 @@ class PartitionArchiver:
 
     def is_due(self, topic_id: str, part: PartitionDescription, limits: Limits) -> bool:
         """Returns whether the next file is to be written now."""
-        if self.offset is None or topic_id != self._topic_id:
+        if self.offset is None or topic_id != self.topic.topic_id:
             self._since = time.monotonic() - self._age_of_backlog(self._find_next_file())
             self._log_size = part.size or 0
             self._grown = 0
@@ -154,23 +163,37 @@ class PartitionArchiver:
             self._since = began
         return True
 
-    def report_lost(self, topic_id: str, waiting: range, *, is_replaced: bool) -> None:
+    def report_lost(self, waiting: Waiting, *, is_replaced: bool) -> None:
         """Warns about the offsets that were waiting in an earlier topic of this name, unless they have survived."""
         topic, partition = self._tp
+        topic_id = waiting.topic.topic_id
         found = self._archive.partitions().get(partition, [])
         self._check_mounted()
         ends = [min(one.end, one.shared_ends.get(topic_id, 0)) for one in generations_of(self._archive, found)]
-        if is_replaced:
-            ends.append(Lineage(find_open_topic(self._admin, topic), partition).shared_ends.get(topic_id, 0))
-        if lost := deleted_behind(max([waiting.start, *ends]), waiting.stop):
-            self._mark_lost(found, topic_id, lost.stop)
-            event = "deleted"
-            if is_replaced:  # until then, a restore may bring the records back
-                event = "replaced by a new topic"
-                self._job.note_dropped(len(lost), f"{topic} was {event} before its last records were archived")
+        present = Lineage(find_open_topic(self._admin, topic), partition) if is_replaced else None
+        if present is not None:
+            earlier = Lineage(waiting.topic, partition)  # it may have been restored from the same backup
+            ends += [min(end, present.shared_ends.get(one, 0)) for one, end in earlier.shared_ends.items()]
+        lost = deleted_behind(max([waiting.offsets.start, *ends]), waiting.offsets.stop)
+        if not lost:
+            return
+        offsets = f"at least offsets {lost.start} to {lost.stop - 1} of {self._place}"
+        self._mark_lost(found, topic_id, lost.stop)
+        if present is None:
             self._job.warn(
-                f"{topic} was {event}, and at least offsets {lost.start} to {lost.stop - 1} of "
-                f"{self._place} were not archived; run the bridge with --until-end before you delete a topic"
+                f"{topic} was deleted or lost, and {offsets} were not archived; after a restore, the bridge archives "
+                "the records that the backup has"
+            )
+        elif present.is_restored:  # the cluster has lost these records, so the bridge does not count them as dropped
+            self._job.warn(
+                f"{topic} was restored from a backup that lacks {offsets}, which were not archived either; the bridge "
+                "goes on with the records that have these offsets now"
+            )
+        else:
+            event = f"{topic} was replaced by a new topic"
+            self._job.note_dropped(len(lost), f"{event} before its last records were archived")
+            self._job.warn(
+                f"{event}, and {offsets} were not archived; run the bridge with --until-end before you delete a topic"
             )
 
     @property
@@ -187,14 +210,17 @@ class PartitionArchiver:
         found, number = archive.settle(partition, archive.partitions().get(partition, []))
         self._check_mounted()  # or a share that was lost just now would look like an archive without files
         history = PartitionHistory(self._admin, find_open_topic(self._admin, topic), partition)
+        if history.topic.topic_id != self.topic.topic_id:
+            self.topic = history.topic
+            self.offset = None
+            self._warnings.clear()
         archive_end = ArchiveEnd(archive, found, history)
         continuation = archive_end.continued_at(resume(self._verifying_job, history, archive_end.positions()))
-        if history.topic.topic_id != self._topic_id:
-            self._topic_id = history.topic.topic_id
-            self.offset = None
         offset = continuation.offset
         if offset is None:
             offset = 0 if found else self._first_offset(history)
+        if found and history.lineage.is_restored:
+            self._report_repeated_restore(history, continuation)
         first = max(offset, continuation.covered)
         if first < history.start and history.removed_until != VOID:
             self._report_deleted(found, first, history.start)
@@ -237,15 +263,20 @@ class PartitionArchiver:
         assert self._job.settings.group is not None
         with contextlib.suppress(UnknownGroup):
             for one in self._admin.committed(self._job.settings.group):
-                if (one.topic_id, one.partition) == (self._topic_id, self._tp.partition):
+                if (one.topic_id, one.partition) == (self.topic.topic_id, self._tp.partition):
                     return one.offset
         return None
+
+    def _report_repeated_restore(self, history: PartitionHistory, continuation: Continuation) -> None:
+        """Warns if the files end with records that the backup's topic never had, so that `resume` does not see them."""
+        if continuation.positions[-1].topic_id not in history.lineage.shared_ends:
+            self._warn_once(describe_loss(self._job, history, continuation.covered, is_restore=True))
 
     def _report_deleted(self, found: list[DataFile], first: int, start: int) -> None:
         """Reports the records between the files and the log, but not those that were reported before."""
         if deleted := deleted_behind(first, start, self._known_offset()):
             report_deleted(self._job, self._tp, deleted)
-            self._mark_lost(found, self._topic_id, deleted.stop)
+            self._mark_lost(found, self.topic.topic_id, deleted.stop)
 
     def _mark_lost(self, found: list[DataFile], topic_id: str, end: int) -> None:
         """Keeps a loss known to queries, even if the topic is deleted before the partition gets another file."""

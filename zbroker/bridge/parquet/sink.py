@@ -22,7 +22,7 @@ from zbroker.bridge.endpoint import Away, BridgeError, BridgeRun, NeedsRepair, S
 from zbroker.bridge.outbound.shared_group import client_id_of, watching_group
 from zbroker.bridge.outbound.topic_reader import COMMIT_INTERVAL_S, membership, wait_for_sink
 from zbroker.bridge.parquet.commits import BackgroundCommits
-from zbroker.bridge.parquet.partition import PartitionArchiver
+from zbroker.bridge.parquet.partition import PartitionArchiver, Waiting
 from zbroker.bridge.parquet.schedule import LOOK_S, Limits, watching_retention
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.admin.partition_history import PartitionHistory, find_topic
@@ -66,8 +66,8 @@ class ParquetSink:
         self._owned: dict[TopicPartition, PartitionArchiver] = {}
         self._committed: dict[TopicPartition, int | None] = {}
         self._commits = BackgroundCommits(job.settings.timeout)
-        self._waiting: dict[TopicPartition, tuple[str, range]] = {}
-        """The topic's id and the offsets without a file, at the last look. They outlast the topic's deletion."""
+        self._waiting: dict[TopicPartition, Waiting] = {}
+        """These offsets outlast their topic's deletion."""
         self._look_at: dict[str, float] = {}
         self._is_new_archive = False
 
@@ -300,7 +300,7 @@ class ParquetSink:
         assert part.high_watermark is not None
         archiver = self._owned[tp]
         is_on_time = not archiver.is_due(topic_id, part, limits) or archiver.write_file()
-        self._waiting[tp] = (topic_id, range(archiver.offset or 0, part.high_watermark))
+        self._waiting[tp] = Waiting(archiver.topic, range(archiver.offset or 0, part.high_watermark))
         if archiver.offset is not None:
             self._commits.note(tp, range(archiver.offset, part.high_watermark if is_on_time else 0))
         self._job.note_call_progress()
@@ -314,9 +314,9 @@ class ParquetSink:
 
     def _report_lost(self, topic: str, present_id: str | None) -> None:
         """Warns about the records that waited in an earlier topic of this name. Without an id, there is no topic."""
-        for tp, (topic_id, waiting) in list(self._waiting.items()):
-            if tp.topic != topic or topic_id == present_id:
+        for tp, waiting in list(self._waiting.items()):
+            if tp.topic != topic or waiting.topic.topic_id == present_id:
                 continue
-            self._archiver(tp).report_lost(topic_id, waiting, is_replaced=present_id is not None)
+            self._archiver(tp).report_lost(waiting, is_replaced=present_id is not None)
             if present_id is not None:
                 del self._waiting[tp]
