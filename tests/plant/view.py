@@ -30,7 +30,7 @@ class View(Reader):
     group_expires = False
     table = "view.out"
     outcomes: ClassVar = {
-        Event.RESTORE: FOLLOWS_LOSS,
+        Event.RESTORE: replace(FOLLOWS_LOSS, says="was restored from a backup"),
         Event.SITE_IMAGE: FOLLOWS_LOSS,
         Event.ALL_IMAGES: replace(FOLLOWS_LOSS, may_say="has lost its last transactions"),
         Event.NEW_TOPIC: Outcome(

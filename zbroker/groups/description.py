@@ -11,6 +11,7 @@ from zbroker.groups.sessions import MemberSession, Sessions
 from zbroker.groups.state import Group, Member, TopicIdPartition
 from zbroker.groups.topic_catalog import TopicCatalog
 from zbroker.protocol.messages import DescribeGroupReply, GroupListing, GroupMember, TopicPartitions
+from zbroker.protocol.view_notes import is_final_rows_note
 
 GroupState = Literal["empty", "stable", "assigning"]
 MemberState = Literal["stable", "releasing", "waiting", "away"]
@@ -53,10 +54,11 @@ def describe(
         _member(member, target, sessions.find(group.name, name), sessions.clock, catalog)
         for name, member in sorted(group.members.items())
     ]
+    positions = [one for one in offsets.fetch(group, None, catalog) if not is_final_rows_note(one.metadata)]
     return DescribeGroupReply(
         state=classic.state_of(behind) if behind else group_state(group, target, pending=pending),
         group_epoch=group.epoch, assignor=group.assignor, gateway=classic.gateway_of(group),
-        rebalances=rebalances, members=members, offsets=offsets.fetch(group, None, catalog),
+        rebalances=rebalances, members=members, offsets=positions,
         classic_generation=group.classic_generation,
     )  # fmt: skip
 

@@ -9,6 +9,7 @@
 | `live_query`, `calendar` | a query over the copies; its hours, days, weeks and months |
 | `result`, `split_check` | a run's rows with their keys; the check that periods equal the plain query |
 | `output`, `progress` | the view's topic; its group's offsets and its note |
+| `final_rows` | which rows stay after a restore of the input; pure |
 | `view`, `worker`, `findings` | one view's steps; the loop over all views; what the nodes are told |
 | `follow` | `zbroker query --follow` |
 """

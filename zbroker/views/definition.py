@@ -66,6 +66,7 @@ class Note(msgspec.Struct, frozen=True, omit_defaults=True, tag_field="kind", ta
         digest: that of the whole definition.
         turn: grows with each worker that takes the view over.
         refreshed_at: when the rows were last brought up to date, in ms; 0 before the first time.
+        restores: digests of the restored inputs' ids, so that each restore is logged only once.
     """
 
     definition: Definition
@@ -73,6 +74,7 @@ class Note(msgspec.Struct, frozen=True, omit_defaults=True, tag_field="kind", ta
     turn: int
     refreshed_at: int = 0
     is_cut: bool = False
+    restores: tuple[str, ...] = ()
 
 
 def digest_of(value: object) -> str:
@@ -80,14 +82,14 @@ def digest_of(value: object) -> str:
     return blake2b(msgspec.json.encode(value), digest_size=6).hexdigest()
 
 
-def encode_note(definition: Definition, turn: int, refreshed_at: int) -> str:
+def encode_note(definition: Definition, turn: int, refreshed_at: int, restores: tuple[str, ...] = ()) -> str:
     """Returns a note as an offset's metadata."""
-    note = Note(replace(definition, archive=""), definition.digest, turn, refreshed_at)
+    note = Note(replace(definition, archive=""), definition.digest, turn, refreshed_at, restores=restores)
     text = msgspec.json.encode(note).decode()
     while len(text) > NOTE_MAX:
         sql = note.definition.sql
         shorter = replace(note.definition, sql=sql[: len(sql) * 9 // 10]) if sql else Definition("")
-        note = replace(note, definition=shorter, is_cut=True)
+        note = replace(note, definition=shorter, is_cut=True, restores=restores if sql else ())
         text = msgspec.json.encode(note).decode()
     return text
 

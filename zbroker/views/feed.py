@@ -164,6 +164,12 @@ class Feed:
             self._discard()
             raise
 
+    def describe_replacement(self) -> str:
+        """Returns the warning that the topic has taken the place of an earlier topic with its name."""
+        event = "restored from a backup" if self.topic.restored_from else "deleted and created again"
+        records = "its present records and its archive" if self.archive else "its present records"
+        return f"{self.topic.name} was {event}; the rows are computed again, and only {records} count"
+
     def trim(self) -> None:
         """Removes the records that are too old for all queries."""
         since = self._need().since
@@ -190,7 +196,7 @@ class Feed:
         origin = (topic.topic_id, topic.settings["cleanup"], topic.schema, losses)
         if topic.topic_id != self._topic_id:
             self._topic_id = topic.topic_id
-            self._note(f"{topic.name} was deleted and created again, or restored; only its present records count")
+            self._note(self.describe_replacement())
         if origin != self._origin or need.since < self._copied.since or need.raw > self._copied.raw:
             self._discard()
         copy = self.copy or self._begin(need)

@@ -116,7 +116,9 @@ class Feeds:
         try:
             return run_operation(self.client, partial(operations.find_topic, name))[1]
         except UnknownTopic:
-            raise UnknownTopic(f"the topic {name} was deleted; create it again, or change the SQL") from None
+            raise UnknownTopic(
+                f"the topic {name} was deleted or lost; restore it, create it again, or change the SQL"
+            ) from None
 
     def _watch(self, feed: Feed) -> None:
         """Has a fetch wait at the end of each partition."""

@@ -1,4 +1,4 @@
-"""A view's topic, which is its only lasting state. Records have the headers of `.to_table()`, and one of their own.
+"""A view's topic, which holds its rows. Records have the headers of `.to_table()`, and one of their own.
 
 The worker knows a hash of each row that is not final, and writes only what differs.
 """
@@ -84,11 +84,9 @@ class Output:
         self._loaded = cache.new_table_name()
         self._known_from = LATEST
         """The rows from this time on have been read."""
-        columns = "key varchar, time bigint, hash uhugeint"
+        columns = "key varchar, time bigint, hash uhugeint, place int8"
         connection.execute(f"create table {self._shown} ({columns})")
-        connection.execute(
-            f"create table {self._loaded} ({columns}, layout varchar, part int, place int8, arrival int8)"
-        )
+        connection.execute(f"create table {self._loaded} ({columns}, layout varchar, part int, arrival int8)")
 
     def take_over(self, new_producer: Callable[[], Producer], since: int, open_from: int) -> None:
         """Fences the earlier worker, and reads the rows from a time on. Earlier rows are read when they are needed.
@@ -120,9 +118,7 @@ class Output:
     def write(self, table: str, period: Period, open_from: int) -> None:
         """Makes a period's rows equal those in a temporary table, in one transaction."""
         if period.since < self._known_from:
-            self._read(Period(min(open_from, period.since), self._known_from), {})
-            self._adopt(open_from)
-            self._known_from = min(open_from, period.since)
+            self._read_back_to(min(open_from, period.since), open_from)
         connection = self._connection
         connection.execute(f"""
             create or replace temp table changes as
@@ -134,9 +130,30 @@ class Output:
         if self._send(f"select key, time, value, {literal(self.layout)} from changes order by time, key"):
             connection.execute(f"""
                 delete from {self._shown} where {within(period)} and key in (select key from changes);
-                insert into {self._shown} select key, time, hash from changes where value is not null
+                insert into {self._shown} select key, time, hash, null from changes where value is not null
             """)
         connection.execute("drop table changes")
+
+    def delete_outside(self, periods: Sequence[Period], first_offset: int, open_from: int) -> None:
+        """Deletes the rows outside some periods that are not final, and that earlier turns wrote from an offset on."""
+        if open_from < self._known_from:
+            self._read_back_to(open_from, open_from)
+        self._connection.execute(
+            f"""
+            create or replace temp table changes as
+            select key, time from {self._shown}
+            anti join (select unnest(?::int8[]) as since, unnest(?::int8[]) as until) on time >= since and time < until
+            where place >= {first_offset}
+            """,
+            [[period.since for period in periods], [period.until for period in periods]],
+        )
+        self._send(f"select key, time, null, {literal(self.layout)} from changes order by time, key")
+        self._connection.execute(f"delete from {self._shown} where key in (select key from changes)")
+        self._connection.execute("drop table changes")
+
+    def end_offsets(self) -> list[int]:
+        """Returns where each partition of the topic ends."""
+        return [end.offset for end in self._ends()]
 
     def forget_before(self, timestamp: int) -> None:
         """Forgets the rows that have become final."""
@@ -160,6 +177,11 @@ class Output:
                 raise end
             ends.append(end)
         return ends
+
+    def _read_back_to(self, since: int, open_from: int) -> None:
+        self._read(Period(since, self._known_from), {})
+        self._adopt(open_from)
+        self._known_from = since
 
     def _read(self, period: Period, starts: dict[int, int], *, is_fenced: bool = True) -> dict[int, int]:
         """Adds the records of a period's rows to the loaded records, and returns where reading has ended."""
@@ -185,7 +207,7 @@ class Output:
         try:
             self._connection.execute(f"""
                 insert into {self._loaded}
-                select key, time, md5_number(value), layout, part, place, arrival from part where {within(period)}
+                select key, time, md5_number(value), place, layout, part, arrival from part where {within(period)}
             """)
         finally:
             self._connection.unregister("part")
@@ -227,7 +249,8 @@ class Output:
         is_open = "true" if self.layout == NO_PERIODS else f"time >= ({open_from})"
         self._connection.execute(f"""
             insert into {self._shown}
-            select key, time, hash from ({self._present_rows}) where layout = {layout} and {is_open} order by time;
+            select key, time, hash, place from ({self._present_rows})
+            where layout = {layout} and {is_open} order by time;
             truncate {self._loaded}
         """)
 

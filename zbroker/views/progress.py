@@ -1,18 +1,23 @@
-"""A view's group: the offsets up to which its rows are written, and the note with its definition."""
+"""A view's group: the offsets up to which its rows are written, its definition, and which rows are final."""
 
 from __future__ import annotations
 
 import math
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
+from typing import NamedTuple
+
+import msgspec
 
 from zbroker._util.text import command_line
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.network.request_size import split_list
 from zbroker.errors import InvalidRequest
 from zbroker.protocol.messages import GroupOffset
-from zbroker.views.definition import Definition, Note, encode_note, find_note
+from zbroker.views.definition import Definition, Note, digest_of, encode_note, find_note
 from zbroker.views.feed import Feed
+from zbroker.views.final_rows import FinalRows, find_final_rows
+from zbroker.views.output import Output
 
 COMMIT_S = 5.0
 RENEWAL_S = 86_400.0
@@ -32,12 +37,21 @@ def offsets_of(feeds: Iterable[Feed], *, at_start: bool = False) -> Offsets:
     }
 
 
+class Topics(NamedTuple):
+    """A view's topics. `split` are the inputs that `--each` splits into periods."""
+
+    inputs: Sequence[Feed]
+    split: Sequence[Feed]
+    output: Output
+
+
 class Progress:
     """The group of one view.
 
     Attributes:
         note: as of the last look or commit.
         committed: likewise.
+        final_rows: likewise.
         done: the offsets whose rows are written.
         turn: that of this worker; None before it has taken the view over.
         refreshed_at: see `Note`.
@@ -46,6 +60,7 @@ class Progress:
     def __init__(self, client: BatchClient, name: str, definition: Definition) -> None:
         self.note: Note | None = None
         self.committed: Offsets = {}
+        self.final_rows = FinalRows()
         self.done: Offsets = {}
         self.turn: int | None = None
         self.refreshed_at = 0
@@ -69,6 +84,12 @@ class Progress:
         offsets = [one for one in self._client.committed(self._name) if one.offset >= 0]
         self.note = find_note(offsets)
         self.committed = {(one.topic, one.topic_id, one.partition): one.offset for one in offsets}
+        self.final_rows = find_final_rows(offsets)
+
+    def newly_restored(self, inputs: Iterable[Feed]) -> list[Feed]:
+        """Returns the inputs that were restored after the note was written."""
+        known = self.note.restores if self.note else ()
+        return [feed for digest, feed in _restored(inputs).items() if digest not in known]
 
     def check_group(self, topics: Iterable[str]) -> None:
         """Raises `InvalidRequest` if the view would move another reader's offsets."""
@@ -80,14 +101,15 @@ class Progress:
                 f"`{command_line('group delete', self._name)}`"
             )
 
-    def take_turn(self, starts: Offsets) -> None:
+    def take_turn(self, topics: Topics) -> None:
         """Stores the definition, which also tells an earlier worker that it was replaced."""
         before = self.note
+        starts = offsets_of(topics.inputs, at_start=True)
         self.turn = max(self.turn or 0, before.turn if before else 0) + 1
         self.refreshed_at = max(self.refreshed_at, before.refreshed_at if before else 0)
         self.done = {place: self.done.get(place, self.committed.get(place, start)) for place, start in starts.items()}
         # The topics that an edited view no longer reads would show a growing lag.
-        self.commit(dict.fromkeys(self.committed.keys() - starts.keys(), -1) if before else {})
+        self.commit(topics, dict.fromkeys(self.committed.keys() - starts.keys(), -1) if before else {})
 
     def commit_at(self) -> float:
         """Returns when the next commit is due."""
@@ -99,18 +121,33 @@ class Progress:
         )
         return self._committed_at + (RENEWAL_S if is_current else COMMIT_S)
 
-    def commit(self, others: Mapping[Place, int] | None = None) -> None:
-        """Commits `done`, with the note."""
+    def commit(self, topics: Topics, others: Mapping[Place, int] | None = None) -> None:
+        """Commits `done`, with the note. With `--each`, an offset in the view's topic carries `FinalRows`."""
         assert self.turn is not None
         self._committed_at = time.monotonic()
-        note = encode_note(self._definition, self.turn, self.refreshed_at)
+        note = encode_note(self._definition, self.turn, self.refreshed_at, tuple(_restored(topics.inputs)))
+        metadata = {feed.topic.name: note for feed in topics.inputs}
+        places = {**(others or {}), **self.done}
+        if topics.split:
+            ends = topics.output.end_offsets()
+            places[self._name, topics.output.topic.topic_id, 0] = ends[0]  # nodes before 0.19.0 show its lag
+            metadata[self._name] = msgspec.json.encode(self.final_rows.updated(topics.split, max(ends))).decode()
         offsets = [
             GroupOffset(
-                topic=topic, topic_id=topic_id, partition=number, offset=offset, metadata="" if number else note
+                topic=topic,
+                topic_id=topic_id,
+                partition=number,
+                offset=offset,
+                metadata="" if number else metadata.get(topic, ""),
             )
-            for (topic, topic_id, number), offset in {**(others or {}), **self.done}.items()
+            for (topic, topic_id, number), offset in places.items()
         ]
         for part in split_list(offsets):
             self._client.commit(self._name, part)
         self.note = find_note(offsets)
         self.committed = dict(self.done)
+        self.final_rows = find_final_rows(offsets)
+
+
+def _restored(inputs: Iterable[Feed]) -> dict[str, Feed]:
+    return {digest_of(feed.topic.topic_id): feed for feed in inputs if feed.topic.restored_from}

@@ -6,7 +6,7 @@ A view without `--each` has the one period `ALWAYS`. Timestamps are in ms, and o
 from __future__ import annotations
 
 import bisect
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 from zbroker.client.periods import ALWAYS, EARLIEST, Period
@@ -65,6 +65,11 @@ class Schedule:
         self._margin = margin
         self._periods: list[Period] = []
         self._failures: dict[Period, _Failure] = {}
+
+    @property
+    def periods(self) -> Sequence[Period]:
+        """The periods, the oldest first."""
+        return self._periods
 
     @property
     def error(self) -> Exception | None:

@@ -29,7 +29,7 @@ from zbroker.views.feed import SLICE_S, Feed
 from zbroker.views.feeds import LOOK_S, Feeds
 from zbroker.views.live_query import InputIsEmpty, LiveQuery
 from zbroker.views.output import Output, create_topic
-from zbroker.views.progress import Offsets, Progress, offsets_of
+from zbroker.views.progress import Offsets, Progress, Topics, offsets_of
 from zbroker.views.result import Rows
 from zbroker.views.schedule import CLOCK_S, Schedule, widened
 
@@ -81,6 +81,9 @@ class View:
         self._output: Output | None = None
         self._limited: list[str] = []
         self._since = EARLIEST
+        self._restored_floor = EARLIEST
+        self._may_have_lost_periods = False
+        """Whether the topic may have rows of periods whose records are all newer than a restored backup."""
         self._bound: tuple[duckdb.DuckDBPyRelation, Rows] | None = None
         self._follows_clock = may_read_clock(definition.sql) or (definition.has_moving_start and not definition.each)
         self._ticked_at = self._looked_at = self._checked_at = -math.inf
@@ -160,9 +163,9 @@ class View:
     def refresh(self) -> None:
         """Brings rows up to date for a short while."""
         try:
-            self._take_changes()
             if time.monotonic() >= self._looked_at + LOOK_S or self._progress.is_taken:
                 self._look()
+            self._take_changes()
             complete = self.query.complete()
             if complete == ALWAYS:
                 self._refresh_all()
@@ -177,7 +180,7 @@ class View:
         if self._output is not None:
             self._progress.look()
             if not self._progress.is_taken:
-                self._progress.commit()
+                self._progress.commit(self._topics(self._output))
                 self._output.wait_for_readers()
 
     def close(self) -> None:
@@ -198,10 +201,13 @@ class View:
 
     def _take_changes(self) -> None:
         split = self._split_feeds()
-        if any(reader.is_reset for feed, reader in self.query.inputs.values() if feed in split):
+        is_reset = any(reader.is_reset for feed, reader in self.query.inputs.values() if feed in split)
+        restored_floor = self._progress.final_rows.restored_floor(split or self.query.feeds)
+        if is_reset or restored_floor < self._restored_floor:  # the floor falls if the view's topic is replaced too
             self._start_over()
+        self._restored_floor = restored_floor
         if split:
-            self._raise_floor(max(self._since, *(feed.floor for feed in split)))
+            self._raise_floor(max(self._since, restored_floor, *(feed.floor for feed in split)))
         open_from = self._schedule.open_from()
         for feed, reader in self.query.inputs.values():
             if feed in split:
@@ -219,8 +225,11 @@ class View:
     def _split_feeds(self) -> list[Feed]:
         return [self.query.inputs[name][0] for name in self._limited] if self._calendar else []
 
+    def _topics(self, output: Output) -> Topics:
+        return Topics(self.query.feeds, self._split_feeds(), output)
+
     def _start_over(self) -> None:
-        """Forgets the periods after a copy was begun again. The rows of a period without records are left alone."""
+        """Forgets the periods, and has those computed again that have records in the copies."""
         self.close()
         self._schedule = self._new_schedule()
         self._awaited = None
@@ -311,28 +320,40 @@ class View:
         output = Output(self._feeds.cache, self.query.connection, client, topic, rows.layout)
         try:
             output.take_over(self._new_producer, since if self._progress.is_stored else EARLIEST, self._final_before())
-            self._counted = self._counted or offsets_of(self.query.feeds) | self._progress.committed
-            self._progress.take_turn(offsets_of(self.query.feeds, at_start=True))
+            if not self._counted:
+                self._resume(output)
+            self._progress.take_turn(self._topics(output))
         except BaseException:
             output.close()
             raise
         self._output = output
+        self._may_have_lost_periods = any(feed.topic.restored_from for feed in self._split_feeds())
         self.is_proven = True
         return output
+
+    def _resume(self, output: Output) -> None:
+        """Takes over how far the last worker has counted, and logs the restores that it has not seen."""
+        restored = self._progress.newly_restored(self.query.feeds)
+        if restored and any(output.end_offsets()):
+            for feed in restored:
+                self._messages.warn(feed.describe_replacement())
+        # The offsets in a restored topic are those of the backup, and the view may have counted later records.
+        self._counted = offsets_of(self.query.feeds) | self._progress.committed | offsets_of(restored)
 
     def _final_before(self) -> int:
         """Returns the time before which rows with periods cannot be computed again."""
         if self._calendar is not None:
             return self._schedule.open_from()
-        return max(self._since, *(feed.floor for feed in self.query.feeds))
+        return max(self._since, self._restored_floor, *(feed.floor for feed in self.query.feeds))
 
     # Runs ---
 
     def _refresh_all(self) -> None:
         schedule = self._schedule
         if self._output is not None and not schedule.due and not self._is_check_due():
+            self._delete_lost_periods(self._output)
             self.is_current = True
-            self._store_progress()
+            self._store_progress(self._output)
             return
         try:
             rows = self._bind()
@@ -352,7 +373,8 @@ class View:
             self._take_over(rows, schedule.open_from())
         self.is_current = not schedule.ready(now_ms(), ALWAYS, time.monotonic())
         if self._output is not None:
-            self._store_progress()
+            self._delete_lost_periods(self._output)
+            self._store_progress(self._output)
             if self.is_current and self._is_check_due():
                 self._check_split(rows)
 
@@ -433,6 +455,19 @@ class View:
                 raise
             self.query.connection.execute("drop table fresh")
 
+    def _delete_lost_periods(self, output: Output) -> None:
+        """Deletes the rows of the periods that a restore has left without records. The copies must be complete."""
+        if not self._may_have_lost_periods:
+            return
+        with explaining_errors():
+            try:
+                first_offset = self._progress.final_rows.first_offset
+                output.delete_outside(self._schedule.periods, first_offset, self._final_before())
+            except BaseException:
+                self.close()  # it is not known which rows the topic has now
+                raise
+        self._may_have_lost_periods = False
+
     def _fail(self, period: Period, error: Exception, began: float) -> None:
         if self._calendar is not None:
             error = InvalidRequest(
@@ -441,7 +476,7 @@ class View:
         now = time.monotonic()
         self._schedule.fail(period, error, now - began, now)
 
-    def _store_progress(self) -> None:
+    def _store_progress(self, output: Output) -> None:
         """Commits the offsets whose rows are written, even if newer records keep some period due."""
         self._report_lost_and_late()
         progress = self._progress
@@ -458,9 +493,10 @@ class View:
             self._written_before = self.written
         starts = offsets_of(self.query.feeds, at_start=True)  # a topic may have been replaced meanwhile
         progress.done = {place: done.get(place, start) for place, start in starts.items()}
-        if time.monotonic() >= progress.commit_at():
+        if time.monotonic() >= progress.commit_at() or progress.final_rows.is_behind(self._split_feeds()):
             self._look()  # a commit would overwrite a newer worker's note
-            progress.commit()
+            if output is self._output:
+                progress.commit(self._topics(output))
 
     def _is_check_due(self) -> bool:
         if self._calendar is None or not self._has_news_to_check:

@@ -40,6 +40,7 @@ from zbroker.protocol.messages import (
 )
 from zbroker.protocol.peer_messages import Marker, Unfinished
 from zbroker.protocol.unreadable import VOID
+from zbroker.protocol.view_notes import is_final_rows_note
 
 LAGS_MAX = 10_000
 """Positions for which lag is computed."""
@@ -286,6 +287,8 @@ class GroupService(CoordinatorService[GroupShard]):
 
     def _lags_in(self, group: Group, topic_id: str) -> Iterator[GroupLag]:
         positions = group.offsets[topic_id]
+        if 0 in positions and is_final_rows_note(positions[0].metadata):
+            return
         first_added = offsets.first_added(group, topic_id)
         for number, partition in self._replica_manager.partitions.get(topic_id, {}).items():
             if not partition.serves or not (number in positions or 0 < first_added <= number):
