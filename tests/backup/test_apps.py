@@ -9,7 +9,7 @@ import shutil
 import pytest
 
 from zbroker import Admin, Consumer, InvalidApp, Producer
-from zbroker.backup import app_backup, app_logs, backup, restore
+from zbroker.backup import app_backup, backup, restore
 from zbroker.backup.partition_copier import PartitionCopier
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.errors import NotLeader
@@ -122,8 +122,11 @@ def test_an_app_that_works_and_deletes_between_two_of_its_topics_goes_on(shop, s
     shop.check_goes_on()
 
 
+@pytest.mark.parametrize("is_alone", [False, True], ids=["all topics", "only the output"])
 @pytest.mark.parametrize("is_delivered", [False, True])
-def test_results_that_are_committed_and_not_known_as_delivered_are_there_once(shop, is_delivered, monkeypatch):
+def test_results_that_are_committed_and_not_known_as_delivered_are_there_once(
+    shop, is_delivered, is_alone, monkeypatch
+):
     shop.run(shop.old)
     send, stuck = Outbox._send_first, []
 
@@ -144,7 +147,11 @@ def test_results_that_are_committed_and_not_known_as_delivered_are_there_once(sh
         with shop.app().started(shop.old):
             wait_for(lambda: stuck, 30)
             shop.back_up()
-    assert restore(shop.new, shop.saved).notes == []
+    if is_alone:
+        shop.new = shop.old
+        with Admin(shop.old) as admin:
+            admin.delete_topic(shop.output)
+    assert restore(shop.new, shop.saved, [shop.output] if is_alone else []).notes == []
     assert (len(shop.read(shop.new, shop.output)) > 6) == is_delivered
     shop.check_goes_on()
 
@@ -171,22 +178,19 @@ def test_an_app_that_was_once_reset_goes_on(shop, saves_writers, monkeypatch):
         admin.delete_records(shop.output, 0, 6)
     shop.run(shop.old)
     with monkeypatch.context() as patch:
-        if saves_writers:  # as up to version 0.17.0
-            patch.setattr(app_logs, "WRITERS_KEY", b"no such key")
+        if not saves_writers:  # as in version 0.18.0
+            patch.setattr(app_backup, "saved_writers", lambda *_: None)
         shop.back_up()
     assert restore(shop.new, shop.saved).apps == [shop.name]
     shop.check_goes_on()
 
 
-def test_afresh_works_after_a_restore_once_the_restored_results_are_deleted(shop):
+def test_afresh_works_after_a_restore(shop):
     shop.run(shop.old)
     shop.back_up()
     restore(shop.new, shop.saved)
     shop.run(shop.new)
     with AppAdmin(shop.new) as admin:
-        with pytest.raises(InvalidApp, match="topic delete-records"):
-            FreshStart(admin, shop.app().pipelines())
-        admin.delete_records(shop.output, 0, 6)
         FreshStart(admin, shop.app().pipelines()).apply()
     shop.check_goes_on()
 

@@ -8,7 +8,9 @@ import pytest
 from broker.simulated_node import SimulatedNode, batch, rows
 from broker.test_requests import refused
 
+from zbroker.broker.cluster.producer_ids import producer_id
 from zbroker.protocol.batch import APPEND_TIME, HEADER_SIZE, STAMP_AT, BatchHeader, iter_batches, stamp
+from zbroker.protocol.features import BACKUP_CUTS_LEVEL
 from zbroker.protocol.messages import (
     AlterTopic,
     CreateTopic,
@@ -18,8 +20,10 @@ from zbroker.protocol.messages import (
     Produce,
     RestoreRecords,
 )
+from zbroker.protocol.restored_writers import writer_of
 
 FROM = "f" * 32
+WRITER = producer_id(0, 0)
 LONG_AGO = 1_500_000_000_000
 
 
@@ -110,6 +114,42 @@ def test_a_producer_of_the_same_id_is_a_stranger(simulated: SimulatedNode) -> No
     reply = simulated.produce(b"new", producer=(0, 0, 0))
     assert (reply.base_offset, reply.duplicate) == (1, False)
     assert simulated.read() == [(0, b"old"), (1, b"new")]
+
+
+@pytest.mark.parametrize("saved_id", [WRITER, -WRITER], ids=["first restore", "second restore"])
+@pytest.mark.parametrize("saved_epoch", [0, 5])
+@pytest.mark.parametrize("restarts", [False, True])
+def test_a_restored_writer_is_neither_deduplicated_nor_fenced(simulated, saved_id, saved_epoch, restarts) -> None:
+    restore(simulated, saved(0, b"old", producer=(saved_id, saved_epoch, 0)))
+    finish(simulated)
+    if restarts:
+        simulated.lose_power()
+        simulated.start()
+    simulated.produce(b"new", producer=(WRITER, 0, 0))
+    assert simulated.read() == [(0, b"old"), (1, b"new")]
+    assert [(one.producer_id, writer_of(one)) for one in headers(simulated)] == [(-WRITER, WRITER), (WRITER, WRITER)]
+
+
+def test_no_producer_can_send_a_restored_id(simulated: SimulatedNode) -> None:
+    finish(simulated)
+    refused(simulated.produce(b"new", producer=(-WRITER, 0, 0)), "invalid_batch")
+
+
+def test_damage_is_noticed_in_a_batch_that_was_restored_before(simulated: SimulatedNode) -> None:
+    damaged = bytearray(saved(0, b"old", producer=(-WRITER, 0, 0)))
+    damaged[-2] ^= 1
+    refused(restore(simulated, bytes(damaged)), "corrupt_batch")
+    refused(restore(simulated, saved(0, b"old", producer=(-(2**63), 0, 0))), "invalid_batch")
+
+
+@pytest.mark.parametrize(("level", "writer"), [(BACKUP_CUTS_LEVEL - 1, WRITER), (BACKUP_CUTS_LEVEL, 3)])
+def test_an_id_is_removed_below_the_feature_level_or_if_other_clusters_have_it_too(level: int, writer: int) -> None:
+    simulated = SimulatedNode(feature_level=level)
+    simulated.start()
+    simulated.ask(CreateTopic(name="t", restored_from=FROM))
+    restore(simulated, saved(0, b"old", producer=(writer, 0, 0)))
+    finish(simulated)
+    assert [header.producer_id for header in headers(simulated)] == [-1]
 
 
 def test_nobody_else_reads_or_writes_before_it_is_whole(simulated: SimulatedNode) -> None:

@@ -6,6 +6,7 @@ import json
 import shutil
 
 import pytest
+from backup.sales import Sales
 from released.programs import shop
 from released.releases import EIGHTH, FIFTH, FOURTH, HERE, NINTH, SECOND, SEVENTH, SIXTH, TENTH, THIRD
 
@@ -47,6 +48,25 @@ def test_an_app_goes_on_with_its_state(expected, tmp_path, state):
         found = shop.run_round(node.servers, tmp_path / state, 1)
     assert found == expected["app"]
     assert '["ann", [1, 5, 6]]' in found["baskets"]  # the input has lost the first of these
+
+
+@pytest.mark.tools
+@pytest.mark.parametrize("commit", [pytest.param(SECOND, marks=pytest.mark.long), TENTH])
+def test_a_release_saves_restores_and_reads_batches_with_restored_writers(install, commit, tmp_path):
+    with running_node(tmp_path / "node") as node, Admin(node.servers) as admin:
+
+        def run(*words):
+            return install(commit).python("-m", "zbroker", *words, "--servers", node.servers).stdout
+
+        sales = Sales(node.servers, tmp_path)
+        sales.run("ab")
+        for folder in ("first", "second"):
+            run("backup", tmp_path / folder)
+            admin.delete_topic(sales.output)
+            run("restore", tmp_path / folder, "--topic", sales.output)
+        assert run("consume", sales.output, "--from", "earliest", "--until-end").count('"n"') == 2
+        sales.afresh()
+        assert sales.run(without="b") == {"a": 1}
 
 
 @pytest.mark.tools

@@ -29,6 +29,7 @@ from zbroker.backup.app_logs import (
     pack,
     saved_batches,
     saved_records,
+    saved_writers,
 )
 from zbroker.backup.backup_folder import BackupFolder, partition_folder
 from zbroker.backup.manifest import Manifest, SavedPartition, SavedTopic
@@ -295,7 +296,8 @@ class AppBackup:
         if log.compacts:
             records = ((key, value or b"") for at, key, value in saved_records(folder, copy) if log.live.get(key) == at)
             ended = 0
-            for batch, end in pack(records, now_ms()):
+            writers = saved_writers(folder, copy) if is_registry(log.topic.name) else None
+            for batch, end in pack(records, now_ms(), writers):
                 folder.append(live, batch, end - ended, end)
                 ended = end
         else:

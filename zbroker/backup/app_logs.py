@@ -9,12 +9,20 @@ import msgspec
 from zbroker.backup.backup_folder import BackupFolder
 from zbroker.backup.manifest import SavedPartition
 from zbroker.errors import AppFailed, InvalidApp, InvalidRecord
-from zbroker.protocol.batch import DECODE_ERRORS, encode_batch, iter_batches, stamp
+from zbroker.protocol.batch import (
+    DECODE_ERRORS,
+    EncodedRecord,
+    PayloadRecord,
+    encode_batch,
+    iter_batches,
+    stamp,
+)
 from zbroker.protocol.chunks import Batch
+from zbroker.protocol.restored_writers import FIRST_UNIQUE_ID
 from zbroker.streams.task.commit_log import IDENTITY, PROGRESS
 from zbroker.streams.task.progress import Progress, StateFormat
 from zbroker.streams.topology import internal_topic, is_app_topic
-from zbroker.streams.worker.own_records import WRITERS_KEY
+from zbroker.streams.worker.own_records import WRITERS_KEY, FormerWriters
 from zbroker.streams.worker.registry import REGISTRY
 from zbroker.topics import is_repartition_topic
 
@@ -55,11 +63,7 @@ def saved_batches(folder: BackupFolder, copy: SavedPartition, start: int) -> Ite
 def saved_records(
     folder: BackupFolder, copy: SavedPartition, start: int = 0
 ) -> Iterator[tuple[int, bytes, bytes | None]]:
-    """Yields the offsets, keys and values in a copy.
-
-    A registry's former writers are left out. Restored records have no producer ids, and another cluster gives the same
-    ids to other programs.
-    """
+    """Yields the offsets, keys and values in a copy, except for a registry's former writers."""
     for batch in saved_batches(folder, copy, start):
         for offsets, records in batch.slices(start):
             for offset, record in zip(offsets, records, strict=True):
@@ -67,9 +71,28 @@ def saved_records(
                     yield offset, record.key or b"", record.value
 
 
-def pack(records: Iterable[tuple[bytes, bytes]], time: int) -> Iterator[tuple[memoryview, int]]:
-    """Keys and values as the batches of a log from offset 0 on, each with the offset behind it."""
-    rows: list[tuple[int, bytes, bytes, tuple[()]]] = []
+def saved_writers(folder: BackupFolder, copy: SavedPartition) -> PayloadRecord | None:
+    """Returns the record with the former writers in a registry's copy, without ids that other clusters give out too."""
+    records = (record for batch in saved_batches(folder, copy, 0) for _, part in batch.slices(0) for record in part)
+    found = [record for record in records if record.key == WRITERS_KEY and record.value]
+    if not found:
+        return None
+    former = FormerWriters.decode(found[-1])
+    ids = [writer for writer in former.ids if writer >= FIRST_UNIQUE_ID]
+    # Backups up to version 0.17.0 have dropped the header, so any of their writers may have lost its input.
+    irreplaceable = former.irreplaceable.intersection(ids) if found[-1].headers else set(ids)
+    return FormerWriters(ids, irreplaceable).encode()
+
+
+def pack(
+    records: Iterable[tuple[bytes, bytes]], time: int, writers: PayloadRecord | None = None
+) -> Iterator[tuple[memoryview, int]]:
+    """Yields keys and values as the batches of a log from offset 0 on, each with the offset behind it.
+
+    Args:
+        writers: a registry's `saved_writers`, which come first.
+    """
+    rows: list[EncodedRecord] = [(0, writers.key, writers.value, writers.headers)] if writers else []
     offset = size = 0
 
     def finish() -> tuple[memoryview, int]:

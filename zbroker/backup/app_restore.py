@@ -4,7 +4,7 @@
 in the backup                                 in the cluster
 ============================================= =====================================================================
 topic ids in commits and in the registry      those of the restored topics
-a task's producer id, epochs and sequences    none: it takes new ones, as at its first start
+a task's producer id, epochs and sequences    new ones, as at its first start. The old id only identifies results
 results that a commit has, and their topic    they count as delivered
 results that only a commit has                the task sends them
 results that are newer than the last commit   are left out, and their offsets stay empty: the task computes them again
@@ -30,12 +30,13 @@ from zbroker.backup.app_logs import (
     pack,
     saved_batches,
     saved_records,
+    saved_writers,
 )
 from zbroker.backup.backup_folder import BackupFolder
 from zbroker.backup.manifest import Manifest, SavedPartition, SavedTopic
 from zbroker.errors import InvalidApp
 from zbroker.protocol.batch import iter_batches, read_header
-from zbroker.streams.task.commit_log import IDENTITY, OPEN, OUTPUT, PROGRESS, TABLE_IDS
+from zbroker.streams.task.commit_log import FORMER_IDENTITY, IDENTITY, OPEN, OUTPUT, PROGRESS, TABLE_IDS
 from zbroker.streams.task.progress import EarlierTopic, OutputProgress, Progress, StateFormat
 from zbroker.streams.worker.registry import PipelineEntry
 
@@ -200,7 +201,8 @@ class AppRestore:
         place, time = (topic.topic_id, copy.partition), self._manifest.started
         if topic.topic_id in self._registries:
             entries = self._registries[topic.topic_id].items()
-            yield from pack(((key, msgspec.json.encode(_moved_entry(entry, ids))) for key, entry in entries), time)
+            moved = ((key, msgspec.json.encode(_moved_entry(entry, ids))) for key, entry in entries)
+            yield from pack(moved, time, saved_writers(self._folder, copy))
         elif place in self._tasks:
             table_id = self._whole_table_of(topic.name)
             yield from pack(self._commit_log(copy, self._tasks[place], ids, table_id), time)
@@ -237,6 +239,8 @@ class AppRestore:
             elif value is not None and not is_left:
                 yield key, value
         if task is not None:
+            if task.producer_id >= 0:
+                yield b"%b%d" % (FORMER_IDENTITY, task.producer_id), b"restored"
             if table_id:
                 yield TABLE_IDS, msgspec.msgpack.encode({ids[table_id]: table_ids.get(table_id, table_id)})
             yield PROGRESS, msgspec.msgpack.encode(_moved_progress(task.progress, ids))

@@ -50,6 +50,7 @@ from zbroker.mqtt_shared.routes import STATE_TOPIC
 from zbroker.protocol import messages
 from zbroker.protocol.batch import COMPACTED, encode_batch, iter_batches, stamp
 from zbroker.protocol.markers import is_blank
+from zbroker.protocol.restored_writers import as_written
 from zbroker.topics import is_bookkeeping
 from zbroker.units import parse_size
 
@@ -471,7 +472,8 @@ class _RestoreJob:
         after = 0
         for piece, following in abort_open(copy, pieces):
             if following > max(end, copy.start_offset):
-                end = self._client.restore(topic, number, piece, after)
+                batches = piece if len(topic.ancestors) == 1 else as_written(piece)  # only a second restore needs it
+                end = self._client.restore(topic, number, batches, after)
                 after = following
             self._advance(len(piece))
         if end < copy.end_offset:

@@ -23,11 +23,13 @@ from zbroker.formats.row_versions import (
     row_in,
 )
 from zbroker.protocol import messages
-from zbroker.protocol.batch import NO_PRODUCER, encode_batch, read_header, set_producer
+from zbroker.protocol.batch import encode_batch, read_header, set_producer
 from zbroker.protocol.chunks import Batch
+from zbroker.protocol.restored_writers import writer_of
 from zbroker.protocol.unreadable import VOID
 from zbroker.streams.task.partition import RemotePartition, max_batch
 from zbroker.streams.task.scheduler import Scheduler
+from zbroker.streams.worker.own_records import restore_hint
 
 WITHDRAWALS_AT_ONCE = 2000
 
@@ -79,13 +81,15 @@ class Output:
         await partition.read(ends.log_start_offset, ends.offset, lambda batch: self._take(batch, writers))
 
     def _take(self, batch: Batch, writers: Collection[int]) -> None:
+        writer = writer_of(batch.header)
         for record in records_of(batch, self.topic.name, self._number, self._offsets.start):
-            is_from_start = batch.header.producer_id == NO_PRODUCER and is_withdrawal(record.headers)  # `former_rows`
-            if batch.header.producer_id not in writers and not is_from_start:
+            # `former_rows` withdraws without an id, and older backups lack the id with which `empty` has withdrawn.
+            is_own_withdrawal = batch.header.producer_id < 0 and is_withdrawal(record.headers)
+            if writer not in writers and not is_own_withdrawal:
                 raise self._foreign(record.offset)
             if record.value is not None:
                 self.count += 1
-                self.writers.add(batch.header.producer_id)
+                self.writers.add(writer)
             if (kind := kind_in(record.headers) or self._kind) and (row := row_in(record.headers)):
                 for name in (row, *replaced_in(record.headers)):
                     self._rows[name] = Row(name, record.key, record.timestamp, kind if self._kind else b"")
@@ -94,9 +98,10 @@ class Output:
 
     def _foreign(self, offset: int) -> InvalidApp:
         name = self.topic.name
+        restored = restore_hint(self.topic, self._number, offset)
         return InvalidApp(
-            f"nothing shows that this app has written offset {offset} of {name}/{self._number}, so --afresh does not "
-            f"empty that topic; give the app another output, or if no record there is needed, run "
+            f"nothing shows that this app has written offset {offset} of {name}/{self._number}{restored}, so --afresh "
+            f"does not empty that topic; give the app another output, or if no record there is needed, run "
             f"`{command_line('topic delete-records', name, before='latest')}` first"
         )
 

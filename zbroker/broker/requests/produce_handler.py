@@ -170,11 +170,20 @@ def check_keys(partition: Partition, batch: Frame, max_length: int) -> Job:
             raise
 
 
-def restore(partition: Partition, chunk: Frame, *, previous_end_offset: int, deadline: int, respond: Respond) -> Job:
+def restore(
+    partition: Partition,
+    chunk: Frame,
+    *,
+    previous_end_offset: int,
+    keeps_writers: bool,
+    deadline: int,
+    respond: Respond,
+) -> Job:
     """Appends those batches of a backup that the log lacks; answers when all that the log has is committed.
 
     Args:
         previous_end_offset: the end of the batches that were sent before these.
+        keeps_writers: whether the cluster's feature level allows restored writers.
         deadline: ms, monotonic.
     """
     log, leader = partition.log, _check_restorable(partition)
@@ -206,7 +215,7 @@ def restore(partition: Partition, chunk: Frame, *, previous_end_offset: int, dea
             )
         header = restamp(
             batch, saved, end_offset=log.end_offset, leader_epoch=log.last_epoch,
-            run_time=partition.run_time(),
+            run_time=partition.run_time(), keeps_writer=keeps_writers,
         )  # fmt: skip
         partition.append_stamped([batch], [header])
     reply = RestoreRecordsReply(partition=partition.number, end_offset=log.end_offset)

@@ -78,7 +78,7 @@ from zbroker.metadata.quorum import MetadataQuorum
 from zbroker.protocol import frames as wire
 from zbroker.protocol import messages, peer_messages
 from zbroker.protocol.batch import TRANSACTIONAL
-from zbroker.protocol.features import LevelNeeded, level_of
+from zbroker.protocol.features import BACKUP_CUTS_LEVEL, LevelNeeded, level_of
 from zbroker.protocol.frames import Frame
 from zbroker.protocol.messages import DeleteRecords, Fetch, ListOffsets, Produce, RecoverQuorum, RestoreRecords
 from zbroker.topics import check_not_internal
@@ -618,6 +618,7 @@ class RequestHandler:
         check_not_internal(partition.topic)
         steps = restore(
             partition, batch, previous_end_offset=request.previous_end_offset, deadline=now + request.timeout,
+            keeps_writers=self._quorum.cluster_state.feature_level >= BACKUP_CUTS_LEVEL,
             respond=partial(self._request_channel.reply, to),
         )  # fmt: skip
         self._add_job(to, partition, len(batch), steps, now, wall, wants_reply=True)

@@ -1,8 +1,8 @@
 """Batches out of a backup: checked as they were saved, and stamped again for the log that takes them.
 
 Owns what of a saved batch stays: its offsets, times, records and compression. What goes is of the other cluster: the
-leader epoch, the run time, and the producer. Each cluster gives the same producer ids from 0 on, and the records of a
-later producer would be taken for repeated ones. Pure.
+leader epoch and the run time. The producer stays only as a restored writer: a producer that survives the restore begins
+at sequence 0 again, and its records would be taken for duplicates. Pure.
 """
 
 from __future__ import annotations
@@ -13,16 +13,15 @@ from zbroker.errors import CorruptBatch, InvalidBatch
 from zbroker.protocol.batch import (
     APPEND_TIME,
     COMPACTED,
-    NO_PRODUCER,
     BatchHeader,
     check_attributes,
     header_intact,
     read_header,
-    set_producer,
     stamp,
     validate_batch,
 )
 from zbroker.protocol.frames import Frame
+from zbroker.protocol.restored_writers import as_written, has_restored_writer, retire_producer
 
 OFFSET_MAX = 1 << 61
 """Behind a restored batch there has to be room for all the records that may follow."""
@@ -55,21 +54,26 @@ def saved_batches(chunk: Frame, *, max_length: int) -> Iterator[tuple[memoryview
         if header.next_offset > OFFSET_MAX:
             raise InvalidBatch(f"a saved batch is at offset {header.base_offset}, which no log reaches")
         check_attributes(header)
+        if has_restored_writer(header):  # tools before version 0.19 send such a batch as it was saved
+            batch = as_written(batch)
+            header = read_header(batch)
         validate_batch(batch, max_length=max_length)
         yield batch, header
         at, offset = at + header.size, header.next_offset
 
 
-def restamp(batch: memoryview, saved: BatchHeader, *, end_offset: int, run_time: int, leader_epoch: int) -> BatchHeader:
+def restamp(
+    batch: memoryview, saved: BatchHeader, *, end_offset: int, run_time: int, leader_epoch: int, keeps_writer: bool
+) -> BatchHeader:
     """Makes a saved batch one of another log, in place; its header as it is then.
 
     Args:
         end_offset: where that log ends: a batch beyond it is marked, since only behind compaction offsets have gaps.
         run_time: how long the cluster has been running, ms: retention counts from the restore.
         leader_epoch: the epoch under which it is appended.
+        keeps_writer: whether the cluster's feature level allows restored writers.
     """
-    if saved.producer_id != NO_PRODUCER:
-        set_producer(batch, NO_PRODUCER, -1, -1)
+    retire_producer(batch, saved, keeps_writer=keeps_writer)
     gap = COMPACTED if saved.base_offset > end_offset else 0
     stamp(
         batch,

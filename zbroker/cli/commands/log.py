@@ -20,6 +20,7 @@ from zbroker.cli.parsing import json_option
 from zbroker.cli.terminal import on_terminal, print_error, print_json, print_line
 from zbroker.errors import DataDamaged, ZBrokerError
 from zbroker.formats.escapes import escape_json
+from zbroker.protocol.restored_writers import has_restored_writer, writer_of
 
 if TYPE_CHECKING:
     from zbroker.formats.record_json import OutputRecord
@@ -115,6 +116,8 @@ def _batch_line(found: ScannedBatch | DamagedRange) -> str:
         parts.append(f"{'commit' if marker.commit else 'abort'} marker from offset {marker.first_offset}")
     elif header.producer_id >= 0:
         parts.append(f"producer {header.producer_id} epoch {header.producer_epoch} sequence {header.base_sequence}")
+    elif has_restored_writer(header):
+        parts.append(f"restored from producer {writer_of(header)}")
     if header.is_control and not header.is_marker:
         parts.append("control")
     if not found.payload_intact:

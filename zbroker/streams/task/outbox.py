@@ -20,6 +20,7 @@ A new epoch is committed before it is used.
 from __future__ import annotations
 
 from collections.abc import Mapping
+from contextlib import suppress
 from functools import partial
 from itertools import count
 from math import inf
@@ -27,6 +28,7 @@ from math import inf
 import msgspec
 
 from zbroker._util.text import format_count
+from zbroker.client.lineage import Lineage
 from zbroker.errors import (
     AppFailed,
     Forbidden,
@@ -39,6 +41,7 @@ from zbroker.errors import (
 from zbroker.protocol import messages
 from zbroker.protocol.batch import NO_PRODUCER, Buffer, read_header, set_producer
 from zbroker.protocol.chunks import Batch
+from zbroker.protocol.restored_writers import writer_of
 from zbroker.streams.state_store import Changes
 from zbroker.streams.task.commit_log import OUTPUT, CommitLog, TaskMigrated, encode_records
 from zbroker.streams.task.partition import RemotePartition, unreadable_topics
@@ -103,7 +106,6 @@ class Outbox:
 
     async def open(self, app: str, topics: Mapping[str, messages.Topic], skip: Skip | None) -> None:
         """Finds the outputs that earlier owners have left, and compares the sequences with those of the partitions."""
-        self._follow_topics(topics)
         foreign = [name for name in topics if not is_app_topic(name)]
         self._unreadable = await unreadable_topics(self._scheduler, app, foreign)
         queued = [undelivered for output in self._outputs.values() for undelivered in output.queue]
@@ -114,8 +116,30 @@ class Outbox:
         for undelivered in queued:
             self._batches[undelivered.key] = list(found[undelivered.key][0])
             self.size += sum(map(len, self._batches[undelivered.key][undelivered.delivered :]))
+        for output in self._outputs.values():
+            if output.queue and output.topic in topics and output.topic not in self._unreadable:
+                await self._drop_restored(output, topics[output.topic])
+        self._follow_topics(topics)
         ages = {key: age for key, (_, age) in found.items()}
         await self._scheduler.gather(partial(self._open_partition, name, ages, skip) for name in self._partitions)
+
+    async def _drop_restored(self, output: OutputProgress, topic: messages.Topic) -> None:
+        """Forgets the queued batches that a restore has brought back. No partition would drop them as repeats."""
+        shared_end = Lineage(topic, output.partition).shared_ends.get(output.topic_id, 0)
+        if output.topic_id == topic.topic_id or not (topic.ancestors and 0 <= output.offset < shared_end):
+            return
+        own = self._log.checkpoint.producer_id, output.epoch
+
+        def on_batch(batch: Batch) -> None:
+            header = batch.header
+            if (writer_of(header), header.producer_epoch) == own:
+                while output.queue and output.sequence <= header.last_sequence:
+                    output.sequence += self._pop(output)
+
+        partition = RemotePartition(self._scheduler, topic, output.partition)
+        with suppress(Forbidden):
+            ends = await partition.offsets()
+            await partition.read(max(output.offset, ends.log_start_offset), min(shared_end, ends.offset), on_batch)
 
     def _follow_topics(self, topics: Mapping[str, messages.Topic]) -> None:
         """Adds new partitions. The outputs for a deleted topic go to the topic that has its name now."""

@@ -14,6 +14,7 @@ from zbroker.errors import Conflict
 from zbroker.formats.row_versions import key_row, kind_in, replaced_in, row_in
 from zbroker.protocol.batch import NO_PRODUCER, read_header, set_producer
 from zbroker.protocol.chunks import Batch
+from zbroker.protocol.restored_writers import writer_of
 from zbroker.streams.emptying import Row, withdrawals
 from zbroker.streams.task.partition import RemotePartition, partitions_of
 from zbroker.streams.task.scheduler import Scheduler
@@ -60,7 +61,7 @@ class _TablePartition:
         for record in records_of(batch, self._partition.topic.name, self._partition.number, self._offset):
             if name := row_in(record.headers):
                 row = Row(name, record.key, record.timestamp, kind_in(record.headers) or self._kind)
-                self._rows[name] = batch.header.producer_id, row
+                self._rows[name] = writer_of(batch.header), row
             elif record.key is not None:  # another program has set or deleted the key
                 self._rows.pop(key_row(record.key), None)
             for removed in replaced_in(record.headers):

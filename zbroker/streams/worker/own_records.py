@@ -1,7 +1,8 @@
 """Tells an app's records in a topic from those of other writers, by their producer ids.
 
 Each task has its id in its commit log. Before a reset deletes that log, the id is added to the `FormerWriters` in the
-app's registry. They have the empty key, which no version takes for a pipeline.
+app's registry. They have the empty key, which no version takes for a pipeline. After a restore, a task takes a new
+id, and its commit log has the earlier ids too.
 """
 
 from __future__ import annotations
@@ -14,11 +15,14 @@ import msgspec
 
 from zbroker._util.text import command_line
 from zbroker.client.batch_records import records_of
-from zbroker.errors import Forbidden, InvalidApp
+from zbroker.client.lineage import Lineage
+from zbroker.errors import Forbidden, InvalidApp, InvalidRecord
 from zbroker.formats.row_versions import has_rows, has_updates, kind_in
 from zbroker.protocol.batch import DECODE_ERRORS, NO_PRODUCER, PayloadRecord, encode_batch, set_producer
 from zbroker.protocol.chunks import Batch
-from zbroker.streams.task.commit_log import read_progress
+from zbroker.protocol.messages import Topic
+from zbroker.protocol.restored_writers import FIRST_UNIQUE_ID, writer_of
+from zbroker.streams.task.commit_log import FORMER_IDENTITY, IDENTITY, read_progress
 from zbroker.streams.task.partition import CATCH_UP_WAIT_MS, RemotePartition, partitions_of
 from zbroker.streams.task.scheduler import Scheduler
 from zbroker.streams.topology import Pipeline
@@ -38,6 +42,21 @@ class FormerWriters(msgspec.Struct):
     ids: list[int] = []
     irreplaceable: set[int] = set()
 
+    @classmethod
+    def decode(cls, record: PayloadRecord) -> FormerWriters:
+        """Returns the ids in a registry's record."""
+        header = dict(record.headers).get(IRREPLACEABLE_HEADER)
+        try:
+            ids = msgspec.json.decode(record.value or b"[]", type=list[int])
+            return cls(ids, msgspec.json.decode(header or b"[]", type=set[int]))
+        except DECODE_ERRORS:
+            return cls()  # the records of unknown writers are never deleted
+
+    def encode(self) -> PayloadRecord:
+        """Returns the record for a registry."""
+        headers = ((IRREPLACEABLE_HEADER, msgspec.json.encode(sorted(self.irreplaceable))),)
+        return PayloadRecord(0, WRITERS_KEY, msgspec.json.encode(self.ids), headers)
+
 
 async def read_writers(registry: str, logs: list[str], scheduler: Scheduler) -> list[int]:
     """Returns the producer ids that a registry remembers, and then those of some commit logs."""
@@ -55,8 +74,7 @@ async def remember_writers(
     after = FormerWriters(ids, irreplaceable.intersection(ids))
     if after == before:
         return
-    headers = ((IRREPLACEABLE_HEADER, msgspec.json.encode(sorted(after.irreplaceable))),)
-    records: list[Any] = [PayloadRecord(0, WRITERS_KEY, msgspec.json.encode(ids), headers)]
+    records: list[Any] = [after.encode()]
     batch = encode_batch(records, base_timestamp=0, max_timestamp=0, with_crc=False)
     set_producer(batch, NO_PRODUCER, -1, -1)
     for partition in await partitions_of(scheduler, [registry]):
@@ -79,12 +97,19 @@ async def check_new_table(pipeline: Pipeline, writers: Collection[int], schedule
     with suppress(Forbidden):  # an app needs no right to read its output
         for partition in await partitions_of(scheduler, [name]):
             if foreign := await _foreign_offsets(partition, writers, may_lack_id=bool(logs)):
+                restored = restore_hint(partition.topic, partition.number, foreign[-1])
                 raise InvalidApp(
                     f"nothing shows that app {pipeline.app} has written offset {foreign[-1]} of {name}/"
-                    f"{partition.number}, and the rows of .to_table() would replace all earlier records with their "
-                    "keys in queries and SQL tables; name a new topic, or if those records are needed nowhere, run "
-                    f"`{command_line('topic delete-records', name, before='latest')}`"
+                    f"{partition.number}{restored}, and the rows of .to_table() would replace all earlier records "
+                    "with their keys in queries and SQL tables; name a new topic, or if those records are needed "
+                    f"nowhere, run `{command_line('topic delete-records', name, before='latest')}`"
                 )
+
+
+def restore_hint(topic: Topic, partition: int, offset: int) -> str:
+    """Returns a remark for a message about a record's unknown writer, if a restore may have removed the writer's id."""
+    is_restored = Lineage(topic, partition).first_written_in(offset) != topic.topic_id
+    return ", which was restored from a backup" if is_restored else ""
 
 
 async def _foreign_offsets(partition: RemotePartition, writers: Collection[int], *, may_lack_id: bool) -> list[int]:
@@ -96,7 +121,7 @@ async def _foreign_offsets(partition: RemotePartition, writers: Collection[int],
 
     def take(batch: Batch) -> None:
         records = records_of(batch, partition.topic.name, partition.number, first)
-        writer = batch.header.producer_id
+        writer = writer_of(batch.header)
         is_result = may_lack_id and writer == NO_PRODUCER and (has_updates(records) or has_rows(records))
         for record in records:
             if kind_in(record.headers):
@@ -119,25 +144,30 @@ async def former_writers(registry: str, scheduler: Scheduler) -> FormerWriters:
     for partition in await partitions_of(scheduler, [registry]):
         ends = await partition.offsets()
         await partition.scan(ends.log_start_offset, ends.offset, on_records)
-    try:
-        ids = msgspec.json.decode(latest.value or b"[]", type=list[int])
-        irreplaceable = msgspec.json.decode(dict(latest.headers).get(IRREPLACEABLE_HEADER) or b"[]", type=set[int])
-    except DECODE_ERRORS:
-        return FormerWriters()  # the records of unknown writers are never deleted
-    return FormerWriters(ids, irreplaceable)
+    return FormerWriters.decode(latest)
 
 
 async def _identity(log: RemotePartition) -> list[int]:
-    """Returns the id of a task that has started.
+    """Returns a task's ids from before any restores, and then its present id if it has started.
 
     The first batch that the task writes has the id, and is never compacted away. Restored state comes before it.
     """
     ends = await log.offsets()
     offset = ends.log_start_offset
+    restored: list[int] = []
     while offset < ends.offset:
         reply, batches = await log.fetch(offset, wait_ms=CATCH_UP_WAIT_MS)
         for batch in batches:
-            if batch.header.producer_id != NO_PRODUCER:
-                return [batch.header.producer_id]
+            if batch.header.producer_id >= 0:
+                return [*restored, batch.header.producer_id]
+            with suppress(InvalidRecord, ValueError):  # a reset must work whatever the log contains
+                restored += _ids_in(batch)
         offset = reply.next_offset
-    return []
+    return restored
+
+
+def _ids_in(batch: Batch) -> list[int]:
+    """Returns the producer ids in a restored batch of a commit log, unless another producer may have them here."""
+    keys = (record.key or b"" for _, records in batch.slices(0) for record in records)
+    ids = (int(key.partition(b"/")[2]) for key in keys if key.startswith((IDENTITY, FORMER_IDENTITY)))
+    return [writer for writer in ids if writer >= FIRST_UNIQUE_ID]

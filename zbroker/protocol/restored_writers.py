@@ -1,0 +1,50 @@
+"""How a restored batch says who wrote it. Pure.
+
+Its `producer_id` is the writer's id with a minus sign. Deduplication, fencing and transactions ignore negative ids, and
+no producer can have or send a negative id. So the writer is visible only to code that asks `writer_of`.
+"""
+
+from __future__ import annotations
+
+from zbroker.protocol.batch import NO_PRODUCER, BatchHeader, iter_batches, set_producer, stamp
+
+FIRST_UNIQUE_ID = 2**52
+"""Ids from here on have random bits. Lower ids, from versions up to 0.6.1, may also occur in other clusters."""
+
+
+def writer_of(header: BatchHeader) -> int:
+    """Returns the id of the producer that wrote a batch, even before a restore, or else `NO_PRODUCER`."""
+    return -header.producer_id if has_restored_writer(header) else header.producer_id
+
+
+def has_restored_writer(header: BatchHeader) -> bool:
+    """Returns whether a restore has kept the id of a batch's writer."""
+    return FIRST_UNIQUE_ID <= -header.producer_id < 2**63
+
+
+def as_written(chunk: memoryview) -> memoryview:
+    """Returns saved batches with their writers' plain ids, which nodes of all versions accept in a restore.
+
+    Raises:
+        CorruptBatch, InvalidBatch: a batch is damaged, which its new CRCs would hide.
+    """
+    restored = [(at, header) for at, header in iter_batches(chunk) if has_restored_writer(header)]
+    if not restored:
+        return chunk
+    copy = memoryview(bytearray(chunk))
+    for at, header in restored:
+        batch = copy[at : at + header.size]
+        set_producer(batch, writer_of(header), header.producer_epoch, header.base_sequence)
+        stamp(
+            batch, base_offset=header.base_offset, append_time=header.append_time, run_time=header.run_time,
+            leader_epoch=header.leader_epoch, stamp_attributes=header.stamp_attributes,
+        )  # fmt: skip
+    return copy
+
+
+def retire_producer(batch: memoryview, header: BatchHeader, *, keeps_writer: bool) -> None:
+    """Turns a batch's producer into a restored writer, or removes the producer. The batch must be stamped again."""
+    if keeps_writer and header.producer_id >= FIRST_UNIQUE_ID:
+        set_producer(batch, -header.producer_id, header.producer_epoch, header.base_sequence)
+    elif header.producer_id != NO_PRODUCER:
+        set_producer(batch, NO_PRODUCER, -1, -1)
