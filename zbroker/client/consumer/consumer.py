@@ -666,7 +666,7 @@ class Consumer(BaseConsumer[Value]):
             returned. The error is raised once. `details` has `"topic"`, `"partition"` and the affected offsets, from
             `"first"` up to but excluding `"next"`. Both are equal if the offsets are not known. The next call
             continues at `"first"`. Other elections lose nothing, and raise no error.
-        TopicChanged: the topic was deleted and created again. The next call reads the new topic from its start.
+        TopicChanged: the topic was created again or restored. The next call reads the topic from its start.
         ServersUnreachable: a node is up, but cannot be reached from here: a link is down, or its address is wrong. The
             error is raised only until the consumer has reached all its partitions for the first time. After that, the
             consumer logs a warning and keeps trying.
