@@ -6,9 +6,11 @@ import shutil
 
 import pytest
 from support.metrics import metrics_of
+from support.patience import PATIENCE
 from views.test_periods import DAILY, send_days, totals
 
 from zbroker.backup import backup, restore
+from zbroker.testing.nodes import wait_for
 
 RESTORED = "was restored from a backup"
 
@@ -158,5 +160,9 @@ def test_the_offset_that_stores_the_final_rows_has_no_metric(site, shared_node):
     site.create()
     send(site, -1)
     site.refresh(DAILY, each="day")
-    [lag] = [name for name in metrics_of(shared_node) if name.startswith("zbroker_group_lag{") and site.v in name]
+
+    def lags():
+        return [name for name in metrics_of(shared_node) if name.startswith("zbroker_group_lag{") and site.v in name]
+
+    [lag] = wait_for(lags, PATIENCE, "the view's lag")
     assert f'topic="{site.t}"' in lag
