@@ -9,6 +9,7 @@ modules                             own
 `table_columns`                     a block of such rows, column by column
 `message_parts`                     the parts of a ZeroMQ message after the second
 `row_versions`                      which version of a table's row or a window's result is the newest
+`newest_windows`                    which of a key's windows is its last value
 `decimals`                          which strings are exact numbers
 `fields`, `filters`                 the fields of a value, and the filter language
 `record_format`, `text_input`       records as lines and as JSON Lines, in and out

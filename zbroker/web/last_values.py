@@ -1,12 +1,14 @@
-"""Each key's newest record in one partition, as a cache that a user's requests share."""
+"""Each key's newest record or window in one partition, as a cache that a user's requests share."""
 
 from __future__ import annotations
 
 import asyncio
 from collections import OrderedDict
+from operator import attrgetter
 from typing import NamedTuple
 
 from zbroker.errors import InvalidRequest, NotReady
+from zbroker.formats.newest_windows import NewestWindows, window_of
 from zbroker.serving.partitions import PartitionReader
 from zbroker.serving.positions import Gap, Position
 from zbroker.serving.spans import Entry, Span
@@ -16,12 +18,18 @@ LAST_VALUES_BYTES_MAX = 32 << 20
 
 
 class Newest(NamedTuple):
-    """Each key's newest record before a position. `values` are in the order of their offsets."""
+    """Each key's newest record before a position.
+
+    Attributes:
+        values: in the order of their offsets.
+        windows_from: no earlier offset has a window's result; None if no offset has.
+    """
 
     values: list[Entry]
     tombstones: list[Entry]
     damage: dict[int, Gap]
     position: Position
+    windows_from: int | None = None
 
 
 class LastValues:
@@ -44,24 +52,42 @@ class LastValues:
         self._values: dict[bytes | None, Entry] = {}
         self._tombstones: OrderedDict[bytes | None, Entry] = OrderedDict()
         self._damage: dict[int, Gap] = {}
+        self._windows = NewestWindows[Entry](attrgetter("record"), attrgetter("size"))
+        self._windows_from: int | None = None
         self._size = 0
 
     async def now(self) -> Newest:
         """Returns the records as of the partition's end. Only the first call reads the whole partition."""
         async with self._lock:
             ends = await self._reader.ends()
-            self._add(await self._reader.read(self._position))  # also if nothing is new: the log may have diverged
-            while self._position.offset < ends.high_watermark:
-                self._add(await self._reader.read(self._position, wait=True))
-            kept = Span(list(self._values.values()), self._position).starting_at(ends.log_start_offset)
-            return Newest(kept.entries, list(self._tombstones.values()), dict(self._damage), self._position)
+            await self._read_until(ends.high_watermark)
+            if self._has_window_below(ends.log_start_offset):  # that deleted window may hide windows that are left
+                self._start_over()
+                await self._read_until(ends.high_watermark)
+            return self._newest(ends.log_start_offset)
 
     async def before(self, end: int) -> Newest:
         """Returns the records as of an offset that was not read yet."""
         while self._position.offset < end:
             span = await self._reader.read(self._position, wait=True)
             self._add(span.ending_at(end))
-        return Newest(list(self._values.values()), list(self._tombstones.values()), dict(self._damage), self._position)
+        return self._newest(self._first)
+
+    async def _read_until(self, end: int) -> None:
+        self._add(await self._reader.read(self._position))  # also if nothing is new: the log may have diverged
+        while self._position.offset < end:
+            self._add(await self._reader.read(self._position, wait=True))
+
+    def _has_window_below(self, offset: int) -> bool:
+        if self._windows_from is None or self._windows_from >= offset:
+            return False
+        return any(entry.record.offset < offset and window_of(entry.record) for entry in self._values.values())
+
+    def _newest(self, start: int) -> Newest:
+        values = sorted(self._values.values(), key=attrgetter("record.offset"))
+        kept = Span(values, self._position).starting_at(start)
+        windows_from = None if self._windows_from is None else max(start, self._windows_from)
+        return Newest(kept.entries, list(self._tombstones.values()), dict(self._damage), self._position, windows_from)
 
     def _add(self, span: Span) -> None:
         if self._reader.compacts and len(span.entries) < span.position.offset - self._position.offset:
@@ -89,6 +115,10 @@ class LastValues:
 
     def _put(self, entry: Entry) -> None:
         key = entry.record.key
+        if self._windows_from is None and entry.record.headers and window_of(entry.record):
+            self._windows_from = entry.record.offset
+        if self._windows_from is not None:
+            entry = self._windows.choose(self._values.get(key), entry)
         if replaced := self._values.pop(key, None) or self._tombstones.pop(key, None):
             self._size -= replaced.size
         entries = self._tombstones if entry.record.value is None else self._values

@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterable
 
 from zbroker.client.newest_value import newest_partition
 from zbroker.client.producer.partitioner import partition_of
+from zbroker.formats.newest_windows import window_of
 from zbroker.serving.spans import Entry
 
 
@@ -32,6 +33,9 @@ class SharedKeys:
 
     def _newest_of(self, key: bytes, entries: dict[int, Entry], now: int) -> Entry:
         timestamps = {partition: entry.record.timestamp for partition, entry in entries.items()}
+        if all(window_of(entry.record) for entry in entries.values()):  # an open window's end lies in the future
+            latest = max(timestamps.values())
+            timestamps = {partition: time for partition, time in timestamps.items() if time == latest}
         return entries[newest_partition(key, timestamps, self._count, now)]
 
     def outdated(self, entries: list[Entry], will_send: Callable[[Entry], bool]) -> dict[Entry, Entry]:

@@ -122,8 +122,9 @@ class Snapshots:
         gaps = tuple(gap for offset, gap in newest.damage.items() if first <= offset < end)
         entries = Span(newest.values, newest.position).starting_at(first).ending_at(end).entries
         if end < latest and progress.end != NONE:  # the reader would stop before the records that have replaced others
-            earlier = LastValues(reader, first)
-            entries = (await earlier.before(end)).values
+            # A window that the reader has got may be newer than a window that was written later.
+            earlier = LastValues(reader, first if newest.windows_from is None else min(first, newest.windows_from))
+            entries = [entry for entry in (await earlier.before(end)).values if entry.record.offset >= first]
             if earlier.has_holes:
                 progress.end = latest
         position = newest.position if end == latest else await reader.position_at(end)
