@@ -71,6 +71,7 @@ def test_pages_that_messages_and_comments_name_are_there() -> None:
     assert sorted(each for each in named if each[2] and each[2] not in anchors(ROOT / each[1])) == []
 
 
+TOUR = ROOT / "docs/internals/architecture.md"
 MODULE = re.compile(r"`([\w./-]+\.(?:py|yaml|js))`")
 
 
@@ -81,13 +82,30 @@ def test_modules_that_a_page_names_are_there(page: str) -> None:
     assert [name for name in named if not any(path.endswith(f"/{name}") for path in there)] == []
 
 
-def test_the_tour_names_every_folder_of_the_package_and_of_the_tests() -> None:
-    page = (ROOT / "docs/internals/architecture.md").read_text(encoding="utf-8")
-    folders = {path.parent for path in sources() if path.parent.parent == ROOT / "zbroker"}
-    named = [folder.name for folder in sorted(folders) if f"\n  {folder.name}/ " not in page]
-    tests = {path.parent for path in sources() if path.parent.parent == ROOT / "tests"}
-    named += [folder.name for folder in sorted(tests) if f"tests/{folder.name}`" not in page]
-    assert named == []
+def test_the_tours_tree_has_exactly_the_folders_and_the_top_modules_of_the_package() -> None:
+    package = ROOT / "zbroker"
+    files = [path for path in package.rglob("*.*") if path.suffix in (".py", ".js", ".json")]
+    there = {path.parent for path in files} | set(package.glob("[!_]*.py")) | {ROOT / "bench"}
+    tree = TOUR.read_text(encoding="utf-8").partition("## The folders")[2].split("```")[1]
+    assert paths_in(tree) == there
+
+
+def paths_in(tree: str) -> set[Path]:
+    """Returns the paths with which the lines of an indented tree begin."""
+    paths = set()
+    parents = [ROOT]
+    for indent, names in re.findall(r"(?m)^( *)((?:\w+(?:/|\.py) *)+)", tree):
+        del parents[len(indent) // 2 + 1 :]
+        named = [parents[-1] / name for name in names.split()]
+        paths.update(named)
+        parents.append(named[-1])
+    return paths
+
+
+def test_the_tour_names_every_folder_of_the_tests() -> None:
+    page = TOUR.read_text(encoding="utf-8")
+    folders = {path.parent.name for path in sources() if path.parent.parent == ROOT / "tests"}
+    assert [name for name in sorted(folders) if f"tests/{name}`" not in page] == []
 
 
 def sources() -> list[Path]:
