@@ -150,10 +150,10 @@ def test_every_sum_is_right_after_two_restores(seed, tmp_path, monkeypatch):
                 check_transfers(servers)
             else:
                 for name, partitions in {"debits": 1, "credits": 3, "numbered": 1, "fees": 1}.items():
-                    node.admin.create_topic(name, partitions)
+                    node.admin.create_topic(name, partitions, retention="forever")
             with back_office(servers, tmp_path):
                 with running(teller(servers, "ann", seed), teller(servers, "bob", seed), kafka_teller(node.kafka)):
-                    wait_for(lambda: len(node.admin.transactions(idle=True)) >= 4, PATIENCE, "all producers")
+                    wait_for(lambda: len(node.admin.transactions(idle=True)) == 5, PATIENCE, "all producers")
                     for _ in range(chance.randint(1, 3)):
                         wait_for_more(node.admin, "fees")
                         report = backup(servers, tmp_path / f"backup{life}", timeout=PATIENCE, progress=slow_disk)
