@@ -142,6 +142,11 @@ def test_every_sum_is_right_after_two_restores(seed, tmp_path, monkeypatch):
     def slow_disk(*_):
         time.sleep(chance.uniform(0, 0.01))
 
+    def take_cut_later(client, *arguments):
+        wait_for_more(client, "fees")  # the loop reads results that are newer than the app's copy
+        return cut.take_cut(client, *arguments)
+
+    monkeypatch.setattr(backup_job, "take_cut", take_cut_later)
     for life in range(3):
         with running_node(tmp_path / f"node{life}", kafka={}, topics={"fsync": "never"}) as node:
             servers = node.servers
