@@ -1,5 +1,7 @@
 """What backups, stream apps and the console make of a fetched chunk."""
 
+import asyncio
+
 import pytest
 
 from zbroker.errors import (
@@ -12,7 +14,16 @@ from zbroker.errors import (
     UnsupportedAttribute,
 )
 from zbroker.protocol.batch import encode_batch, finish_batch, read_header, stamp
-from zbroker.protocol.chunks import HEADERS_MAX, READ_ATTEMPTS, SLICE_BYTES, Batch, ChunkReader, joined
+from zbroker.protocol.chunks import (
+    HEADERS_MAX,
+    READ_ATTEMPTS,
+    SLICE_BYTES,
+    Batch,
+    checked_fetch,
+    joined,
+    single_batches,
+)
+from zbroker.protocol.messages import Fetch, FetchReply
 from zbroker.protocol.unreadable import find_gap, unreadable_offsets
 
 
@@ -22,18 +33,28 @@ def batch_at(offset):
     return bytes(batch)
 
 
+def fetch(offset, next_offset, *chunks):
+    """Returns the batches of a fetch whose attempts get the chunks in turn."""
+    left = list(chunks)
+
+    async def exchange(_message):
+        return FetchReply(next_offset=next_offset), left.pop(0)
+
+    return asyncio.run(checked_fetch(exchange, Fetch(topic="t", partition=0, offset=offset), single_batches))[1]
+
+
 def test_a_chunk_is_cut_to_the_wanted_offsets():
-    batches = ChunkReader(4).take(b"".join(map(batch_at, (0, 3, 6, 9))), 9)
+    batches = fetch(4, 9, b"".join(map(batch_at, (0, 3, 6, 9))))
     assert joined(batches) == batch_at(3) + batch_at(6)
     assert [batch.records(4)[0] for batch in batches] == [[5], [6, 8]]
-    assert joined(ChunkReader(4).take(None, 4)) == b""
+    assert joined(fetch(4, 4, None)) == b""
 
 
 def test_a_damaged_chunk_is_fetched_again_but_not_for_ever():
-    reader, damaged = ChunkReader(0), batch_at(0)[:-1] + b"!"
-    assert [reader.take(damaged, 3) for _ in range(READ_ATTEMPTS - 1)] == [None] * (READ_ATTEMPTS - 1)
+    damaged = [batch_at(0)[:-1] + b"!"] * READ_ATTEMPTS
+    assert joined(fetch(0, 3, *damaged[1:], batch_at(0))) == batch_at(0)
     with pytest.raises(CorruptBatch):
-        reader.take(damaged, 3)
+        fetch(0, 3, *damaged, batch_at(0))
 
 
 def test_reading_goes_on_only_further_on():

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Awaitable, Callable, Iterable, Iterator
 from operator import attrgetter
 from typing import Any, NamedTuple, TypeVar
 
@@ -23,7 +23,7 @@ from zbroker.protocol.batch import (
     iter_batches,
     malformed_records,
 )
-from zbroker.protocol.messages import FetchReply
+from zbroker.protocol.messages import Fetch, FetchReply
 from zbroker.protocol.strings import decode_with_strings
 
 READ_ATTEMPTS = 3
@@ -140,33 +140,27 @@ def _cut(payload: memoryview, base: int) -> Iterator[tuple[range, memoryview]]:
         raise InvalidBatch("other bytes follow the last record")
 
 
-class ChunkReader:
-    """Takes the replies to one fetch from an offset on, until one is intact."""
+async def checked_fetch(
+    exchange: Callable[[Fetch], Awaitable[tuple[FetchReply, Buffer | None]]], message: Fetch, group: Grouping[T]
+) -> tuple[FetchReply, list[T]]:
+    """Sends a fetch until its batches arrive intact. Returns the reply, and what `group` makes of the wanted batches.
 
-    def __init__(self, offset: int) -> None:
-        self._offset = offset
-        self._attempts_left = READ_ATTEMPTS
-
-    def take(self, chunk: Buffer | None, next_offset: int) -> list[Batch] | None:
-        """Returns the batches between the offset and a reply's `next_offset`; None if the fetch is to be sent again.
-
-        Raises:
-            CorruptBatch: too many replies were damaged.
-        """
-        return self.take_as(single_batches, chunk, next_offset)
-
-    def take_as(self, group: Grouping[T], chunk: Buffer | None, next_offset: int) -> list[T] | None:
-        """Does what `take` does, and returns what a function makes of the batches."""
-        chunk = chunk or b""
-        first = self._offset
-        wanted = ((at, one) for at, one in iter_batches(chunk) if first < one.base_offset + one.span <= next_offset)
+    Raises:
+        CorruptBatch: too many replies were damaged.
+    """
+    first = message.offset
+    attempts_left = READ_ATTEMPTS
+    while True:
+        reply, frame = await exchange(message)
+        chunk = frame or b""
+        end = reply.next_offset
+        wanted = ((at, one) for at, one in iter_batches(chunk) if first < one.base_offset + one.span <= end)
         try:
-            return list(group(chunk, wanted))
+            return reply, list(group(chunk, wanted))
         except CorruptBatch:
-            self._attempts_left -= 1
-            if not self._attempts_left:
+            attempts_left -= 1
+            if not attempts_left:
                 raise
-            return None
 
 
 def joined(batches: list[Batch]) -> memoryview:

@@ -11,7 +11,7 @@ from zbroker.client.records import Record
 from zbroker.errors import DataDamaged, InvalidRecord, OffsetOutOfRange
 from zbroker.mqtt.events import Events
 from zbroker.mqtt.store.requests import Place, Requests
-from zbroker.protocol.chunks import Batch, ChunkReader
+from zbroker.protocol.chunks import Batch, checked_fetch, single_batches
 from zbroker.protocol.messages import Fetch, FetchReply, Isolation
 from zbroker.protocol.unreadable import LogGap, find_gap
 
@@ -74,13 +74,10 @@ async def fetch(
         **place.fields, offset=offset, last_fetched_epoch=epoch, max_bytes=size, max_wait=WAIT_MS if wait else 0,
         isolation=isolation,
     )  # fmt: skip
-    reader = ChunkReader(offset)
-    while True:
-        try:
-            reply, body = await requests.exchange(message)
-        except (OffsetOutOfRange, DataDamaged, InvalidRecord) as error:
-            if (gap := find_gap(error, offset)) is None:
-                raise
-            return Chunk(place, [], FetchReply(next_offset=gap.offsets.stop), gap)
-        if (batches := reader.take(body, reply.next_offset)) is not None:
-            return Chunk(place, batches, reply)
+    try:
+        reply, batches = await checked_fetch(requests.exchange, message, single_batches)
+    except (OffsetOutOfRange, DataDamaged, InvalidRecord) as error:
+        if (gap := find_gap(error, offset)) is None:
+            raise
+        return Chunk(place, [], FetchReply(next_offset=gap.offsets.stop), gap)
+    return Chunk(place, batches, reply)

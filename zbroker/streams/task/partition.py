@@ -9,7 +9,7 @@ from typing import Any, TypeVar
 from zbroker.errors import Forbidden, InvalidApp, InvalidBatch, InvalidRequest
 from zbroker.protocol import messages
 from zbroker.protocol.batch import Buffer, PayloadRecord
-from zbroker.protocol.chunks import Batch, ChunkReader, Grouping, single_batches
+from zbroker.protocol.chunks import Batch, Grouping, checked_fetch, single_batches
 from zbroker.protocol.runs import Run
 from zbroker.security.read_probes import read_probes, refused_topics
 from zbroker.security.rights import ADMIN, ANONYMOUS, Right, forbidden
@@ -54,10 +54,7 @@ class RemotePartition:
         message = messages.Fetch(
             **self._place, offset=offset, last_fetched_epoch=epoch, max_bytes=size, max_wait=wait_ms
         )
-        reader, batches = ChunkReader(offset), None
-        while batches is None:
-            reply, chunk = await self._scheduler.exchange(message)
-            batches = reader.take_as(group, chunk, reply.next_offset)
+        reply, batches = await checked_fetch(self._scheduler.exchange, message, group)
         return reply, [batch for batch in batches if not batch.header.is_control]
 
     async def read(self, first: int, end: int, on_batch: Callable[[Batch], object]) -> None:
