@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any
+from zlib import crc32
 
 import msgspec
 
@@ -71,6 +72,9 @@ class Origin(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, g
         return f"topic {self.topic}, partition {self.partition}, offset {self.offset}"
 
 
+decode_origin = msgspec.msgpack.Decoder(Origin).decode
+
+
 class Events(msgspec.Struct):
     """Columns of equal length. Operators share the lists, and never change lists that they were given.
 
@@ -129,6 +133,12 @@ class Events(msgspec.Struct):
         indexes = [index for index, origin in enumerate(self.origins) if test(origin)]
         return self if len(indexes) == len(self) else self.take(indexes)
 
+    def origin_to_store(self, index: int, packed: bytes) -> Origin:
+        """Returns the origin of an event that is to wait in the state, with its packed value and its watermark."""
+        mark = self.watermarks[index] if self.watermarks else NO_TIME
+        number = crc32(self.keys[index])
+        return msgspec.structs.replace(self.origins[index], value=packed, packed=True, number=number, watermark=mark)
+
     def timestamps(self) -> list[int]:
         """Returns the timestamps that the events have for topics and functions."""
         rows = zip(self.times, self.origins, strict=True)
@@ -158,17 +168,12 @@ class EventsFailed(Exception):
         self.errors = errors
 
 
-def apply(
-    function: Callable[[Any], Any], arguments: Iterable[Any], origins: Sequence[Origin],
-    tolerate: Callable[[int, Exception], bool] = lambda _index, _error: False,
-) -> list[Any]:  # fmt: skip
-    """Calls a function with each argument. An exception gives None if it is tolerated, and else `EventsFailed`."""
+def apply(function: Callable[[Any], Any], arguments: Iterable[Any], origins: Sequence[Origin]) -> list[Any]:
+    """Calls a function with each argument. Raises `EventsFailed` for the origin of the first call that raises."""
     results = []
     for argument in arguments:  # not `map`, which would take a function's StopIteration for the end
         try:
             results.append(function(argument))
         except Exception as error:
-            if not tolerate(len(results), error):
-                raise EventsFailed({origins[len(results)]: error}) from error
-            results.append(None)
+            raise EventsFailed({origins[len(results)]: error}) from error
     return results

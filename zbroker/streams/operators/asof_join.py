@@ -23,18 +23,16 @@ There are rows only where an input has corrections. Left records are then paired
 from __future__ import annotations
 
 from collections.abc import Callable
-from zlib import crc32
 
 import msgspec
 
 from zbroker.streams.codec import new_packer, unpack
-from zbroker.streams.events import END_OF_TIME, NO_TIME, Events, Origin, apply
+from zbroker.streams.events import END_OF_TIME, NO_TIME, Events, apply, decode_origin
 from zbroker.streams.operators.base import Context, KeyedOperator, require_keys
 from zbroker.streams.operators.corrections import Rows, append_withdrawal
 from zbroker.streams.operators.join import LEFT, Pair
 from zbroker.streams.state_store import Series, TimeIndex
 
-_decode_origin = msgspec.msgpack.Decoder(Origin).decode
 _PACKED_NONE = new_packer()(None)
 _VERSION_IS_LATE = (
     "is not after that of records which the as-of join has paired already; it holds from now on, and "
@@ -94,13 +92,7 @@ class AsOfJoin(KeyedOperator):
             ):
                 late.append(index)
                 continue
-            origin = msgspec.structs.replace(
-                events.origins[index],
-                value=packed[index],
-                packed=True,
-                number=crc32(key),
-                watermark=events.watermarks[index] if events.watermarks else NO_TIME,
-            )
+            origin = events.origin_to_store(index, packed[index])
             if self.lateness:
                 origin = msgspec.structs.replace(origin, result=serials[index] + self.place)
             encoded = msgspec.msgpack.encode(origin)
@@ -161,7 +153,7 @@ class AsOfJoin(KeyedOperator):
         """Withdraws a left record's pair, if it has one. Returns the key under which the record waits."""
         waiting = self.index.key(time + self.grace + 1, serial)
         if self.store.get(waiting) is None:
-            origin = _decode_origin(encoded)
+            origin = decode_origin(encoded)
             withdrawals = Events()
             append_withdrawal(withdrawals, key, time, origin.result, origin.ends_window)
             self.emit(withdrawals)
@@ -174,7 +166,7 @@ class AsOfJoin(KeyedOperator):
         store.load(self.prefix + b"e" + key for key, _, _ in waiting)
         results, watermarks = Events(isolated=True), []
         for (key, time, encoded), version in zip(waiting, self._find_versions(waiting), strict=True):
-            origin = _decode_origin(encoded)
+            origin = decode_origin(encoded)
             if self.context.admit(origin, None):
                 left, right = apply(unpack, [origin.value, version], [origin, origin])
                 results.append(key, Pair(left, right), time, origin)

@@ -15,16 +15,12 @@ key in the store   value
 
 from __future__ import annotations
 
-from zlib import crc32
-
 import msgspec
 
 from zbroker.streams.codec import new_packer, unpack
-from zbroker.streams.events import END_OF_TIME, NO_TIME, Events, Origin, apply
+from zbroker.streams.events import END_OF_TIME, Events, apply, decode_origin
 from zbroker.streams.operators.base import FLUSH, KeyedOperator, require_keys
 from zbroker.streams.operators.lifetimes import Lifetimes
-
-_decode_origin = msgspec.msgpack.Decoder(Origin).decode
 
 
 class WaitingRoom:
@@ -66,14 +62,9 @@ class WaitingRoom:
 
     def _hold(self, events: Events, moments: list[int]) -> None:
         packed = apply(new_packer(), events.values, events.origins)
-        for index, (key, serial) in enumerate(
-            zip(events.keys, self._operator._serial_numbers(len(events)), strict=True)
-        ):
-            mark = events.watermarks[index] if events.watermarks else NO_TIME
-            origin = msgspec.structs.replace(
-                events.origins[index], value=packed[index], packed=True, number=crc32(key), watermark=mark
-            )
-            waiting = [key, events.times[index], msgspec.msgpack.encode(origin)]
+        for index, serial in enumerate(self._operator._serial_numbers(len(events))):
+            origin = events.origin_to_store(index, packed[index])
+            waiting = [events.keys[index], events.times[index], msgspec.msgpack.encode(origin)]
             self._store.insert(self._index.key(moments[index], serial), waiting)
 
     def release(self, until: int, limit: int) -> tuple[Events, list[int], int]:
@@ -84,7 +75,7 @@ class WaitingRoom:
         for stored in due:
             (key, time, encoded), values[stored] = values[stored], None
             values[self._counts + key] = values[self._counts + key] - 1 or None
-            origin = _decode_origin(encoded)
+            origin = decode_origin(encoded)
             if self._operator.context.admit(origin, None):
                 events.append(key, apply(unpack, [origin.value], [origin])[0], time, origin)
                 moments.append(self._index.split(stored)[0])
