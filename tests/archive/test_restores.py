@@ -10,11 +10,13 @@ from support.patience import PATIENCE
 from zbroker import Admin, TopicPartition
 from zbroker.archive.folders import open_store
 from zbroker.backup import restore
+from zbroker.backup.backup_folder import BackupFolder
 from zbroker.bridge.endpoint import BridgeRun
 from zbroker.bridge.parquet.partition import PartitionArchiver, Waiting
 from zbroker.bridge.settings import BridgeSettings, parse_sink, parse_source
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.admin.partition_history import find_topic
+from zbroker.protocol.batch import read_header
 from zbroker.testing.nodes import wait_for
 
 RESTORED = "was restored from a backup that lacks"
@@ -49,6 +51,19 @@ def test_a_stopped_bridge_warns_only_if_it_was_beyond_the_backup(archive, put_ba
         assert len(said.splitlines()) == said.count(RESTORED) == said.count("from offset 3 on") == warnings
         assert archive.catch_up() == ""
     assert archived(archive.folder) == archive.numbers() == [0, 1, 2, 10, 20, 30]
+
+
+def test_records_that_a_restore_omits_below_its_end_stay_in_the_archive(archive, site, monkeypatch):
+    def first_batch(folder, copy, *_):
+        piece, _ = next(folder.read(copy, copy.files[0], 1 << 20))
+        yield piece[: read_header(piece).size], 1
+
+    archive.catch_up()
+    monkeypatch.setattr(BackupFolder, "batches", first_batch)  # as for a transaction that was open at the backup
+    site.restore()
+    archive.record(10, 11)
+    assert RESTORED in archive.catch_up()
+    assert archived(archive.folder) == archive.numbers() == [0, 1, 2, 10]
 
 
 def test_only_waiting_records_that_the_backup_lacks_are_reported(archive, put_back, name):

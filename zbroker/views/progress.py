@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 import msgspec
@@ -17,7 +17,6 @@ from zbroker.protocol.messages import GroupOffset
 from zbroker.views.definition import Definition, Note, digest_of, encode_note, find_note
 from zbroker.views.feed import Feed
 from zbroker.views.final_rows import FinalRows, find_final_rows
-from zbroker.views.output import Output
 
 COMMIT_S = 5.0
 RENEWAL_S = 86_400.0
@@ -42,7 +41,8 @@ class Topics(NamedTuple):
 
     inputs: Sequence[Feed]
     split: Sequence[Feed]
-    output: Output
+    output_id: str
+    fetch_output_ends: Callable[[], list[int]]
 
 
 class Progress:
@@ -129,8 +129,8 @@ class Progress:
         metadata = {feed.topic.name: note for feed in topics.inputs}
         places = {**(others or {}), **self.done}
         if topics.split:
-            ends = topics.output.end_offsets()
-            places[self._name, topics.output.topic.topic_id, 0] = ends[0]  # nodes before 0.19.0 show its lag
+            ends = topics.fetch_output_ends()
+            places[self._name, topics.output_id, 0] = ends[0]  # nodes before 0.19.0 show its lag
             metadata[self._name] = msgspec.json.encode(self.final_rows.updated(topics.split, max(ends))).decode()
         offsets = [
             GroupOffset(

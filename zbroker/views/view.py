@@ -226,7 +226,7 @@ class View:
         return [self.query.inputs[name][0] for name in self._limited] if self._calendar else []
 
     def _topics(self, output: Output) -> Topics:
-        return Topics(self.query.feeds, self._split_feeds(), output)
+        return Topics(self.query.feeds, self._split_feeds(), output.topic.topic_id, output.end_offsets)
 
     def _start_over(self) -> None:
         """Forgets the periods, and has those computed again that have records in the copies."""
