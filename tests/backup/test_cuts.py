@@ -169,6 +169,26 @@ def test_without_a_cut_all_records_are_restored_and_the_topics_are_named(books, 
     assert f"the backup has no cut of {books.a}" in books.report.notes[1]
 
 
+@pytest.mark.parametrize("failing", [["read"], ["read", "groups"]], ids=" and ".join)
+def test_a_run_that_can_read_nothing_new_keeps_the_earlier_cut(books, monkeypatch, failing):
+    def fail(*_, **__):
+        raise NotReady("no leader")
+
+    def finish_transfer():
+        books.history.transaction.send(books.b, b"open").result(PATIENCE)
+        books.history.commit()
+
+    books.before("take_cut", lambda: books.history.begin(b"open"))
+    books.before("copy_to", finish_transfer)
+    assert books.back_up().problems == []
+    with monkeypatch.context() as sick:
+        for method in failing:
+            sick.setattr(BatchClient, method, fail)
+        problems = books.back_up().problems
+    assert books.restored() == [[b"first"]] * 2
+    assert {problem.split(": ")[-1] for problem in problems} == {"no leader"}
+
+
 def test_a_restore_names_the_topics_of_different_cuts(books):
     books.back_up_around_a_transfer(books.history.commit)
     books.back_up(books.a)

@@ -178,7 +178,7 @@ class BackupJob:
             self._add_topics(topic for topic in chosen if not app_of(topic.name))
             self._catch_up()
             lacks_results = self._copier.has_given_up  # they may lie behind the open transaction
-            cut = self._reach_cut(watch, patterns, is_complete=groups is not None and not self._failed)
+            cut = self._reach_cut(watch, patterns, groups)
             self._finish_apps(chosen, found, patterns)
         except BaseException:
             # After a second Ctrl-C, other threads may still append. The lock keeps each piece whole.
@@ -318,12 +318,15 @@ class BackupJob:
 
     # Transactions ---
 
-    def _reach_cut(self, watch: TransactionWatch, patterns: list[str], *, is_complete: bool) -> Cut | None:
+    def _reach_cut(self, watch: TransactionWatch, patterns: list[str], groups: Groups | None) -> Cut | None:
         """Extends the copies to a cut if the cluster has transactions, or reports why the backup has no cut.
 
         Args:
-            is_complete: all offsets and partitions could be read so far.
+            groups: the offsets that are saved without a cut; None if they could not be read.
         """
+        is_complete = groups is not None and not self._failed
+        if not is_complete and self._is_at_earlier_cut(groups):
+            return None  # the run after a cluster's failure must not spoil the backup from before it
         try:
             coordinators = watch.find_coordinators()
             if coordinators is None:
@@ -345,6 +348,11 @@ class BackupJob:
         except (CutSpoiled, ZBrokerError) as error:
             self.report.problems.append(f"transactions may be saved in part until you run the backup again: {error}")
         return None
+
+    def _is_at_earlier_cut(self, groups: Groups | None) -> bool:
+        """Returns whether this run has found neither records nor offsets beyond the cut of an earlier run."""
+        has_same_offsets = groups is None or groups == self._manifest.groups
+        return has_same_offsets and all(copy.cut > 0 for copy in self._copies().values())
 
     def _try_cuts(self, coordinators: messages.Topic, patterns: list[str]) -> Cut:
         """Returns the cut at which all copies end, or raises the last attempt's error."""
