@@ -23,11 +23,12 @@ from zbroker.errors import InvalidApp
 from zbroker.formats.zones import parse_zone
 from zbroker.streams.aggregates import Field, field_name, getter
 from zbroker.streams.functions import Function, in_zone
+from zbroker.streams.operators.base import Clock
 from zbroker.streams.operators.batches import Batches, FrameFormat, load_library
 from zbroker.streams.simulation import AppSimulation
 from zbroker.streams.state_view import StateReader, StateView
 from zbroker.streams.stream import Builder, Stream, Table
-from zbroker.streams.task.progress import Clock, TaskSettings
+from zbroker.streams.task.progress import TaskSettings
 from zbroker.streams.topology import Pipeline, Source, Step, check_app_name
 from zbroker.streams.values import decoder, encoding_of
 from zbroker.streams.windows import Duration, milliseconds

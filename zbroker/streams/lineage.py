@@ -48,6 +48,12 @@ def _lateness(node: Node) -> int:
     return lateness_of(*_inputs(node))
 
 
+def own_lateness(step: Step) -> int:
+    """Returns for how many ms longer a step keeps its state, for corrections."""
+    takes_corrections = (step.is_join and step.timed) or (step.takes_withdrawals and has_corrections(step))
+    return _lateness(step) if takes_corrections else 0
+
+
 def last_steps(stage: Stage) -> list[Step]:
     """Returns the step whose results are a stage's output, as a list that is empty if there is no such step."""
     if stage.steps:

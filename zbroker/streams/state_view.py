@@ -15,7 +15,7 @@ from zbroker.client.admin.batch_client import StreamsClient
 from zbroker.errors import InvalidApp
 from zbroker.formats.row_versions import NULL_KEY
 from zbroker.security.keys import KeyOption
-from zbroker.streams.operators.base import KeyedOperator
+from zbroker.streams.operators.base import KeyedOperator, StepPlan
 from zbroker.streams.state_store import LocalStore
 from zbroker.streams.task.commit_log import PROGRESS, CommitLog, TaskMigrated
 from zbroker.streams.task.grace import added_grace
@@ -50,11 +50,13 @@ class StateView(Mapping[Any, Any]):
             return {key_text(found): value for store in stores for found, value in self._entries(store, key)}
 
     def _entries(self, store: LocalStore, key: bytes | None) -> Iterator[tuple[bytes, Any]]:
-        operator, prefix = self._planned.step.make(), self._planned.prefix
-        assert isinstance(operator, KeyedOperator)
-        if operator.grace and (stored := store.get_many([PROGRESS])):
+        prefix = self._planned.prefix
+        grace = self._planned.step.grace
+        if grace and (stored := store.get_many([PROGRESS])):
             fingerprint = msgspec.msgpack.decode(stored[PROGRESS], type=Progress).fingerprint
-            operator.grace -= (added_grace(self._stage, fingerprint) or {}).get(prefix, 0)
+            grace -= (added_grace(self._stage, fingerprint) or {}).get(prefix, 0)
+        operator = self._planned.step.make(StepPlan(grace=grace))
+        assert isinstance(operator, KeyedOperator)
         return operator.entries(store, prefix, key)
 
     def __getitem__(self, key: Any) -> Any:

@@ -6,15 +6,10 @@ from zbroker._util.text import command_line
 from zbroker.errors import InvalidApp
 from zbroker.formats.row_versions import KEYS, RESULTS, TOTALS, WINDOWS
 from zbroker.protocol import messages
-from zbroker.streams.operators.base import Operator
-from zbroker.streams.operators.stateless import Filter, Map, Print, RequireKey
-from zbroker.streams.operators.table_join import TableJoin
 from zbroker.streams.topology import Node, Pipeline, Repartition, Source
 
 COMPACTED = {"cleanup": "compact"}
 FOREVER = {"cleanup": "delete", "retention": "forever", "retention_size": "unlimited"}
-KEEP_ROWS = (Map, Filter, Print, RequireKey, TableJoin, Operator)
-"""The steps that make at most one event of each, under the same key. A plain `Operator` is a merge."""
 
 
 def table_kind(root: Node) -> bytes:
@@ -33,7 +28,7 @@ def table_kind(root: Node) -> bytes:
         return KEYS if root.is_running else WINDOWS
     if root.is_merge or root.selects_key:
         return _sharing_keys(*root.inputs)
-    if type(root.make()) not in KEEP_ROWS:
+    if not root.keeps_rows:
         raise InvalidApp(
             f"to_table cannot tell which row a result of {root.call or root.state or 'an alarm'} replaces; only map, "
             "filter, key, merge and joins with tables may lie between .aggregate(…) and .to_table(), so use .to()"

@@ -18,7 +18,7 @@ import msgspec
 from zbroker.client.serializers import ToBytes
 from zbroker.errors import InvalidApp
 from zbroker.streams.functions import Function
-from zbroker.streams.operators.base import Operator
+from zbroker.streams.operators.base import Operator, StepPlan
 from zbroker.streams.windows import Windows
 
 PREFIX = "_streams"
@@ -79,10 +79,12 @@ class Step(msgspec.Struct, frozen=True, eq=False):
         adds_up: whether it has an aggregate such as a sum, which is wrong if it takes each update as a record.
         selects_key: whether it gives records new keys.
         has_key_parts: whether the keys that it selects or joins are from `.key()` with several fields.
+        keeps_rows: whether it makes at most one event of each, under the same key.
+        grace: the program's `grace`, in ms. `reach`: how far apart the records of a join's pair may be.
     """
 
     inputs: tuple[Node, ...]
-    make: Callable[..., Operator]
+    make: Callable[[StepPlan], Operator]
     state: str = ""
     state_name: str | None = None
     timed: bool = False
@@ -92,7 +94,7 @@ class Step(msgspec.Struct, frozen=True, eq=False):
     is_running: bool = False
     is_async: bool = False
     late: str | None = None
-    combine: Callable[[], Operator] | None = None
+    combine: Callable[[StepPlan], Operator] | None = None
     updates: bool | None = None
     whole_side: int | None = None
     lateness: int | None = None
@@ -109,6 +111,21 @@ class Step(msgspec.Struct, frozen=True, eq=False):
     adds_up: bool = False
     selects_key: bool = False
     has_key_parts: bool = False
+    keeps_rows: bool = False
+    is_inner_join: bool = False
+    has_timers: bool = False
+    grace: int = 0
+    reach: int = 0
+
+    @property
+    def title(self) -> str:
+        """The name of an aggregate or a join for people."""
+        return "aggregate" if self.is_running else self.state.partition(")")[0] + ")"
+
+    @property
+    def is_time_window(self) -> bool:
+        """Whether the step has windows that are no sessions."""
+        return self.is_window and self.takes_withdrawals
 
     @property
     def keeps_records(self) -> bool:

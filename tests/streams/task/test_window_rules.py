@@ -94,9 +94,9 @@ def test_a_total_over_many_devices_takes_a_reading_after_a_month():
 
 
 def test_the_default_history_keeps_a_number_of_large_results_around_key(monkeypatch):
-    for module in "window_rules", "processor":
+    for module in "planner", "progress":
         monkeypatch.setattr(f"zbroker.streams.task.{module}.HISTORY", 1)
-    monkeypatch.setattr("zbroker.streams.task.window_rules.RESULTS_KEPT", 10)
+    monkeypatch.setattr("zbroker.streams.task.planner.RESULTS_KEPT", 10)
     test = fleet(False).simulate()
     send_at(test, *range(0, 20 * HOUR, HOUR))
     newest(test)

@@ -2,18 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from itertools import repeat
 
 from zbroker.streams.aggregates import Aggregate
 from zbroker.streams.codec import unpack
 from zbroker.streams.events import END_OF_TIME, Events, EventsFailed, Origin
-from zbroker.streams.operators.base import Context, KeyedOperator
+from zbroker.streams.operators.base import Context, KeyedOperator, Links, StepPlan
 from zbroker.streams.operators.blocks import ROW_BYTES
 from zbroker.streams.operators.columns import Accumulators, Aggregates, Column
 from zbroker.streams.operators.corrections import append_withdrawal
 from zbroker.streams.operators.distinct_sets import DistinctSets
-from zbroker.streams.operators.history import Budget
 from zbroker.streams.operators.members import BASE, Members
 from zbroker.streams.operators.result_log import ResultLog
 from zbroker.streams.operators.row_ids import key_name, window_name
@@ -23,19 +22,20 @@ from zbroker.streams.state_store import time_bytes
 class Aggregation(KeyedOperator):
     """What all kinds share."""
 
-    def __init__(self, aggregates: dict[str, Aggregate]) -> None:
+    def __init__(self, aggregates: dict[str, Aggregate], plan: StepPlan) -> None:
+        super().__init__(plan)
         self._aggregates = Aggregates(aggregates)
         self._set_slots = [slot for slot, aggregate in enumerate(aggregates.values()) if aggregate.is_set]
         self._unsettled: dict[int, Accumulators] = {}
         """By their ids, the accumulators with sets that this transaction has changed."""
         self._added = 0
 
-    def open(self, context: Context, prefix: bytes, emit: Callable[[Events], None]) -> None:
-        super().open(context, prefix, emit)
+    def open(self, context: Context, prefix: bytes, links: Links) -> None:
+        super().open(context, prefix, links)
         self._sets = DistinctSets(self.store, prefix)
 
-    def _open_members(self, budget: Budget, late: str | None = None) -> Members:
-        log = ResultLog(self.context, self.prefix + b"M", budget, late)
+    def _open_members(self, late: str | None = None) -> Members:
+        log = ResultLog(self.context, self.prefix + b"M", self.plan.members_budget, late)
         return Members(self.context, log, self._aggregates, self._sets, self._touch)
 
     def is_behind(self, until: int) -> bool:
@@ -102,11 +102,10 @@ class WindowAggregation(Aggregation):
     """
 
     def __init__(
-        self, aggregates: dict[str, Aggregate], grace: int, late: str | None, changes: bool, stamps_start: bool
+        self, aggregates: dict[str, Aggregate], late: str | None, changes: bool, stamps_start: bool, plan: StepPlan
     ) -> None:
-        super().__init__(aggregates)
+        super().__init__(aggregates, plan)
         self._stamps_start = stamps_start
-        self.grace = grace
         self._late = late
         self._changes = changes
         self._changed: dict[bytes, None] = {}
@@ -114,12 +113,12 @@ class WindowAggregation(Aggregation):
         self._withdrawn: set[bytes] = set()
         """The names of the results that this transaction has withdrawn."""
 
-    def open(self, context: Context, prefix: bytes, emit: Callable[[Events], None]) -> None:
-        super().open(context, prefix, emit)
+    def open(self, context: Context, prefix: bytes, links: Links) -> None:
+        super().open(context, prefix, links)
         self._unreported = b""
         if self._reports_open_windows:
             stored = self.store.get(prefix + b"r")
-            lacks_rows = self.replaces_updates and self.store.get(prefix + b"W") != self.table
+            lacks_rows = self.plan.replaces_updates and self.store.get(prefix + b"W") != self.plan.table
             self._unreported = prefix + b"t" if stored is None or lacks_rows else stored
 
     @property
@@ -151,7 +150,8 @@ class WindowAggregation(Aggregation):
         self.store.put(self.prefix + b"r", self._unreported if self._reports_open_windows else None)
         if self._changes:
             self.store.put(
-                self.prefix + b"W", self.table if self.replaces_updates and self._reports_open_windows else None
+                self.prefix + b"W",
+                self.plan.table if self.plan.replaces_updates and self._reports_open_windows else None,
             )
         self.emit(results)
         done = reported + len(due)
@@ -179,7 +179,7 @@ class WindowAggregation(Aggregation):
                 result=name,
                 stamp=self._stamp(start),
                 corrects=name in corrected,
-                row=self._row(key, start, end) if self.table else b"",
+                row=self._row(key, start, end) if self.plan.table else b"",
             )
             self._append_result(results, origin, kept, {"start": start, "end": end})
         return results
@@ -187,7 +187,7 @@ class WindowAggregation(Aggregation):
     @property
     def _lead(self) -> int:
         """The ms by which a result's time is before its window's end. The joins of older state have such times."""
-        return 1 if self.feeds_window and self._began_before_corrections else 0
+        return 1 if self.plan.has_early_results else 0
 
     @property
     def _may_correct(self) -> bool:
@@ -197,22 +197,22 @@ class WindowAggregation(Aggregation):
     @property
     def _names_results(self) -> bool:
         """Whether each result has a name, under which it is withdrawn before its next version."""
-        return bool(self.table) or (self.replaces_updates if self._changes else self._may_correct)
+        return bool(self.plan.table) or (self.plan.replaces_updates if self._changes else self._may_correct)
 
     def _stamp(self, start: int) -> int | None:
         return max(0, start) if self._stamps_start else None  # no record can be from before 1970
 
     def _row(self, key: bytes, start: int, end: int) -> bytes:
-        return window_name(self.name, start, end) + key_name(key)
+        return window_name(self.plan.name, start, end) + key_name(key)
 
     def _append_withdrawal(self, withdrawals: Events, key: bytes, start: int, end: int) -> None:
-        row = self._row(key, start, end) if self.table else b""
+        row = self._row(key, start, end) if self.plan.table else b""
         append_withdrawal(
             withdrawals, key, end - self._lead, self._name(key, start), not self._lead, row, self._stamp(start)
         )
 
     def _name(self, key: bytes, start: int) -> bytes:
-        return key + time_bytes(start) + self.place
+        return key + time_bytes(start) + self.plan.place
 
     def _names(self, windows: list[Window]) -> Iterable[bytes]:
         """Returns `Origin.result` for each window's result."""

@@ -22,13 +22,11 @@ There are rows only where an input has corrections. Left records are then paired
 
 from __future__ import annotations
 
-from collections.abc import Callable
-
 import msgspec
 
 from zbroker.streams.codec import new_packer, unpack
 from zbroker.streams.events import END_OF_TIME, NO_TIME, Events, apply, decode_origin
-from zbroker.streams.operators.base import Context, KeyedOperator, require_keys
+from zbroker.streams.operators.base import Context, KeyedOperator, Links, StepPlan, require_keys
 from zbroker.streams.operators.corrections import Rows, append_withdrawal
 from zbroker.streams.operators.join import LEFT, Pair
 from zbroker.streams.state_store import Series, TimeIndex
@@ -48,26 +46,22 @@ _TIMES_ARE_OLD = (
 class AsOfJoin(KeyedOperator):
     """A version counts if it is at most `before` older than the left record. It is kept `ttl` after it is replaced."""
 
-    def __init__(self, before: int | None, ttl: int | None, grace: int, late: str | None, lateness: int) -> None:
-        self.lateness = lateness
-        self._before, self._ttl, self.grace, self._late = before, ttl, grace, late
+    def __init__(self, before: int | None, ttl: int | None, late: str | None, plan: StepPlan) -> None:
+        super().__init__(plan)
+        self._before, self._ttl, self._late = before, ttl, late
 
-    def open(self, context: Context, prefix: bytes, emit: Callable[[Events], None]) -> None:
-        super().open(context, prefix, emit)
+    def open(self, context: Context, prefix: bytes, links: Links) -> None:
+        super().open(context, prefix, links)
         self._tally = context.join_tally(prefix)
         self._versions = Series(self.store, prefix + b"v")
         self._lefts = Rows(self.store, prefix + b"l")
         self._named_versions = Rows(self.store, prefix + b"c")
         self._paired_keys = TimeIndex(self.store, prefix + b"y")
         self._unindexed = b""
-        if self._ttl is not None and self._began_before_corrections:
+        if self._ttl is not None and self.plan.lacks_expiry_index:
             self._unindexed = self.store.get(prefix + b"w")
             if self._unindexed is None:
                 self._unindexed = prefix + b"e"
-
-    @property
-    def delay(self) -> int:
-        return self.grace + 1 if self.follows_window else self.grace  # the end of a window counts as the ms before it
 
     def is_behind(self, until: int) -> bool:
         expires = min(self._lefts.expiry.earliest, self._named_versions.expiry.earliest, self._paired_keys.earliest)
@@ -75,7 +69,7 @@ class AsOfJoin(KeyedOperator):
 
     def process(self, events: Events, side: int) -> None:
         require_keys(events)
-        if self.follows_window and self.feeds_window and self._began_before_corrections:
+        if self.plan.follows_window and self.plan.has_early_results:
             self.context.warn(_TIMES_ARE_OLD)
         packed = apply(new_packer(), events.values, events.origins)
         late = self._hold(events, packed) if side == LEFT else self._keep(events, packed)
@@ -94,7 +88,7 @@ class AsOfJoin(KeyedOperator):
                 continue
             origin = events.origin_to_store(index, packed[index])
             if self.lateness:
-                origin = msgspec.structs.replace(origin, result=serials[index] + self.place)
+                origin = msgspec.structs.replace(origin, result=serials[index] + self.plan.place)
             encoded = msgspec.msgpack.encode(origin)
             self.store.insert(self.index.key(time + self.grace + 1, serials[index]), [key, time, encoded])
             if self.lateness:

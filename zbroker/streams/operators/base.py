@@ -6,17 +6,27 @@ A stage is a tree of operators, with the inputs as its leaves. In each transacti
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
-from typing import Any, Protocol
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, Protocol
+
+import msgspec
 
 from zbroker.errors import InvalidRecord
 from zbroker.streams.codec import unpack
 from zbroker.streams.events import END_OF_TIME, NO_TIME, Events, EventsFailed, Origin
 from zbroker.streams.malformed import blame_record
+from zbroker.streams.operators.history import NO_BUDGET, Budget
 from zbroker.streams.operators.join_tally import JoinTally
 from zbroker.streams.state_store import LocalStore, StateStore, TimeIndex
 from zbroker.streams.values import key_bytes
 
+if TYPE_CHECKING:
+    from zbroker.streams.operators.pace import Pace
+
+Clock = Literal["key", "shared"]
+Rule = Literal["history", "key", "shared"]
+"""What makes a record late for a window or a join (`task.window_rules`)."""
+Emit = Callable[[Events], None]
 Job = Callable[[], Awaitable[None]]
 HALT_AFTER = 0.2
 """Seconds that a function may spend on one slice before a worker that is to stop ends the slice early."""
@@ -71,17 +81,11 @@ class Context(Protocol):
     """What a task offers its operators."""
 
     store: StateStore
-    first_format: int
-    """The format with which the task's state began."""
-
     mixes_partitions: bool
     """Whether the records of one key may come from several partitions, in an order that is a matter of chance."""
 
     history: int
     """The bytes that each step may keep for records that arrive out of order."""
-
-    table_version: str
-    """Changes whenever the pipeline's table or a later aggregate needs all rows again (`edits.table_version`)."""
 
     halt: Halt
 
@@ -123,46 +127,98 @@ class Context(Protocol):
         """Runs async functions side by side, until all have ended."""
 
 
+class StepPlan(msgspec.Struct, frozen=True, kw_only=True):
+    """What `task.planner` has decided for a step in a task.
+
+    Attributes:
+        name: the step's name in the ids of its rows (`row_ids`).
+        place: 8 bytes that differ for all operators and tasks of a pipeline, for the names of results.
+        follows_window: whether a window comes before, in this stage or an earlier one.
+        is_shown: whether its results reach a topic one by one, so that a withdrawal alone would have no effect.
+        may_cut: whether the records that come here have changed no state yet, so that they can be put back.
+        null_key: the key for a null. Records without a key stay spread over the tasks, unless a later step groups them.
+        decoders: `Pipeline.decoders`. A record that no step has changed waits as the bytes that were sent.
+        timer_clock: as `App(clock=)`, for the step's timers.
+        is_merged: whether a window's chain has merged streams, which are in no common order.
+        grace: ms for which the operator waits for records that are out of order, as when its state began.
+        held_back: ms of a grace that was added since, by which its watermark is held back (`task.grace`).
+        delay: the ms by which the times of future results may be behind its watermark.
+        lag: the ms by which the times of its input may be behind those of the task's input.
+        lateness: ms for which it keeps its state longer, for corrections.
+        budget, members_budget: for its closed windows, and for the results of earlier windows.
+        names_results: whether a later step can replace a result by its correction.
+        replaces_updates: whether a later step or the table takes each update in place of the previous update.
+        table: empty unless its results are the table's rows, or totals for a later aggregate. It changes whenever
+            these are all needed again (`edits.table_version`).
+        gets_rows: whether it joins a table with updates that replace each other later on.
+        refuses_repeats: whether it gets no event with `Origin.repeats`.
+        keeps_float_keys: state of format 1, in which 1.0 and 1 differ as parts of a key.
+        has_early_results: state up to format 2, in which a result has an earlier time if a window follows.
+        lacks_expiry_index: state up to format 2, in which an as-of join has keys that no index makes expire.
+    """
+
+    name: bytes = b""
+    place: bytes = b""
+    follows_window: bool = False
+    is_shown: bool = False
+    may_cut: bool = False
+    null_key: bytes | None = None
+    decoders: Mapping[str, Callable[[bytes], Any]] = {}
+    rule: Rule | None = None
+    timer_clock: Clock | None = "shared"
+    is_merged: bool = False
+    grace: int = 0
+    held_back: int = 0
+    delay: int = 0
+    lag: int = 0
+    lateness: int = 0
+    budget: Budget = NO_BUDGET
+    members_budget: Budget = NO_BUDGET
+    names_results: bool = False
+    replaces_updates: bool = False
+    table: str = ""
+    gets_rows: bool = False
+    refuses_repeats: bool = False
+    keeps_float_keys: bool = False
+    has_early_results: bool = False
+    lacks_expiry_index: bool = False
+
+
+class Links(NamedTuple):
+    """What connects an operator to the others of its task, and its stored watermark.
+
+    Attributes:
+        with_row_headers: returns events whose origins have the headers that their window would give them in the topic.
+        pace: None if only the watermark says when windows emit.
+    """
+
+    emit: Emit
+    with_row_headers: Callable[[Events], Events]
+    watermark: int = NO_TIME
+    pace: Pace | None = None
+
+
 class Operator:
-    """One step of a stage.
+    """One step of a stage. Until `open`, it can only show its state.
 
     Attributes:
         prefix: the beginning of this operator's keys in the store.
         emit: passes events to the next operator.
-        feeds_window: whether a window follows, in this stage or a later one.
-        follows_window: whether a window comes before, in this stage or an earlier one.
-        is_shown: whether its results reach a topic one by one, so that a withdrawal alone would have no effect.
-        replaces_updates: whether a later step or the table takes each update in place of the previous update.
-        table: `Context.table_version` if its results are the table's rows, or totals for a later aggregate; else empty.
-        name: its name in the ids of its rows (`row_ids`).
-        place: 8 bytes that differ for all operators and tasks of a pipeline, for the names of results.
-        lateness: ms for which the operator keeps its state longer, for corrections.
         watermark: the event time up to which the operator's input is complete.
-        grace: ms for which the operator waits for records that are out of order.
         index: the operator's work that waits for the watermark, if it has such work.
         is_input_idle: whether no event comes here until the task gets further input, which is idle.
-        may_cut: whether the records that come here have changed no state yet, so that they can be put back.
-        lag: the ms by which the times of the operator's input may be behind those of the task's input.
         is_waiting: whether an earlier operator has left work that is due.
     """
 
-    context: Context
-    prefix: bytes
-    emit: Callable[[Events], None]
-    feeds_window = follows_window = is_shown = is_input_idle = may_cut = is_waiting = False
-    replaces_updates = False
-    table = ""
-    name = place = b""
-    lateness = 0
-    lag = 0
+    is_input_idle = is_waiting = False
     watermark = NO_TIME
-    grace = 0
     index: TimeIndex | None = None
 
-    @property
-    def delay(self) -> int:
-        """The ms by which the times of future results may be behind `watermark`."""
-        return self.grace
+    def __init__(self, plan: StepPlan) -> None:
+        self.plan = plan
+        self.grace: Final = plan.grace
+        self.lateness: Final = plan.lateness
+        self._may_cut = plan.may_cut
 
     @property
     def final_until(self) -> int:
@@ -179,9 +235,10 @@ class Operator:
         """The time from which the operator takes records in any order. None if a clock decides what is late."""
         return None
 
-    def open(self, context: Context, prefix: bytes, emit: Callable[[Events], None]) -> None:
+    def open(self, context: Context, prefix: bytes, links: Links) -> None:
         """Connects the operator to its task."""
-        self.context, self.prefix, self.emit = context, prefix, emit
+        self.context, self.prefix, self.emit = context, prefix, links.emit
+        self.watermark = links.watermark
 
     def process(self, events: Events, _side: int, /) -> None:
         """Takes events from one of the operator's inputs."""
@@ -204,15 +261,10 @@ class Operator:
         """Whether `advance` has left work that is due by a time."""
         return self.index is not None and self.index.earliest <= until
 
-    @property
-    def _began_before_corrections(self) -> bool:
-        """Whether the state began in a version that gave a window's result an earlier time if a window follows."""
-        return self.context.first_format < 3
-
     def _key_bytes(self, key: Any) -> bytes | None:
-        """A key that the application gives. State stays under the keys with which it began."""
+        """Encodes a key that the application gives. State stays under the keys with which it began."""
         encoded = key_bytes(key)
-        if self.context.first_format > 1 or encoded == (former := key_bytes(key, keeps_floats=True)):
+        if not self.plan.keeps_float_keys or encoded == (former := key_bytes(key, keeps_floats=True)):
             return encoded
         self.context.warn(
             "a key has a float such as 1.0 among its parts, and in this pipeline's state that is another key than 1; "
@@ -223,7 +275,7 @@ class Operator:
     def _cut(self, events: Events, index: int, error: Exception | None = None) -> bool:
         """Puts the events from an index on back into their input, if that can be done."""
         is_first = not index or events.origins[index] is not events.origins[index - 1]
-        return self.may_cut and is_first and self.context.cut(events.origins[index], error)
+        return self._may_cut and is_first and self.context.cut(events.origins[index], error)
 
     def _set_aside(self, events: Events, index: int, error: Exception) -> bool:
         """Sets a failed event aside at once, if its record has caused nothing else."""
@@ -329,8 +381,8 @@ class KeyedOperator(Operator):
 
     index: TimeIndex
 
-    def open(self, context: Context, prefix: bytes, emit: Callable[[Events], None]) -> None:
-        super().open(context, prefix, emit)
+    def open(self, context: Context, prefix: bytes, links: Links) -> None:
+        super().open(context, prefix, links)
         self.store = context.store
         self.index = TimeIndex(self.store, prefix + b"t")
         self.expiry = TimeIndex(self.store, prefix + b"x")

@@ -10,7 +10,7 @@ from zbroker.errors import InvalidApp
 from zbroker.streams.events import Events, EventsFailed, Origin
 from zbroker.streams.frames import to_frame
 from zbroker.streams.functions import Function
-from zbroker.streams.operators.base import Operator
+from zbroker.streams.operators.base import Operator, StepPlan
 
 FrameFormat = Literal["polars", "arrow"]
 
@@ -30,7 +30,8 @@ def load_library(frames: FrameFormat) -> Any:
 class Batches(Operator):
     """Calls a function with a frame of values. Each row of the frame that it returns is a result."""
 
-    def __init__(self, function: Function, library: Any, key: str | None) -> None:
+    def __init__(self, function: Function, library: Any, key: str | None, plan: StepPlan) -> None:
+        super().__init__(plan)
         self._function = function
         self._library = library
         self._key = key

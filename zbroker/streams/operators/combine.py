@@ -12,7 +12,7 @@ from typing import Any
 from zbroker.streams.aggregates import Aggregate
 from zbroker.streams.codec import IMMUTABLE, as_partials, pack
 from zbroker.streams.events import Events, Origin
-from zbroker.streams.operators.base import Operator
+from zbroker.streams.operators.base import Operator, StepPlan
 from zbroker.streams.operators.columns import NUMBERS, Aggregates, Column
 from zbroker.streams.windows import CalendarWindows, FixedWindows
 
@@ -29,7 +29,10 @@ class Combine(Operator):
     then judges each of them.
     """
 
-    def __init__(self, aggregates: dict[str, Aggregate], windows: FixedWindows | CalendarWindows) -> None:
+    def __init__(
+        self, aggregates: dict[str, Aggregate], windows: FixedWindows | CalendarWindows, plan: StepPlan
+    ) -> None:
+        super().__init__(plan)
         self._aggregates = Aggregates(aggregates)
         self._windows = windows
         self._clear()

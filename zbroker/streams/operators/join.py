@@ -21,14 +21,13 @@ The first byte of a serial number is 1 if the record's time is the end of a wind
 from __future__ import annotations
 
 from bisect import bisect_left, insort
-from collections.abc import Callable
 from typing import Any, NamedTuple
 
 import msgspec
 
 from zbroker.streams.codec import new_packer, unpack
 from zbroker.streams.events import END_OF_TIME, NO_TIME, Events, Origin, apply
-from zbroker.streams.operators.base import Context, require_keys
+from zbroker.streams.operators.base import Context, Links, StepPlan, require_keys
 from zbroker.streams.operators.corrections import append_withdrawal
 from zbroker.streams.operators.row_history import Entry, RowHistoryOperator, is_impossible
 from zbroker.streams.state_store import time_at, time_bytes
@@ -67,19 +66,18 @@ class StreamJoin(RowHistoryOperator):
     With `lateness`, the records of an input may be corrected for so long, and so may the pairs.
     """
 
-    def __init__(self, window: JoinWindow, keeps_left: bool, late: str | None, lateness: int) -> None:
-        self.lateness = lateness
+    def __init__(self, window: JoinWindow, keeps_left: bool, late: str | None, plan: StepPlan) -> None:
+        super().__init__(plan)
         self._window = window
-        self.keeps_left = keeps_left
+        self._keeps_left = keeps_left
         self._late = late
-        self.grace = window.grace
         self._uncommitted: dict[bytes, list[bytes]] = {}
         """The store's keys of the records of this transaction, sorted, by side and key."""
         self._removed: set[bytes] = set()
         """The store's keys of the records that were withdrawn in this transaction."""
 
-    def open(self, context: Context, prefix: bytes, emit: Callable[[Events], None]) -> None:
-        super().open(context, prefix, emit)
+    def open(self, context: Context, prefix: bytes, links: Links) -> None:
+        super().open(context, prefix, links)
         self._tally = context.join_tally(prefix)
         self._lifetime = self._window.before + self._window.after + self.grace + 1
         """The ms from a record's time until no record that is on time can match it."""
@@ -101,18 +99,13 @@ class StreamJoin(RowHistoryOperator):
         reach = max(self._window.before, self._window.after)
         return max(NO_TIME, self._totals.horizon - self._lifetime + reach + 1)
 
-    @property
-    def delay(self) -> int:
-        held = max(self._window.before, self._window.after) + self.grace
-        return held + 1 if self.follows_window else held  # the end of a window counts as the ms before it
-
     def process(self, events: Events, side: int) -> None:
         require_keys(events)
         after, grace = self._window.after, self.grace
         back, ahead = self._window.reach(side)
         packed = apply(new_packer(), events.values, events.origins)
         serials, watermarks = self._serial_numbers(len(events)), self._watermarks(events)
-        if self.follows_window:
+        if self.plan.follows_window:
             serials = list(map(_marked, serials, events.origins))
         results = Events()
         late: dict[int, None] = {}
@@ -134,16 +127,16 @@ class StreamJoin(RowHistoryOperator):
             if origin.stamp is not None:
                 self.store.insert(self.prefix + b"b" + own, origin.stamp)
             for stored, other in matches.items():
-                if side == RIGHT and self.keeps_left and not self._mark_matched(key, stored):
+                if side == RIGHT and self._keeps_left and not self._mark_matched(key, stored):
                     late[index] = None
                     continue
                 left, right = (packed[index], other) if side == LEFT else (other, packed[index])
                 pair = Pair(unpack(left), unpack(right))
-                if self.follows_window:
+                if self.plan.follows_window:
                     self._append_pair(results, key, pair, origin, (own, stored))
                 else:
                     results.append(key, pair, max(time, _time_of(stored)), origin)
-            if side == LEFT and self.keeps_left and not matches:
+            if side == LEFT and self._keeps_left and not matches:
                 place = [origin.topic, origin.partition, origin.offset, [list(header) for header in origin.headers]]
                 self.store.insert(self._unmatched_key(own), place)
         self.context.report_late(events.take(list(late)), self._late, self._why_late)
@@ -170,7 +163,7 @@ class StreamJoin(RowHistoryOperator):
         """Returns the time, `Origin.result` and `Origin.ends_window` of the pair of one or two stored records."""
         time = max(map(_time_of, records))
         serials = [stored[-8:] for stored in sorted(records)]
-        name = b"".join(serials) + self.place if self.lateness else b""
+        name = b"".join(serials) + self.plan.place if self.lateness else b""
         return time, name, all(stored[-8] for stored in records if _time_of(stored) == time)
 
     def _stamp_of(self, records: tuple[bytes, ...]) -> int | None:
@@ -191,11 +184,11 @@ class StreamJoin(RowHistoryOperator):
         self.store.put(stored, None)
         self.store.put(self.prefix + b"c" + stored, None)
         self._removed.add(stored)
-        if side == LEFT and self.keeps_left:
+        if side == LEFT and self._keeps_left:
             self._mark_matched(key, stored)  # it gets no pair without a match
         for other in self._matches(key, side, stored):
             self._withdraw_pair(key, (stored, other))
-            if side == RIGHT and self.keeps_left and not self._matches(key, LEFT, other):
+            if side == RIGHT and self._keeps_left and not self._matches(key, LEFT, other):
                 self.store.put(self._unmatched_key(other), ["join", -1, -1, []])
 
     def _matches(self, key: bytes, side: int, stored: bytes) -> list[bytes]:
@@ -289,9 +282,9 @@ class StreamJoin(RowHistoryOperator):
         if self._totals.edges_size:
             self._forget_edges(entries)
         expired = [stored for _, stored in entries]
-        if self.keeps_left:
+        if self._keeps_left:
             expired += [self.prefix + b"m" + stored for _, stored in entries]
-        if self.follows_window:
+        if self.plan.follows_window:
             expired += [self.prefix + kind + stored for _, stored in entries for kind in (b"b", b"c")]
         self.store.load(expired)
         self.store.values.update(dict.fromkeys(expired))
@@ -309,7 +302,7 @@ class StreamJoin(RowHistoryOperator):
         key, time, packed = self._key_of(stored), _time_of(stored), self.store.get(stored)
         topic, partition, offset, headers = place
         origin = Origin(topic, partition, offset, time, key, packed, tuple(map(tuple, headers)), packed=True)
-        if self.follows_window:
+        if self.plan.follows_window:
             _, name, ends_window = self._describe((stored,))
             stamp = self._stamp_of((stored,))
             origin = msgspec.structs.replace(origin, result=name, ends_window=ends_window, stamp=stamp)

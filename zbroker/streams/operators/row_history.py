@@ -16,12 +16,10 @@ key in the store   value
 
 from __future__ import annotations
 
-from collections.abc import Callable
-
 import msgspec
 
-from zbroker.streams.events import END_OF_TIME, NO_TIME, Events
-from zbroker.streams.operators.base import Context, KeyedOperator
+from zbroker.streams.events import END_OF_TIME, NO_TIME
+from zbroker.streams.operators.base import Context, KeyedOperator, Links
 from zbroker.streams.operators.blocks import ROW_BYTES
 from zbroker.streams.operators.history import BEYOND_HISTORY, SPARE_SHARE
 from zbroker.streams.operators.key_clocks import is_unset
@@ -75,10 +73,9 @@ class RowHistoryOperator(KeyedOperator):
         has_history: False lets the watermark delete the rows, also those of an earlier program's history.
     """
 
-    has_history = False
-
-    def open(self, context: Context, prefix: bytes, emit: Callable[[Events], None]) -> None:
-        super().open(context, prefix, emit)
+    def open(self, context: Context, prefix: bytes, links: Links) -> None:
+        super().open(context, prefix, links)
+        self.has_history = self.plan.rule == "history"
         self._edges = TimeIndex(self.store, prefix + b"w")
         self._totals = _stored_totals(self.store, prefix)
         if not self.has_history:

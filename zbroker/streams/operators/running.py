@@ -4,7 +4,7 @@
 key in the store   value
 ================== ==========================================================================================
 `k` key            the accumulators, without the key's `present_rows`
-`r`                `Operator.table`, and the first `k` key whose result is still to be sent again, or b""
+`r`                `StepPlan.table`, and the first `k` key whose result is still to be sent again, or b""
 `E` key            True: the key has once lost all its rows, and has kept its accumulators for a `fold`
 `M` …              the log of the `members`
 ================== ==========================================================================================
@@ -20,12 +20,12 @@ from typing import Any
 from zbroker.streams.aggregates import Aggregate
 from zbroker.streams.events import END_OF_TIME, NO_TIME, Events, Origin
 from zbroker.streams.operators.aggregation import Aggregation
-from zbroker.streams.operators.base import Context, require_keys
+from zbroker.streams.operators.base import Context, Links, StepPlan, require_keys
 from zbroker.streams.operators.columns import Accumulators
 from zbroker.streams.operators.corrections import append_withdrawal
 from zbroker.streams.operators.distinct_sets import DistinctSets
 from zbroker.streams.operators.former_members import FormerMembers
-from zbroker.streams.operators.history import NO_BUDGET, Budget, Entry, key_of
+from zbroker.streams.operators.history import Entry, key_of
 from zbroker.streams.operators.lifetimes import Lifetimes
 from zbroker.streams.operators.members import is_empty, split_by_names
 from zbroker.streams.operators.present_rows import PresentRows
@@ -42,13 +42,9 @@ class RunningAggregation(Aggregation):
     update takes the place of its row's earlier update (`present_rows`).
     """
 
-    def __init__(
-        self, aggregates: dict[str, Aggregate], ttl: int | None, lateness: int, budget: Budget = NO_BUDGET
-    ) -> None:
-        super().__init__(aggregates)
+    def __init__(self, aggregates: dict[str, Aggregate], ttl: int | None, plan: StepPlan) -> None:
+        super().__init__(aggregates, plan)
         self._ttl = ttl
-        self._budget = budget
-        self.lateness = lateness
         self._changed: dict[bytes, int] = {}
         """The time of each key's last record in this transaction."""
         self._origins: dict[bytes, Origin] = {}
@@ -59,22 +55,22 @@ class RunningAggregation(Aggregation):
         """The changed keys whose results get `Origin.repeats`."""
         self._results = Events(isolated=True)
 
-    def open(self, context: Context, prefix: bytes, emit: Callable[[Events], None]) -> None:
-        super().open(context, prefix, emit)
+    def open(self, context: Context, prefix: bytes, links: Links) -> None:
+        super().open(context, prefix, links)
         self._lifetimes = Lifetimes(self.store, prefix, self._ttl)
         self._waiting = WaitingRoom(self, self._lifetimes)
-        self.members = self._open_members(self._budget)
+        self.members = self._open_members()
         self._rows = PresentRows(self.store, prefix, self._aggregates)
-        self._row_name = total_name(self.name)
+        self._row_name = total_name(self.plan.name)
         self._unwritten = self._first_unwritten()
 
     def _first_unwritten(self) -> bytes:
         """Returns the first key of the store whose row must be sent again, as after an edit; b"" if there is none."""
-        if not self.table:
+        if not self.plan.table:
             self.store.put(self.prefix + b"r", None)
             return b""
         table, first = self.store.get(self.prefix + b"r") or ("", b"")
-        if table == self.table:
+        if table == self.plan.table:
             return first
         return next(iter(self.store.local.scan(self.prefix + b"k", self.prefix + b"l", 1)), b"")
 
@@ -96,10 +92,10 @@ class RunningAggregation(Aggregation):
         if any(map(attrgetter("row"), events.origins)):
             self._take_updates(events.where(attrgetter("is_update")))
             events = events.where(lambda origin: not origin.is_update)
-        if self.follows_window and self._ttl is None:
+        if self.plan.follows_window and self._ttl is None:
             events, named = split_by_names(events)
             self._take_members(named)
-        elif self.follows_window and any(origin.result for origin in events.origins):
+        elif self.plan.follows_window and any(origin.result for origin in events.origins):
             history = self.members.log.history  # if the program loses its `ttl`, these results cannot be withdrawn
             history.begin_after(max(history.horizon, *events.times))
         self._take(*self._waiting.enter(events))
@@ -115,7 +111,7 @@ class RunningAggregation(Aggregation):
             origins = [origins[at] for at in new]
             columns = [column._replace(items=[column.items[at] for at in new]) for column in columns]
         targets = self._add(keys, columns, origins)
-        if self.follows_window:
+        if self.plan.follows_window:
             self.members.add_to_bases(targets, columns, origins)
         self._note_updates(events)
 
@@ -165,7 +161,7 @@ class RunningAggregation(Aggregation):
         self._changed.update(zip(events.keys, events.times, strict=True))
         if self._repeated:
             self._repeated.difference_update(events.keys)
-        if self.follows_window:
+        if self.plan.follows_window:
             self._origins.update(zip(events.keys, events.origins, strict=True))
 
     def _take(self, events: Events, moments: list[int]) -> None:
@@ -179,14 +175,14 @@ class RunningAggregation(Aggregation):
             part = events.slice(first, end)
             columns = self._aggregates.columns(part)
             targets = self._add(keys[first:end], columns, part.origins)
-            if self.follows_window:
+            if self.plan.follows_window:
                 self.members.add_to_bases(targets, columns, part.origins)
             self._note_changes(part)
 
     def _start_anew(self, key: bytes, stored: bytes) -> None:
         if (kept := self.store.values[stored]) is None:
             return
-        if key in self._changed and not self.replaces_updates:
+        if key in self._changed and not self.plan.replaces_updates:
             self._settle([kept])
             self._append_result(self._results, self._origin(key, self._changed.pop(key)), kept, {})
         self._forget(kept)
@@ -194,11 +190,11 @@ class RunningAggregation(Aggregation):
 
     def _origin(self, key: bytes, time: int) -> Origin:
         last = self._origins.get(key)
-        if last is None and not self.replaces_updates:
+        if last is None and not self.plan.replaces_updates:
             return Origin("aggregate", -1, -1, time, key, repeats=key in self._repeated)
         ends_window, stamp = (last.ends_window, last.stamp) if last else (False, None)
-        row = self._row_name + key_name(key) if self.replaces_updates else b""
-        corrects = self.replaces_updates and self.store.was_stored(self.prefix + b"k" + key)
+        row = self._row_name + key_name(key) if self.plan.replaces_updates else b""
+        corrects = self.plan.replaces_updates and self.store.was_stored(self.prefix + b"k" + key)
         return Origin(
             "aggregate", -1, -1, time, key, ends_window=ends_window, stamp=stamp, row=row, corrects=corrects,
             repeats=key in self._repeated,
@@ -225,7 +221,7 @@ class RunningAggregation(Aggregation):
         # This reads the stored members of sets, to which `_settle` adds.
         with_rows = self._with_rows() if self._rows.exist else {}
         self._settle()
-        may_be_empty = self._shrunk or self.follows_window
+        may_be_empty = self._shrunk or self.plan.follows_window
         for key, time in self._changed.items():
             kept = self.store.values[self.prefix + b"k" + key]
             if may_be_empty and self._is_empty(key, kept):
@@ -257,8 +253,8 @@ class RunningAggregation(Aggregation):
             self._repeat(dict.fromkeys(keys, now))
             self.store.load(self.prefix + b"E" + key for key in keys)
             self._shrunk.update(key for key in keys if self.store.values[self.prefix + b"E" + key])
-        if self.table and (found or self._changed):
-            self.store.put(self.prefix + b"r", [self.table, self._unwritten])
+        if self.plan.table and (found or self._changed):
+            self.store.put(self.prefix + b"r", [self.plan.table, self._unwritten])
         return len(found)
 
     def _with_rows(self) -> dict[bytes, Accumulators | Exception]:
@@ -273,7 +269,7 @@ class RunningAggregation(Aggregation):
 
     def _end_group(self, key: bytes, time: int, kept: Accumulators) -> None:
         """Withdraws an empty group's row. `.to()` cannot withdraw, and gets the result of no input."""
-        if self.replaces_updates:
+        if self.plan.replaces_updates:
             self._withdraw_result(key, time)
         else:
             self._append_result(self._results, self._origin(key, time), kept, {})
@@ -286,7 +282,7 @@ class RunningAggregation(Aggregation):
 
     def _on_expiry(self, key: bytes, time: int) -> None:
         self._forget(self.store.values[self.prefix + b"k" + key])
-        if self.replaces_updates:
+        if self.plan.replaces_updates:
             self._withdraw_result(key, time)
 
     def _withdraw_result(self, key: bytes, time: int) -> None:

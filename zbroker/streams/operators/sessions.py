@@ -23,7 +23,7 @@ from __future__ import annotations
 
 import contextlib
 from bisect import insort
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from operator import itemgetter
 from typing import Any
 
@@ -32,7 +32,7 @@ from zbroker.streams.aggregates import Aggregate
 from zbroker.streams.codec import new_packer
 from zbroker.streams.events import END_OF_TIME, NO_TIME, Bounds, Events, EventsFailed, Origin
 from zbroker.streams.operators.aggregation import Window, WindowAggregation
-from zbroker.streams.operators.base import Context, KeyedOperator
+from zbroker.streams.operators.base import Context, KeyedOperator, Links, StepPlan
 from zbroker.streams.operators.blocks import ROW_BYTES
 from zbroker.streams.operators.columns import Accumulators
 from zbroker.streams.operators.row_history import Entry, RowHistoryOperator, is_impossible
@@ -56,12 +56,13 @@ class SessionAggregation(RowHistoryOperator, WindowAggregation):
         late: str | None,
         changes: bool,
         stamps_start: bool,
+        plan: StepPlan,
     ) -> None:
-        super().__init__(aggregates, windows.grace, late, changes, stamps_start)
+        super().__init__(aggregates, late, changes, stamps_start, plan)
         self._gap = windows.gap
 
-    def open(self, context: Context, prefix: bytes, emit: Callable[[Events], None]) -> None:
-        super().open(context, prefix, emit)
+    def open(self, context: Context, prefix: bytes, links: Links) -> None:
+        super().open(context, prefix, links)
         self._older = Series(self.store, prefix + b"s")
         self._closed = Series(self.store, prefix + b"d")
         self._pack = new_packer()
@@ -184,7 +185,7 @@ class SessionAggregation(RowHistoryOperator, WindowAggregation):
             end = closes - self.grace
             found = [session for session in self._newest(key) if session[1] == end]
             session = found[0] if found else self.store.get(self._older.key(key, end))
-            if self.replaces_updates and len(session) == GIVEN:
+            if self.plan.replaces_updates and len(session) == GIVEN:
                 session.append([])
             start, _, kept, *given = session
             self._given[key, end] = given[0] if given else []
@@ -193,9 +194,9 @@ class SessionAggregation(RowHistoryOperator, WindowAggregation):
 
     def _results_of(self, windows: list[Window]) -> Events:
         """Returns the results of sessions. A later aggregate first gets the withdrawals of their predecessors."""
-        if self._changes and not self.replaces_updates:
+        if self._changes and not self.plan.replaces_updates:
             return super()._results_of(windows)
-        if not self.is_shown:
+        if not self.plan.is_shown:
             self._withdraw_predecessors(windows)
             return super()._results_of(windows)
         results = super()._results_of(windows)
@@ -205,7 +206,7 @@ class SessionAggregation(RowHistoryOperator, WindowAggregation):
 
     @property
     def _may_correct(self) -> bool:
-        return self.has_history and not self.is_shown
+        return self.has_history and not self.plan.is_shown
 
     def _withdraw_predecessors(self, windows: list[Window]) -> None:
         withdrawals = Events()

@@ -13,7 +13,7 @@ from zbroker.client.records import Record
 from zbroker.streams.events import Events, EventsFailed
 from zbroker.streams.functions import Function
 from zbroker.streams.malformed import blame_record
-from zbroker.streams.operators.base import Operator, is_pending, require_keys
+from zbroker.streams.operators.base import Operator, StepPlan, is_pending, require_keys
 
 
 class FunctionOperator(Operator):
@@ -21,7 +21,8 @@ class FunctionOperator(Operator):
 
     refuses_generators = False
 
-    def __init__(self, function: Function) -> None:
+    def __init__(self, function: Function, plan: StepPlan) -> None:
+        super().__init__(plan)
         self.function = function
 
     def _call(self, events: Events) -> tuple[Events, list[Any]]:
@@ -74,9 +75,6 @@ class FlatMap(FunctionOperator):
 class SelectKey(FunctionOperator):
     """Replaces each key by the function's result."""
 
-    null_key: bytes | None = None
-    """The key for a null. Records without a key stay spread over the tasks, unless a later step groups them."""
-
     def process(self, events: Events, _side: int) -> None:
         results = self.function.read_field(events)
         if results is None:
@@ -93,7 +91,7 @@ class SelectKey(FunctionOperator):
         except Exception as error:
             blame_record(error)
             raise
-        return self.null_key if encoded is None else encoded
+        return self.plan.null_key if encoded is None else encoded
 
 
 class RequireKey(Operator):
@@ -107,7 +105,8 @@ class RequireKey(Operator):
 class Print(Operator):
     """Writes a line for each event to the standard output, and passes the event on."""
 
-    def __init__(self, label: str) -> None:
+    def __init__(self, label: str, plan: StepPlan) -> None:
+        super().__init__(plan)
         self._label = label
 
     def process(self, events: Events, _side: int) -> None:

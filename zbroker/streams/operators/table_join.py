@@ -14,7 +14,7 @@ key in the store   value
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from itertools import compress, repeat
 from typing import Any
 from zlib import crc32
@@ -23,7 +23,7 @@ import msgspec
 
 from zbroker.streams.codec import new_packer, unpack
 from zbroker.streams.events import NO_TIME, Events, Origin, apply
-from zbroker.streams.operators.base import Context, KeyedOperator
+from zbroker.streams.operators.base import Context, KeyedOperator, Links, StepPlan
 from zbroker.streams.operators.join import RIGHT, Pair
 from zbroker.streams.operators.key_queues import KeyQueues
 from zbroker.streams.operators.null_keys import matchable
@@ -45,25 +45,20 @@ _decode = msgspec.msgpack.Decoder(tuple[int, int, Origin]).decode
 
 
 class TableJoin(KeyedOperator):
-    """Pairs each record with the table's present value for its key.
+    """Pairs each record with the table's present value for its key."""
 
-    Attributes:
-        decoders: `Pipeline.decoders`. A record that no step has changed waits as the bytes that were sent.
-        with_row_headers: returns events whose origins have the headers that their window would give them in the topic.
-    """
-
-    decoders: Mapping[str, Callable[[bytes], Any]]
-    with_row_headers: Callable[[Events], Events]
-    gets_rows = False
-
-    def __init__(self, topic: str, decode: Callable[[bytes], Any], keeps_left: bool, has_key_parts: bool) -> None:
+    def __init__(
+        self, topic: str, decode: Callable[[bytes], Any], keeps_left: bool, has_key_parts: bool, plan: StepPlan
+    ) -> None:
+        super().__init__(plan)
         self._topic = topic
         self._decode = decode
         self._keeps_left = keeps_left
         self._has_key_parts = has_key_parts
 
-    def open(self, context: Context, prefix: bytes, emit: Callable[[Events], None]) -> None:
-        super().open(context, prefix, emit)
+    def open(self, context: Context, prefix: bytes, links: Links) -> None:
+        super().open(context, prefix, links)
+        self._with_row_headers = links.with_row_headers
         self._tally = context.join_tally(prefix)
         self._tally.needs_right = not self._keeps_left
         self._queues = KeyQueues(self.store, prefix + b"w", context.history)
@@ -96,7 +91,9 @@ class TableJoin(KeyedOperator):
         return list(compress(indexes, self._encoded(events.take(indexes))))
 
     def _emit_pairs(self, events: Events, rows: list[bytes | None]) -> None:
-        if rows and (self.gets_rows or events.origins[0].is_update):  # the latter may come from another app's table
+        if rows and (
+            self.plan.gets_rows or events.origins[0].is_update
+        ):  # the latter may come from another app's table
             self._tally.has_rows = True
             self._tally.lacked_key |= None in rows
         rights = apply(self._show, rows, events.origins)
@@ -105,7 +102,7 @@ class TableJoin(KeyedOperator):
     def _update_table(self, events: Events, keys: list[bytes]) -> None:
         values = self.store.values
         newest = dict(zip(keys, (origin.value for origin in events.origins), strict=True))
-        if self.gets_rows or self._tally.has_rows:
+        if self.plan.gets_rows or self._tally.has_rows:
             replaced = (values[stored] for stored, value in newest.items() if value != values[stored])
             if any(self._tally.lacked_key if value is None else self._tally.has_matched for value in replaced):
                 self.context.warn_for_pipeline(OUTDATED.format(table=self._topic))
@@ -146,7 +143,7 @@ class TableJoin(KeyedOperator):
 
     def _keep(self, events: Events) -> None:
         """Stores records. A record that cannot be stored is no error, since its key may never appear."""
-        events = self.with_row_headers(matchable(events, has_parts=self._has_key_parts))
+        events = self._with_row_headers(matchable(events, has_parts=self._has_key_parts))
         records = self._encoded(events)
         if not all(records):
             self._queues.note_losses([key for key, record in zip(events.keys, records, strict=True) if not record])
@@ -161,7 +158,7 @@ class TableJoin(KeyedOperator):
         marks = events.watermarks or repeat(NO_TIME)
         rows = zip(events.keys, events.values, events.times, marks, events.origins, strict=False)
         for key, value, time, mark, origin in rows:
-            if not (events.unchanged and origin.topic in self.decoders):
+            if not (events.unchanged and origin.topic in self.plan.decoders):
                 try:
                     origin = msgspec.structs.replace(origin, value=pack(value), packed=True, number=crc32(key))
                 except Exception:  # packing can run code of the value's class
@@ -214,7 +211,7 @@ class TableJoin(KeyedOperator):
     def _value_of(self, origin: Origin) -> Any:
         if origin.value is None:
             return None
-        return unpack(origin.value) if origin.packed else self.decoders[origin.topic](origin.value)
+        return unpack(origin.value) if origin.packed else self.plan.decoders[origin.topic](origin.value)
 
 
 def _names(events: Events) -> list[bytes]:

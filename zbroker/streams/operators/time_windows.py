@@ -42,36 +42,18 @@ from zbroker.streams.aggregates import Aggregate
 from zbroker.streams.codec import Partial, unpack
 from zbroker.streams.events import END_OF_TIME, NO_TIME, Events
 from zbroker.streams.operators.aggregation import Window, WindowAggregation
-from zbroker.streams.operators.base import FLUSH, Context, require_keys
+from zbroker.streams.operators.base import FLUSH, Context, Links, StepPlan, require_keys
 from zbroker.streams.operators.closed_windows import ClosedWindows
 from zbroker.streams.operators.columns import Accumulators
 from zbroker.streams.operators.former_members import FormerMembers
-from zbroker.streams.operators.gates import Gate, SharedGate
-from zbroker.streams.operators.history import BEYOND_HISTORY, NO_BUDGET, Budget, Entry, key_of
+from zbroker.streams.operators.gates import Gate, KeyGate, SharedGate
+from zbroker.streams.operators.history import BEYOND_HISTORY, Entry, key_of
 from zbroker.streams.operators.members import Group, is_empty, split_by_names
-from zbroker.streams.operators.pace import KEY_AT, Pace, WaitingWindows
+from zbroker.streams.operators.pace import KEY_AT, WaitingWindows
 from zbroker.streams.operators.panes import Panes
 from zbroker.streams.operators.result_log import log_names
 from zbroker.streams.state_store import LocalStore, StateStore, TimeIndex, time_at, time_bytes
-from zbroker.streams.windows import CalendarWindows, FixedWindows, Pane
-
-
-class WindowPlan(NamedTuple):
-    """What a task has decided for a window step.
-
-    Attributes:
-        pace: None if only the watermark says when windows emit.
-        budget, members_budget: for the closed windows, and for the results of earlier windows.
-        names_results: whether a later step can replace a result by its correction.
-        takes_any_order: whether only the budget limits what this step and the windows before it count.
-    """
-
-    gate: Gate = Gate()
-    pace: Pace | None = None
-    budget: Budget = NO_BUDGET
-    members_budget: Budget = NO_BUDGET
-    names_results: bool = False
-    takes_any_order: bool = False
+from zbroker.streams.windows import CalendarWindows, FixedWindows, Pane, interval_of
 
 
 class Routed(NamedTuple):
@@ -97,15 +79,12 @@ class TimeWindowAggregation(WindowAggregation):
         self,
         aggregates: dict[str, Aggregate],
         windows: FixedWindows | CalendarWindows,
-        lateness: int,
         late: str | None,
         changes: bool,
         stamps_start: bool,
-        plan: WindowPlan | None = None,
+        plan: StepPlan,
     ) -> None:
-        super().__init__(aggregates, windows.grace, late, changes, stamps_start)
-        self.lateness = lateness
-        self.plan = plan or WindowPlan()
+        super().__init__(aggregates, late, changes, stamps_start, plan)
         self._windows = windows
         # For `changes`, each record would have all its windows merged from their panes.
         self._fills_panes = windows.overlap and not changes and all(one.splits for one in aggregates.values())
@@ -115,20 +94,25 @@ class TimeWindowAggregation(WindowAggregation):
         self._given: set[int] = set()
         """The indexes of those windows of the last `_windows_at` that have given a result before."""
 
-    def open(self, context: Context, prefix: bytes, emit: Callable[[Events], None]) -> None:
-        super().open(context, prefix, emit)
+    def open(self, context: Context, prefix: bytes, links: Links) -> None:
+        super().open(context, prefix, links)
         self._panes = Panes(self.store, prefix, self._windows, self._aggregates)
         self._waiting = WaitingWindows(context, prefix)
-        self.members = self._open_members(self.plan.members_budget, self._late)
+        self.members = self._open_members(self._late)
         self.closed = ClosedWindows(self.store, prefix, self.plan.budget, self._weigh_sets if self._set_slots else None)
-        self._has_shared_clock = isinstance(self.plan.gate, SharedGate)
+        self._has_shared_clock = self.plan.rule == "shared"
+        self._pace = None if self._has_shared_clock else links.pace
+        self.gate = SharedGate(self.lateness) if self._has_shared_clock else Gate()
+        if self.plan.rule == "key" and not self.plan.follows_window:
+            interval = interval_of(self._windows)
+            self.gate = KeyGate(context, prefix + b"G", self.lateness, interval, is_merged=self.plan.is_merged)
         if not self.closed.are_kept and (self.lateness or not self._has_shared_clock):
             self.closed.keep_after(self.watermark)
-        self._fills_panes &= not (self.follows_window and self.closed.are_kept)
+        self._fills_panes &= not (self.plan.follows_window and self.closed.are_kept)
 
     @property
     def takes_any_since(self) -> int | None:
-        if not self.plan.takes_any_order:
+        if self.plan.rule != "history":
             return None
         return max(self.closed.history.horizon - self.grace, self.members.log.history.horizon + 1)
 
@@ -136,7 +120,7 @@ class TimeWindowAggregation(WindowAggregation):
 
     def process(self, events: Events, _side: int) -> None:
         require_keys(events)
-        if self.follows_window:
+        if self.plan.follows_window:
             events, named = split_by_names(events)
             if named.values:
                 self._take_members(named)
@@ -151,11 +135,11 @@ class TimeWindowAggregation(WindowAggregation):
 
     def _process(self, events: Events, *, are_partial: bool) -> None:
         times = sorted(events.times)  # faster than `min` and `max`, since most times are in order
-        if self.plan.pace is not None and not self.follows_window:
-            self.plan.pace.watch(events, times[0], times[-1])
-        limits = self.plan.gate.limits(events, times[0], self.watermark, self.lag)
+        if self._pace is not None and not self.plan.follows_window:
+            self._pace.watch(events, times[0], times[-1])
+        limits = self.gate.limits(events, times[0], self.watermark, self.plan.lag)
         keys, indexes, panes, refused, gone = self._route(events, times, limits, fills_panes=self._fills_panes)
-        self._report_late(events, refused, self.plan.gate.why)
+        self._report_late(events, refused, self.gate.why)
         self._report_late(events, gone, BEYOND_HISTORY)
         if not keys:
             return
@@ -167,7 +151,7 @@ class TimeWindowAggregation(WindowAggregation):
             begun = {key: (first[key], pane) for key, pane in panes.items()}
             self._panes.begin(self.index, self.grace, begun, events, columns)
         targets = self._add(keys, columns, events.origins)
-        if self.follows_window:
+        if self.plan.follows_window:
             self.members.add_to_bases(targets, columns, events.origins)
         self._note_changes(keys)
 
@@ -299,8 +283,8 @@ class TimeWindowAggregation(WindowAggregation):
 
     def advance(self, until: int, limit: int) -> int:
         self.members.settle(self._group_of)
-        if self.plan.pace is not None and not self._changes and (self._filled or self._waiting):
-            self._waiting.follow(self.index, self._filled, self.plan.pace.last_times(), self.lag)
+        if self._pace is not None and not self._changes and (self._filled or self._waiting):
+            self._waiting.follow(self.index, self._filled, self._pace.last_times(), self.plan.lag)
         self._filled = []
         woken = self._waiting.wake(self.index, self._listened(until), limit)
         self._note_changes(woken)  # the program may have got `changes` while they waited
@@ -312,9 +296,9 @@ class TimeWindowAggregation(WindowAggregation):
 
     def _take_due(self, until: int, limit: int) -> list[bytes]:
         due = super()._take_due(until, limit)
-        if self.plan.pace is not None and not self._changes and until != FLUSH:
+        if self._pace is not None and not self._changes and until != FLUSH:
             room = 0 if self.is_waiting else limit - len(due)
-            due += self.plan.pace.closing_early(self.index, self.watermark, self.lag, room)
+            due += self._pace.closing_early(self.index, self.watermark, self.plan.lag, room)
         self._closing = due
         return due
 
@@ -333,7 +317,7 @@ class TimeWindowAggregation(WindowAggregation):
     def _windows_at(self, scheduled: list[bytes]) -> list[Window]:
         self._given = set(self._marks(scheduled, self.closed.history.latest))
         windows = self._with_panes(scheduled, self._given)
-        if self.replaces_updates:
+        if self.plan.replaces_updates:
             self._given.update(number for number, stored in enumerate(scheduled) if self.store.was_stored(stored))
         return windows
 
@@ -354,21 +338,21 @@ class TimeWindowAggregation(WindowAggregation):
             self._append_withdrawal(withdrawals, key, start, end)
             self._withdrawn.add(self._name(key, start))
         self.emit(withdrawals)
-        return super()._results_of(list(self._shown(windows)) if self.follows_window else windows)
+        return super()._results_of(list(self._shown(windows)) if self.plan.follows_window else windows)
 
     def _shown(self, windows: list[Window]) -> Iterator[Window]:
         """Yields the windows that have input left, and those whose empty result has to replace a row in the topic."""
         for number, (key, start, end, kept) in enumerate(windows):
             if isinstance(kept, Exception) or not is_empty(kept, self._aggregates):
                 yield key, start, end, kept
-            elif (self._changes and not self.replaces_updates) or (self.is_shown and number in self._given):
+            elif (self._changes and not self.plan.replaces_updates) or (self.plan.is_shown and number in self._given):
                 yield key, start, end, self._aggregates.initial()
 
     def _close(self, windows: list[Window]) -> None:
         if not windows:
             return
         # With the shared clock, a window that the end of the input has closed stays closed in the next run.
-        if self._has_shared_clock and not (self.follows_window and self.lateness):
+        if self._has_shared_clock and not (self.plan.follows_window and self.lateness):
             self.watermark = max(self.watermark, windows[-1][2] + self.grace)
         if self._panes.exist:
             self._panes.delete_behind(windows)
@@ -396,7 +380,7 @@ class TimeWindowAggregation(WindowAggregation):
             if packed and self._set_slots:
                 self.drop(unpack(packed))
         done += looked_at
-        return done + self.plan.gate.clean_up(limit - done)
+        return done + self.gate.clean_up(limit - done)
 
     def edit_groups(self, entries: list[Entry], edit: Callable[[Accumulators, list[Entry]], None]) -> None:
         """Calls a function with each window's accumulators and its entries of the members' log. No result gets due."""

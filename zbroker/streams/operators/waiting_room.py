@@ -30,8 +30,7 @@ class WaitingRoom:
         self._operator, self._lifetimes = operator, lifetimes
         self._store, self._index, self._counts = operator.store, operator.index, operator.prefix + b"q"
         self._is_needed = lifetimes.ttl is not None and operator.context.mixes_partitions
-        if self._is_needed or self._index.earliest < END_OF_TIME:
-            operator.may_cut = False  # a record that waits here cannot be put back into its input
+        self.may_hold_records = self._is_needed or self._index.earliest < END_OF_TIME
 
     def is_behind(self, until: int) -> bool:
         """Whether `release` has work."""

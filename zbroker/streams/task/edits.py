@@ -19,7 +19,7 @@ from zbroker._util.text import command_line
 from zbroker.errors import InvalidApp
 from zbroker.protocol import messages
 from zbroker.streams.events import END_OF_TIME, Origin
-from zbroker.streams.lineage import has_replaced_updates, lateness_of
+from zbroker.streams.lineage import has_replaced_updates, lateness_of, own_lateness
 from zbroker.streams.task.commit_log import read_progress
 from zbroker.streams.task.function_marks import code_of, meaning_of
 from zbroker.streams.task.grace import added_grace
@@ -130,7 +130,7 @@ def _outline(stage: Stage) -> Outline:
 
 def _corrections(stage: Stage) -> Iterator[int]:
     for step in [planned.step for planned in stage.steps if planned.step.state]:
-        takes_back = step.make().lateness > 0
+        takes_back = own_lateness(step) > 0
         for node in step.inputs:
             if step.takes_rows and has_replaced_updates(node):
                 yield END_OF_TIME

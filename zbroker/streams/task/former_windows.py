@@ -28,15 +28,16 @@ import msgspec
 from zbroker.streams.codec import pack, unpack
 from zbroker.streams.events import NO_TIME, Origin
 from zbroker.streams.lineage import has_windows
-from zbroker.streams.operators.base import Operator
+from zbroker.streams.operators.base import Operator, Rule
 from zbroker.streams.operators.gates import CLOCK, KeyGate
 from zbroker.streams.operators.history import entry_name
 from zbroker.streams.operators.key_clocks import HIGHEST, SLOT
 from zbroker.streams.operators.pace import KEY_AT
+from zbroker.streams.operators.row_history import had_history
 from zbroker.streams.operators.running import RunningAggregation
 from zbroker.streams.operators.time_windows import TimeWindowAggregation
 from zbroker.streams.state_store import StateStore, time_at, time_bytes
-from zbroker.streams.task.progress import Progress, Rule
+from zbroker.streams.task.progress import Progress
 from zbroker.streams.task.routes import Routes, source_of
 from zbroker.streams.task.window_rules import last_with_state
 from zbroker.streams.topology import Stage
@@ -67,14 +68,15 @@ class Slot(NamedTuple):
 
 
 def former_rules(stage: Stage, progress: Progress, store: StateStore) -> dict[bytes, Rule]:
-    """Returns the rules of a task's last run, by the windows' prefixes."""
-    if progress.window_rules:
-        return progress.window_rules
+    """Returns the rules of a task's last run, by the steps' prefixes."""
+    rules = dict(progress.window_rules)
     prefixes = [planned.prefix for planned in reversed(stage.steps) if planned.step.is_window]
-    rules: dict[bytes, Rule] = {}
-    for prefix, (_, clock) in zip(prefixes, progress.window_clocks, strict=False):
+    for prefix, (_, clock) in zip(prefixes, () if rules else progress.window_clocks, strict=False):
         had_default_lateness, _ = store.get(prefix + b"Ls") or (False, None)
         rules[prefix] = "history" if had_default_lateness else clock
+    for planned in stage.steps:
+        if planned.step.is_inner_join or (planned.step.is_window and not planned.step.is_time_window):
+            rules[planned.prefix] = "history" if had_history(store, planned.prefix) else "shared"
     return rules
 
 
@@ -167,14 +169,14 @@ class FormerWindows:
     def _convert_slot(self, window: TimeWindowAggregation, key: bytes, slot: Slot | None, settled: int) -> None:
         store = self._store
         limit = store.get(window.prefix + b"Cf")[0] if slot is None else slot.gone
-        if not window.follows_window:
+        if not window.plan.follows_window:
             lateness, gone_until = store.get(window.prefix + b"h") or (0, NO_TIME)
             lag = store.get(window.prefix + b"Co") or 0
             capped = min(window.watermark, self._progress.capped - lag)
             limit = max(limit, min(capped - lateness, settled - lag), min(gone_until, settled))
         window.closed.history.begin_after(limit, key)
-        if isinstance(window.plan.gate, KeyGate):
-            window.plan.gate.rows([key])[key][CLOCK] = settled
+        if isinstance(window.gate, KeyGate):
+            window.gate.rows([key])[key][CLOCK] = settled
         for closes, start, is_held in () if slot is None else slot.kept:
             if is_held:
                 stored = window.index.key(closes, time_bytes(start) + key)

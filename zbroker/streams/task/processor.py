@@ -33,23 +33,15 @@ from zbroker.streams.state_store import Changes, StateStore
 from zbroker.streams.task.causes import describe_failure, describe_for_finding, is_malformed
 from zbroker.streams.task.clock_names import input_name, sender_name
 from zbroker.streams.task.failed_records import InputEvent
+from zbroker.streams.task.former_windows import former_rules
 from zbroker.streams.task.input import NO_VALUE, Input
 from zbroker.streams.task.key_timing import TaskKeyTiming
 from zbroker.streams.task.lateness import LateRecords
 from zbroker.streams.task.operator_tree import OperatorTree
 from zbroker.streams.task.outbox import Outputs
 from zbroker.streams.task.placement import Placement
-from zbroker.streams.task.progress import (
-    HISTORY,
-    NO_GOAL,
-    Outcomes,
-    PartitionEnd,
-    Progress,
-    Rest,
-    Skip,
-    TaskSettings,
-    failure,
-)
+from zbroker.streams.task.planner import plan_stage
+from zbroker.streams.task.progress import NO_GOAL, Outcomes, PartitionEnd, Progress, Rest, Skip, TaskSettings, failure
 from zbroker.streams.task.rejected_keys import Unretried
 from zbroker.streams.task.scheduler import Host
 from zbroker.streams.task.sink import Sink
@@ -116,9 +108,8 @@ class Processor:
         store: StateStore, sink: Sink, commit_bytes: int, placement: Placement, halt: Halt, outcomes: Outcomes,
         senders_mix: bool, tasks: int, table_version: str,
     ) -> None:  # fmt: skip
-        self.store, self.first_format = store, progress.first_format
-        self.history = HISTORY if settings.history is None else settings.history
-        self.table_version = table_version
+        self.store = store
+        self.history = settings.history_bytes
         self._warnings = LogLimiter()
         self._outcomes = outcomes
         self.watermarks = Watermarks(progress.clocks, settings)
@@ -143,16 +134,24 @@ class Processor:
         self._timed = stage.timed
         self._tables = [source for source in inputs if source.planned.is_table]
         self._streams = [source for source in inputs if not source.planned.is_table]
-        for source in self._streams:
-            is_compacted = source.partition.topic.settings["cleanup"] != "delete"
-            reader = TableReader(stage, source.planned, source.name, self, progress, is_compacted=is_compacted)
-            source.convert = reader.convert if reader.is_needed else None
         streams = [planned for planned in stage.inputs if not planned.is_table]
         self.mixes_partitions = len(progress.clocks) > 1 and (len(streams) > 1 or streams[0].sender is not None)
         self.mixes_partitions |= senders_mix
         self._note_backfill()
         self.mixes_partitions |= bool(self.watermarks.backfilling)  # files in any order are like partitions
         self.timing = TaskKeyTiming(progress, self._streams, settings, tasks)
+        former = former_rules(stage, progress, store)
+        self.plan = plan_stage(
+            stage, task, settings, progress, former, keys_kept=self.timing.keys_kept, table_version=table_version
+        )
+        for sentence in self.plan.warnings:
+            self.warn(sentence)
+        for source in self._streams:
+            reader = TableReader(
+                stage, source.planned, source.name, self, progress, counts_updates=self.plan.counts_updates,
+                is_compacted=source.partition.topic.settings["cleanup"] != "delete",
+            )  # fmt: skip
+            source.convert = reader.convert if reader.is_needed else None
         self.tree = self._new_tree()
         self._is_async = any(planned.step.is_async for planned in stage.steps)
         least = settings.concurrency if self._is_async else 1
@@ -184,8 +183,7 @@ class Processor:
         self.sent_watermark, self._sent_at = NO_TIME, -inf
 
     def _new_tree(self) -> OperatorTree:
-        sink, settings = self._sink.write, self._settings
-        return OperatorTree(self._stage, self._task, self, sink, self._progress, self._placement, settings)
+        return OperatorTree(self._stage, self.plan, self, self._sink.write, self._progress, self._placement)
 
     def has_work(self) -> bool:
         """Whether `compute` would do something now."""

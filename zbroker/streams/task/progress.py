@@ -13,6 +13,7 @@ from zbroker._util.log_limits import LogLimiter
 from zbroker.client.key_tally import KeyTally
 from zbroker.errors import AppFailed
 from zbroker.streams.events import NO_TIME
+from zbroker.streams.operators.base import Clock, Rule
 from zbroker.streams.operators.join_tally import JoinTally
 from zbroker.streams.task.rejected_keys import RejectedKeys, Unretried, UnretriedKeys
 from zbroker.version import written_by
@@ -22,10 +23,6 @@ FORMAT = 6
 
 HISTORY = 32 << 20
 """The default of `App(history=)`."""
-
-Clock = Literal["key", "shared"]
-Rule = Literal["history", "key", "shared"]
-"""What makes a record late for a window (`window_rules`)."""
 
 Offsets = Mapping[str, Mapping[int, int]]
 """Offsets by topic id and partition."""
@@ -57,6 +54,11 @@ class TaskSettings(msgspec.Struct, frozen=True):
     clock: Clock | None = None
     malformed_to: str | None = None
     history: int | None = None
+
+    @property
+    def history_bytes(self) -> int:
+        """The budget of each step's history."""
+        return HISTORY if self.history is None else self.history
 
     @property
     def tick(self) -> float:
@@ -269,7 +271,7 @@ class Progress(msgspec.Struct):
         finished: whether the task has reached its goal, and has closed all windows.
         waiting: what holds the task up, for people.
         error: the latest error until it is corrected, and `stopped` whether it has stopped the task.
-        first_format: the format with which the task began. It decides how keys are encoded.
+        first_format: the format with which the task began. The `planner` keeps that format's behaviour.
         strays: by the operator's prefix, some keys that have reached it although their hash names another task.
         late_topics, error_topics: where the program writes late and failed records, for people.
         rate: the records that the task has lately processed in a second, for people. None before version 0.5.0.

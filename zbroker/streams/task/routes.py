@@ -7,15 +7,13 @@ The keys of a running total's row have no budget, and are stored under `r` and t
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from operator import attrgetter
 
 import msgspec
 
 from zbroker.streams.events import NO_TIME, Events
-from zbroker.streams.operators.base import Context, Operator
+from zbroker.streams.operators.base import Context, Links, Operator
 from zbroker.streams.operators.corrections import append_withdrawal
-from zbroker.streams.operators.history import Budget
 from zbroker.streams.operators.result_log import ResultLog, log_names
 from zbroker.streams.operators.row_ids import under_key
 
@@ -34,15 +32,11 @@ def _names(events: Events) -> list[bytes]:
 class Routes(Operator):
     """The last operator in front of a repartition topic, or of a table with new keys. The items of its log are keys."""
 
-    def __init__(self, lateness: int, budget: Budget) -> None:
-        self.lateness = lateness
-        self._budget = budget
+    def open(self, context: Context, prefix: bytes, links: Links) -> None:
+        super().open(context, prefix, links)
+        self.log = ResultLog(context, prefix + b"M", self.plan.members_budget)
         self._withdrawn: dict[tuple[bytes, bytes], int] = {}
         """By row and key, the times of the withdrawals that wait for an update which makes them needless."""
-
-    def open(self, context: Context, prefix: bytes, emit: Callable[[Events], None]) -> None:
-        super().open(context, prefix, emit)
-        self.log = ResultLog(context, prefix + b"M", self._budget)
 
     @property
     def takes_any_since(self) -> int | None:
@@ -62,7 +56,7 @@ class Routes(Operator):
         for index, origin in enumerate(events.origins):
             if origin.result:
                 row = under_key(origin.row, events.keys[index])
-                origins[index] = msgspec.structs.replace(origin, result=origin.result + self.place, row=row)
+                origins[index] = msgspec.structs.replace(origin, result=origin.result + self.plan.place, row=row)
                 if not self.context.admit(origins[index], events.values[index]):
                     continue
                 if events.keys[index] is not None:
@@ -82,7 +76,7 @@ class Routes(Operator):
         for index, keys in self.log.withdraw(events, _names(events)).items():
             origin = events.origins[index]
             for key in dict.fromkeys(keys):
-                name, row = origin.result + self.place, under_key(origin.row, key)
+                name, row = origin.result + self.plan.place, under_key(origin.row, key)
                 append_withdrawal(withdrawals, key, events.times[index], name, origin.ends_window, row, origin.stamp)
         self.emit(withdrawals)
 

@@ -13,7 +13,7 @@ The header is added at the sink. An event's `Origin` has to stay as it is, becau
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from functools import partial
 from operator import attrgetter, itemgetter
 from typing import NamedTuple
@@ -35,12 +35,9 @@ from zbroker.formats.row_versions import (
 )
 from zbroker.streams.events import Bounds, Events, Origin
 from zbroker.streams.lineage import last_steps
-from zbroker.streams.operators.base import Operator
+from zbroker.streams.operators.base import Emit
 from zbroker.streams.operators.row_ids import digest, key_name, window_name
-from zbroker.streams.tables import KEEP_ROWS
 from zbroker.streams.topology import SINK, PlannedStep, Stage, has_updates
-
-Emit = Callable[[Events], None]
 
 UPDATE = ((UPDATE_HEADER, b""),)
 REPLACED_MAX = 100
@@ -60,15 +57,11 @@ class _Session(NamedTuple):
 
 
 class RowHeaders:
-    """Sets `Events.headers` for a stage's output.
+    """Sets `Events.headers` for a stage's output."""
 
-    Args:
-        operators: one for each of the stage's steps.
-    """
-
-    def __init__(self, stage: Stage, operators: Sequence[Operator], sink: Emit) -> None:
+    def __init__(self, stage: Stage, warn: Callable[[str], None], sink: Emit) -> None:
         self._stage = stage
-        self._operators = operators
+        self._warn = warn
         self._sink = sink
         self._origins: list[Origin] = []
         self._headers: list[Headers] = []
@@ -82,7 +75,7 @@ class RowHeaders:
 
     def _keeps(self, target: int) -> bool:
         """Returns whether the events for a step reach the application's topic as rows."""
-        while target != SINK and type(self._operators[target]) in KEEP_ROWS:
+        while target != SINK and self._stage.steps[target].step.keeps_rows:
             target = self._stage.steps[target].target
         return target == SINK and not self._stage.repartitions
 
@@ -98,7 +91,7 @@ class RowHeaders:
         try:
             emit(events)
             if any(session.replaces for session in self._unwritten.values()):
-                self._operators[0].context.warn(STALE_ROW.format(topic=self._stage.output))
+                self._warn(STALE_ROW.format(topic=self._stage.output))
         finally:
             self._origins, self._headers, self._unwritten = [], [], {}
 

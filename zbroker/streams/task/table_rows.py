@@ -25,7 +25,7 @@ from zbroker.streams.operators.row_ids import total_name
 from zbroker.streams.task.clock_names import parse_clock_name
 from zbroker.streams.task.progress import Progress
 from zbroker.streams.task.row_headers import REPLACED_MAX, step_name
-from zbroker.streams.task.update_rules import ROWS_FORMAT, former_rule
+from zbroker.streams.task.update_rules import former_rule
 from zbroker.streams.topology import Stage, StageInput
 
 PLAIN_UPDATES = (
@@ -106,8 +106,10 @@ class TableReader:
     """Prepares the records of one input partition for an aggregate or a table. Skip it unless it `is_needed`."""
 
     def __init__(
-        self, stage: Stage, planned: StageInput, name: str, context: Context, progress: Progress, *, is_compacted: bool
-    ) -> None:
+        self, stage: Stage, planned: StageInput, name: str, context: Context, progress: Progress, *,
+        is_compacted: bool, counts_updates: bool,
+    ) -> None:  # fmt: skip
+        self._counts_updates = counts_updates
         self._stage = stage
         self._topic = planned.topic
         self._takes_rows = can_read_rows(stage, planned)
@@ -134,7 +136,7 @@ class TableReader:
             return records
         are_deletions = topic in progress.read_as_rows and all(origin.value is None for origin in records.origins)
         are_rows = self._all_rows or TABLE_HEADER in names or are_deletions
-        if are_rows and self._takes_rows and progress.first_format >= ROWS_FORMAT:
+        if are_rows and self._takes_rows and not self._counts_updates:
             if topic in progress.read_as_records:
                 self._context.warn(PLAIN_UPDATES.format(topic=topic))
             if topic not in progress.read_as_rows:

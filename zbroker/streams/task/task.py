@@ -338,8 +338,8 @@ class Task:
             tasks=len(self._log.partition.topic.partitions),
             table_version=table_version(self.stage.pipeline, topics, self._log.get(TABLE_IDS, dict[str, str])),
         )  # fmt: skip
-        progress.window_clocks = self.processor.tree.window_clocks()
-        progress.window_rules = self.processor.tree.rules
+        progress.window_clocks = self.processor.plan.window_clocks
+        progress.window_rules = self.processor.plan.rules
         if progress.stopped or not progress.counts.failed:
             progress.error = ""  # it comes again unless it is corrected
         progress.stopped, progress.skip, progress.waiting = False, None, ""

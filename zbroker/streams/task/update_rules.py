@@ -2,17 +2,11 @@
 
 from __future__ import annotations
 
-from zbroker._util.text import command_line
-from zbroker.streams.lineage import USE_VIEW, has_replaced_updates, later_steps, next_with_state, origins_of
-from zbroker.streams.operators.base import Context
-from zbroker.streams.topology import PlannedStep, Stage, Step, has_running_totals
+from collections.abc import Callable
 
-ROWS_FORMAT = 6
-"""An aggregate whose state began in an earlier format has taken updates as records, and cannot take them back."""
-HIDDEN_UPDATES = (
-    "a function with State gets rows that replace each other, and the aggregate behind it treats each result as a "
-    f"separate record, so a row may count twice; unless the function yields differences, use map, or {USE_VIEW}"
-)
+from zbroker._util.text import command_line
+from zbroker.streams.lineage import has_replaced_updates, later_steps, next_with_state, origins_of
+from zbroker.streams.topology import PlannedStep, Stage, Step, has_running_totals
 
 
 def writes_table(stage: Stage, planned: PlannedStep) -> bool:
@@ -49,7 +43,7 @@ def has_lasting_effect(stage: Stage, index: int) -> bool:
     return not (gets_rows_again and are_replaced)
 
 
-def replaces_updates(stage: Stage, planned: PlannedStep, context: Context) -> bool:
+def replaces_updates(stage: Stage, planned: PlannedStep, counts_updates: bool, warn: Callable[[str], None]) -> bool:
     """Returns whether each update of a step replaces the previous update, in a later aggregate or in the table."""
     step, taker = planned.step, next_with_state(stage, planned.target)
     if not step.updates or not (step.is_running or step.is_window):
@@ -58,14 +52,14 @@ def replaces_updates(stage: Stage, planned: PlannedStep, context: Context) -> bo
         return bool(stage.pipeline.table)
     if not taker.takes_rows or (step.is_running and taker.is_window):
         return False
-    if context.first_format < ROWS_FORMAT and not taker.adds_up:  # earlier versions refused a sum of updates
-        context.warn(former_rule(stage))
+    if counts_updates and not taker.adds_up:  # earlier versions refused a sum of updates
+        warn(former_rule(stage))
         return False
     return True
 
 
 def former_rule(stage: Stage) -> str:
-    """Returns the warning for a pipeline whose state is from before `ROWS_FORMAT`."""
+    """Returns the warning for a pipeline with `StagePlan.counts_updates`."""
     reset = command_line("app reset", stage.pipeline.app, pipeline=stage.pipeline.name)
     return (
         "an aggregate gets results that replace each other, and treats each as a separate record, as the version did "

@@ -1,4 +1,4 @@
-"""Decides what makes a record late for each time window.
+"""Decides what makes a record late for each window, and for each join of streams.
 
 ========= ================================================== ====================================================
 rule      a record is late once                              for windows
@@ -10,25 +10,17 @@ shared    the watermark has passed its window                with any other limi
 
 Windows have a *limit* if the program sets `allowed_lateness`, or if their results cannot be taken back. A topic for
 late records is a limit too, unless the app sets `history`. The windows that lead to one aggregate have the same limits.
+Sessions and joins have a history of their own (`operators.row_history`), and with any limit the rule `shared`.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
 
-from zbroker.streams.lineage import has_windows, later_steps, nodes_of, reach_before
-from zbroker.streams.operators.base import Context
-from zbroker.streams.operators.gates import Gate, KeyGate, SharedGate
-from zbroker.streams.operators.history import Budget
-from zbroker.streams.operators.pace import Pace
-from zbroker.streams.operators.time_windows import WindowPlan
-from zbroker.streams.tables import KEEP_ROWS
-from zbroker.streams.task.progress import HISTORY, Rule, TaskSettings
-from zbroker.streams.topology import Node, PlannedStep, Repartition, Stage, Step
-from zbroker.streams.windows import CalendarWindows, FixedWindows, interval_of
-
-RESULTS_KEPT = 100_000
-"""Around `.key()`, version 0.13.0 kept so many results of any bounded size, and the default budget keeps no fewer."""
+from zbroker.streams.lineage import has_windows, lateness_of, later_steps, nodes_of
+from zbroker.streams.operators.base import Clock, Rule
+from zbroker.streams.task.progress import TaskSettings
+from zbroker.streams.topology import PlannedStep, Repartition, Stage, Step
 
 LATE_ADDED = (
     "its windows go on taking records that are out of order, as they did before the app had late=; write "
@@ -44,25 +36,29 @@ ENDED = (
 def choose(
     stage: Stage, settings: TaskSettings, former: Mapping[bytes, Rule], warn: Callable[[str], None]
 ) -> dict[bytes, Rule]:
-    """Returns the rule of each of a stage's time windows, by its prefix. `former` has the rules of the last run."""
+    """Returns the rule of each window and join of streams, by its prefix. `former` has the rules of the last run."""
     return {
         planned.prefix: _rule(stage, index, settings, former.get(planned.prefix, "shared"), warn)
         for index, planned in enumerate(stage.steps)
-        if planned.step.is_window and planned.step.takes_withdrawals
+        if planned.step.is_window or (planned.step.is_join and planned.step.timed)
     }
 
 
 def _rule(stage: Stage, index: int, settings: TaskSettings, former: Rule, warn: Callable[[str], None]) -> Rule:
-    if settings.clock == "shared":
+    is_time_window = stage.steps[index].step.is_time_window
+    if settings.clock == "shared" or not (is_time_window or _can_keep_rows(stage, index)):
         return "shared"
     windows = [step for step in _chain(stage, index) if step.is_window]
-    diverts = settings.history is None and any(step.late or stage.pipeline.late for step in windows)
-    if diverts and settings.clock is None:
+    limiting = windows if is_time_window else [planned.step for _, planned in later_steps(stage, index)]
+    wanted: Rule = "history"
+    if settings.history is None and any(step.late or stage.pipeline.late for step in limiting):
         # An app that begins with a topic for late records expects them there. Adding the topic must not lose records.
-        if former == "shared":
-            return "shared"
-        warn(LATE_ADDED)
-        diverts = former == "key"
+        asks_for_keys = is_time_window and settings.clock == "key"
+        wanted = "key" if asks_for_keys else former
+        if wanted != "shared" and not asks_for_keys:
+            warn(LATE_ADDED)
+    if wanted == "shared" or not is_time_window:
+        return wanted
     limited: Rule = "key" if can_follow_keys(stage, index) else "shared"
     if any(step.sets_lateness for step in windows):
         return limited
@@ -70,7 +66,18 @@ def _rule(stage: Stage, index: int, settings: TaskSettings, former: Rule, warn: 
         if former == "history":
             warn(ENDED)
         return limited
-    return "key" if diverts and limited == "key" else "history"
+    return wanted if limited == "key" else "history"
+
+
+def _can_keep_rows(stage: Stage, index: int) -> bool:
+    """Returns whether the program lets a join or a session window keep rows that the watermark has passed."""
+    steps = [planned.step for _, planned in later_steps(stage, index)]
+    if lateness_of(*steps[0].inputs):
+        return False
+    if steps[0].is_window:
+        return can_take_back(stage, index) and not any(step.sets_lateness for step in steps)
+    # These steps do nothing that an older record would have to undo, or can undo it.
+    return all(step.is_window or step.takes_withdrawals or step.is_inner_join for step in steps if step.keeps_records)
 
 
 def last_with_state(stage: Stage, index: int) -> PlannedStep:
@@ -91,6 +98,11 @@ def can_follow_keys(stage: Stage, index: int) -> bool:
     return not (changes_keys or stage.repartitions) and all(step.takes_withdrawals for step in _chain(stage, index))
 
 
+def is_merged(stage: Stage, index: int) -> bool:
+    """Returns whether streams are merged anywhere in a window's chain."""
+    return any(isinstance(node, Step) and node.is_merge for node in nodes_of(last_with_state(stage, index).step))
+
+
 def can_take_back(stage: Stage, index: int) -> bool:
     """Returns whether a window's corrected result replaces the earlier result in all later steps, and in the topic."""
     if stage.pipeline.is_read_by_app:
@@ -101,7 +113,7 @@ def can_take_back(stage: Stage, index: int) -> bool:
             is_replaced = not later_stage.repartitions
         elif planned.step.keeps_records:
             return False
-        elif type(planned.step.make()) not in KEEP_ROWS:
+        elif not planned.step.keeps_rows:
             is_replaced = False
     return is_replaced or bool(stage.pipeline.table)
 
@@ -112,7 +124,8 @@ def closes_by_capped_clock(stage: Stage, settings: TaskSettings, rules: Mapping[
     Timers, `ttl=` and windows with the shared clock need the watermark itself.
     """
     for other in stage.pipeline.stages:
-        if "shared" in (rules if other is stage else choose(other, settings, {}, lambda _: None)).values():
+        chosen = rules if other is stage else choose(other, settings, {}, lambda _: None)
+        if any(planned.step.is_time_window and chosen[planned.prefix] == "shared" for planned in other.steps):
             return False
         for step in (planned.step for planned in other.steps):
             if step.timed and not (step.is_window or step.is_join or step.takes_withdrawals):
@@ -120,31 +133,11 @@ def closes_by_capped_clock(stage: Stage, settings: TaskSettings, rules: Mapping[
     return True
 
 
-def budget_for(context: Context, *nodes: Node) -> Budget:
-    """Returns the budget for what a step keeps of the results in some streams."""
-    return Budget(context.history, context.timing.keys_kept, max(1, reach_before(*nodes)))
-
-
-def plan(stage: Stage, index: int, rule: Rule, context: Context, pace: Pace | None) -> WindowPlan:
-    """Returns the parts with which a window follows its rule."""
-    planned = stage.steps[index]
-    step = planned.step
-    assert isinstance(step.windows, FixedWindows | CalendarWindows)
-    gate = Gate()
-    if rule == "shared":
-        gate = SharedGate(step.lateness or 0)
-    elif rule == "key" and not has_windows(*step.inputs):
-        nodes = nodes_of(last_with_state(stage, index).step)
-        is_merged = any(isinstance(node, Step) and node.is_merge for node in nodes)
-        interval = interval_of(step.windows)
-        gate = KeyGate(context, planned.prefix + b"G", step.lateness or 0, interval, is_merged=is_merged)
-    keeps_results = len(stage.pipeline.stages) > 1 and step.is_bounded and context.history >= HISTORY
-    entries = RESULTS_KEPT if keeps_results else 0
-    return WindowPlan(
-        gate,
-        pace=None if rule == "shared" else pace,
-        budget=budget_for(context, step)._replace(entries=entries),
-        members_budget=budget_for(context, *step.inputs)._replace(entries=entries),
-        names_results=any(one.step.keeps_records for _, one in later_steps(stage, planned.target)),
-        takes_any_order=rule == "history",
-    )
+def clocks(stage: Stage, rules: Mapping[bytes, Rule]) -> tuple[tuple[str, Clock], ...]:
+    """Returns each window, from the first to the last, with the clock that it follows."""
+    found: list[tuple[str, Clock]] = []
+    for index, planned in enumerate(stage.steps):
+        if planned.step.is_window:
+            follows_keys = rules.get(planned.prefix, "shared") != "shared" and can_follow_keys(stage, index)
+            found.append((planned.step.title, "key" if follows_keys else "shared"))
+    return tuple(reversed(found))

@@ -1,0 +1,132 @@
+"""Decides how each step behaves in a task, from the program, the settings and the stored progress. It does no I/O."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Mapping
+from hashlib import blake2b
+
+import msgspec
+
+from zbroker.formats.row_versions import NULL_KEY
+from zbroker.streams import lineage
+from zbroker.streams.operators.base import Clock, Rule, StepPlan
+from zbroker.streams.operators.history import Budget
+from zbroker.streams.task import routes, update_rules, window_rules
+from zbroker.streams.task.grace import added_grace
+from zbroker.streams.task.progress import HISTORY, Progress, TaskSettings
+from zbroker.streams.task.row_headers import step_name
+from zbroker.streams.topology import Node, Stage, Step
+
+RESULTS_KEPT = 100_000
+"""Around `.key()`, version 0.13.0 kept so many results of any bounded size, and the default budget keeps no fewer."""
+
+
+class StagePlan(msgspec.Struct, frozen=True):
+    """The decisions for one run of a task.
+
+    Attributes:
+        routes: None if the stage needs no `routes`.
+        rules, window_clocks: for `Progress.window_rules` and `Progress.window_clocks`.
+        is_capped: whether the steps get the capped clock as their watermark.
+        has_pace: whether the keys' own records may decide when windows emit (`operators.pace`).
+        counts_updates: whether the state began before format 6, with updates as records that it cannot take back.
+    """
+
+    steps: tuple[StepPlan, ...]
+    routes: StepPlan | None
+    rules: dict[bytes, Rule]
+    window_clocks: tuple[tuple[str, Clock], ...]
+    is_capped: bool
+    has_pace: bool
+    counts_updates: bool
+    warnings: tuple[str, ...]
+
+
+def plan_stage(
+    stage: Stage, task: int, settings: TaskSettings, progress: Progress, former: Mapping[bytes, Rule], *,
+    keys_kept: int, table_version: str,
+) -> StagePlan:  # fmt: skip
+    """Returns a task's plan. `former` has the rules of its last run, and `table_version` is from `edits`."""
+    warnings: list[str] = []
+    rules = window_rules.choose(stage, settings, former, warnings.append)
+    time_rules = {planned.prefix: rules[planned.prefix] for planned in stage.steps if planned.step.is_time_window}
+    added = added_grace(stage, progress.fingerprint) or {}
+    counts_updates = progress.first_format < 6
+    has_one_stage = len(stage.pipeline.stages) == 1
+    lags: dict[int, int] = defaultdict(int)
+
+    def budget(*nodes: Node, is_bounded: bool = False) -> Budget:
+        entries = RESULTS_KEPT if is_bounded and not has_one_stage and settings.history_bytes >= HISTORY else 0
+        return Budget(settings.history_bytes, keys_kept, max(1, lineage.reach_before(*nodes)), entries)
+
+    steps: list[StepPlan] = []
+    for index, planned in reversed(list(enumerate(stage.steps))):
+        step = planned.step
+        later = [one.step for _, one in lineage.later_steps(stage, planned.target)]
+        follows_window = lineage.has_windows(*step.inputs)
+        held_back = added.get(planned.prefix, 0)
+        lead = int(follows_window and step.is_join and step.timed)  # the end of a window counts as the ms before it
+        replaces_updates = update_rules.replaces_updates(stage, planned, counts_updates, warnings.append)
+        repeats_rows = replaces_updates and update_rules.repeats_rows(stage, planned)
+        plan = StepPlan(
+            name=step_name(stage, planned.prefix),
+            place=_place(stage, task, planned.prefix),
+            follows_window=follows_window,
+            is_shown=lineage.shows_results(stage, planned.target, planned.side),
+            may_cut=step.follows_no_state,
+            null_key=NULL_KEY if stage.pipeline.table or any(one.state for one in later) else None,
+            decoders=stage.pipeline.decoders(),
+            rule=rules.get(planned.prefix),
+            timer_clock=_timer_clock(stage, step, settings.clock),
+            is_merged=step.is_window and window_rules.is_merged(stage, index),
+            grace=step.grace - held_back,
+            held_back=held_back,
+            delay=step.grace - held_back + step.reach + lead,
+            lag=lags[index] + held_back,
+            lateness=lineage.own_lateness(step),
+            budget=budget(step, is_bounded=step.is_bounded),
+            members_budget=budget(*step.inputs, is_bounded=step.is_bounded),
+            names_results=any(one.keeps_records for one in later),
+            replaces_updates=replaces_updates,
+            table=table_version if repeats_rows or update_rules.writes_table(stage, planned) else "",
+            gets_rows=step.is_join and step.keeps_rows and update_rules.passes_rows(stage, planned),
+            refuses_repeats=update_rules.refuses_repeats(step),
+            keeps_float_keys=progress.first_format < 2,
+            has_early_results=progress.first_format < 3 and planned.feeds_window,
+            lacks_expiry_index=progress.first_format < 3,
+        )
+        lags[planned.target] = max(lags[planned.target], plan.lag + plan.grace + step.reach)
+        steps.insert(0, plan)
+    last = lineage.last_steps(stage)
+    place = _place(stage, task, routes.PREFIX)
+    routes_plan = StepPlan(place=place, lateness=lineage.lateness_of(*last), members_budget=budget(*last))
+    return StagePlan(
+        steps=tuple(steps),
+        routes=routes_plan if _needs_routes(stage) else None,
+        rules=time_rules,
+        window_clocks=window_rules.clocks(stage, time_rules),
+        is_capped=window_rules.closes_by_capped_clock(stage, settings, rules),
+        has_pace=has_one_stage and any(rule != "shared" for rule in time_rules.values()),
+        counts_updates=counts_updates,
+        warnings=tuple(warnings),
+    )
+
+
+def _timer_clock(stage: Stage, step: Step, clock: Clock | None) -> Clock | None:
+    """Returns the clock of a step's timers, given the app's `clock`."""
+    # A later stage would find a timer's results late if they had the time of their key.
+    if clock == "shared" or not step.has_timers or stage.sends_watermarks or lineage.has_windows(step):
+        return "shared"
+    return "key" if step.listens else clock  # no other key may raise an alarm
+
+
+def _needs_routes(stage: Stage) -> bool:
+    """Returns whether results may leave a stage under other keys than their withdrawals have."""
+    if stage.repartitions:
+        return not stage.combines
+    return bool(stage.pipeline.table) and any(planned.step.selects_key for planned in stage.steps)
+
+
+def _place(stage: Stage, task: int, prefix: bytes) -> bytes:
+    return blake2b(b"%b/%d/%b" % (stage.name.encode(), task, prefix), digest_size=8).digest()
