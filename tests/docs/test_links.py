@@ -108,6 +108,13 @@ def test_the_tour_names_every_folder_of_the_tests() -> None:
     assert [name for name in sorted(folders) if f"tests/{name}`" not in page] == []
 
 
+@pytest.mark.parametrize("package", ["task", "operators"])
+def test_a_package_of_streams_names_exactly_its_modules(package: str) -> None:
+    folder = ROOT / "zbroker/streams" / package
+    named = re.findall(r"`(\w+)`", (folder / "__init__.py").read_text(encoding="utf-8"))
+    assert set(named) == {path.stem for path in folder.glob("[!_]*.py")}
+
+
 def sources() -> list[Path]:
     tops = ("zbroker", "tests", "bench", "configs", "docs", "examples")
     found = [path for top in tops for path in (ROOT / top).rglob("*.*")]
