@@ -60,8 +60,8 @@ def test_an_intact_snapshot_of_another_form_is_not_called_damaged():
 
 
 def test_a_newer_backup_names_the_version_that_it_needs():
-    with pytest.raises(UnsupportedVersion, match=r"has format 6, .* use zbroker 7, which wrote it"):
-        manifest.decode(manifest.encode(manifest.Manifest("id", "lab", format=6, software="7")), "manifest.json")
+    with pytest.raises(UnsupportedVersion, match=r"has format 60, .* use zbroker 7, which wrote it"):
+        manifest.decode(manifest.encode(manifest.Manifest("id", "lab", format=60, software="7")), "manifest.json")
 
 
 def test_a_newer_key_file_is_not_called_damaged(tmp_path):
