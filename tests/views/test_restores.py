@@ -166,3 +166,37 @@ def test_the_offset_that_stores_the_final_rows_has_no_metric(site, shared_node):
 
     [lag] = wait_for(lags, PATIENCE, "the view's lag")
     assert f'topic="{site.t}"' in lag
+
+
+def test_what_an_earlier_topic_had_lost_makes_no_row_of_its_successor_final(site, back_up, put_back, catch_up):
+    site.create()
+    send(site, -3, -2)
+    site.admin.delete_records(site.t, 0, 1)
+    catch_up()
+    site.admin.delete_topic(site.t)
+    site.create()
+    send(site, -3, -2)
+    catch_up()
+    back_up()
+    put_back("T")
+    send(site, -3)
+    catch_up()
+    assert totals(site) == [2, 1]
+
+
+def test_final_rows_stay_if_the_input_was_created_again_before_its_restore(site, back_up, put_back, catch_up):
+    site.create()
+    send(site, -3)
+    back_up()
+    send(site, -3)
+    catch_up()
+    send(site, -2)
+    site.admin.delete_records(site.t, 0, 2)
+    catch_up()
+    site.admin.delete_topic(site.t)
+    site.create()
+    send(site, -1)
+    catch_up()
+    put_back("T")
+    catch_up()
+    assert totals(site)[0] == 2

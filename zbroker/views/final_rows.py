@@ -18,6 +18,9 @@ from zbroker.protocol.messages import GroupOffset, Topic
 from zbroker.protocol.view_notes import FINAL_ROWS_TAG
 from zbroker.views.definition import digest_of
 
+FLOORS_MAX = 100
+"""So many floors fit into an offset's metadata. Those of the oldest former inputs are forgotten first."""
+
 
 class Input(Protocol):
     """A topic that is split into periods. See `Feed`."""
@@ -31,35 +34,36 @@ class FinalRows(msgspec.Struct, frozen=True, tag_field="kind", tag=FINAL_ROWS_TA
     """What a view stores about its rows.
 
     Attributes:
-        floor: the highest floor of an input that a worker has seen.
-        archived: how many inputs had an archive. A further archive brings whole periods back, and so voids the floor.
+        floors: by `_floor_key`, the highest floor that a worker has seen of each input. Former inputs stay, since a
+            topic may be created again before it is restored.
         origins: the digest of the inputs' first ids, which no restore changes.
         first_offset: the rows from this offset on were computed from these inputs. Earlier rows may be all that is
             left of a deleted topic.
     """
 
-    floor: int = EARLIEST
-    archived: int = 0
+    floors: dict[str, int] = {}
     origins: str = ""
     first_offset: int = NO_END
 
     def restored_floor(self, inputs: Sequence[Input]) -> int:
-        """Returns the stored floor if an input was restored. Other inputs show their floors themselves."""
-        return self._valid_floor(inputs) if any(one.topic.restored_from for one in inputs) else EARLIEST
+        """Returns the highest stored floor of the restored inputs. Other inputs show their floors themselves."""
+        return max((self._floor_of(one) for one in inputs if one.topic.restored_from), default=EARLIEST)
 
     def updated(self, inputs: Sequence[Input], end_offset: int) -> FinalRows:
         """Returns what to store for the present inputs. `end_offset` is that of the view's topic."""
-        floor = max(self._valid_floor(inputs), *(one.floor for one in inputs))
+        present = {_floor_key(one): max(one.floor, self._floor_of(one)) for one in inputs}
+        former = [(key, floor) for key, floor in self.floors.items() if key not in present]
+        floors = dict([*former, *present.items()][-FLOORS_MAX:])
         origins = digest_of(sorted(_first_id(one.topic) for one in inputs))
         first_offset = self.first_offset if origins == self.origins else end_offset
-        return FinalRows(floor, _count_archived(inputs), origins, first_offset)
+        return FinalRows(floors, origins, first_offset)
 
     def is_behind(self, inputs: Sequence[Input]) -> bool:
         """Returns whether an input has lost further records."""
-        return any(one.floor > self.floor for one in inputs)
+        return any(one.floor > self._floor_of(one) for one in inputs)
 
-    def _valid_floor(self, inputs: Sequence[Input]) -> int:
-        return EARLIEST if _count_archived(inputs) > self.archived else self.floor
+    def _floor_of(self, source: Input) -> int:
+        return self.floors.get(_floor_key(source), EARLIEST)
 
 
 def find_final_rows(offsets: Iterable[GroupOffset]) -> FinalRows:
@@ -70,8 +74,9 @@ def find_final_rows(offsets: Iterable[GroupOffset]) -> FinalRows:
     return FinalRows()
 
 
-def _count_archived(inputs: Sequence[Input]) -> int:
-    return sum(bool(one.archive) for one in inputs)
+def _floor_key(source: Input) -> str:
+    """Returns a name that no restore changes. An archive brings whole periods back, and so has another floor."""
+    return digest_of((_first_id(source.topic), bool(source.archive)))
 
 
 def _first_id(topic: Topic) -> str:
