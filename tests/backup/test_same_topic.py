@@ -114,6 +114,23 @@ def test_a_partition_that_is_newer_than_the_backup_is_reported(sales, caplog):
     assert f"{sales.input}/1 was restored from a backup without offsets 0 to 0" in caplog.text
 
 
+def test_a_partition_that_a_newer_backup_brings_back_is_not_counted_again(sales):
+    sales.run("a")
+    sales.back_up()
+    older = sales.saved
+    with Admin(sales.servers) as admin:
+        admin.alter_topic(sales.input, partitions=2)
+    sales.sell("b", partition=1)
+    sales.run()
+    sales.sell("c", partition=1)
+    sales.back_up()
+    for saved in (older, older, sales.saved):
+        sales.saved = saved
+        sales.restore(sales.input)
+        sales.run()
+    assert sales.rows() == {"a": 1, "b": 1, "c": 1}
+
+
 @pytest.mark.parametrize("begins_after_a_restore", [False, True])
 def test_afresh_begins_where_the_app_began(sales, begins_after_a_restore):
     sales.sell("aa")

@@ -287,6 +287,7 @@ class Progress(msgspec.Struct):
         window_rules: by the operator's prefix.
         histories: the steps that take records in any order, each with `Operator.takes_any_since`.
         read_as_records, read_as_rows: the topics of which an aggregate has taken plain records, and rows of a table.
+        absent: the positions in partitions that a restored input lacks. A newer backup may bring these back.
     """
 
     fingerprint: str = ""
@@ -326,6 +327,7 @@ class Progress(msgspec.Struct):
     histories: tuple[tuple[str, int], ...] = ()
     read_as_records: tuple[str, ...] = ()
     read_as_rows: tuple[str, ...] = ()
+    absent: dict[str, Position] = {}
 
 
 class Place(msgspec.Struct, array_like=True, frozen=True, gc=False):

@@ -319,10 +319,11 @@ class Task:
             progress.skipped.append(skip.name)
         elif skip is not None and skip.kind == "sequences":
             progress.serial += 1 << 32  # beyond the lost commits, or the next stage would take new batches for repeats
-        entries = (*progress.skipped, *progress.outputs, *progress.positions, *progress.clocks, *self._outputs)
+        positions = progress.positions | progress.absent
+        entries = (*progress.skipped, *progress.outputs, *positions, *progress.clocks, *self._outputs)
         reserved = PROGRESS_BYTES + 2 * len(progress.fingerprint)
         reserved += sum(ENTRY_BYTES + 2 * len(name) for name in entries)
-        reserved += sum(len(source.position.earlier) for source in self.inputs) * EARLIER_TOPIC_BYTES
+        reserved += sum(len(position.earlier) for position in positions.values()) * EARLIER_TOPIC_BYTES
         reserved += sum(planned.step.is_keyed for planned in self.stage.steps) * ENTRY_BYTES
         reserved += sum(planned.step.is_join for planned in self.stage.steps) * ENTRY_BYTES
         self._pending = PendingStore(self._log.local)
@@ -355,10 +356,17 @@ class Task:
     def _follow_restores(self, topics: Mapping[str, messages.Topic]) -> set[str]:
         """Moves the positions into restored topics, and returns the names of these inputs."""
         restored = set()
-        for name, old in self.progress.positions.items():
+        positions = self.progress.absent | self.progress.positions
+        self.progress.absent = {}
+        for name, old in positions.items():
             if old.topic not in topics or is_app_topic(old.topic):
                 continue
-            new = self.progress.positions[name] = carry_position(old, topics[old.topic])
+            topic = topics[old.topic]
+            new = carry_position(old, topic)
+            if new.partition < len(topic.partitions):
+                self.progress.positions[name] = new
+            elif new.topic_id == topic.topic_id:
+                self.progress.absent[name] = new
             if new.topic_id != old.topic_id:
                 restored.add(name)
             if new.offset < old.offset:
