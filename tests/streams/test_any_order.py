@@ -79,11 +79,11 @@ def test_results_of_a_compacted_topics_rows_equal_sql_over_its_present_rows(seed
     newest = {}
     with program.app.simulate(partitions=rng.choice([1, 2])) as test:
         test.broker.alter_topic("in", cleanup="compact")
-        program.fill_table(test)
         for _ in range(3):
             *records, last = random_records(rng, count=20)
             changes = [(key, time, rng.choice([value, value, None])) for key, time, value in records] + [last]
             play(test, program, changes, rng)
+            program.fill_table(test)  # until the first call, rows wait in their joins
             newest |= {key: (time, value) for key, time, value in changes}
             present = [(key, time, value) for key, (time, value) in newest.items() if value]
             assert program.found(test) == program.expected(present), program.steps

@@ -223,7 +223,8 @@ class App:
             broadcast: keep the whole table in every task. Records then do not have to be repartitioned by key, and the
                 table can be partitioned in any way. Use this for small tables.
         """
-        return Table(self._builder, self._source(topic, value_type, deserializer), broadcast)
+        source = self._source(topic, value_type, deserializer)
+        return Table(msgspec.structs.replace(source, broadcast=broadcast), self._builder)
 
     def each(
         self,
