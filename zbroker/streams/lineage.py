@@ -219,10 +219,21 @@ def update_cautions(
         yield f"{sentence}; how many there are depends on the commits, so a replay may differ; {advice}"
 
 
-def has_hidden_updates(node: Node) -> bool:
-    """Returns whether a stream has what a function with `State` has made of updates. Such results belong to no row."""
-    functions = (one for one in origins_of(node) if isinstance(one, Step) and one.state.startswith("State["))
-    return any(has_updates(one.inputs[0]) or has_hidden_updates(one.inputs[0]) for one in functions)
+def hides_rows(stage: Stage, target: int) -> bool:
+    """Returns whether a step's events reach an aggregate through functions with `State`, whose results are no rows."""
+    steps = (planned.step for _, planned in later_steps(stage, target) if planned.step.keeps_records)
+    for functions_passed, step in enumerate(steps):
+        if not step.state.startswith("State["):
+            return functions_passed > 0 and step.needs_rows
+    return False
+
+
+def has_hidden_updates(stage: Stage) -> bool:
+    """Returns whether a stage gives its pipeline's own updates to a function that `hides_rows`."""
+    return any(
+        planned.step.keeps_records and has_updates(planned.step.inputs[0]) and hides_rows(stage, index)
+        for index, planned in enumerate(stage.steps)
+    )
 
 
 def _way_to_rows(origin: Source | Step, step: Step, tables: Collection[str]) -> str:

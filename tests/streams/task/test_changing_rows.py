@@ -210,3 +210,20 @@ def test_a_function_with_state_between_rows_and_an_aggregate_is_warned_of(betwee
     test = start(app)
     test.run()
     assert ["a function with State gets rows" in line for line in test.warnings] == [True] * expected
+
+
+@pytest.mark.parametrize(
+    ("build", "expected"),
+    [
+        (lambda app: by_status(through_topic(app).process(passed_on)), 1),
+        (lambda app: by_status(through_topic(app).merge(rows(app)).process(passed_on)), 1),
+        (lambda app: through_topic(app).process(passed_on), 0),
+    ],
+    ids=["topic", "topic and rows", "no aggregate"],
+)
+def test_rows_that_reach_a_function_with_state_through_a_topic_are_warned_of_once(build, expected):
+    app = App("app")
+    build(app).to("out")
+    test = start(app, 1)
+    send(test, a=OPEN, d=OPEN)
+    assert ["a function with State gets rows" in line for line in test.warnings] == [True] * expected

@@ -91,9 +91,8 @@ class TableJoin(KeyedOperator):
         return list(compress(indexes, self._encoded(events.take(indexes))))
 
     def _emit_pairs(self, events: Events, rows: list[bytes | None]) -> None:
-        if rows and (
-            self.plan.gets_rows or events.origins[0].is_update
-        ):  # the latter may come from another app's table
+        # The plan does not know of updates that come from another app's table.
+        if rows and (self.plan.gets_rows or events.origins[0].is_update):
             self._tally.has_rows = True
             self._tally.lacked_key |= None in rows
         rights = apply(self._show, rows, events.origins)

@@ -19,7 +19,7 @@ from zbroker.formats.row_versions import (
     row_in,
 )
 from zbroker.streams.events import Events, Origin
-from zbroker.streams.lineage import USE_VIEW, can_read_rows, is_aggregated, taker_of
+from zbroker.streams.lineage import USE_VIEW, can_read_rows, hides_rows, is_aggregated, taker_of
 from zbroker.streams.operators.base import Context
 from zbroker.streams.operators.row_ids import total_name
 from zbroker.streams.task.clock_names import parse_clock_name
@@ -40,6 +40,10 @@ COMPACTED = (
     "topic {topic} is compacted, and an aggregate over app.stream() counts replaced versions and misses deletions; to "
     'use only present rows, aggregate app.table("{topic}").rows() without a window and run with --afresh, or '
 ) + USE_VIEW
+HIDDEN_ROWS = (
+    "a function with State gets rows that replace each other, and the aggregate behind it treats each result as a "
+    f"separate record, so a row may count twice; unless the function yields differences, use map, or {USE_VIEW}"
+)
 
 
 class TableWriter:
@@ -122,7 +126,8 @@ class TableReader:
         taker = taker_of(stage, planned)
         self._needs_rows = self._takes_rows or (taker is not None and taker.needs_rows)
         self._counts_versions = is_compacted and is_aggregated(stage, planned)
-        self.is_needed = self._needs_rows or self._counts_versions
+        self._hides_rows = taker is not None and hides_rows(stage, planned.target)
+        self.is_needed = self._needs_rows or self._counts_versions or self._hides_rows
 
     def convert(self, records: Events) -> Events:
         """Returns a batch's records, with those of a table as updates. Warns of updates that count as records."""
@@ -132,6 +137,8 @@ class TableReader:
         # Any program may delete keys from a table, so tombstones alone prove nothing.
         if self._counts_versions and not are_results and any(origin.value for origin in records.origins):
             self._context.warn_for_pipeline(COMPACTED.format(topic=topic))
+        if self._hides_rows and are_results:
+            self._context.warn_for_pipeline(HIDDEN_ROWS)
         if not self._needs_rows:
             return records
         are_deletions = topic in progress.read_as_rows and all(origin.value is None for origin in records.origins)
