@@ -8,12 +8,14 @@ import sys
 
 import pytest
 import zmq
+from msgspec.structs import replace
 from support.bridges import fill, numbers, query, tcp, values, wait_for_position
 from support.patience import PATIENCE
 from support.sites import without_clock
 
 from zbroker import Admin
-from zbroker.backup import backup, restore
+from zbroker.backup import backup, restore, restore_job
+from zbroker.backup.cut_restore import abort_open
 from zbroker.security.keys import cluster_key
 from zbroker.testing.nodes import free_ports, running_node, wait_for
 
@@ -97,6 +99,22 @@ def test_sinks_go_on_exactly_over_restores_of_older_and_newer_backups(site, sink
     ] * 2
     assert sinks.copied() == sinks.rows() == [*expected, *range(30, 35)]
     assert catch_up() == []
+
+
+def test_sinks_go_on_if_a_restore_omits_their_last_records(site, sinks, catch_up, monkeypatch):
+    def with_open_transaction(copy, pieces):
+        return abort_open(replace(copy, omitted=[(3, 5)]), pieces)
+
+    sinks.record(0, 3)
+    sinks.record(3, 5)
+    catch_up()
+    site.back_up()
+    monkeypatch.setattr(restore_job, "abort_open", with_open_transaction)
+    site.restore()
+    sinks.record(10, 12)
+    assert ["was restored" in line for line in catch_up()] == [True] * 2
+    assert catch_up() == []
+    assert sinks.copied() == sinks.rows() == [*range(5), 10, 11]
 
 
 @pytest.mark.parametrize("new", [2, 8])

@@ -18,7 +18,7 @@ from typing import Literal, NamedTuple, Protocol, TypeVar
 
 import msgspec
 
-from zbroker.client.lineage import Lineage
+from zbroker.client.lineage import NO_END, Lineage
 from zbroker.client.records import Record
 from zbroker.protocol.timestamps import LIKELY_SECONDS
 
@@ -201,6 +201,13 @@ def _compare(positions: Iterable[Position], history: History) -> Resumption | No
     if lost is not None and oldest.offset - 1 <= history.start:  # even the partition's first record is another
         return Resumption(history.start, last, lost)
     return Resumption(None, last, Verdict.DIFFERENT)
+
+
+def is_omitted_by_restore(position: Position, history: History) -> bool:
+    """Returns whether a restore has left the offset before a position empty, and nothing shows a rewritten log."""
+    is_in_backup = position.offset <= history.lineage.shared_ends[position.topic_id] < NO_END
+    is_empty = is_in_backup and history.record_at(position.offset - 1) == "empty"
+    return is_empty and not _has_newer_record_before(position, history)
 
 
 def _has_newer_record_before(position: Position, history: History) -> bool:

@@ -8,7 +8,7 @@ from zbroker import Admin
 from zbroker.bridge.endpoint import Away, BridgeError, BridgeRun, NeedsRepair
 from zbroker.client.admin.partition_history import PartitionHistory, find_topic
 from zbroker.client.lineage import NO_END
-from zbroker.client.positions import Position, Verdict, find_resumption
+from zbroker.client.positions import Position, Verdict, find_resumption, is_omitted_by_restore
 from zbroker.errors import UnknownTopic
 from zbroker.protocol import messages
 
@@ -37,6 +37,12 @@ def resume(job: BridgeRun, source: PartitionHistory, positions: Iterable[Positio
     place = f"{source.topic.name}/{source.partition}"
     if found.offset is None:
         found = found._replace(offset=_offset_by_epochs(job, source, last))
+    if found.offset is None and is_omitted_by_restore(last, source):
+        job.warn(
+            f"{place} was restored without the last records that {job.settings.sink} has got; the bridge goes on at "
+            f"offset {last.offset}, and repeats those records if their app or transaction writes them again"
+        )
+        return last.offset
     if found.offset is None:
         return _choose_after_divergence(job, source, last)
     if found.lost is not None:
