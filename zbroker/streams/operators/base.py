@@ -7,7 +7,7 @@ A stage is a tree of operators, with the inputs as its leaves. In each transacti
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, Protocol
+from typing import Any, Final, Literal, NamedTuple, Protocol
 
 import msgspec
 
@@ -19,9 +19,6 @@ from zbroker.streams.operators.history import NO_BUDGET, Budget
 from zbroker.streams.operators.join_tally import JoinTally
 from zbroker.streams.state_store import LocalStore, StateStore, TimeIndex
 from zbroker.streams.values import key_bytes
-
-if TYPE_CHECKING:
-    from zbroker.streams.operators.pace import Pace
 
 Clock = Literal["key", "shared"]
 Rule = Literal["history", "key", "shared"]
@@ -184,6 +181,19 @@ class StepPlan(msgspec.Struct, frozen=True, kw_only=True):
     lacks_expiry_index: bool = False
 
 
+class WindowPace(Protocol):
+    """What a window needs of its task's `pace.Pace`."""
+
+    def watch(self, events: Events, earliest: int, latest: int) -> None:
+        """Notes the records of a first window, and the range of their times."""
+
+    def last_times(self) -> dict[bytes, int]:
+        """Returns the time of each key's last record in this transaction."""
+
+    def closing_early(self, index: TimeIndex, reached: int, lag: int, limit: int) -> list[bytes]:
+        """Returns the keys of an index whose windows emit although they close after `reached`."""
+
+
 class Links(NamedTuple):
     """What connects an operator to the others of its task, and its stored watermark.
 
@@ -195,7 +205,7 @@ class Links(NamedTuple):
     emit: Emit
     with_row_headers: Callable[[Events], Events]
     watermark: int = NO_TIME
-    pace: Pace | None = None
+    pace: WindowPace | None = None
 
 
 class Operator:
