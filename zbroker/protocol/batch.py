@@ -18,7 +18,7 @@ offset type   field                meaning
 16     u32    uncompressed_length  bytes of the payload once decompressed
 20     i64    base_timestamp       the first record's timestamp, ms since the epoch
 28     i64    max_timestamp        the latest record's timestamp
-36     i64    producer_id          -1: not idempotent; lower: see `restored_writers`
+36     i64    producer_id          -1: not idempotent; lower: restored
 44     i64    base_sequence        the first record's sequence number, or -1
 52     i32    producer_epoch       -1: not idempotent
 56     u32    crc                  CRC-32C of bytes 0-55 and the payload

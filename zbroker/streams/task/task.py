@@ -382,8 +382,9 @@ class Task:
         for index, planned in enumerate(self.stage.inputs):
             topic = topics[planned.topic]
             if self.stage.is_keyed and not planned.is_broadcast and len(topic.partitions) % tasks:
+                name = f"the restored topic {topic.name}" if topic.restored_from else f"topic {topic.name}"
                 raise failure(
-                    f"topic {topic.name} has {len(topic.partitions)} partitions now, so keys no longer reach the tasks "
+                    f"{name} has {len(topic.partitions)} partitions now, so keys no longer reach the tasks "
                     f"that have their state, and their old records are in other partitions than their new ones; "
                     f"{way_to_route(planned)} and run with --afresh, and in future give such a topic a multiple of the "
                     f"number of tasks ({tasks})"
