@@ -11,7 +11,7 @@ offset type   field                meaning
 0      4 B    magic                `ZBAT`
 4      u8     version              1
 5      u8     reserved             0
-6      u16    attributes           bits 0-2 compression (0 none, 1 lz4, 2 zstd), bit 4 control,
+6      u16    attributes           bits 0-2 compression (0 none, 1 lz4, 2 zstd), bit 3 pack, bit 4 control,
                                    bit 8 a marker's outcome; bits 0-7 are critical, 8-15 may be ignored
 8      u32    span                 offsets that the batch spans, at least 1
 12     u32    payload_length       bytes that follow the header
@@ -73,6 +73,8 @@ VERSION = 1
 HEADER_SIZE = 100
 
 COMPRESSION_MASK = 0x0007
+PACKED = 0x0008
+"""Attribute of a pack (see `packs`). No batch in a log has it, and no producer may set it."""
 CONTROL = 0x0010
 _KNOWN_CRITICAL = COMPRESSION_MASK | CONTROL
 _CRITICAL = 0x00FF
@@ -90,7 +92,7 @@ MAX_UNCOMPRESSED = 1 << 30
 """Most bytes that a reader decompresses for one batch: the largest `max_batch` that a topic can have."""
 
 _HEADER = struct.Struct("<4sBxHIIIqqqqiIqqqiHxxII")
-_PRODUCER_ZONE = struct.Struct("<4sBxHIIIqqqqi")
+PRODUCER_ZONE = struct.Struct("<4sBxHIIIqqqqi")
 _STAMP = struct.Struct("<qqqiHxx")
 _CRC = struct.Struct("<I")
 _END = struct.Struct("<II")
@@ -175,6 +177,11 @@ class BatchHeader(msgspec.Struct, frozen=True, gc=False):
     def is_control(self) -> bool:
         """Whether this is a control batch of the brokers, which readers skip."""
         return bool(self.attributes & CONTROL)
+
+    @property
+    def is_pack(self) -> bool:
+        """Whether this is the header of a pack, which stands for many batches."""
+        return self.attributes == PACKED
 
     @property
     def is_transactional(self) -> bool:
@@ -267,7 +274,7 @@ def finish_batch(
         if len(smaller) < uncompressed:
             batch = bytearray().join((_NO_HEADER, smaller))
             attributes |= codec
-    batch[:CRC_AT] = _PRODUCER_ZONE.pack(
+    batch[:CRC_AT] = PRODUCER_ZONE.pack(
         MAGIC, VERSION, attributes, count, len(batch) - HEADER_SIZE, uncompressed,
         base_timestamp, max_timestamp, producer_id, base_sequence, producer_epoch,
     )  # fmt: skip

@@ -488,6 +488,7 @@ class Fetch(Message, tag_field="op", tag="fetch"):
     until: Annotated[
         Uint | None, Meta(description="ms since the epoch; the reply may pass over records that are not before it")
     ] = None
+    packs: Annotated[bool, Meta(description="the chunk may have packs in the place of small batches")] = False
 
 
 class FetchReply(Message, tag_field="op", tag="fetch"):

@@ -24,12 +24,12 @@ from zbroker.protocol.batch import (
     Buffer,
     PayloadRecord,
     decode_payload_records,
+    iter_batches,
 )
-from zbroker.protocol.chunks import Batch
+from zbroker.protocol.chunks import Batch, single_batches
 from zbroker.protocol.markers import is_blank
+from zbroker.protocol.packs import SMALL_BYTES, read_columns, rebuild
 
-SMALL_BYTES = 4 << 10
-"""The largest payload, uncompressed, of a batch that joins a run."""
 RUN_BYTES = 64 << 10
 """The largest run, uncompressed. It is decoded within about a millisecond."""
 RUN_MIN = 8
@@ -110,12 +110,27 @@ class Run(msgspec.Struct, gc=False):
         return payloads
 
 
+class Pack(Run, gc=False):
+    """A run that arrived as a pack. `positions` and `headers` have only the pack itself."""
+
+    def batches(self) -> list[Batch]:
+        """Rebuilds the run's batches. Raises `CorruptBatch` if the pack is malformed."""
+        chunk = rebuild(self.chunk, self.positions[0], self.header)
+        return single_batches(chunk, iter_batches(chunk))
+
+    def decode(self) -> Columns | None:
+        """Returns the records; None if the pack is malformed."""
+        header = self.header
+        columns = read_columns(self.chunk, self.positions[0], header)
+        return None if columns is None else Columns(range(header.base_offset, header.next_offset), *columns)
+
+
 def join_runs(
     chunk: Buffer, batches: Iterable[tuple[int, BatchHeader]], max_bytes: int = RUN_BYTES
 ) -> Iterator[Batch | Run]:
     """Yields a chunk's batches, with small batches joined to runs. What precedes an error of `batches` comes first.
 
-    A run never begins with a blank, which belongs to the records before it.
+    A run never begins with a blank, which belongs to the records before it. A pack is a run of its own, of any size.
 
     Args:
         batches: positions and headers from `iter_batches`.
@@ -140,7 +155,7 @@ def join_runs(
                 positions, headers, size = [], [], 0
             if not headers:
                 if not (may_join and header.max_timestamp):
-                    yield Batch(chunk, at, header)
+                    yield Pack(chunk, header, [at], [header]) if header.is_pack else Batch(chunk, at, header)
                     continue
                 offset = header.base_offset
                 epoch = header.leader_epoch
