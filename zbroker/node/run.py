@@ -136,7 +136,7 @@ def run_node(
             random=random.random,
             clock=lambda: time.monotonic_ns() // 1000,
             report=report,
-            raise_format=folder.raise_format,
+            raise_format=lambda: folder.raise_format(data_folder_info.JOURNAL_FORMAT),
             carried_bytes=carried_bytes,
         )
         listener.is_known = broker.knows_subject

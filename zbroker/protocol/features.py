@@ -42,6 +42,8 @@ LINKS_LEVEL = 12
 """From this level on, nodes tell each other about slow links and disks, and more replicas are eligible as leaders."""
 BACKUP_CUTS_LEVEL = 13
 """From this level on, coordinators pause commits for a backup. Only `FinishUpgrade` raises a cluster to this level."""
+PACKS_LEVEL = 14
+"""From this level on, nodes pack their sealed segments. Only `FinishUpgrade` raises a cluster to this level."""
 
 ADDED: dict[str, int] = {
     "User.rate": 3,
@@ -144,7 +146,7 @@ ADDED: dict[str, int] = {
 }
 """The level of everything that was added since: of a struct by its name, and of a field as `Struct.field`."""
 
-FEATURE_LEVEL = max(ADDED.values())
+FEATURE_LEVEL = max(*ADDED.values(), PACKS_LEVEL)
 """The newest feature level that this version understands."""
 
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import threading
 import time
 from collections.abc import Sequence
 from pathlib import Path
@@ -25,7 +26,7 @@ from zbroker.log.storage import ReadFailed, without_bad_blocks
 from zbroker.machines import SEVERAL_NODES
 from zbroker.metadata.rollback_protection import next_token
 from zbroker.node.disk import data_folder_info
-from zbroker.node.disk.data_folder_info import FORMAT, IDENTITY, JOURNAL_FORMAT, LOCK, PARTIAL, Identity
+from zbroker.node.disk.data_folder_info import FORMAT, IDENTITY, LOCK, PARTIAL, Identity
 from zbroker.node.disk.disk_reserve import DiskReserve
 from zbroker.node.disk.files import RealFiles
 from zbroker.node.disk.migration import folder as migration
@@ -66,6 +67,7 @@ class DataFolder:
         """
         self.path = path
         self.reserve = DiskReserve(path)
+        self._format_lock = threading.Lock()
         try:
             path.mkdir(mode=0o700, parents=True, exist_ok=True)
             data_folder_info.read_identity(path, node)  # first, so that a foreign folder gets no lock file
@@ -197,16 +199,17 @@ class DataFolder:
                     "name another with `data:`"
                 ) from None
 
-    def raise_format(self) -> None:
-        """Gives the folder the format that may have a journal.
+    def raise_format(self, number: int) -> None:
+        """Gives the folder at least this format. Thread-safe.
 
         Raises:
             OSError: `node.json` cannot be written.
         """
-        if self._identity.format < JOURNAL_FORMAT:
-            identity = msgspec.structs.replace(self._identity, format=JOURNAL_FORMAT)
-            self._replace_identity(identity)
-            self._identity = identity
+        with self._format_lock:
+            if self._identity.format < number:
+                identity = msgspec.structs.replace(self._identity, format=number)
+                self._replace_identity(identity)
+                self._identity = identity
 
     def record_clean_shutdown(self, token: int) -> None:
         """Notes that everything written is on disk. The next start relies on it if the disk still has this token."""

@@ -32,6 +32,8 @@ so that this release can be undone. The first one's are told by `is_of_first_rel
 """
 JOURNAL_FORMAT = 3
 """The format of a folder that has had a journal. Older releases would not replay it, and check only this number."""
+PACKS_FORMAT = 4
+"""The format of a folder that has had packed segments. Older releases would take those segments for lost."""
 LOCK, IDENTITY = "lock", "node.json"
 PARTIAL = "node.partial"
 FIRST_CLUSTER_ID = "cluster"
@@ -106,9 +108,9 @@ def read_identity(folder: Path, node: str) -> Identity | None:
 
 
 def _check_format(folder: Path, found: _Format) -> None:
-    if not 1 <= found.format <= JOURNAL_FORMAT:
+    if not 1 <= found.format <= PACKS_FORMAT:
         raise DataFolderError(
-            f"the data folder {folder} has format {found.format}, and this version knows {JOURNAL_FORMAT}; "
+            f"the data folder {folder} has format {found.format}, and this version knows {PACKS_FORMAT}; "
             f"start {written_by(found.software)}, or a newer one"
         )
 
