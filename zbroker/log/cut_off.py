@@ -8,6 +8,7 @@ full disk keeps none. Records that may have no other copy go to `set_aside`.
 from __future__ import annotations
 
 from zbroker.log import os_errors
+from zbroker.log.packs.view import view_of
 from zbroker.log.segment_copies import SegmentPart, copy_part, log_name
 from zbroker.log.storage import Files
 
@@ -26,7 +27,7 @@ def keep(files: Files, log_folder: str, parts: list[SegmentPart]) -> None:
     try:
         names = [name for name in files.list(FOLDER) if _number(name).isdecimal()]
         number = int(_number(names[-1])) + 1 if names else 1
-        _remove_oldest(files, names, sum(part.size for part in parts))
+        _remove_oldest(view_of(files).stored, names, sum(part.size for part in parts))
         for part in parts:
             copy_part(files, part, f"{FOLDER}/{number:08d}-{log_name(log_folder)}")
     except FileNotFoundError:

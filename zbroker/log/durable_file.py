@@ -13,14 +13,16 @@ from __future__ import annotations
 import contextlib
 import struct
 from collections.abc import Callable
-from typing import TypeVar
+from typing import TYPE_CHECKING, TypeVar
 
 import msgspec
 
 from zbroker.errors import StorageFailed, UnsupportedVersion
 from zbroker.log import file_names, os_errors
-from zbroker.log.storage import Files
 from zbroker.protocol.batch import crc32c
+
+if TYPE_CHECKING:
+    from zbroker.log.storage import Files
 
 VERSION = 1
 """The version of these files. Batches have a version of their own."""
@@ -163,6 +165,14 @@ def remove(files: Files, path: str) -> None:
     """Removes a file that may be gone already."""
     with contextlib.suppress(FileNotFoundError):
         files.remove(path)
+
+
+def remove_replaced(files: Files, path: str) -> None:
+    """Removes a file for good, after the name of the flushed file that replaces it is on disk in the same folder."""
+    folder = file_names.parent(path)
+    flush_folder(files, folder)
+    remove(files, path)
+    flush_folder(files, folder)
 
 
 def remove_caches(files: Files, folder: str, base: int) -> None:

@@ -3,6 +3,10 @@
 from __future__ import annotations
 
 LOG = ".log"
+PACK = ".pack"
+"""A segment that is stored as packs. The log sees it under its plain name (`packs.view`)."""
+UNPACKING = ".plain.tmp"
+"""A packed segment's plain form while it is written. Recovery could take `.log.tmp` for a compacted segment."""
 INDEX = ".index"
 TIMES = ".times"
 CACHES = (INDEX, TIMES)
@@ -51,6 +55,21 @@ def offsets(listing: list[str], suffix: str) -> list[int]:
     """The offsets of all files with a suffix, in order."""
     found = (offset_of(name, suffix) for name in listing)
     return sorted(offset for offset in found if offset is not None)
+
+
+def packed_path(plain_path: str) -> str:
+    """Returns the path that a segment's file has once it is packed."""
+    return plain_path.removesuffix(LOG) + PACK
+
+
+def plain_name(name: str) -> str:
+    """Returns the plain name for the name of a packed segment, and any other name as it is."""
+    return name if offset_of(name, PACK) is None else name.removesuffix(PACK) + LOG
+
+
+def is_segment(name: str) -> bool:
+    """Returns whether a name is that of a segment, plain or packed."""
+    return offset_of(plain_name(name), LOG) is not None
 
 
 def parent(folder: str) -> str:

@@ -7,17 +7,19 @@ it what the leader does not deliver. In the end the tail is deleted, or moved to
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any, ClassVar
 
 from zbroker.log import file_names, os_errors, set_aside
 from zbroker.log.cleaner.state import CleanerState
 from zbroker.log.leader_epochs import LeaderEpochs
 from zbroker.log.lost_offsets import LostOffsets
+from zbroker.log.packs.file import Block, PackedFile
+from zbroker.log.packs.view import view_of
 from zbroker.log.segment import DamagedRange, ScanCursor, Segment, read_leniently, scan_file
 from zbroker.log.segment_copies import copy_part, parts_beyond, uncopied_parts
 from zbroker.log.storage import DiskEvidence, Files, StorageRequest
-from zbroker.protocol.batch import BatchHeader, Buffer, payload_intact
+from zbroker.protocol.batch import BatchHeader, Buffer, iter_batches, payload_intact
 
 READ_BYTES = 4 << 20
 ALL_EPOCHS = 1 << 62
@@ -71,7 +73,7 @@ class ReadTails(StorageRequest):
         size = 0
         with os_errors.raising_limits(self.owner):
             for end in self.ends:
-                for path, position, gap_start, header in _iter_headers(files, self.owner, end):
+                for path, position, gap_start, header in _iter_headers(files, self.owner, end, self._first_block):
                     if offset >= self.limit or size >= READ_BYTES:
                         return batches
                     if offset < gap_start or not self._is_next(header, offset):
@@ -82,6 +84,9 @@ class ReadTails(StorageRequest):
                         offset = header.next_offset
                         size += header.size
         return batches
+
+    def _first_block(self, packed: PackedFile) -> Block | None:
+        return next(packed.blocks(offset=self.offset), None)
 
     def _is_next(self, header: BatchHeader, offset: int) -> bool:
         if header.is_compacted and offset >= self.compacted_below:
@@ -112,7 +117,8 @@ class ReleaseTails(StorageRequest):
         with os_errors.raising_limits(self.owner):
             for end in self.ends:
                 folder = file_names.path(self.owner, end, file_names.KEPT_TAIL)
-                if any(self._is_missing(header) for *_, header in _iter_headers(files, self.owner, end)):
+                headers = _iter_headers(files, self.owner, end, self._first_block)
+                if any(self._is_missing(header) for *_, header in headers):
                     target = set_aside.new_folder(files, self.owner, "damaged")
                     files.make_folder(set_aside.FOLDER)
                     files.flush_folder("")
@@ -122,6 +128,24 @@ class ReleaseTails(StorageRequest):
                     files.remove_folder(folder)
             files.flush_folder(self.owner)
 
+    def _first_block(self, packed: PackedFile) -> Block | None:
+        """Returns the first block that may have a missing batch. A pack's header answers for all its batches."""
+        for block in packed.blocks():
+            try:
+                (body,) = packed.read_bodies([block])
+            except OSError:
+                return block
+            if not all(self._is_accounted_for(header) for _, header in iter_batches(body or b"")):
+                return block
+        return None
+
+    def _is_accounted_for(self, header: BatchHeader) -> bool:
+        """Returns whether all offsets of a batch or pack are in the log with their epoch, or all were deleted."""
+        if header.next_offset <= self.offsets.start:
+            return self.lost is None
+        ends = (header.base_offset, header.next_offset - 1)
+        return all(offset in self.offsets and self.epochs.epoch_at(offset) == header.leader_epoch for offset in ends)
+
     def _is_missing(self, header: BatchHeader) -> bool:
         last = header.next_offset - 1
         if last < self.offsets.start:
@@ -130,16 +154,27 @@ class ReleaseTails(StorageRequest):
         return not is_in_log and header.leader_epoch < self.below_epoch
 
 
-def _iter_headers(files: Files, log_folder: str, end: int) -> Iterator[tuple[str, int, int, BatchHeader]]:
+def _iter_headers(
+    files: Files, log_folder: str, end: int, first_block: Callable[[PackedFile], Block | None]
+) -> Iterator[tuple[str, int, int, BatchHeader]]:
     """Yields the path, position, gap start and header of each batch that a tail answers for.
 
     Only compaction, and no damage, has removed the offsets between the gap start and the batch.
+
+    Args:
+        first_block: returns where to begin in a packed file, or None to skip it. Rebuilding a long tail takes minutes.
     """
     folder = file_names.path(log_folder, end, file_names.KEPT_TAIL)
     for base in file_names.offsets(files.list(folder), file_names.LOG):
         path = file_names.path(folder, base, file_names.LOG)
-        gap_start: int | None = base
-        for found in scan_file(files, path, 0, ScanCursor(base), payloads=False):
+        start, offset = 0, base
+        packed = view_of(files).packed(path)
+        if packed is not None and not packed.is_unreadable:
+            if (block := first_block(packed)) is None:
+                continue
+            start, offset, _ = block.start
+        gap_start: int | None = offset
+        for found in scan_file(files, path, start, ScanCursor(offset), payloads=False):
             if isinstance(found, DamagedRange):
                 gap_start = None
                 continue

@@ -6,7 +6,8 @@ headers are trusted. Reads run beside writes: sizes and limits in the request ke
 
 from __future__ import annotations
 
-from itertools import chain
+import contextlib
+from itertools import chain, takewhile
 from typing import Any
 
 import msgspec
@@ -17,14 +18,18 @@ from zbroker.log.damage import damaged_error, merge_ranges
 from zbroker.log.derived_state import build_index, iter_headers, load_or_build_index
 from zbroker.log.index import Index
 from zbroker.log.outcomes import Outcomes
+from zbroker.log.packs.file import Block, PackedFile
+from zbroker.log.packs.view import view_of
 from zbroker.log.segment import DamagedRange, ScanCursor, Segment, pass_intact, read_leniently, scan, valid_header_at
 from zbroker.log.storage import Files, StorageRequest
 from zbroker.protocol.batch import (
     APPEND_TIME,
     HEADER_SIZE,
+    MAGIC,
     TRANSACTIONAL,
     BatchHeader,
     Buffer,
+    iter_batches,
     payload_intact,
     read_header,
 )
@@ -64,6 +69,7 @@ class ReadResult(msgspec.Struct):
         has_transactions: some of the batches are stored as transactional.
         markers: those that were looked up in indexes for this.
         undecided: nothing was read, because the first batch's marker is lost. `damaged`: where that may have been.
+        saved: by how many bytes the chunk's packs are smaller than their batches.
     """
 
     chunk: Buffer
@@ -75,6 +81,7 @@ class ReadResult(msgspec.Struct):
     markers: list[StoredMarker] | None = None
     undecided: DataDamaged | None = None
     damaged: tuple[tuple[int, int], ...] = ()
+    saved: int = 0
 
 
 class Read(StorageRequest):
@@ -82,6 +89,7 @@ class Read(StorageRequest):
 
     Attributes:
         passed: without a `place`, how many offsets the result covers, because they have no record of a period.
+        packs: the segment is packed, and the reader takes packs.
     """
 
     token: Any
@@ -96,6 +104,7 @@ class Read(StorageRequest):
     markers: tuple[StoredMarker, ...]
     refusal: ZBrokerError | None = None
     passed: int = 0
+    packs: bool = False
 
     def run(self, files: Files) -> ReadResult:
         """The batches; raises `refusal` where the log has refused the read already."""
@@ -104,12 +113,53 @@ class Read(StorageRequest):
         if self.place is None:
             return ReadResult(b"", self.offset, self.offset + self.passed, -1)
         path = file_names.path(self.owner, self.place.base_offset, file_names.LOG)
+        span = self._read_blocks(files, path) if self.packs else None
+        span = span or self._read_batches(files, path)
+        if span.has_transactions and self.isolation is not None:
+            self._isolate(files, span)
+        return span
+
+    def _read_blocks(self, files: Files, path: str) -> ReadResult | None:
+        """Returns the intact blocks of a packed segment that begin exactly at the offset, as they are stored.
+
+        Returns None if there is no such block. The ordinary read that follows deals with damage and read errors.
+        """
+        with contextlib.suppress(OSError):
+            if (packed := view_of(files).packed(path)) is not None:
+                blocks = self._choose_blocks(packed)
+                bodies = list(filter(None, takewhile(bool, packed.read_bodies(blocks))))
+                if bodies:
+                    chunk = b"".join(bodies)
+                    end = blocks[len(bodies) - 1].end
+                    has_transactions = any(header.is_transactional for _, header in iter_batches(chunk))
+                    saved = end.position - blocks[0].start.position - len(chunk)
+                    return ReadResult(chunk, self.offset, end.offset, end.position, None, has_transactions, saved=saved)
+        return None
+
+    def _choose_blocks(self, packed: PackedFile) -> list[Block]:
+        """Returns the blocks that fit the request. A read from inside a block gets none, and ends with that block."""
+        blocks: list[Block] = []
+        room = self.max_bytes
+        for block in packed.blocks(offset=self.offset):
+            room -= block.size
+            if room < 0 or block.end.offset > self.limit:
+                break
+            if not blocks and block.start.offset != self.offset:
+                self.limit = block.end.offset
+                self.max_bytes = block.size
+                break
+            blocks.append(block)
+        return blocks
+
+    def _read_batches(self, files: Files, path: str) -> ReadResult:
+        """Returns the original batches, or raises `DataDamaged`."""
+        assert self.place is not None
         index = None
         position = self.place.position
         if position < 0:
             index = load_index(files, self.owner, self.place, self.interval)
             position = index.find(self.offset)
-        span = self._read(files, path, position)
+        span = self._read(files, path, position) or self._read_in_block(files, path)
         if span is None:
             # The index is wrong, or there is damage between its entry and the offset. A new index has an entry behind
             # each damage, so that the second try fails only if the offset itself is damaged.
@@ -118,15 +168,27 @@ class Read(StorageRequest):
             if span is None:
                 raise self._damage(files, path)
         span.index = index
-        if span.has_transactions and self.isolation is not None:
-            self._isolate(files, span)
         return span
+
+    def _read_in_block(self, files: Files, path: str) -> ReadResult | None:
+        """Reads from the start of the offset's block, if the segment is packed. A new index would rebuild all packs.
+
+        Raises:
+            DataDamaged: the block is damaged.
+        """
+        packed = view_of(files).packed(path)
+        block = None if packed is None or packed.is_unreadable else next(packed.blocks(offset=self.offset), None)
+        if block is None or block.start.offset > self.offset:
+            return None
+        if read_leniently(files, path, block.start.position, len(MAGIC)) != MAGIC:
+            raise damaged_error(block.start.offset, block.end.offset)
+        return self._read(files, path, block.start.position)
 
     def _isolate(self, files: Files, span: ReadResult) -> None:
         """Turns stored batches into those that a client gets."""
         known = (marker for marker in self.markers if marker.offset > self.offset)
         outcomes = Outcomes(files, self.owner, self.segments, self.interval, known)
-        stored, start, at = memoryview(span.chunk), span.position - len(span.chunk), 0
+        stored, start, at = memoryview(span.chunk), span.position - len(span.chunk) - span.saved, 0
         parts: list[Buffer] = []
         while at < len(stored):
             header = read_header(stored, at)
@@ -141,6 +203,8 @@ class Read(StorageRequest):
                 parts.append(plain_batch(batch, header) if is_shown else blank(header))
             else:
                 parts.append(batch)
+            if header.is_pack:
+                start += header.uncompressed_size - header.size
             at, span.next_offset = at + header.size, header.next_offset
         span.chunk, span.position, span.markers = b"".join(parts), start + at, outcomes.looked_up
 

@@ -39,6 +39,7 @@ class _PeriodRead(NamedTuple):
     limit: int
     isolation: Isolation
     times: range
+    packs: bool
 
 
 class LogReader:
@@ -111,7 +112,16 @@ class LogReader:
 
     # Reading ---
 
-    def read(self, token: Any, offset: int, max_bytes: int, limit: int, isolation: Isolation | None = None) -> None:
+    def read(
+        self,
+        token: Any,
+        offset: int,
+        max_bytes: int,
+        limit: int,
+        isolation: Isolation | None = None,
+        *,
+        packs: bool = False,
+    ) -> None:
         """Reads whole, verified batches, beginning with the one that has `offset`; ends in `ReadDone`.
 
         Args:
@@ -121,8 +131,9 @@ class LogReader:
                 stable offset.
             isolation: None: the batches as they are stored. Else none is transactional, and blanks take the place of
                 markers and, for a committed read, of aborted batches.
+            packs: the chunk may have packs in the place of their batches. A pack counts with the size of its batches.
         """
-        self._read(token, offset, max_bytes, limit, self._log.start_offset, isolation)
+        self._read(token, offset, max_bytes, limit, self._log.start_offset, isolation, packs=packs)
 
     def read_for_replica(self, token: Any, offset: int, max_bytes: int) -> None:
         """Reads for a follower, uncommitted batches included; ends in `ReadDone`.
@@ -146,6 +157,8 @@ class LogReader:
         first: int,
         isolation: Isolation | None,
         passed: int = 0,
+        *,
+        packs: bool = False,
     ) -> None:
         log = self._log
         refusal = self._error_before_reading(offset, first)
@@ -154,12 +167,15 @@ class LogReader:
         if refusal is None and offset < limit and not passed:
             place = self._locate(offset)
             if _overlap((place.base_offset, place.end_offset), self._blocked_range):
-                self._blocked_reads.append(lambda: self._read(token, offset, max_bytes, limit, first, isolation))
+                self._blocked_reads.append(
+                    lambda: self._read(token, offset, max_bytes, limit, first, isolation, packs=packs)
+                )
                 return
+            packs = packs and log.segments[max(self._find_segment(offset), 0)].packed_size > 0
         request = Read(
             owner=log.folder, lane="read", token=token, place=place, offset=offset, limit=limit, max_bytes=max_bytes,
             interval=log.settings.index_interval, generation=self._generation, refusal=refusal, isolation=isolation,
-            segments=log.segments, markers=self._markers, passed=passed,
+            segments=log.segments, markers=self._markers, passed=passed, packs=packs,
         )  # fmt: skip
         log.submit(request)
         if place is not None:
@@ -264,14 +280,22 @@ class LogReader:
     # Reading a period ---
 
     def read_period(
-        self, token: Any, offset: int, max_bytes: int, limit: int, isolation: Isolation, times: range
+        self,
+        token: Any,
+        offset: int,
+        max_bytes: int,
+        limit: int,
+        isolation: Isolation,
+        times: range,
+        *,
+        packs: bool = False,
     ) -> None:
         """Reads as `read` does, or passes over offsets that have no record with one of these timestamps.
 
         The `ReadDone` has either the batches from the offset on, which may have any records, or no batch and a later
         `next_offset`. At most one slice of a time map is made for it, so a first read takes many steps, not a long one.
         """
-        self._read_period(_PeriodRead(token, offset, max_bytes, limit, isolation, times), may_map=True)
+        self._read_period(_PeriodRead(token, offset, max_bytes, limit, isolation, times, packs), may_map=True)
 
     def _read_period(self, read: _PeriodRead, *, may_map: bool) -> None:
         log, offset, size, passed = self._log, read.offset, read.max_bytes, 0
@@ -283,7 +307,7 @@ class LogReader:
             if plan.needs_map and may_map and not passed:
                 self._map_times(read, log.segments[number])
                 return
-        self._read(read.token, offset, size, limit, log.start_offset, read.isolation, passed)
+        self._read(read.token, offset, size, limit, log.start_offset, read.isolation, passed, packs=read.packs)
 
     def _map_times(self, read: _PeriodRead, segment: Segment) -> None:
         log, base = self._log, segment.base_offset

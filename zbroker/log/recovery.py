@@ -17,6 +17,8 @@ or what no crash explains, may have been acknowledged, and goes to `set_aside`.
 The only copy of a log stays closed while the disk fails to read a file that cannot be rebuilt.
 
 Unused space (`unused_space`) is neither a torn write nor damage, and is trimmed.
+
+A packed segment has no flush marks, and needs none: it was on disk before it was packed, with everything before it.
 """
 
 from __future__ import annotations
@@ -56,6 +58,8 @@ from zbroker.log.derived_state import (
 from zbroker.log.index import Index
 from zbroker.log.leader_epochs import LeaderEpochs
 from zbroker.log.lost_offsets import LostOffsets
+from zbroker.log.packs.forms import settle, unpack
+from zbroker.log.packs.view import view_of
 from zbroker.log.producer_state import ProducerSnapshot, ProducerStates
 from zbroker.log.segment import DamagedRange, ScanCursor, Segment, read_leniently, scan, valid_header_at
 from zbroker.log.segment_copies import SegmentPart, whole_segment
@@ -153,7 +157,7 @@ def recover(
 
 
 def _wait_unless_derived(path: str, error: OSError) -> None:
-    if path.endswith((file_names.LOG, file_names.CHECKPOINT, file_names.CLEANER_STATE)):
+    if path.endswith((file_names.LOG, file_names.PACK, file_names.CHECKPOINT, file_names.CLEANER_STATE)):
         raise read_failed(path, error) from error
 
 
@@ -170,6 +174,8 @@ class _Recovery:
         self.checkpoint = checkpoints.load(files, folder)
         self.cleaner_state = cleaner_state.load(files, folder)
         self._finish_interrupted_swap()
+        self.packed = settle(self.files, folder)
+        """The base offsets of the packed segments."""
         self.recorded_end = 0
         """Everything below this offset had been on disk."""
         if self.checkpoint is not None:
@@ -200,7 +206,7 @@ class _Recovery:
         else:
             self._skip_deleted_segments()
             self._skip_replaced_segments()
-            self.sizes = {base: self.files.size(self._path(base)) for base in self.bases}
+            self._measure_segments()
             state.snapshots = file_names.offsets(self.listing, file_names.PRODUCER_SNAPSHOT)
             self._save_first_snapshot()
             state.clean = self._was_clean_shutdown()
@@ -210,6 +216,7 @@ class _Recovery:
             else:
                 self._recover_unclean()
             self._remove_deleted_segments()
+            self._note_packed_sizes()
         state.producers.written_offset = state.end_offset
         state.removed_until = self._removed_until()
         self._restore_cleaner_state()
@@ -217,6 +224,35 @@ class _Recovery:
             for segment in state.segments:
                 segment.was_unreadable = self._path(segment.base_offset) in self.unreadable
         return state
+
+    # Packed segments ---
+
+    def _measure_segments(self) -> None:
+        """Finds the segments' sizes, and how far the packed segments prove that the log had been on disk."""
+        rows = {} if self.checkpoint is None else {row.base_offset: row.size for row in self.checkpoint.segments}
+        for base in self.bases:
+            path = self._path(base)
+            self.sizes[base] = self.files.size(path)
+            packed = view_of(self.files).packed(path) if base in self.packed else None
+            if packed is None:
+                continue
+            end = base + 1 if packed.written_end is None else packed.written_end.offset
+            self.recorded_end = max(self.recorded_end, end)
+            if packed.is_unreadable:  # it may be whole, and the next checkpoint must not make it shorter
+                self.unreadable.add(path)
+                self.sizes[base] = rows.get(base, self.sizes[base])
+
+    def _note_packed_sizes(self) -> None:
+        for segment in self.state.segments:
+            if segment.base_offset in self.packed:
+                segment.packed_size = self.files.size(file_names.packed_path(self._path(segment.base_offset)))
+
+    def _cut(self, base: int, size: int) -> None:
+        """Truncates a segment's file."""
+        if base in self.packed:
+            unpack(self.files, self.folder, base, size)
+            self.packed.remove(base)
+        self.files.truncate(self._path(base), size)
 
     # Compaction ---
 
@@ -361,6 +397,7 @@ class _Recovery:
             and known.clean
             and self.recorded_end <= known.recovery_point
             and not self.fsync_failed
+            and self.packed.isdisjoint(self.bases[-1:])
             and [row.base_offset for row in known.segments] == self.bases
             and all(row.size == self.sizes[row.base_offset] for row in known.segments)
         )
@@ -439,7 +476,7 @@ class _Recovery:
         path, size = self._path(segment.base_offset), self.sizes[segment.base_offset]
         if size < segment.size:
             return False
-        if unused_space.find(self.files, path, size) >= segment.size:
+        if segment.base_offset in self.packed or unused_space.find(self.files, path, size) >= segment.size:
             return True
         # The last batch either ends with zeros, or is lost.
         index = self._index_until(segment, segment.size)
@@ -479,7 +516,7 @@ class _Recovery:
             # Earlier segments may be lost, and not deleted. As leader, this log would have them deleted everywhere.
             state.start_offset = 0
             state.damaged.append((0, first))
-        floor = self.recorded_end if known else first
+        floor = self.recorded_end if known else max(first, self.recorded_end)
         snapshot = newest_producer_snapshot(self.files, self.folder, state.snapshots, 1 << 62)
         if snapshot is not None:
             state.producers.restore(snapshot)
@@ -636,7 +673,9 @@ class _Recovery:
             else:
                 for suffix in (*file_names.CACHES, file_names.LOG):
                     durable_file.remove(self.files, file_names.path(self.folder, scanned.segment.base_offset, suffix))
-        if not state.segments or ((lost or last < 0) and state.segments[-1].base_offset < end):
+        # A packed segment takes no appends. It is the last segment if a crash has interrupted a truncation.
+        is_sealed = lost or last < 0 or state.segments[-1].base_offset in self.packed
+        if not state.segments or (is_sealed and state.segments[-1].base_offset < end):
             self.files.write(self._path(end), 0, [])
             state.segments.append(Segment(end, end_offset=end, index=self._new_index(end)))
         for segment, following in pairwise(state.segments):
@@ -675,7 +714,7 @@ class _Recovery:
         path = self._path(segment.base_offset)
         if scanned.used_size > scanned.valid_size:
             self.state.torn_bytes += scanned.used_size - scanned.valid_size
-            self.files.truncate(path, scanned.valid_size)
+            self._cut(segment.base_offset, scanned.valid_size)
         elif not unused_space.give_back(self.files, path, scanned.valid_size):
             segment.filled_size = scanned.size
         segment.size = scanned.valid_size
@@ -687,7 +726,7 @@ class _Recovery:
             if segment.index is None:
                 continue  # sealed before the checkpoint, and on disk
             path = self._path(segment.base_offset)
-            if self.fsync_failed:
+            if self.fsync_failed and segment.base_offset not in self.packed:
                 set_aside.rewrite(files, path, segment.size)  # pages that are not on disk may count as clean
             else:
                 durable_file.flush(files, folder, path)

@@ -19,6 +19,7 @@ import msgspec
 from zbroker.errors import InvalidRecord, LimitReached, StorageFailed, UnsupportedAttribute
 from zbroker.log import cut_off, durable_file, file_names, set_aside
 from zbroker.log.derived_state import load_or_build_index
+from zbroker.log.packs.view import remove_packed_form
 from zbroker.log.segment import DamagedRange, ScanCursor, Segment, scan, scan_file
 from zbroker.log.segment_copies import SegmentPart, whole_segment
 from zbroker.log.storage import DiskEvidence, Files, StorageRequest
@@ -76,6 +77,7 @@ class _Copy(msgspec.Struct):
         folder, _, name = self.part.path.rpartition("/")
         if missing:
             durable_file.save(files, folder, name, self._pack(files))
+            remove_packed_form(files, self.part.path)
             return
         files.remove(self.part.path)
         files.flush_folder(folder)

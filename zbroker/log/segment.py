@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import errno
 from collections.abc import Iterator
+from itertools import pairwise
 from typing import Protocol
 
 import msgspec
@@ -15,6 +16,7 @@ import msgspec
 from zbroker.errors import CorruptBatch, InvalidBatch, UnsupportedAttribute, UnsupportedVersion
 from zbroker.log import unused_space
 from zbroker.log.index import Index
+from zbroker.log.packs.view import view_of
 from zbroker.log.storage import Files
 from zbroker.log.unused_space import PAGE
 from zbroker.protocol import batch, first_batch
@@ -51,6 +53,7 @@ class Segment(msgspec.Struct, eq=False):
         filled_size: the size up to which the log has asked for unused space. A full disk may have left less.
         marked_size: the segment's size before the last write that followed a flush.
         was_unreadable: recovery has met a read error here, so records that count as damaged may be intact.
+        packed_size: the size of the file if the segment is packed, else 0.
     """
 
     base_offset: int
@@ -64,6 +67,7 @@ class Segment(msgspec.Struct, eq=False):
     filled_size: int = 0
     marked_size: int = 0
     was_unreadable: bool = False
+    packed_size: int = 0
 
     def plan_fill(self, write_size: int) -> int:
         """Returns the size to which the first write after a flush fills the file with zeros, or 0 for no filling.
@@ -326,8 +330,8 @@ def read_leniently(files: Files, path: str, position: int, length: int) -> bytes
         if error.errno != errno.EIO:
             raise
     pages = []
-    for at in range(position, position + length, PAGE):
-        size = min(PAGE, position + length - at)
+    for at, end in pairwise(_cut_into_units(files, path, position, position + length)):
+        size = end - at
         try:
             pages.append(files.read(path, at, size))
         except OSError as error:
@@ -335,3 +339,11 @@ def read_leniently(files: Files, path: str, position: int, length: int) -> bytes
                 raise
             pages.append(bytes(size))
     return b"".join(pages)
+
+
+def _cut_into_units(files: Files, path: str, start: int, end: int) -> list[int]:
+    """Returns the borders of the pieces of a range that can fail by themselves: pages, or a packed file's blocks."""
+    packed = view_of(files).packed(path)
+    if packed is None or packed.is_unreadable:
+        return [*range(start, end, PAGE), end]
+    return [start, *(min(block.end.position, end) for block in packed.blocks_between(start, end))]

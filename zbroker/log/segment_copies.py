@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from zbroker.log import durable_file, file_names
+from zbroker.log.packs.view import view_of
 from zbroker.log.segment import CHUNK, DamagedRange, ScanCursor, Segment, read_leniently, scan
 from zbroker.log.storage import Files, ReadFailed
 
@@ -65,14 +66,23 @@ def log_name(log_folder: str) -> str:
 
 
 def copy_part(files: Files, part: SegmentPart, folder: str) -> None:
-    """Makes the part a segment in a folder, and flushes it."""
+    """Makes the part a segment in a folder, and flushes it. A whole packed segment stays packed."""
+    view = view_of(files)
     target = file_names.path(folder, part.base_offset, file_names.LOG)
+    other_form = file_names.packed_path(target)
+    packed = view.packed(part.path)
+    if packed is not None and not part.start and part.end >= files.size(part.path):
+        part = part._replace(path=packed.path, end=packed.stored_size)
+        target, other_form = other_form, target
     temporary = target + file_names.TEMPORARY
     files.make_folder(folder)
     write_copy(files, part, temporary)
     files.flush(temporary)
     files.rename(temporary, target)
     flush_names(files, folder)
+    if view.stored.size(other_form) >= 0:  # an earlier, shorter copy
+        view.stored.remove(other_form)
+        files.flush_folder(folder)
 
 
 def write_copy(files: Files, part: SegmentPart, path: str) -> None:

@@ -12,6 +12,7 @@ from itertools import count
 from typing import Any, ClassVar
 
 from zbroker.log import durable_file, file_names, os_errors
+from zbroker.log.packs.view import view_of
 from zbroker.log.segment import Segment
 from zbroker.log.segment_copies import (
     SegmentPart,
@@ -77,6 +78,14 @@ def new_folder(files: Files, log_folder: str, reason: str) -> str:
     return next(folder for folder in folders if not files.list(folder))
 
 
+def make_folder(files: Files, log_folder: str, reason: str) -> str:
+    """Creates a `new_folder`, flushes its name, and returns its path."""
+    folder = new_folder(files, log_folder, reason)
+    files.make_folder(folder)
+    flush_names(files, folder)
+    return folder
+
+
 class _BadBlock(ReadFailed):
     """Ends a copy at a read error that has lasted. Any other `ReadFailed` ends the whole request."""
 
@@ -92,7 +101,8 @@ def keep(files: Files, part: SegmentPart, folder: str) -> None:
     except _BadBlock:
         if not files.list(folder):
             files.remove_empty_folder(folder)
-        rewrite(files, part.path, files.size(part.path), first_missing=part.base_offset)
+        path = view_of(files).stored_path(part.path)
+        rewrite(files, path, files.size(path), first_missing=part.base_offset)
 
 
 def first_missing_offset(folder: str) -> int:
@@ -106,7 +116,7 @@ def first_missing_offset(folder: str) -> int:
 
 
 def rewrite(files: Files, path: str, size: int, *, first_missing: int | None = None) -> None:
-    """Replaces a segment's file by a flushed copy of its first bytes.
+    """Replaces a segment's stored file by a flushed copy of its first bytes.
 
     Bad blocks cannot be copied, and may be readable later. So a file that has any is moved here, and is not deleted.
 
@@ -121,9 +131,7 @@ def rewrite(files: Files, path: str, size: int, *, first_missing: int | None = N
     durable_file.flush(files, log_folder, temporary)
     if errors or first_missing is not None:
         reason = "unreadable" if first_missing is None else f"unreadable-from-{first_missing}"
-        folder = new_folder(files, log_folder, reason)
-        files.make_folder(folder)
-        flush_names(files, folder)
+        folder = make_folder(files, log_folder, reason)
         files.rename(path, f"{folder}/{name}")
         files.flush_folder(folder)
     files.rename(temporary, path)

@@ -12,6 +12,7 @@ flush      what runs beside writes: flushes, checkpoints, deleted segments
 read       reads and searches
 times      slices of time maps, which must not keep reads waiting
 compaction slices of a compaction: there are many, and nothing waits for them
+pack       slices of a segment that are read and encoded as packs
 metadata   every request of the metadata log, which never waits for other logs' flushes
 ========== ===================================================================================================
 """
@@ -25,11 +26,12 @@ import msgspec
 
 from zbroker.errors import LimitReached, StorageFailed, ZBrokerError
 from zbroker.log import file_names, os_errors
+from zbroker.log.packs.view import PackedFiles
 from zbroker.protocol.batch import Buffer
 
 _Result = TypeVar("_Result")
 
-Lane = Literal["write", "flush", "read", "times", "compaction", "metadata"]
+Lane = Literal["write", "flush", "read", "times", "compaction", "pack", "metadata"]
 DiskEvidence = Literal["flushes", "writes", "work", "nothing"]
 """What a completed request shows of the disk: `flushes`, that the disk can flush; `writes`, only that the operating
 system takes data; `work`, only that a long request has ended."""
@@ -170,6 +172,8 @@ def _end_request(path: str, error: OSError) -> None:
 
 def read_failed(path: str, error: OSError) -> ReadFailed:
     """Returns the exception for a read error, with the advice for the operator."""
+    if str(error.filename).endswith(file_names.PACK) and path.endswith(file_names.LOG):
+        path = file_names.packed_path(path)
     return ReadFailed(
         f"the disk fails to read {path} ({error.strerror}); the file may be intact, so keep it, and check the disk "
         "with `dmesg`. If the error stays, see docs/guides/disks.md"
@@ -263,8 +267,12 @@ class Storage(Protocol):
 
 
 def execute(files: Files, request: StorageRequest) -> Completion:
-    """Runs a request. Whatever goes wrong becomes the completion's error: the log waits for a completion."""
-    files = watch_reads(files, request.note_skipped) if request.accepts_bad_blocks else without_bad_blocks(files)
+    """Runs a request, which sees packed segments as plain files.
+
+    Whatever goes wrong becomes the completion's error: the log waits for a completion.
+    """
+    on_read_error = request.note_skipped if request.accepts_bad_blocks else _end_request
+    files = watch_reads(PackedFiles(files, on_read_error), on_read_error)
     try:
         return Completion(request, request.run(files))
     except ReadFailed as error:

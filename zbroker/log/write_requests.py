@@ -28,6 +28,7 @@ from zbroker.log.derived_state import (
 from zbroker.log.index import Index
 from zbroker.log.leader_epochs import LeaderEpochs
 from zbroker.log.lost_offsets import LostOffsets
+from zbroker.log.packs.forms import unpack
 from zbroker.log.producer_state import ProducerSnapshot, ProducerStates
 from zbroker.log.recovery import RecoveredLog, recover
 from zbroker.log.removed_times import Removal
@@ -337,7 +338,8 @@ class Truncate(StorageRequest):
 
     First the checkpoint moves back, and producer snapshots and indexes behind the offset are deleted. Then segments are
     deleted, the newest first, and the last one that stays is truncated. The epoch table comes last. After a crash in
-    between, recovery finds a consistent log, longer or shorter.
+    between, recovery finds a consistent log, longer or shorter. If the last segment that stays is packed, it is
+    unpacked before all that, since a full disk can still refuse the request then.
 
     Usually little is discarded, and only the active segment's file knows of it. Then truncating that file is all there
     is to do, and costs one flush, however large the segment is.
@@ -376,7 +378,7 @@ class Truncate(StorageRequest):
         """Returns the truncated log.
 
         Raises:
-            DiskFull, LimitReached: the checkpoint could not be saved; nothing has been discarded.
+            DiskFull, LimitReached: a file could not be written; nothing has been discarded.
         """
         if not self.has_files:
             return TruncationResult(0, [], LeaderEpochs(), False, None, -1, [])
@@ -389,6 +391,9 @@ class Truncate(StorageRequest):
         if kept and kept[-1].index is None:
             interval = self.settings.index_interval
             kept[-1].index = build_index(files, self.owner, kept[-1].base_offset, place.position, interval)
+        if kept:
+            unpack(files, self.owner, kept[-1].base_offset, place.position)
+            kept[-1].packed_size = 0
         only_file = self._is_only_in_last_segment(kept, end)
         for base in self.flush:
             if base <= end and not (only_file and base == kept[-1].base_offset):

@@ -11,6 +11,7 @@ import msgspec
 
 from zbroker.log import durable_file, file_names
 from zbroker.log.checkpoint import Checkpoint, SegmentInfo
+from zbroker.log.packs.view import remove_packed_form
 from zbroker.log.storage import Files
 
 MAGIC = b"ZBCM"
@@ -46,6 +47,7 @@ class SegmentSwap(msgspec.Struct, array_like=True, frozen=True):
         temporary = path + file_names.TEMPORARY
         if files.size(temporary) >= 0:
             files.rename(temporary, path)
+        remove_packed_form(files, path)
         for base in self.replaced:
             if base != self.new_segment.base_offset:
                 durable_file.remove(files, file_names.path(folder, base, file_names.LOG))

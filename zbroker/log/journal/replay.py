@@ -13,6 +13,7 @@ from zbroker.log import cut_off, file_names, inventory, os_errors, set_aside
 from zbroker.log.journal import frames
 from zbroker.log.journal.frames import DAMAGE_MARKER, FOLDER, NAME, PATH, REPLAYED, Entry
 from zbroker.log.journal.requests import JournalRequest, flush_segments, remove_journal, side_files
+from zbroker.log.packs.view import view_of
 from zbroker.log.segment import DamagedRange, ScanCursor, read_leniently, scan_file
 from zbroker.log.segment_copies import SegmentPart, flush_names, log_name
 from zbroker.log.storage import (
@@ -24,8 +25,9 @@ from zbroker.log.storage import (
     watch_reads,
     without_bad_blocks,
 )
+from zbroker.log.torn_writes import without_flush_mark
 from zbroker.log.unused_space import PAGE
-from zbroker.protocol.batch import crc32c, read_header
+from zbroker.protocol.batch import crc32c, iter_batches, read_header
 
 
 class Replay(JournalRequest):
@@ -82,7 +84,7 @@ class Replay(JournalRequest):
                     _write_back(files, segment_runs)
                     written.append(path)
                 elif inventory.is_listed(files, folder):  # else it was deleted while it could not be replayed
-                    _set_runs_aside(files, segment_runs)
+                    _set_runs_aside(files, [run for run in segment_runs if not _is_packed(files, run)])
             except (OSError, ReadFailed) as error:
                 failed[folder] = _reason(path, error)
         flush_segments(files, written)
@@ -146,8 +148,20 @@ def _mark_replayed(files: Files, folders: set[str], *, is_damaged: bool) -> dict
 
 
 def fits(files: Files, path: str, runs: list[Entry]) -> bool:
-    """Returns False if the segment of these entries is missing, or is another segment by now."""
-    return files.size(path) >= 0 and not _has_other_batches(files, path, runs)
+    """Returns False if the segment of these entries is missing, is packed, or is another segment by now."""
+    return files.size(path) >= 0 and view_of(files).packed(path) is None and not _has_other_batches(files, path, runs)
+
+
+def _is_packed(files: Files, run: Entry) -> bool:
+    """Returns whether a packed segment has an entry's batches. That takes a disk that has lost their retirement."""
+    if view_of(files).packed(run.path) is None:
+        return False
+    stored = read_leniently(files, run.path, run.position, len(run.data))
+    try:
+        batches = [slice(at, at + header.size) for at, header in iter_batches(run.data)]
+    except ZBrokerError:
+        return False
+    return all(without_flush_mark(stored[batch]) == without_flush_mark(run.data[batch]) for batch in batches)
 
 
 def _write_back(files: Files, runs: list[Entry]) -> None:
@@ -206,9 +220,7 @@ def _set_runs_aside(files: Files, runs: list[Entry]) -> None:
 
 
 def _set_aside(files: Files) -> None:
-    folder = set_aside.new_folder(files, FOLDER, "damaged")
-    files.make_folder(folder)
-    flush_names(files, folder)
+    folder = set_aside.make_folder(files, FOLDER, "damaged")
     try:
         files.rename(PATH, f"{folder}/{NAME}")
     except FileNotFoundError:
