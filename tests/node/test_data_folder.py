@@ -85,8 +85,8 @@ def test_another_nodes_folder_is_refused(tmp_path: Path) -> None:
 def test_a_newer_format_is_refused(tmp_path: Path) -> None:
     DataFolder(tmp_path, "node1").close()
     identity = json.loads((tmp_path / "node.json").read_text())
-    (tmp_path / "node.json").write_text(json.dumps({**identity, "format": 4, "software": "9.1"}))
-    with pytest.raises(DataFolderError, match=r"has format 4, and this version knows 3; start zbroker 9\.1"):
+    (tmp_path / "node.json").write_text(json.dumps({**identity, "format": 5, "software": "9.1"}))
+    with pytest.raises(DataFolderError, match=r"has format 5, and this version knows 4; start zbroker 9\.1"):
         DataFolder(tmp_path, "node1")
 
 

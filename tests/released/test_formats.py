@@ -47,9 +47,9 @@ def test_all_that_nodes_share_is_known_to_the_second_release_or_has_a_feature_le
 
 def test_a_newer_folder_is_refused_before_a_byte_is_written(tmp_path):
     folder = unpack(SECOND, "1-killed", tmp_path) / "node1" / "data"
-    (folder / "node.json").write_text(json.dumps({"format": 4, "software": "7", "everything": "else differs"}))
+    (folder / "node.json").write_text(json.dumps({"format": 5, "software": "7", "everything": "else differs"}))
     before = snapshot_of(folder)
-    with pytest.raises(DataFolderError, match="has format 4, and this version knows 3; start zbroker 7, which wrote"):
+    with pytest.raises(DataFolderError, match="has format 5, and this version knows 4; start zbroker 7, which wrote"):
         DataFolder(folder, "node1")
     assert snapshot_of(folder) == before
 

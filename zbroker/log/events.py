@@ -87,6 +87,12 @@ class LogTruncated(msgspec.Struct):
     error: ZBrokerError | None = None
 
 
+class PackingDelayed(msgspec.Struct):
+    """A segment could not be packed. It stays as it is, and is tried again."""
+
+    reason: str
+
+
 class CompactionDone(msgspec.Struct):
     """The log is compacted up to `first_dirty_offset`.
 
@@ -111,5 +117,5 @@ class LogClosed(msgspec.Struct):
 
 LogEvent = (
     LogOpened | LogFailed | AppendFailed | EpochBegun | ReadDone | OffsetFound | LogStartMoved | LogTruncated
-    | CompactionDone | LogClosed | ReadDelayed
+    | CompactionDone | LogClosed | ReadDelayed | PackingDelayed
 )  # fmt: skip

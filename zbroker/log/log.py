@@ -8,8 +8,8 @@ A transactional batch is flushed by the request that writes it, whatever `fsync`
 files until its first write.
 
 Callers use the log's parts directly: `log.reader` reads, `log.retention` moves the log start offset, `log.cleaner`
-compacts, `log.producers` tells duplicates, and `log.epochs` says where leader epochs begin. `tail` and `checkpointer`
-are for the log's own use.
+compacts, `log.packer` packs, `log.producers` tells duplicates, and `log.epochs` says where leader epochs begin. `tail`
+and `checkpointer` are for the log's own use.
 
 Offsets, in rising order: start_offset, flushed_offset, written_offset, end_offset.
 
@@ -57,6 +57,8 @@ from zbroker.log.leader_epochs import LeaderEpochs
 from zbroker.log.log_view import LogState
 from zbroker.log.lost_offsets import LostOffsets
 from zbroker.log.os_errors import LIMIT_ERRORS, is_limit, limit_error
+from zbroker.log.packs.packer import Packer
+from zbroker.log.packs.requests import PACK_REQUESTS
 from zbroker.log.producer_state import ProducerStates
 from zbroker.log.read_requests import FindFirstBatches, Read, Search
 from zbroker.log.read_retries import ReadRetries
@@ -117,7 +119,7 @@ class Log:
         last_run_time: run time of the newest batch, ms; that of the next batch may not be smaller.
         written_run_time: run time of the newest batch that is written.
         last_epoch: newest leader epoch, -1 where there is none.
-        segments: the segments that have a file, in order. `size`: their bytes.
+        segments: the segments that have a file, in order. `size`: their bytes, as if none were packed.
         damaged: ranges of offsets that are known to be unreadable, [first, next).
         lost: the last offsets whose records this log was found to have lost.
         pending_bytes: bytes that are appended and not written yet.
@@ -131,9 +133,9 @@ class Log:
         "__weakref__", "_close_requested", "_epochs_unsaved", "_maintenance", "_marked_flushed_offset", "_now",
         "_probed_at", "_refused_size", "_reopen_at", "_retry_at", "_storage", "_truncation", "_written_epochs",
         "checkpointer", "cleaner", "damaged", "end_offset", "epochs", "flushed_offset", "folder", "full", "kept_tails",
-        "last_epoch", "last_run_time", "limit_error", "lost", "pending_bytes", "producers", "read_retries", "reader",
-        "removed_until", "resend_search", "retention", "segments", "settings", "size", "start_offset", "state", "tail",
-        "written_offset", "written_run_time",
+        "last_epoch", "last_run_time", "limit_error", "lost", "packer", "pending_bytes", "producers", "read_retries",
+        "reader", "removed_until", "resend_search", "retention", "segments", "settings", "size", "start_offset",
+        "state", "tail", "written_offset", "written_run_time",
     )  # fmt: skip
 
     def __init__(self, folder: str, settings: LogSettings, storage: Storage) -> None:
@@ -161,6 +163,7 @@ class Log:
         self.read_retries = ReadRetries(view, lambda: view._now)
         self.retention = Retention(view, self.tail, self.reader)
         self.cleaner = Cleaner(view, self.reader, self.checkpointer)
+        self.packer = Packer(view, self.checkpointer)
         self._storage = storage
         self._probed_at = self._retry_at = 0
         self._reopen_at: int | None = None
@@ -201,6 +204,7 @@ class Log:
         self.read_retries.close()
         if self.state == "open":
             self.cleaner.abort()
+            self.packer.abort()
             self._set_state("closing")
             self.proceed()
             return
@@ -254,6 +258,7 @@ class Log:
         """Continues from what recovery, or a truncation, left on disk."""
         self.segments, self.epochs = found.segments, found.epochs
         self.size = sum(segment.size for segment in found.segments)
+        self.packer.on_segments_replaced()
         self.end_offset = self.written_offset = self.flushed_offset = found.end_offset
         self.last_run_time = self.written_run_time = found.last_run_time
         self.last_epoch = self.epochs.last_epoch
@@ -471,6 +476,8 @@ class Log:
         assert segment.size == write.position
         if write.create:
             self.checkpointer.on_segment_created(segment, flushed=flushed)
+            if self.segments:
+                self.packer.on_sealed(self.segments[-1])
             self.segments.append(segment)
         segment.size += write.size
         segment.end_offset = self.written_offset = self.producers.written_offset = write.end_offset
@@ -518,7 +525,9 @@ class Log:
         """Applies new settings. If they say `fsync: always`, everything that is written is flushed at once."""
         assert settings.lane == self.settings.lane
         self.settings = settings
-        if not settings.compact:
+        if settings.compact:
+            self.packer.abort()
+        else:
             self.cleaner.abort()
         self.producers.expiry = settings.producer_expiry
         self.proceed()
@@ -581,6 +590,8 @@ class Log:
                 self._start_maintenance("close")
             elif self._is_still:  # nothing has changed since the checkpoint on disk
                 self._maintain(ImmediateResult(owner=self.folder, lane="write", event=LogClosed()))
+        elif self.packer.is_ready:  # also if the log is full, since the exchange makes room
+            self._exchange_packed()
         elif self.full:
             if self._now - self._probed_at >= PROBE_INTERVAL_MS:
                 self._probed_at = self._now
@@ -592,8 +603,10 @@ class Log:
 
     @property
     def _is_still(self) -> bool:
-        """Whether no write or compaction is under way, and no write can begin."""
-        return self.tail.current is None and (not self.tail.writes or self.full) and not self.cleaner.is_busy
+        """Whether no request that writes a segment in any form is under way, and no write can begin."""
+        if self.cleaner.is_busy or self.packer.is_writing:
+            return False
+        return self.tail.current is None and (not self.tail.writes or self.full)
 
     # Maintenance: flushes, checkpoints, the log start ---
 
@@ -603,6 +616,7 @@ class Log:
         start = self.retention.add_move_to(request) if purpose == "move" else self.start_offset
         if request.deleted_segments:
             self.cleaner.abort()
+            self.packer.on_deleting(request.deleted_segments)
         if purpose != "flush":
             self.checkpointer.add_checkpoint(request, start, self._now)
         if purpose == "swap":
@@ -642,6 +656,7 @@ class Log:
             self.reader.release_indexes()
         elif request.checkpoint is not None:
             self.checkpointer.on_checkpoint_refused(request)
+            self.packer.on_checkpoint_refused(self._now)
         if request.purpose == "close":
             self._set_state("closed")
             return LogClosed(clean=saved)
@@ -660,6 +675,28 @@ class Log:
         self.segments = sorted([*kept, *new], key=lambda segment: segment.base_offset)
         self.size = sum(segment.size for segment in self.segments)
         self.reader.forget_segments(gone)
+        self.packer.on_segments_replaced()
+
+    # Packing ---
+
+    @property
+    def stored_size(self) -> int:
+        """The bytes that the segments take on disk."""
+        return self.size - self.packer.saved_bytes
+
+    def _exchange_packed(self) -> None:
+        request = self.packer.make_exchange()
+        if request is None:
+            self._start_maintenance("checkpoint")
+        else:
+            self._maintain(request)
+
+    def _on_pack_request(self, completion: Completion) -> LogEvent | None:
+        if completion.request is self._maintenance:
+            self._maintenance = None
+        event = self.packer.on_done(completion, self._now)
+        self.proceed()
+        return event
 
     # Truncation ---
 
@@ -742,6 +779,7 @@ class Log:
         self._truncation = make_request
         self.cleaner.abort()
         if discards:
+            self.packer.abort()
             self.reader.invalidate()
         self.proceed()
 
@@ -908,6 +946,8 @@ class Log:
         if isinstance(request, ReleaseResent):
             self._on_resent_released(completion)
             return None
+        if type(request) in PACK_REQUESTS:
+            return self._on_pack_request(completion)
         if completion.is_read_error and (delay := self._on_read_error(completion)) is not None:
             return delay
         event: LogEvent | None = None
@@ -967,6 +1007,7 @@ class Log:
         self._set_state("failed")
         self.tail.writes.clear()
         self.tail.open_write = None
+        self.packer.on_log_failed()
         self.reader.unblock()
         self.read_retries.close()
         if isinstance(error, OSError):

@@ -20,15 +20,17 @@ from zbroker._system.interfaces import carried_bytes
 from zbroker._system.node_support import HAS_PRODUCTION_NODE
 from zbroker._system.waiting import SHORTEST_WAIT_S
 from zbroker.broker.broker import Broker
-from zbroker.broker.interfaces import BrokerSettings
+from zbroker.broker.interfaces import BrokerSettings, ReportEvent
 from zbroker.config import Config
 from zbroker.errors import DataFolderError
+from zbroker.log.packs.packer import PackTools
 from zbroker.node import development, systemd
 from zbroker.node.disk import data_folder_info
 from zbroker.node.disk.data_folder import DataFolder
 from zbroker.node.disk.disk_monitor import DiskMonitor
 from zbroker.node.disk.file_system_flush import FileSystemFlush
 from zbroker.node.disk.files import RealFiles
+from zbroker.node.disk.pack_process import PackProcess
 from zbroker.node.disk.reports_file import ReportsFile
 from zbroker.node.disk.storage import ThreadedStorage
 from zbroker.node.gateways import Gateways
@@ -123,7 +125,7 @@ def run_node(
         stack.callback(lambda: peer_transport.close(LINGER_MS))
         file_system = FileSystemFlush(config.data)
         stack.callback(file_system.close)
-        files = RealFiles(str(config.data), allowance.files, folder.reserve, file_system)
+        files = RealFiles(str(config.data), allowance.files, folder.reserve, file_system, folder.pack_reserve)
         stack.callback(files.close)
         storage = ThreadedStorage(files, file_system=file_system)
         stack.callback(storage.close)
@@ -138,6 +140,7 @@ def run_node(
             report=report,
             raise_format=lambda: folder.raise_format(data_folder_info.JOURNAL_FORMAT),
             carried_bytes=carried_bytes,
+            pack_tools=_pack_tools(folder, report, stack),
         )
         listener.is_known = broker.knows_subject
         broker.health.facts.is_exposed = is_exposed
@@ -268,6 +271,17 @@ class _MetricsCache:
         self._metrics = metrics.collect(self._broker, self._listener, self._peers)
         self._taken_at = self._ticked_at = time.monotonic()
         self._refreshed.set()
+
+
+def _pack_tools(folder: DataFolder, report: ReportEvent, stack: contextlib.ExitStack) -> PackTools:
+    """Returns the tools that pack in child processes. The stack ends these before the storage waits for its threads."""
+
+    def on_failed(reason: str) -> None:
+        report("pack_process_failed", reason=reason)
+
+    yielding = stack.enter_context(contextlib.closing(PackProcess(yields=True, on_failed=on_failed)))
+    urgent = stack.enter_context(contextlib.closing(PackProcess(yields=False, on_failed=on_failed)))
+    return PackTools(yielding.encode, urgent.encode, lambda: folder.raise_format(data_folder_info.PACKS_FORMAT))
 
 
 def _http_names(config: Config) -> set[str]:

@@ -58,6 +58,11 @@ class LogReporter:
         if self._limiter.admits("read", now):
             self._report("storage_request_failed", folder=self._log.folder, error=str(error))
 
+    def on_packing_delayed(self, reason: str, now: int) -> None:
+        """Reports that a segment could not be packed."""
+        if self._limiter.admits("packing", now):
+            self._report("packing_delayed", partition=self._partition, reason=reason)
+
     def on_transaction_lost(self, producer_id: int) -> None:
         """A transaction is aborted here because its outcome is not known any more."""
         self._report("transaction_lost", producer_id=producer_id, place=self._partition)

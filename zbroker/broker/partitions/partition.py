@@ -58,6 +58,7 @@ from zbroker.log.events import (
     LogOpened,
     LogStartMoved,
     OffsetFound,
+    PackingDelayed,
     ReadDelayed,
     ReadDone,
 )
@@ -644,6 +645,8 @@ class Partition:
                 self.reporter.on_opened(event)
             case ReadDelayed():
                 self.reporter.on_read_delayed(event.error, self.now)
+            case PackingDelayed():
+                self.reporter.on_packing_delayed(event.reason, self.now)
             case CompactionDone():
                 self.reporter.on_compacted(event)
 

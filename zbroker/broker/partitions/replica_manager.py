@@ -18,6 +18,7 @@ from zbroker.broker.partitions.bundler import Bundler
 from zbroker.broker.partitions.cleanup_scheduler import CleanupScheduler
 from zbroker.broker.partitions.isr_manager import IsrManager
 from zbroker.broker.partitions.pacer import Pacer
+from zbroker.broker.partitions.pack_scheduler import PackScheduler
 from zbroker.broker.partitions.partition import TOPICS_FOLDER, Partition, partition_folder
 from zbroker.broker.partitions.retention_floors import RetentionFloors
 from zbroker.broker.partitions.tick_scheduler import TickScheduler
@@ -27,13 +28,14 @@ from zbroker.log import flushed_ends
 from zbroker.log.checkpoint_scheduler import CheckpointScheduler
 from zbroker.log.flushed_ends import SaveFlushedEnds
 from zbroker.log.log import Log
+from zbroker.log.packs.packer import PackTools
 from zbroker.log.storage import Completion, Storage
 from zbroker.log.write_requests import DeleteFolder, delete_folder
 from zbroker.metadata.changed_partitions import ChangedPartitions
 from zbroker.metadata.controller import unclean_recovery
 from zbroker.metadata.quorum import MetadataQuorum
 from zbroker.metadata.state import ClusterState, PartitionState, TopicState
-from zbroker.protocol.features import LAZY_FILES_LEVEL, REMOVED_TIMES_LEVEL
+from zbroker.protocol.features import LAZY_FILES_LEVEL, PACKS_LEVEL, REMOVED_TIMES_LEVEL
 from zbroker.protocol.frames import Frame
 from zbroker.protocol.peer_messages import AppendEntries, AppendEntriesReply, Bundle, BundleReply, unbundle
 from zbroker.replication.follower_link import FollowerLink
@@ -79,12 +81,15 @@ class ReplicaManager:
         report: ReportEvent,
         on_failed: Callable[[ZBrokerError], None],
         attach: Callable[[Partition], None],
+        pack_tools: PackTools,
+        free_bytes: Callable[[], int | None],
     ) -> None:
         """
         Args:
             clock: monotonic, µs.
             on_failed: told why a partition failed, which is the end of the node.
             attach: given each partition of an internal topic before it is opened.
+            free_bytes: returns the disk's free space, or None if that is not known.
         """
         self.partitions: dict[str, dict[int, Partition]] = {}
         self.retries = ChangedPartitions()
@@ -119,6 +124,8 @@ class ReplicaManager:
         self.pacer = Pacer()
         self.floors = RetentionFloors(settings.node, quorum, peers)
         self._cleanup = CleanupScheduler(quorum, controller_channel, self.floors)
+        self._packs = PackScheduler(free_bytes)
+        self._pack_tools = pack_tools
         self._settings = settings
         self._quorum = quorum
         self._peers = peers
@@ -260,6 +267,8 @@ class ReplicaManager:
         if self._feature_level >= LAZY_FILES_LEVEL:
             log.make_lazy()
         log.retention.remembers_times = self._feature_level >= REMOVED_TIMES_LEVEL
+        if self._feature_level >= PACKS_LEVEL:
+            log.packer.tools = self._pack_tools
 
     def _link(self, node: str) -> FollowerLink:
         return self.links.setdefault(node, FollowerLink())
@@ -374,6 +383,7 @@ class ReplicaManager:
             return True
         state, role = partition.state, partition.replica.state
         partition.on_event(completion, now)
+        self._packs.on_event(partition, now)
         if partition.state != state or partition.replica.state != role:
             self._on_life_changed(partition)
         return True
@@ -385,7 +395,10 @@ class ReplicaManager:
         self.fetch_quota.on_tick()
         self.floors.on_tick(now)
         self._tick_links(now)
-        for partition in self._scheduler.due_for_tick(now):
+        partitions = self._scheduler.due_for_tick(now)
+        if urgent := [each for each in partitions if each.log.packer.is_urgent]:
+            self._packs.offer(urgent, now)
+        for partition in partitions:
             before = partition.state
             partition.on_tick(now, wall)
             if partition.state != before:
@@ -405,8 +418,8 @@ class ReplicaManager:
         return [log for log in logs if log.full or log.limit_error]
 
     def total_size(self) -> int:
-        """Bytes of all logs here."""
-        return sum(partition.log.size for partition in self._by_folder.values())
+        """Returns the bytes that all logs here take on disk."""
+        return sum(partition.log.stored_size for partition in self._by_folder.values())
 
     def on_subscribe(self, partition: Partition | None) -> None:
         """A client subscribed to a partition; None: to what may be the beginning of several names."""
@@ -419,9 +432,10 @@ class ReplicaManager:
                 del self._subscribed[partition]
 
     def on_second(self, now: int, *, has_controller: bool) -> None:
-        """Once a second: retention, rates, and compaction."""
+        """Once a second: retention, rates, compaction and packing."""
         partitions = self._scheduler.due_for_second()
         self._cleanup.on_second(partitions, now, has_controller=has_controller)
+        self._packs.offer(partitions, now)
         for partition in partitions:
             if not partition.on_second(now):
                 self._scheduler.settle(partition)
@@ -488,6 +502,7 @@ class ReplicaManager:
         self._by_folder.pop(partition.log.folder, None)
         self._scheduler.forget(partition)
         self._cleanup.forget(partition)
+        self._packs.forget(partition)
         self.checkpoints.remove(partition.log)
         self.leaderless.pop(partition, None)
         self._subscribed.pop(partition, None)

@@ -26,8 +26,8 @@ from zbroker.log.storage import ReadFailed, without_bad_blocks
 from zbroker.machines import SEVERAL_NODES
 from zbroker.metadata.rollback_protection import next_token
 from zbroker.node.disk import data_folder_info
-from zbroker.node.disk.data_folder_info import FORMAT, IDENTITY, LOCK, PARTIAL, Identity
-from zbroker.node.disk.disk_reserve import DiskReserve
+from zbroker.node.disk.data_folder_info import FORMAT, IDENTITY, LOCK, PACKS_FORMAT, PARTIAL, Identity
+from zbroker.node.disk.disk_reserve import PACKS_NAME, PACKS_SIZE, DiskReserve
 from zbroker.node.disk.files import RealFiles
 from zbroker.node.disk.migration import folder as migration
 from zbroker.version import __version__
@@ -52,6 +52,7 @@ class DataFolder:
         start: the time of this start in seconds since the epoch; always later than earlier starts on this disk.
         clean_shutdown_token: the disk token at the last clean shutdown; 0 if the last shutdown was not clean.
         reserve: disk space for everything but new records.
+        pack_reserve: disk space for the segment that is being packed.
     """
 
     def __init__(self, path: Path, node: str, report: ReportEvent = _ignore, *, is_exposed: bool = False) -> None:
@@ -67,6 +68,7 @@ class DataFolder:
         """
         self.path = path
         self.reserve = DiskReserve(path)
+        self.pack_reserve = DiskReserve(path, PACKS_SIZE, PACKS_NAME)
         self._format_lock = threading.Lock()
         try:
             path.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -97,6 +99,11 @@ class DataFolder:
         if not self.reserve.missing:
             logs = RealFiles(self.path).list(inventory.FOLDER)
             self.reserve.spares.fill(len(logs), producers)
+
+    def fill_pack_reserve(self) -> None:
+        """Fills the reserve for packing, if this node has ever had a segment to pack."""
+        if self._identity.format >= PACKS_FORMAT:
+            self.pack_reserve.fill()
 
     def exists(self) -> bool:
         """Whether the folder is still at its path. Somebody may remove or move it while the node runs."""

@@ -19,6 +19,7 @@ from zbroker.metadata.bootstrap import FOLDER as METADATA_FOLDER
 from zbroker.metadata.bootstrap import NAME as CLUSTER_ID
 from zbroker.metadata.bootstrap import LoadClusterIdentity
 from zbroker.node.disk.disk_reserve import NAME as RESERVE
+from zbroker.node.disk.disk_reserve import PACKS_NAME as PACK_RESERVE
 from zbroker.node.disk.files import RealFiles
 from zbroker.node.disk.spare_files import NAME as SPARES
 from zbroker.protocol import batch
@@ -40,7 +41,7 @@ FIRST_CLUSTER_ID = "cluster"
 """The first release's name of the file with the cluster's id."""
 LOG_FOLDERS = (METADATA_FOLDER, TOPICS_FOLDER)
 """Folders with data. A data folder that has one of them must have an identity too."""
-IGNORED = (LOCK, PARTIAL, RESERVE, SPARES)
+IGNORED = (LOCK, PARTIAL, RESERVE, PACK_RESERVE, SPARES)
 """Files that a folder without an identity may have: they hold no data."""
 
 

@@ -17,7 +17,7 @@ INTERVAL_S = 2.0
 class DiskMonitor:
     """Checks every two seconds how much space the disk has, what is set aside, and whether the data folder exists.
 
-    It also has spare files made for new logs.
+    It also has spare files made for new logs, and the reserve for packing filled.
 
     If somebody removes the folder, the node still writes to its open files, but these vanish when the process ends.
 
@@ -52,10 +52,12 @@ class DiskMonitor:
         if self._folder.exists():
             self.free = shutil.disk_usage(self._folder.path).free
             aside = self._folder.path / set_aside.FOLDER
-            copies = [*aside.glob(f"*/*{file_names.LOG}"), *aside.glob(f"*/{frames.NAME}")]
+            copies = [each for each in aside.glob("*/*") if each.suffix in (file_names.LOG, file_names.PACK)]
+            copies += aside.glob(f"*/{frames.NAME}")
             copies += self._folder.path.glob(frames.DAMAGE_MARKER)
             self.set_aside = sorted({copy.parent.name for copy in copies})
             self._folder.fill_spares(self.producers)
+            self._folder.fill_pack_reserve()
         else:
             self.error = DataFolderError(
                 f"the data folder {self._folder.path} was removed or moved while the node ran, and what is written now "

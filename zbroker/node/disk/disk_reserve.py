@@ -4,10 +4,12 @@ New records never use the reserve. These writes may:
 
 - the metadata log and votes;
 - the small files of every log: without them, neither retention nor a deletion of records could free space;
-- the output of compaction, and the replay of the journal, which may take half of the reserve.
+- the output of compaction and of packing, and the replay of the journal, which may take half of the reserve.
 
 The reserve is the file `reserve` at the top of the data folder. The file shrinks in steps when space is needed, and
 grows again once the disk has plenty. If the freed space is not the node's to use, `spare_files` take over.
+
+A packed segment is larger than this reserve. So a node that packs has a second one, `pack-reserve`, only for packing.
 """
 
 from __future__ import annotations
@@ -28,6 +30,9 @@ T = TypeVar("T")
 
 NAME = "reserve"
 SIZE = 4 << 20
+PACKS_NAME = "pack-reserve"
+PACKS_SIZE = 32 << 20
+"""Enough for a segment of the default size that packs to a quarter."""
 STEP = 64 << 10
 PLENTY = 4
 """The reserve grows only if the disk has this many times the missing bytes free, so as not to fill the disk itself."""
@@ -38,14 +43,15 @@ FULL = frozenset((errno.ENOSPC, errno.EDQUOT))
 class DiskReserve:
     """The reserve of one data folder. Thread-safe."""
 
-    def __init__(self, folder: Path, size: int = SIZE) -> None:
+    def __init__(self, folder: Path, size: int = SIZE, name: str = NAME) -> None:
         """Does not touch the disk until `fill` or `run` is called.
 
         Args:
             folder: the data folder, which need not exist yet.
             size: bytes to reserve.
+            name: the name of the reserve's file.
         """
-        self._path = folder / NAME
+        self._path = folder / name
         self.size = size
         self.spares = SpareFiles(folder)
         self._lock = threading.Lock()

@@ -11,6 +11,7 @@ import shutil
 import threading
 from collections import OrderedDict
 from collections.abc import Sequence
+from functools import partial
 from pathlib import Path
 
 from zbroker._system import files as system
@@ -30,8 +31,10 @@ _IN_METADATA = f"{METADATA_FOLDER}/"
 _COMPACTED = file_names.LOG + file_names.TEMPORARY
 """Files that compaction writes. They may take half of the disk reserve, since compaction frees space in the end. The
 other half is left for small files."""
+_PACKED = file_names.PACK + file_names.TEMPORARY
+"""Files that packing writes. They take the reserve for packing, and then as much as compaction may."""
 _TIME_MAP = file_names.TIMES + file_names.TEMPORARY
-_WITHOUT_SPARES = (_COMPACTED, _TIME_MAP, file_names.INDEX + file_names.TEMPORARY)
+_WITHOUT_SPARES = (_COMPACTED, _PACKED, file_names.UNPACKING, _TIME_MAP, file_names.INDEX + file_names.TEMPORARY)
 _WITHOUT_RESERVE = (f"{cut_off.FOLDER}/", frames.PATH)
 _READ, _WRITE = os.O_RDONLY, os.O_RDWR | os.O_CREAT
 
@@ -73,6 +76,7 @@ class RealFiles:
         descriptors: the most files that stay open between calls.
         reserve: disk space for everything but new records (see `disk_reserve`).
         file_system: flushes many files at once.
+        pack_reserve: further space for the segment that is being packed.
     """
 
     def __init__(
@@ -81,9 +85,11 @@ class RealFiles:
         descriptors: int = 256,
         reserve: DiskReserve | None = None,
         file_system: FileSystemFlush | None = None,
+        pack_reserve: DiskReserve | None = None,
     ) -> None:
         self._root = os.fspath(root)
         self._reserve = reserve
+        self._pack_reserve = pack_reserve
         self._file_system = file_system
         self._limit = descriptors
         self._lock = threading.Lock()
@@ -139,9 +145,12 @@ class RealFiles:
         if reserve.is_used_up and is_segment and buffers and not any(map(any, buffers)):
             # The log goes on without unused space. Trimming it later would free all blocks that a spare has left.
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
-        keep = reserve.size // 2 if path.endswith(_COMPACTED) else 0
+        keep = reserve.size // 2 if path.endswith((_COMPACTED, _PACKED)) else 0
+        write = partial(self._write, path, position, buffers)
+        if self._pack_reserve is not None and path.endswith(_PACKED) and not path.startswith(set_aside.FOLDER):
+            write = partial(self._pack_reserve.run, write)
         try:
-            reserve.run(lambda: self._write(path, position, buffers), keep)
+            reserve.run(write, keep)
         except OSError as error:
             if error.errno not in FULL or not buffers or not _may_use_spares(path):
                 raise
@@ -206,6 +215,7 @@ class RealFiles:
 
     def remove(self, path: str) -> None:
         """Removes a file."""
+        self._close_below(path)  # else the last close frees a large file's blocks, under the lock that writers need
         system.change_names(lambda: os.unlink(self._path(path)), lambda: self._close_below(path))
         self._close_below(path)
 
@@ -309,7 +319,7 @@ def _may_use_reserve(path: str) -> bool:
     """Whether a write to this file may use the disk reserve: not new records, cut tails, time maps or the probe."""
     if path.endswith(file_names.LOG) and not path.startswith(_IN_METADATA):
         return False
-    if path.endswith((file_names.PROBE, _TIME_MAP)):
+    if path.endswith((file_names.PROBE, file_names.UNPACKING, _TIME_MAP)):
         return False
     return not path.startswith(_WITHOUT_RESERVE) and f"{file_names.KEPT_TAIL}/" not in path
 

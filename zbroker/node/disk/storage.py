@@ -37,10 +37,10 @@ from zbroker.node.disk import lockstep
 from zbroker.node.disk.file_system_flush import FileSystemFlush
 from zbroker.protocol.batch import Buffer
 
-THREADS: dict[Lane, int] = {"write": 2, "flush": 2, "read": 2, "times": 1, "compaction": 1, "metadata": 1}
-"""The threads of each lane. Metadata have a lane of their own, so that they never wait for data. Compaction and time
-maps have only one thread each, since they need much processor time."""
-READING_LANES: tuple[Lane, ...] = ("read", "times")
+THREADS: dict[Lane, int] = {"write": 2, "flush": 2, "read": 2, "times": 1, "pack": 1, "compaction": 1, "metadata": 1}
+"""The threads of each lane. Metadata have a lane of their own, so that they never wait for data. Compaction, packs and
+time maps have only one thread each, since they need much processor time."""
+READING_LANES: tuple[Lane, ...] = ("read", "times", "pack")
 """The lanes that flush nothing, and so do not keep the reactor from writing."""
 THREADS_MAX: dict[Lane, int] = {"write": 16, "flush": 16}
 """The most threads of a lane while requests wait."""

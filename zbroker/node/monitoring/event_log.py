@@ -173,6 +173,14 @@ EVENTS: dict[str, tuple[int, str]] = {
         logging.INFO,
         "{partition}: compacted up to offset {point}, removed {removed:#record}, from {read} to {written} bytes",
     ),
+    "packing_delayed": (logging.WARNING, "{partition}: a segment stays unpacked until a later try: {reason}"),
+    "pack_process_failed": (
+        logging.WARNING,
+        (
+            "the process that packs segments has failed ({reason}); the node packs them itself, which slows writers. "
+            "If zbroker was upgraded, restart the node"
+        ),
+    ),
     "disk_stalled": (
         logging.ERROR,
         "the disk of {data} has not finished a write for {seconds} s: other nodes lead its partitions if they can",
