@@ -14,7 +14,7 @@ from typing import NamedTuple
 import msgspec
 
 from zbroker.errors import InvalidRecord, UnsupportedAttribute
-from zbroker.log.segment import DamagedRange, read_leniently
+from zbroker.log.segment import DamagedRange
 from zbroker.log.storage import Files
 from zbroker.log.torn_writes import without_flush_mark
 from zbroker.log.verifier import ScannedBatch, scan_segment
@@ -77,7 +77,7 @@ def compare_copies(left: LogCopy, right: LogCopy) -> Comparison:
             mine = next(ours, None)
         elif _is_compacted_away(other, mine):
             other = next(theirs, None)
-        elif mine is None or other is None or not _equal(left, mine, right, other):
+        elif mine is None or other is None or not _equal(mine, other):
             return Comparison(first, end, same, _difference(mine, other))
         else:
             mine, other = next(ours, None), next(theirs, None)
@@ -85,12 +85,7 @@ def compare_copies(left: LogCopy, right: LogCopy) -> Comparison:
     return Comparison(first, end, same)
 
 
-class _BatchInSegment(NamedTuple):
-    segment: str
-    batch: ScannedBatch
-
-
-def _batches(copy: LogCopy, first: int, end: int) -> Iterator[_BatchInSegment]:
+def _batches(copy: LogCopy, first: int, end: int) -> Iterator[ScannedBatch]:
     """The batches that begin in the range. Damage is skipped, and shows as a batch that only the other replica has."""
     for segment in copy.segments:
         for found in scan_segment(copy.files, segment):
@@ -98,29 +93,29 @@ def _batches(copy: LogCopy, first: int, end: int) -> Iterator[_BatchInSegment]:
                 continue
             if found.header.base_offset >= end:
                 return
-            yield _BatchInSegment(segment, found)
+            yield found
 
 
-def _is_compacted_away(mine: _BatchInSegment | None, other: _BatchInSegment | None) -> bool:
+def _is_compacted_away(mine: ScannedBatch | None, other: ScannedBatch | None) -> bool:
     """Whether the other replica lacks a batch because compaction removed it, as its next batch says."""
     if mine is None or other is None:
         return False
-    header, following = mine.batch.header, other.batch.header
+    header, following = mine.header, other.header
     return following.is_compacted and header.next_offset <= following.base_offset
 
 
-def _equal(left: LogCopy, mine: _BatchInSegment, right: LogCopy, other: _BatchInSegment) -> bool:
-    header, theirs = mine.batch.header, other.batch.header
+def _equal(mine: ScannedBatch, other: ScannedBatch) -> bool:
+    header, theirs = mine.header, other.header
     if header.header_crc == theirs.header_crc:
-        return _read_batch(left.files, mine) == _read_batch(right.files, other)
+        return without_flush_mark(mine.data) == without_flush_mark(other.data)
     if not (header.is_compacted or theirs.is_compacted):
         return False
     header, theirs = _compacted_like(header, theirs), _compacted_like(theirs, header)
     if _fixed_fields(header) != _fixed_fields(theirs):
         return False
-    if not (mine.batch.payload_intact and other.batch.payload_intact):
+    if not (mine.payload_intact and other.payload_intact):
         return False
-    one, another = _read_batch(left.files, mine), _read_batch(right.files, other)
+    one, another = without_flush_mark(mine.data), without_flush_mark(other.data)
     if one[HEADER_SIZE:] == another[HEADER_SIZE:]:
         return True
     rows, others = _records(one, header), _records(another, theirs)
@@ -154,17 +149,8 @@ def _fixed_fields(header: BatchHeader) -> tuple[int, ...]:
     )  # fmt: skip
 
 
-def _read_batch(files: Files, placed: _BatchInSegment) -> bytes:
-    """A batch without its flush mark."""
-    batch = placed.batch
-    return without_flush_mark(read_leniently(files, placed.segment, batch.position, batch.header.size))
-
-
-def _difference(mine: _BatchInSegment | None, other: _BatchInSegment | None) -> Difference:
+def _difference(mine: ScannedBatch | None, other: ScannedBatch | None) -> Difference:
     """The difference at the lower offset of two batches: unless both begin there, one replica has none."""
-    offset = min(placed.batch.header.base_offset for placed in (mine, other) if placed is not None)
-    at = [
-        placed.batch if placed is not None and placed.batch.header.base_offset == offset else None
-        for placed in (mine, other)
-    ]
+    offset = min(batch.header.base_offset for batch in (mine, other) if batch is not None)
+    at = [batch if batch is not None and batch.header.base_offset == offset else None for batch in (mine, other)]
     return Difference(offset, at[0], at[1])

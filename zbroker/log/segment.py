@@ -14,7 +14,7 @@ from typing import Protocol
 import msgspec
 
 from zbroker.errors import CorruptBatch, InvalidBatch, UnsupportedAttribute, UnsupportedVersion
-from zbroker.log import unused_space
+from zbroker.log import file_names, unused_space
 from zbroker.log.index import Index
 from zbroker.log.packs.view import view_of
 from zbroker.log.storage import Files
@@ -343,7 +343,13 @@ def read_leniently(files: Files, path: str, position: int, length: int) -> bytes
 
 def _cut_into_units(files: Files, path: str, start: int, end: int) -> list[int]:
     """Returns the borders of the pieces of a range that can fail by themselves: pages, or a packed file's blocks."""
-    packed = view_of(files).packed(path)
+    pages = [*range(start, end, PAGE), end]
+    folder, slash, name = path.rpartition("/")
+    packed = view_of(files).packed(folder + slash + file_names.plain_name(name))
     if packed is None or packed.is_unreadable:
-        return [*range(start, end, PAGE), end]
+        return pages
+    if path == packed.path:  # a copy of the stored bytes must have every block that a reader could get
+        return sorted(
+            {*pages, *(border.at for block in packed.blocks() for border in block if start < border.at < end)}
+        )
     return [start, *(min(block.end.position, end) for block in packed.blocks_between(start, end))]

@@ -12,39 +12,47 @@ from typing import Literal
 
 import msgspec
 
-from zbroker.errors import UnsupportedVersion
+from zbroker.errors import CorruptBatch, UnsupportedVersion
 from zbroker.log import checkpoint as checkpoints
 from zbroker.log import durable_file, file_names, flushed_ends, inventory, leader_epochs, producer_state
 from zbroker.log import index as indexes
 from zbroker.log.checkpoint import Checkpoint
 from zbroker.log.cleaner import state
 from zbroker.log.leader_epochs import LeaderEpochs
-from zbroker.log.segment import DamagedRange, ScanCursor, read_leniently, scan_file
+from zbroker.log.packs.view import view_of
+from zbroker.log.segment import CHUNK, DamagedRange, ScanCursor, read_leniently, scan_file
 from zbroker.log.storage import Files
 from zbroker.log.torn_writes import has_unwritten_blocks
-from zbroker.protocol.batch import BatchHeader, payload_intact
+from zbroker.protocol.batch import BatchHeader, iter_batches, payload_intact
 from zbroker.protocol.markers import StoredMarker, read_marker
+from zbroker.protocol.packs import rebuild
 
 
 class ScannedBatch(msgspec.Struct):
     """A batch in a segment, with a header whose CRC is right.
 
     Attributes:
-        position: where in the file the batch begins, in bytes.
+        position: where in the segment the batch begins, in bytes. In a backup, all batches of a pack have its position.
         payload_intact: whether the payload's CRC is right, too.
+        data: the batch's bytes.
+        until: where in the segment the batch, or its pack in a backup, ends.
     """
 
     position: int
     header: BatchHeader
     payload_intact: bool
+    data: bytes
+    until: int
 
 
 class SegmentReport(msgspec.Struct):
     """What is in a segment.
 
     Attributes:
-        size: of its file without unused space, in bytes.
+        path: of the plain or packed file.
+        size: of the plain file without unused space, in bytes.
         index: the state of its index: `ok`, `missing`, `corrupt` or `stale`.
+        packed_size: of the packed file; 0 if the segment is plain.
     """
 
     path: str
@@ -57,6 +65,7 @@ class SegmentReport(msgspec.Struct):
     last_append_time: int = -1
     index: str = "ok"
     damage: list[DamagedRange] = []
+    packed_size: int = 0
 
 
 class VerificationReport(msgspec.Struct):
@@ -120,14 +129,38 @@ def _scan_headers(files: Files, path: str) -> Iterator[tuple[int, BatchHeader] |
 
 
 def scan_segment(files: Files, path: str) -> Iterator[ScannedBatch | DamagedRange]:
-    """The batches of a `.log` file, and the damage between them, in order."""
+    """Yields the batches of a segment, and the damage between them, in order. Packs are rebuilt."""
+    chunk, chunk_at = b"", 0
     for found in _scan_headers(files, path):
         if isinstance(found, DamagedRange):
             yield found
-        else:
-            position, header = found
+            continue
+        position, header = found
+        until = position + header.size
+        if until > chunk_at + len(chunk):
+            chunk, chunk_at = read_leniently(files, path, position, max(CHUNK, header.size)), position
+        data = chunk[position - chunk_at : until - chunk_at]
+        is_intact = payload_intact(data, 0, header)
+        if not is_intact:  # a neighbour's bad block may have spoilt the chunk, or a node has written the batch since
             data = read_leniently(files, path, position, header.size)
-            yield ScannedBatch(position, header, payload_intact(data, 0, header))
+            is_intact = payload_intact(data, 0, header)
+        batch = ScannedBatch(position, header, is_intact, data, until)
+        if header.is_pack and is_intact:
+            yield from _batches_in(batch)
+        else:
+            yield batch
+
+
+def _batches_in(pack: ScannedBatch) -> list[ScannedBatch]:
+    """Returns the batches of a pack in a backup's file, or the pack as a damaged batch."""
+    try:
+        chunk = rebuild(pack.data, 0, pack.header)
+    except CorruptBatch:
+        return [msgspec.structs.replace(pack, payload_intact=False)]
+    return [
+        ScannedBatch(pack.position, header, True, chunk[at : at + header.size], pack.until)
+        for at, header in iter_batches(chunk)
+    ]
 
 
 def verify_folder(files: Files, folder: str) -> VerificationReport:
@@ -212,7 +245,7 @@ def _check_segment(
             segment.size = found.until
             continue
         header = found.header
-        segment.size = found.position + header.size
+        segment.size = found.until
         if not found.payload_intact:
             segment.damage.append(DamagedRange(found.position, segment.size, header.base_offset, header.next_offset))
         segment.batches += 1
@@ -225,6 +258,11 @@ def _check_segment(
             contradicts = True
         if header.is_transactional and not header.is_marker and markers.outcome_of(header) == "unknown":
             undecided.append(header.base_offset)
+    if (packed := view_of(files).packed(path)) is not None:
+        path = segment.path = packed.path
+        segment.packed_size = packed.stored_size
+        if not packed.has_whole_table():
+            report.problems.append(f"the table of {path} is damaged; its packs are searched when they are read")
     if undecided:
         report.problems.append(
             f"{path} has batches of a transaction whose marker is lost, the first at offset {undecided[0]}; "
@@ -232,7 +270,8 @@ def _check_segment(
         )
     for damage in segment.damage:
         missing = "" if damage.next_offset is None else f", offsets {damage.first_offset} to {damage.next_offset - 1}"
-        report.problems.append(f"{path} is damaged from byte {damage.position} to {damage.until}{missing}")
+        form = "" if packed is None else " of its plain form"
+        report.problems.append(f"{path} is damaged from byte {damage.position} to {damage.until}{form}{missing}")
     if contradicts:
         report.epochs = "contradicts"
         report.problems.append(f"{folder}/{file_names.LEADER_EPOCHS} contradicts the batches in {path}")
@@ -280,4 +319,6 @@ def _is_log_file(name: str) -> bool:
     small = (file_names.LEADER_EPOCHS, file_names.CHECKPOINT, file_names.CLEANER_STATE, file_names.FSYNC_FAILED)
     if stem in small or name == file_names.PROBE:
         return True
-    return any(file_names.offset_of(stem, suffix) is not None for suffix in (file_names.LOG, *file_names.CACHES))
+    if file_names.is_segment(stem) or file_names.offset_of(name, file_names.UNPACKING) is not None:
+        return True
+    return any(file_names.offset_of(stem, suffix) is not None for suffix in file_names.CACHES)

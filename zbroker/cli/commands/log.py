@@ -26,7 +26,6 @@ if TYPE_CHECKING:
     from zbroker.formats.record_json import OutputRecord
     from zbroker.log.comparison import Comparison
     from zbroker.log.segment import DamagedRange
-    from zbroker.log.storage import Files
     from zbroker.log.verifier import ScannedBatch, VerificationReport
     from zbroker.node.disk.log_folders import LogFolder
 
@@ -54,9 +53,9 @@ def log() -> None:
 def show(path: Path, records: bool, as_json: bool) -> None:
     """Show every batch, one per line.
 
-    PATH is a .log file, or the folder of a partition, of a topic, of a node or of its journal. While the node runs, the
-    last batch may be incomplete. A transaction's batches are shown with its outcome, and their records only if it is
-    committed.
+    PATH is a .log or .pack file, or the folder of a partition, of a topic, of a node or of its journal. While the node
+    runs, the last batch may be incomplete. A transaction's batches are shown with its outcome, and their records only
+    if it is committed.
     """
     from zbroker.node.disk.log_folders import completed_by_journals, find_journaled_logs, find_logs
 
@@ -72,15 +71,16 @@ def _show_logs(folders: list[LogFolder], *, records: bool, as_json: bool) -> Non
         files = folder.files
         markers = StoredMarkers(files, folder.folder)
         for segment in folder.segments():
+            stored = folder.stored_path(segment)
             if not as_json:
-                print_line(f"{folder.title}  {folder.root / segment}", bold=True)
+                print_line(f"{folder.title}  {folder.root / stored}", bold=True)
             for found in scan_segment(files, segment):
                 outcome = ""
                 if isinstance(found, ScannedBatch) and found.header.is_transactional and not found.header.is_marker:
                     outcome = markers.outcome_of(found.header)
-                rows = _read_records(folder, files, segment, found, outcome) if records else None
+                rows = _read_records(folder, found, outcome) if records else None
                 if as_json:
-                    click.echo(_batch_json(folder, segment, found, rows, outcome))
+                    click.echo(_batch_json(folder, stored, found, rows, outcome))
                     continue
                 click.echo(_batch_line(found) + (f"  transaction {outcome}" if outcome else ""))
                 if isinstance(rows, str):
@@ -167,9 +167,7 @@ def _header_facts(batch: ScannedBatch) -> dict[str, Any]:
     return {"position": batch.position, "payload_intact": batch.payload_intact, **header}
 
 
-def _read_records(
-    folder: LogFolder, files: Files, segment: str, found: ScannedBatch | DamagedRange, outcome: str
-) -> list[OutputRecord] | str:
+def _read_records(folder: LogFolder, found: ScannedBatch | DamagedRange, outcome: str) -> list[OutputRecord] | str:
     """A batch's records as `consume --json` writes them, or a sentence that says why they cannot be read."""
     from zbroker.client.records import Record
     from zbroker.formats.record_json import record_to_json
@@ -186,7 +184,7 @@ def _read_records(
         return "its records are not shown, because they are not committed"
     header = plain_header(found.header)
     try:
-        rows = decode_records(files.read(segment, found.position, header.size), 0, header)
+        rows = decode_records(found.data, 0, header)
     except ZBrokerError as error:
         return str(error)
     return [
@@ -221,8 +219,8 @@ def _record_line(row: OutputRecord) -> str:
 def verify(paths: tuple[Path, ...], as_json: bool) -> None:
     """Check every batch, and report any damage.
 
-    PATH is a .log file, or the folder of a partition, of a topic or of a node. If you give several, the command also
-    compares the replicas of each partition byte for byte, over the offsets that both have.
+    PATH is a .log or .pack file, or the folder of a partition, of a topic or of a node. If you give several, the
+    command also compares the replicas of each partition byte for byte, over the offsets that both have.
 
     The exit status is 1 if a log is damaged, or if replicas differ. Stop the nodes first: a batch that is being written
     looks damaged. If a node did not stop gracefully, replicas may differ in records that were not committed.
@@ -271,8 +269,8 @@ def _verify(folder: LogFolder) -> VerificationReport:
             read_snapshot(folder)
         except ZBrokerError as error:
             report.problems.append(str(error))
-    segment = folder.segment
-    if segment is not None:
+    if folder.segment is not None:
+        segment = folder.stored_path(folder.segment)
         report.segments = [one for one in report.segments if one.path == segment]
         report.problems = [problem for problem in report.problems if segment in problem]
         report.others = []
@@ -285,6 +283,8 @@ def _report_lines(folder: LogFolder, report: VerificationReport, *, with_root: b
     state = click.style("ok", fg="green") if report.intact else click.style("damaged", fg="red", bold=True)
     batches = sum(segment.batches for segment in report.segments)
     size = sum(segment.size for segment in report.segments)
+    stored = sum(segment.packed_size or segment.size for segment in report.segments)
+    packed = "" if stored == size else f" packed into {format_size(stored)}"
     offsets = (
         f"offsets {report.start_offset} to {report.end_offset - 1}"
         if report.end_offset > report.start_offset
@@ -294,7 +294,7 @@ def _report_lines(folder: LogFolder, report: VerificationReport, *, with_root: b
     closed = "" if report.clean or folder.segment or not report.segments else ", not closed in order"
     yield (
         f"{where}: {state}: {offsets} in {format_count(batches, 'batch')}, "
-        f"{format_count(len(report.segments), 'segment')}, {format_size(size)}{closed}"
+        f"{format_count(len(report.segments), 'segment')}, {format_size(size)}{packed}{closed}"
     )
     for problem in report.problems:
         yield escape_text(f"  {problem}")

@@ -17,6 +17,7 @@ from zbroker.errors import DataFolderError, ZBrokerError
 from zbroker.log import cut_off, file_names, inventory, set_aside
 from zbroker.log.cleaner.state import segment_paths
 from zbroker.log.journal import frames, inspection
+from zbroker.log.packs.view import PackedFiles, view_of
 from zbroker.log.segment import DamagedRange
 from zbroker.log.storage import Files
 from zbroker.log.verifier import scan_segment
@@ -52,8 +53,12 @@ class LogFolder(NamedTuple):
 
     @property
     def files(self) -> Files:
-        """The files below `root`."""
-        return RealFiles(str(self.root), descriptors=8) if self.view is None else self.view
+        """The files below `root`, with packed segments under their plain names."""
+        return PackedFiles(RealFiles(str(self.root), descriptors=8)) if self.view is None else self.view
+
+    def stored_path(self, segment: str) -> str:
+        """Returns the path below `root` of the plain or packed file that holds a segment."""
+        return view_of(self.files).stored_path(segment)
 
     def segments(self) -> list[str]:
         """The segments' paths below `root`, in the order of their offsets."""
@@ -74,10 +79,12 @@ def find_logs(path: Path, *, may_be_none: bool = False) -> list[LogFolder]:
     whole = _absolute(path)
     names: dict[Path, dict[str, str]] = {}
     if whole.is_file():
-        if not _is_segment(whole.name):
-            raise DataFolderError(f"{path} is not a segment; expected a name of 20 digits and .log, or a folder")
+        if not file_names.is_segment(whole.name):
+            raise DataFolderError(
+                f"{path} is not a segment; expected a name of 20 digits and .log or .pack, or a folder"
+            )
         found = _log_folder(whole.parent, names)
-        return [found._replace(segment=f"{found.folder}/{whole.name}")]
+        return [found._replace(segment=f"{found.folder}/{file_names.plain_name(whole.name)}")]
     found_folders = dict.fromkeys([*_partition_folders(whole), *_listed_folders(whole)])
     folders = [_log_folder(folder, names) for folder in found_folders]
     if not folders and not may_be_none:
@@ -144,7 +151,7 @@ def _partition_folders(path: Path) -> Iterator[Path]:
             inner.remove(cut_off.FOLDER)  # its torn writes say nothing about the logs
         inner[:] = [name for name in inner if not name.endswith(file_names.KEPT_TAIL)]
         inner.sort(key=lambda name: (not name.isdigit(), int(name) if name.isdigit() else 0, name))
-        if "checkpoint" in names or "epochs" in names or any(map(_is_segment, names)):
+        if "checkpoint" in names or "epochs" in names or any(map(file_names.is_segment, names)):
             yield Path(folder)
 
 
@@ -170,10 +177,6 @@ def _data_folder(folder: Path) -> Path | None:
     """Returns the data folder that a folder is, or is in."""
     above = [folder, *folder.parents][: LEVELS_UP + 1]
     return next((each for each in above if (each / IDENTITY).is_file() or os.path.isfile(each / frames.PATH)), None)
-
-
-def _is_segment(name: str) -> bool:
-    return file_names.offset_of(name, file_names.LOG) is not None
 
 
 def _log_folder(folder: Path, names: dict[Path, dict[str, str]]) -> LogFolder:
@@ -206,8 +209,7 @@ def read_topic_names(data: Path, *, with_deleted: bool = True) -> dict[str, str]
             if isinstance(found, DamagedRange) or not found.payload_intact or found.header.is_control:
                 continue
             with contextlib.suppress(ZBrokerError):
-                batch = files.read(segment, found.position, found.header.size)
-                for row in decode_records(batch, 0, found.header):
+                for row in decode_records(found.data, 0, found.header):
                     record = decode(row[2]) if row is not None else None
                     if isinstance(record, TopicCreated):
                         topics[record.topic_id] = record.name
