@@ -312,20 +312,21 @@ def test_compaction_leaves_no_packed_form_after_a_crash_at_any_step():
 @pytest.mark.parametrize("is_damaged", [False, True])
 def test_an_old_journal_writes_nothing_over_a_packed_segment(is_damaged):
     node = Node(logs=2, segment_sizes=[SETTINGS.segment_size])
-    node.start()
-    node.run()
     for _ in range(45):
         for member in node.members:
             member.append(size=4)
         node.run()
     assert plain_path(0) in {run.path for run in frames.read(node.disk).runs}
+    old = node.disk.durable(frames.PATH)
     world = node.members[0]
-    assert pack(world, 0) is None
     world.checkpoint()
+    assert pack(world, 0) is None
+    node.disk.write(frames.PATH, 0, [old])
     if is_damaged:
-        world.flip(packed_path(0), blocks_of(world, 0)[2].start.at)
+        world.flip(packed_path(0), blocks_of(world, 0)[3].start.at)
     node.start()
     node.run()
+    world.events.clear()
     assert node.disk.size(plain_path(0)) < 0
-    assert world.read_all()[1] == [(20, 30)] * is_damaged
+    assert world.read_all()[1] == [(30, 40)] * is_damaged
     assert bool(node.disk.list("set-aside")) == is_damaged

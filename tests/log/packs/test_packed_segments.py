@@ -23,6 +23,7 @@ from log.packs.packed_log import (
     sensor_log,
     write_packed,
 )
+from log.test_transactions import end, send
 from log.world import FOLDER, World
 from support.untidy_logs import damaged, untidy_batches
 
@@ -38,6 +39,7 @@ from zbroker.log.segment import Segment
 from zbroker.log.segment_copies import copy_part, whole_segment
 from zbroker.log.torn_writes import without_flush_mark
 from zbroker.protocol.batch import iter_batches, read_header
+from zbroker.protocol.markers import is_blank
 from zbroker.protocol.packs import without_packs
 from zbroker.testing.simulator.disk import SimulatedDisk
 
@@ -119,6 +121,24 @@ def test_a_reader_gets_each_batch_once_from_packs_and_the_batches_between_them()
         batches = [without_flush_mark(chunk[at : at + header.size]) for at, header in iter_batches(chunk)]
         assert offset < done.next_offset <= limit
         assert batches == world.kept(offset, done.next_offset)
+
+
+def test_transactions_between_packs_keep_their_outcomes():
+    world = World(None)
+    world.open(SETTINGS)
+    fill(world, 10)
+    for producer in (1, 2):
+        send(world, producer, size=4)
+    fill(world, 18)
+    for producer in (1, 2):
+        end(world, producer, commit=producer == 1)
+    fill(world, 10)
+    world.checkpoint()
+    pack(world, 0)
+    done = read_packs(world, 0, max_bytes=30 * BATCH_BYTES)
+    assert spans(done) == [10, 1, 1, 8, 10]
+    assert [header.base_offset for _, header in iter_batches(done.chunk) if is_blank(header)] == [11]
+    assert world.log.reader._positions == {30: (0, 30 * BATCH_BYTES)}
 
 
 # Damage ---
@@ -233,8 +253,8 @@ def with_kept_tail(world):
     return file_names.path(FOLDER, RECORDS, file_names.KEPT_TAIL)
 
 
-def append_again(world, end):
-    for header, batch in world.appended[world.log.end_offset : end]:
+def append_again(world, behind):
+    for header, batch in world.appended[world.log.end_offset : behind]:
         world.log.append(batch, header)
     world.run()
 

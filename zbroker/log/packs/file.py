@@ -271,7 +271,7 @@ def _batches(block: Block, body: bytes | None) -> bytes:
     return DAMAGE * block.size
 
 
-@lru_cache(maxsize=64)
+@lru_cache(maxsize=256)
 def _rebuild(pack: bytes) -> bytes:
     """Returns a pack's batches. Scans read ahead, and come back. The key is the content, so no entry is ever stale."""
     return rebuild(pack, 0, read_header(pack))

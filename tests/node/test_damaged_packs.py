@@ -1,0 +1,61 @@
+"""Real nodes pack a topic, and then a bit flips in the leader's packed file."""
+
+import pytest
+from click.testing import CliRunner
+from support.patience import PATIENCE
+
+from zbroker import Consumer, Producer
+from zbroker.cli.root import cli
+from zbroker.errors import DataDamaged
+from zbroker.log.packs.encoder import PACK_BYTES
+from zbroker.protocol.batch import HEADER_SIZE
+from zbroker.testing.nodes import ClusterProcesses, wait_for
+
+VALUES = [b"reading %d" % number for number in range(2000)]
+
+
+def is_packed(node):
+    return len([*node.data.glob("topics/*/0/*.log")]) == 1 and len([*node.data.glob("topics/*/0/*.pack")]) == 3
+
+
+def damage_a_pack(cluster):
+    """Fills the topic `t`, and damages its leader's first segment once it is packed. Returns that node."""
+    cluster.admin().create_topic("t", segment_size="64KiB")
+    with Producer(cluster.servers, batch_bytes=1) as producer:
+        for value in VALUES:
+            producer.send("t", value)
+    wait_for(lambda: all(map(is_packed, cluster.nodes.values())), PATIENCE, "packing")
+    leader = cluster.nodes[cluster.leader_of("t")]
+    with min(leader.data.glob("topics/*/0/*.pack")).open("r+b") as file:
+        content = bytearray(file.read())
+        content[len(content) // 3] ^= 1
+        file.seek(0)
+        file.write(content)
+    return leader
+
+
+def test_a_damaged_pack_is_repaired_from_another_replica(tmp_path):
+    with ClusterProcesses(tmp_path) as cluster:
+        damaged = damage_a_pack(cluster)
+        with Consumer(cluster.servers, "t", start="earliest", until_end=True) as consumer:
+            assert [record.value for record in consumer] == VALUES
+        cluster.wait_until_healed()
+        wait_for(lambda: is_packed(damaged) and not any(damaged.data.glob("topics/*/0/*.kept")), PATIENCE, "the repair")
+    folders = [str(node.data / "topics") for node in cluster.nodes.values()]
+    verified = CliRunner().invoke(cli, ["log", "verify", *folders])
+    assert (verified.exit_code, verified.stdout.count("equal: offsets 0 to 1999")) == (0, 3), verified.output
+    assert not (damaged.data / "set-aside").exists()
+
+
+def test_without_another_replica_only_the_damaged_pack_is_lost(tmp_path):
+    with ClusterProcesses(tmp_path, 1) as cluster:
+        damage_a_pack(cluster)
+        values = []
+        with Consumer(cluster.servers, "t", start="earliest", until_end=True) as consumer:
+            with pytest.raises(DataDamaged) as caught:
+                values.extend(record.value for record in consumer)
+            consumer.skip_damaged()
+            values.extend(record.value for record in consumer)
+    first, behind = caught.value.details["first"], caught.value.details["next"]
+    assert 0 < behind - first < PACK_BYTES // HEADER_SIZE
+    assert values == VALUES[:first] + VALUES[behind:]
