@@ -20,7 +20,7 @@ def is_packed(node):
 
 def damage_a_pack(cluster):
     """Fills the topic `t`, and damages its leader's first segment once it is packed. Returns that node."""
-    cluster.admin().create_topic("t", segment_size="64KiB")
+    cluster.admin.create_topic("t", segment_size="64KiB")
     with Producer(cluster.servers, batch_bytes=1) as producer:
         for value in VALUES:
             producer.send("t", value)

@@ -174,7 +174,7 @@ class _Recovery:
         self.checkpoint = checkpoints.load(files, folder)
         self.cleaner_state = cleaner_state.load(files, folder)
         self._finish_interrupted_swap()
-        self.packed = settle(self.files, folder)
+        self.packed = settle(self.files, folder, self.checkpoint)
         """The base offsets of the packed segments."""
         self.recorded_end = 0
         """Everything below this offset had been on disk."""

@@ -253,10 +253,12 @@ def with_both_forms():
 
 
 @pytest.mark.parametrize("path", [plain_path(40), packed_path(40)])
-@pytest.mark.parametrize("fault", ["short", "flipped", "unreadable"])
+@pytest.mark.parametrize("fault", ["short", "flipped", "unreadable", "short, without a checkpoint"])
 def test_of_two_forms_the_whole_one_stays(path, fault):
     world = with_both_forms()
-    if fault == "short":  # as if the folder was copied over an older copy
+    if "checkpoint" in fault:
+        world.remove(world.path(file_names.CHECKPOINT))
+    if "short" in fault:  # as if the folder was copied over an older copy
         world.cut(path, 7 * BATCH_BYTES)
     elif fault == "flipped":
         world.flip(path, 700)
@@ -287,14 +289,33 @@ def test_a_failed_flush_and_a_lost_checkpoint_unpack_nothing():
     assert_whole(world)
 
 
+def packed_before_compaction():
+    keyed = Keyed(World(None))
+    keyed.fill(30)
+    keyed.world.checkpoint()
+    for number in range(len(keyed.log.segments) - 1):
+        assert pack(keyed.world, number) is None
+    return keyed
+
+
+def test_packs_of_an_older_copy_do_not_replace_compacted_segments():
+    keyed = packed_before_compaction()
+    world = keyed.world
+    older_copy = {name: world.content(world.path(name)) for name in world.names(".pack")}
+    keyed.compact()
+    before = keyed.check()
+    world.close()
+    for name, content in older_copy.items():
+        world.write(world.path(name), content)
+    world.open()
+    assert keyed.check() == before
+    assert not world.disk.list("set-aside")
+
+
 @pytest.mark.slow
 def test_compaction_leaves_no_packed_form_after_a_crash_at_any_step():
-    start = World(None)
-    written = Keyed(start)
-    written.fill(30)
-    start.checkpoint()
-    for number in range(len(start.log.segments) - 1):
-        assert pack(start, number) is None
+    written = packed_before_compaction()
+    start = written.world
     for step in count(1):
         keyed = Keyed(copy_of(start, step))
         keyed.records, keyed.run_time = written.records, written.run_time

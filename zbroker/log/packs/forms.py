@@ -9,10 +9,12 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Iterable, Iterator
+from functools import cached_property
 from typing import cast
 
 from zbroker.errors import LimitReached, StorageFailed
 from zbroker.log import durable_file, file_names, os_errors, set_aside
+from zbroker.log.checkpoint import Checkpoint
 from zbroker.log.damage import damaged_error
 from zbroker.log.file_names import LOG, PACK, packed_path
 from zbroker.log.packs.encoder import Slice
@@ -152,7 +154,7 @@ def _move_aside(files: Files, path: str, aside: str) -> None:
 # After a crash ---
 
 
-def settle(files: Files, folder: str) -> set[int]:
+def settle(files: Files, folder: str, checkpoint: Checkpoint | None) -> set[int]:
     """Leaves one form of each segment, and no unfinished file. Returns the base offsets of the packed segments."""
     listing = watch_lookups(view_of(files).stored, optional=None).list(folder)
     for suffix in (PACK + file_names.TEMPORARY, file_names.UNPACKING):
@@ -161,37 +163,46 @@ def settle(files: Files, folder: str) -> set[int]:
     plain = set(file_names.offsets(listing, LOG))
     packed = set(file_names.offsets(listing, PACK))
     for base in sorted(plain & packed):
-        end_offset = min((other for other in plain | packed if other > base), default=None)
-        if not _settle_segment(files, folder, base, end_offset, fsync_failed=file_names.FSYNC_FAILED in listing):
+        sealed = [] if checkpoint is None else checkpoint.restore_segments()[:-1]
+        known = next((segment for segment in sealed if segment.base_offset == base), None)
+        next_base = min((other for other in plain | packed if other > base), default=None)
+        kept, other, is_redundant = _choose_form(files, folder, base, known, next_base)
+        if file_names.FSYNC_FAILED in listing:
+            set_aside.rewrite(files, kept, files.size(kept))  # its name may be only in the cache
+        else:
+            durable_file.flush(files, folder, kept)
+        if is_redundant:
+            durable_file.remove_replaced(view_of(files).stored, other)
+        else:
+            _move_aside(files, other, set_aside.make_folder(files, folder, "start"))
+        if kept.endswith(LOG):
             packed.remove(base)
     return packed
 
 
-def _settle_segment(files: Files, folder: str, base: int, end_offset: int | None, *, fsync_failed: bool) -> bool:
-    """Keeps the plain form of a segment, unless only the packed form is whole. Returns whether the segment is packed.
+def _choose_form(
+    files: Files, folder: str, base: int, known: Segment | None, next_base: int | None
+) -> tuple[str, str, bool]:
+    """Returns the path of the form that stays, the other path, and whether nothing is lost with the other form.
 
     After a crash, the forms are equal. They differ after damage, or if a data folder was copied over an older copy.
-    The other form is set aside if it may have a batch of its own.
+
+    Args:
+        known: the segment, if the checkpoint names it as sealed.
     """
     view = view_of(files)
     path = file_names.path(folder, base, LOG)
     plain = _Form(view.stored, path, base)
     packed = _Form(cast("Files", _OnlyPacked(view.stored, packed_path(path))), packed_path(path), base)
-    whole = next((form for form in (plain, packed) if form.is_whole(end_offset)), None)
-    kept, other = (packed, plain) if whole is packed else (plain, packed)
-    has_own_batches = not kept.has_batches_of(other)
+    for kept, other in ((plain, packed), (packed, plain)):
+        if known is not None and kept.matches(known):
+            return kept.path, other.path, True
+    kept, other = (packed, plain) if not plain.ends_at(next_base) and packed.ends_at(next_base) else (plain, packed)
+    is_redundant = kept.has_batches_of(other) and not other.errors
     for form in (plain, packed):
-        if form.errors and (whole is None or has_own_batches):
+        if form.errors:
             view.on_read_error(form.path, form.errors[0])
-    if fsync_failed:
-        set_aside.rewrite(files, kept.path, files.size(kept.path))  # its name may be only in the cache
-    else:
-        durable_file.flush(files, folder, kept.path)
-    if has_own_batches or (other.errors and whole is None):
-        _move_aside(files, other.path, set_aside.make_folder(files, folder, "start"))
-    else:
-        durable_file.remove_replaced(view.stored, other.path)
-    return kept is packed
+    return kept.path, other.path, is_redundant
 
 
 class _OnlyPacked:
@@ -216,11 +227,22 @@ class _Form:
         self._files = watch_reads(files, lambda _, error: self.errors.append(error))
         self._base = base
 
-    def is_whole(self, end_offset: int | None) -> bool:
-        """Returns whether the file has no damage, and ends at the offset at which the next segment begins."""
+    @cached_property
+    def _end(self) -> ScanCursor | None:
+        """The cursor behind the last batch; None if the file has damage."""
         cursor = ScanCursor(self._base)
         batches = scan_file(self._files, self.path, 0, cursor, payloads=True)
-        return not any(isinstance(found, DamagedRange) for found in batches) and cursor.offset == end_offset
+        return None if any(isinstance(found, DamagedRange) for found in batches) else cursor
+
+    def ends_at(self, offset: int | None) -> bool:
+        """Returns whether the file has no damage, and ends at an offset."""
+        return self._end is not None and self._end.offset == offset
+
+    def matches(self, segment: Segment) -> bool:
+        """Returns whether the file has no damage, and has a segment's size, end offset and last run time."""
+        if self._files.size(self.path) != segment.size or self._end is None:
+            return False
+        return (self._end.offset, self._end.run_time) == (segment.end_offset, segment.last_run_time)
 
     def has_batches_of(self, other: _Form) -> bool:
         """Returns whether the file has every intact batch of the other file."""
