@@ -95,10 +95,12 @@ def _run(work: Iterator[tuple[int, str]], until: float | None, jobs: int, flags:
     began = said = time.monotonic()
     total, failed, simulated = 0, 0, 0.0
     faults: Counter[str] = Counter()
+    exchanges: Counter[str] = Counter()
     for result in _results(work, until, jobs, flags):
         total += 1
         simulated += result.seconds
         faults.update(result.faults)
+        exchanges[result.profile] += result.checks.get("packs-lossless exchanges", 0)
         if result.problems:
             failed += 1
             _show(result, flags)
@@ -108,6 +110,7 @@ def _run(work: Iterator[tuple[int, str]], until: float | None, jobs: int, flags:
             click.echo(_progress(total, failed, simulated, now - began))
     click.echo(_progress(total, failed, simulated, time.monotonic() - began))
     click.echo("faults: " + ", ".join(f"{name} {count}" for name, count in faults.most_common()))
+    click.echo("packed segments: " + ", ".join(f"{name} {count}" for name, count in exchanges.most_common()))
     return bool(failed)
 
 

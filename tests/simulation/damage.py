@@ -16,6 +16,7 @@ from zbroker.metadata.quorum import FOLDER as METADATA
 from zbroker.testing.simulator.cluster import Machine
 from zbroker.testing.simulator.timeline import MS
 
+SEGMENTS = (".log", ".pack")
 REFUSALS = 4
 """How often a node is started on a copy before somebody gives it an empty disk."""
 
@@ -79,7 +80,7 @@ class Damage:
         act(machine, folder)
         self._schedule.start_later(machine, most=1.0)
 
-    def _some_file(self, machine: Machine, folder: str, suffix: str = ".log") -> str | None:
+    def _some_file(self, machine: Machine, folder: str, suffix: str | tuple[str, ...] = SEGMENTS) -> str | None:
         names = [name for name in machine.disk.list(folder) if name.endswith(suffix)]
         return f"{folder}/{self._rng.choice(names)}" if names else None
 
@@ -110,7 +111,7 @@ class Damage:
                 end = unused_space.find(disk, segments[-1], disk.size(segments[-1]))
                 disk.make_unreadable(segments[-1], end - 1, 1)
                 return
-            path = self._some_file(machine, folder, self._rng.choice(("", ".log")))
+            path = self._some_file(machine, folder, self._rng.choice(("", SEGMENTS)))
             if path is not None and disk.size(path) > 0:
                 disk.make_unreadable(path, self._some_position(machine, path), 1)
 

@@ -16,7 +16,7 @@ STALL_BORNE = (STALL_TIMEOUT + 4000) * MS
 """By then others lead: the controller may have to be elected, and to notice a silence."""
 UNREADABLE = (
     "", "topics/", "topics/", "topics/.*log$", "topics/.*log$", "checkpoint$", "index$", "producers$", "epochs$",
-    "compaction$", "flushed-ends$", "metadata/", "metadata/.*log$", "snapshot", "vote-state$",
+    "compaction$", "flushed-ends$", "metadata/", "metadata/.*log$", "snapshot", "vote-state$", "pack",
 )  # fmt: skip
 """Patterns for the paths whose reads fail together."""
 

@@ -9,18 +9,38 @@ from collections.abc import Iterator
 
 import msgspec
 
+from zbroker.log import file_names
 from zbroker.log.cleaner.state import segment_paths
 from zbroker.log.comparison import LogCopy, compare_copies
+from zbroker.log.packs.view import PackedFiles
 from zbroker.log.segment import DamagedRange, ScanCursor, scan_file
 from zbroker.metadata.quorum import FOLDER
 from zbroker.metadata.state import ClusterState
 from zbroker.testing.simulator.cluster import SimulatedCluster
-from zbroker.testing.simulator.disk import SimulatedDisk
 
 
 def find_differences(cluster: SimulatedCluster) -> list[str]:
     """A sentence for each difference between nodes that should have the same."""
     return [*_metadata_differ(cluster), *_logs_differ(cluster)]
+
+
+def find_unfinished_packing(cluster: SimulatedCluster) -> Iterator[str]:
+    """Yields a sentence for each log that has segments to pack, has left a file behind, or miscounts its packs."""
+    for machine in cluster.up:
+        disk = machine.disk
+        for partition in machine.broker.replica_manager:
+            log = partition.log
+            if machine.disk_logs.of(log.folder).is_damaged_on_purpose:
+                continue
+            where = f"packs-lossless: {log.folder} at {machine.name}"
+            if log.packer.backlog(log.start_offset, partition.high_watermark):
+                yield f"{where} still has segments to pack"
+            names = [name for name in disk.list(log.folder) if file_names.PACK in name or file_names.UNPACKING in name]
+            stored = [disk.size(f"{log.folder}/{name}") for name in names]
+            counted = [segment.packed_size for segment in log.segments if segment.packed_size]
+            plain = sum(segment.size for segment in log.segments if not segment.packed_size)
+            if stored != counted or log.stored_size != plain + sum(stored):
+                yield f"{where} has {names} with {stored} bytes, and counts {counted} and {log.stored_size} in all"
 
 
 def _metadata_differ(cluster: SimulatedCluster) -> Iterator[str]:
@@ -54,7 +74,7 @@ def _logs_differ(cluster: SimulatedCluster) -> Iterator[str]:
                 continue  # what nobody has read nobody has missed
             keeping.setdefault(partition.log.folder, []).append(machine.name)
     for folder, nodes in keeping.items():
-        logs = {node: _copy(cluster.machines[node].disk, folder) for node in nodes}
+        logs = {node: _copy(PackedFiles(cluster.machines[node].disk), folder) for node in nodes}
         for node, found in logs.items():
             if isinstance(found, str):
                 yield f"durability: {folder} at {node}: {found}"
@@ -78,7 +98,7 @@ def _compare(folder: str, logs: dict[str, LogCopy]) -> Iterator[str]:
             yield f"durability: {folder} differs between {reference[0]} and {node} from offset {at} on"
 
 
-def _copy(disk: SimulatedDisk, folder: str) -> LogCopy | str:
+def _copy(disk: PackedFiles, folder: str) -> LogCopy | str:
     """A log's bytes from its first batch to its last, or a sentence that says what is wrong."""
     paths, first, end = [], -1, 0
     for base, path in segment_paths(disk, folder):

@@ -9,6 +9,7 @@ from simulation.committed_log import CommittedLog
 
 from zbroker.log import cut_off, file_names, set_aside
 from zbroker.log.cleaner import state as cleaner_state
+from zbroker.log.packs.view import PackedFiles
 from zbroker.log.segment import DamagedRange, ScanCursor, scan_file
 from zbroker.log.storage import StorageRequest
 from zbroker.log.write_requests import Recover, Truncate
@@ -31,12 +32,15 @@ class TrueFiles:
 
 def batches_in(disk: SimulatedDisk, folder: str) -> set[StoredBatch]:
     """Returns the intact batches in a folder's segments."""
-    found = set()
-    for base in file_names.offsets(disk.list(folder), file_names.LOG):
-        path = file_names.path(folder, base, file_names.LOG)
-        items = scan_file(TrueFiles(disk), path, 0, ScanCursor(base), payloads=True)
-        found.update(batch_identity(item[1]) for item in items if not isinstance(item, DamagedRange))
-    return found
+    bases = file_names.offsets(PackedFiles(disk).list(folder), file_names.LOG)
+    return {batch for base in bases for batch in batches_of_segment(disk, folder, base)}
+
+
+def batches_of_segment(disk: SimulatedDisk, folder: str, base: int) -> set[StoredBatch]:
+    """Returns the intact batches in a plain or packed segment."""
+    path = file_names.path(folder, base, file_names.LOG)
+    items = scan_file(PackedFiles(TrueFiles(disk)), path, 0, ScanCursor(base), payloads=True)
+    return {batch_identity(item[1]) for item in items if not isinstance(item, DamagedRange)}
 
 
 def batches_below(disk: SimulatedDisk, top: str) -> set[StoredBatch]:

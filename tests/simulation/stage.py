@@ -12,6 +12,7 @@ from support.segments import used_bytes
 from zbroker.broker.partitions.partition import partition_folder
 from zbroker.client.records import RecordMetadata
 from zbroker.errors import ZBrokerError
+from zbroker.log.packs.view import PackedFiles
 from zbroker.protocol import messages
 from zbroker.testing.simulator.clients import SimulatedConsumer, SimulatedProducer
 from zbroker.testing.simulator.group_members import GroupDeliveries, SimulatedMember
@@ -69,7 +70,7 @@ class Stage:
         """Shows what each replica of t/0 has on its disk, as OFFSET:RECORD by epoch."""
         folder = partition_folder(self._scenario.topic_id, 0)
         for name in self._scenario.state.replicas:
-            disk = self._cluster.machines[name].disk
+            disk = PackedFiles(self._cluster.machines[name].disk)
             paths = [f"{folder}/{file}" for file in sorted(disk.list(folder)) if file.endswith(".log")]
             self._log.add(name, f"has {show_log([used_bytes(disk, path) for path in paths])}")
 

@@ -19,7 +19,9 @@ from zbroker.testing.simulator.cluster import SimulatedCluster
 
 SEEDS = 2
 """Of each profile: whoever changes what is decided here runs hundreds, by the command above."""
-MARKS = {"mixed": ()} | dict.fromkeys(["damage", "unreadable", "dark", "lying", "late-mixed"], pytest.mark.slow)
+MARKS = {"mixed": ()} | dict.fromkeys(
+    ["damage", "unreadable", "dark", "lying", "late-mixed", "packs"], pytest.mark.slow
+)
 """The profiles that CI runs."""
 
 
@@ -30,6 +32,15 @@ def test_a_cluster_keeps_its_promises_whatever_happens(profile: str, seed: int, 
     again = f"PYTHONPATH=tests python -m simulation --profile {profile} --replay {seed}"
     again += " --keys" * pytestconfig.getoption("keys")
     assert not result.problems, "\n".join([*result.problems, result.place, again])
+
+
+@pytest.mark.parametrize(
+    "profile", [pytest.param(name, marks=pytest.mark.slow if name == "calm" else pytest.mark.soak) for name in PROFILES]
+)
+def test_segments_are_packed_and_read_under_every_profile(profile: str) -> None:
+    """Some seeds have only large segments, or too few records."""
+    results = (simulate(seed, profile, queues=False) for seed in range(10))
+    assert any({"packs-lossless exchanges", "packs-lossless served"} <= result.checks.keys() for result in results)
 
 
 @pytest.mark.slow
@@ -58,6 +69,8 @@ def test_every_check_is_made_and_every_outcome_is_met() -> None:
         "committed-on-isr joined",
         "safe-truncation cuts",
         "bytes-kept cuts",
+        "packs-lossless exchanges",
+        "packs-lossless served",
         "committed-reads served",
         "election-safety vote states",
         "election-safety complete",

@@ -20,6 +20,7 @@ from zbroker.broker.partitions.partition import partition_folder
 from zbroker.errors import OffsetOutOfRange
 from zbroker.groups.records import partition_of
 from zbroker.log import file_names
+from zbroker.log.packs.view import PackedFiles
 from zbroker.log.segment import ScanCursor, scan
 from zbroker.metadata.quorum import FOLDER
 from zbroker.protocol import frames as wire
@@ -492,7 +493,7 @@ def _stands_for(served: BatchHeader, stored: BatchHeader, *, is_shown: bool) -> 
 
 def _read_files(process: Process, copy: DiskLog) -> Iterator[bytes]:
     """The intact batches in a log's files."""
-    disk = process.machine.disk
+    disk = PackedFiles(process.machine.disk)
     for base in file_names.offsets(disk.list(copy.folder), file_names.LOG):
         path = file_names.path(copy.folder, base, file_names.LOG)
         for item in scan(disk, path, 0, disk.size(path), ScanCursor(base), payloads=True):

@@ -32,6 +32,7 @@ from zbroker.broker.interfaces import BrokerSettings, PeerLane, RequestContext
 from zbroker.errors import ZBrokerError
 from zbroker.log.flushed_ends import SaveFlushedEnds
 from zbroker.log.journal.requests import JournalRequest, RemoveJournal, WriteFrame
+from zbroker.log.packs.packer import PackTools
 from zbroker.log.storage import Completion, StorageRequest
 from zbroker.log.write_requests import Truncate, TruncateFully, Write
 from zbroker.node.peers.peer_address import PeerAddress
@@ -147,6 +148,7 @@ class Machine:
         wall_drift: how fast that grows, 0.01 for 1 percent.
         clock_rate: how fast its monotonic clock runs; see `set_clock_rate`.
         disk_slowness: how many times slower than usual its disk is.
+        encoder_delay: microseconds that each slice of a segment takes to encode as packs.
         stalled_at: when its disk stopped answering, None while it answers. `answers_since`: when it last began to.
         restored_after_start: the last start before its folder was restored from a copy, -1 where it was not.
         has_lost_flushes: its power has gone while its disk confirmed flushes that it had not done.
@@ -166,6 +168,7 @@ class Machine:
         self.clock_rate = 1.0
         self._clock_rates = [(0, 1.0)]
         self.disk_slowness = 1.0
+        self.encoder_delay = 0
         self.stalled_at: int | None = None
         self.answers_since = 0
         self.process: Process | None = None
@@ -402,7 +405,7 @@ class Process:
         self.broker = Broker(
             settings, storage=self.storage, transport=self, peer_transport=self, random=rng.random,
             clock=lambda: self.clock, new_id=cluster.new_id, report=self.report,
-            carried_bytes=lambda: cluster.network.carried_bytes(machine.name),
+            carried_bytes=lambda: cluster.network.carried_bytes(machine.name), pack_tools=cluster.pack_tools,
         )  # fmt: skip
 
     # Life ---
@@ -556,7 +559,10 @@ class Process:
 
     def completed(self, completion: Completion) -> None:
         """Tells the broker that a disk request is done."""
-        self.broker.on_event(completion, self.now)
+        if self.machine.encoder_delay and completion.request.lane == "pack":
+            self.later(self.machine.encoder_delay, "encoded", lambda: self.broker.on_event(completion, self.now))
+        else:
+            self.broker.on_event(completion, self.now)
 
     def observed(self, completion: Completion) -> None:
         """A disk request has run; the broker does not know yet."""
@@ -673,6 +679,7 @@ class SimulatedCluster:
             then changes only if the brokers' behaviour changes, and is easy to read.
         push_loss: the probability that a subscriber misses a pushed message.
         busy: the maximum delay before a node handles its waiting requests, in microseconds. This simulates a busy node.
+        pack_tools: what the nodes that start from now on pack their segments with.
         trace: the log of simulated events.
         observer: an object that is notified of every step.
     """
@@ -708,6 +715,7 @@ class SimulatedCluster:
         self.observer = observer if observer is not None else Observer()
         self.push_loss = 0.0
         self.busy = 0
+        self.pack_tools = PackTools()
         self.names = [f"n{number + 1}" for number in range(nodes)]
         self.voters = tuple(voters if voters is not None else self.names[:3])
         self.keys = bool(os.environ.get("ZBROKER_TEST_KEY")) if keys is None else keys
@@ -843,6 +851,7 @@ class SimulatedCluster:
         self.push_loss = 0.0
         for machine in self.machines.values():
             machine.disk_slowness = 1.0
+            machine.encoder_delay = 0
             machine.release_disk()
             machine.set_clock_rate(1.0)
             machine.disk.free_bytes = None

@@ -12,6 +12,8 @@ from typing import NamedTuple
 
 from zbroker.log import durable_file, file_names
 from zbroker.log.leader_epochs import MAGIC, decode
+from zbroker.log.packs.requests import ExchangePacked
+from zbroker.log.packs.view import PackedFiles
 from zbroker.log.recovery import RecoveredLog
 from zbroker.log.segment import ScanCursor, scan_file
 from zbroker.log.storage import Completion, Files
@@ -170,7 +172,7 @@ class DiskLogs:
             if done.error is None:
                 added = self._recovered(copy, done.result)
         elif done.error is not None:
-            if isinstance(request, Write | Truncate | TruncateFully | Maintenance):
+            if isinstance(request, Write | Truncate | TruncateFully | Maintenance | ExchangePacked):
                 self._failed(copy, done)
         elif isinstance(request, Write):
             added = self._write(copy, request)
@@ -275,7 +277,7 @@ class DiskLogs:
 
     def _is_whole(self, copy: DiskLog) -> bool:
         """Whether the files have an intact batch for each offset of the log."""
-        files = self._files
+        files = PackedFiles(self._files)
         end = copy.comparable_from
         for base in file_names.offsets(files.list(copy.folder), file_names.LOG):
             path = file_names.path(copy.folder, base, file_names.LOG)
@@ -287,7 +289,7 @@ class DiskLogs:
 
     def _read(self, folder: str) -> list[StoredBatch]:
         found: list[StoredBatch] = []
-        files = self._files
+        files = PackedFiles(self._files)
         for base in file_names.offsets(files.list(folder), file_names.LOG):
             path = file_names.path(folder, base, file_names.LOG)
             for item in scan_file(files, path, 0, ScanCursor(base), payloads=False):
