@@ -442,7 +442,7 @@ SETTINGS: dict[str, Setting] = {
     ),
     "retention_size": Setting(
         *_size(0, 1 << 60, "unlimited"),
-        description="how many bytes of a partition are kept, and up to one segment more",
+        description="how many bytes of a partition are kept, counted unpacked, and up to one segment more",
     ),
     "segment_size": Setting(
         *_size(KIB, 2 * GIB),

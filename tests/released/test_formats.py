@@ -27,6 +27,7 @@ NOT_STORED_AND_SAFE_TO_IGNORE = {
     "Handshake.late_causes",
     "Handshake.frame_max",
     "Handshake.mqtt",
+    "Handshake.lacking_bytes",
     "AlterTopic.disk_usage",
     "ReassignPartitions.disk_usage",
     "DiskUsage",

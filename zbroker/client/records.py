@@ -284,6 +284,8 @@ class PartitionDescription(msgspec.Struct, frozen=True):
     """The replicas that the partition has after its move. Empty unless the partition is moving."""
     is_emptied: bool = False
     """Whether `zbroker app run --afresh` has deleted the records before `start_offset`, so no reader lacks them."""
+    unpacked_size: int | None = None
+    """The bytes that the partition would take if no segment were packed. `retention_size` counts these bytes."""
 
     @property
     def missing(self) -> tuple[str, ...]:

@@ -187,6 +187,7 @@ def _summary(topic: TopicDescription) -> dict[str, Any]:
         "damaged": any(part.damaged for part in parts),
         "compacted": topic.settings.get("cleanup") != "delete",
         "size": sum(part.size or 0 for part in parts) if known else None,
+        "unpacked_size": sum(part.unpacked_size or 0 for part in parts) if known else None,
         "records": sum((part.high_watermark or 0) - (part.start_offset or 0) for part in parts) if known else None,
         "rate": _rate(parts) if known else None,
     }

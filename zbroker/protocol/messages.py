@@ -1496,6 +1496,7 @@ class PartitionStats(msgspec.Struct, omit_defaults=True, kw_only=True):
     damaged: Annotated[list[tuple[int, int]], Meta(description="offset ranges that cannot be read")] = []
     last_stable_offset: Annotated[int, Meta(description="where an open transaction holds readers back; else -1")] = -1
     is_emptied: Annotated[bool, Meta(description="the deleted records were void, and no reader lacks them")] = False
+    unpacked_size: Annotated[int, Meta(description="bytes if no segment were packed; 0 if no segment is packed")] = 0
 
 
 class Stats(Message, tag_field="op", tag="stats"):
@@ -1551,7 +1552,7 @@ class StatusReply(Message, tag_field="op", tag="status"):
     leading: Annotated[int, Meta(description="partitions led from here")] = 0
     under_replicated: Annotated[int, Meta(description="partitions led here that lack in-sync replicas")] = 0
     disk_full: Annotated[bool, Meta(description="records are refused until there is room")] = False
-    size: Annotated[int, Meta(description="bytes of all logs here")] = 0
+    size: Annotated[int, Meta(description="bytes of all logs on its disk")] = 0
     disk_free: Annotated[int | None, Meta(description="bytes that are free on its disk")] = None
     disk_full_in: Annotated[int | None, Meta(description="ms until the disk is full at the present rate")] = None
     logs: Annotated[

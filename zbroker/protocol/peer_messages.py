@@ -144,6 +144,7 @@ class Handshake(PeerMessage, tag="handshake"):
         frame_max: the sender's `limits: frame`, in bytes. Older versions neither send nor read it.
         speeds: the sender's measurements, from which the controller finds slow nodes.
         mqtt: the hosts and ports that the sender's MQTT server listens on. Older versions ignore it.
+        lacking_bytes: by topic id, the room that the sender lacks to unpack the topic. Older versions ignore it.
     """
 
     disk_id: str
@@ -167,6 +168,7 @@ class Handshake(PeerMessage, tag="handshake"):
     frame_max: Number = 0
     speeds: Speeds | None = None
     mqtt: tuple[tuple[str, int], ...] = ()
+    lacking_bytes: dict[str, int] = {}
 
 
 class LinkProbe(PeerMessage, tag="link_probe"):

@@ -565,8 +565,12 @@ class ControllerService:
         )
 
     def alter_topic(self, draft: ClusterState, _node: str, request: AlterTopic) -> Sequence[MetadataRecord]:
-        """A topic is changed, if the nodes carry that."""
-        return self._check_limits(draft, topic_alteration.alter_topic(draft, request, self._full_disks()))
+        """Returns the records that change a topic, unless the change exceeds the nodes' limits or disks."""
+        records = topic_alteration.alter_topic(draft, request, self._full_disks())
+        lacking_bytes = {node: handshake.lacking_bytes for node, handshake in self._peers.handshakes.items()}
+        lacking_bytes[self._settings.node] = self._peers.lacking_bytes
+        topic_alteration.check_room_to_compact(draft, records, lacking_bytes)
+        return self._check_limits(draft, records)
 
     def _full_disks(self) -> set[str]:
         """Returns the nodes that report a full disk."""

@@ -122,6 +122,7 @@ class PeerConnections:
         findings: what this node finds wrong with itself, for the others to know.
         late_drops: see `Handshake`.
         late_causes: see `Handshake`.
+        lacking_bytes: see `Handshake`.
         speeds: see `Handshake`.
         topic_count: how many the cluster has, -1 before that is known; for nodes of other clusters to know.
         identity_conflicts: nodes with a duplicate name, a wrong address or another cluster.
@@ -151,6 +152,7 @@ class PeerConnections:
         self.findings: list[Finding] = []
         self.late_drops: dict[str, list[int]] = {}
         self.late_causes: dict[str, str] = {}
+        self.lacking_bytes: dict[str, int] = {}
         self.speeds: Speeds | None = None
         self.topic_count = -1
         self.by_name: dict[str, PeerConnection] = {name: PeerConnection() for name in settings.peers}
@@ -214,7 +216,7 @@ class PeerConnections:
             software=settings.software, feature_level=settings.feature_level, findings=self.findings,
             late_drops=self.late_drops, late_causes=self.late_causes, frame_max=settings.frame_max,
             expected_node=node, topic_count=self.topic_count, wall_time=self._wall(self._now), speeds=self.speeds,
-            mqtt=settings.mqtt,
+            mqtt=settings.mqtt, lacking_bytes=self.lacking_bytes,
         )  # fmt: skip
         self._peer_transport.send(node, "control", [self._envelope(node, peer), peer_messages.encode(handshake)])
 

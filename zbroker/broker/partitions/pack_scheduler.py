@@ -25,10 +25,16 @@ class PackScheduler:
         self._free_bytes = free_bytes
         self._queue: dict[Partition, None] = {}
         self._packing: Partition | None = None
+        self._with_packs: dict[Partition, None] = {}
+        """Spares `lacking_bytes` a look at thousands of idle partitions every second."""
 
     def offer(self, partitions: Iterable[Partition], now: int) -> None:
         """Queues those of the partitions that have segments to pack, and begins a segment unless one is under way."""
-        self._queue.update((each, None) for each in partitions if each.log.packer.has_work)
+        for partition in partitions:
+            if partition.log.packer.has_work:
+                self._queue[partition] = None
+            if partition.log.packer.saved_bytes:
+                self._with_packs[partition] = None
         packing = self._packing
         if packing is not None and packing.log.packer.is_running:
             packing.log.packer.hurries = any(map(self._is_urgent, self._queue))
@@ -49,6 +55,23 @@ class PackScheduler:
     def forget(self, partition: Partition) -> None:
         """Drops a partition that is gone."""
         self._queue.pop(partition, None)
+        self._with_packs.pop(partition, None)
+
+    def lacking_bytes(self) -> dict[str, int]:
+        """Returns the room that the disk lacks to compact each packed topic, by topic id, without the topics that fit.
+
+        Compaction writes plain segments, and needs room for one more segment while it works.
+        """
+        free = self._free_bytes()
+        if free is None:
+            return {}
+        needed: dict[str, int] = {}
+        for partition in self._with_packs:
+            log = partition.log
+            if log.packer.saved_bytes:
+                needed.setdefault(partition.topic_id, min(log.settings.segment_size, log.size))
+                needed[partition.topic_id] += log.packer.saved_bytes
+        return {topic_id: size - free for topic_id, size in needed.items() if size > free}
 
     def _start(self, partition: Partition, now: int) -> bool:
         log = partition.log

@@ -436,6 +436,7 @@ class ReplicaManager:
         partitions = self._scheduler.due_for_second()
         self._cleanup.on_second(partitions, now, has_controller=has_controller)
         self._packs.offer(partitions, now)
+        self._peers.lacking_bytes = self._packs.lacking_bytes()
         for partition in partitions:
             if not partition.on_second(now):
                 self._scheduler.settle(partition)

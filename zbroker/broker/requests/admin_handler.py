@@ -219,7 +219,7 @@ class AdminHandler:
                 reply.logs.setdefault(each.topic_id, []).append(log_stats(each, now))
         for each in partitions if request.include_sizes else ():
             if may(to.principal, "read", each.topic):
-                reply.sizes.setdefault(each.topic_id, []).append((each.number, each.log.size))
+                reply.sizes.setdefault(each.topic_id, []).append((each.number, each.log.stored_size))
         self._reply(to, reply)
 
     def stats(self, to: RequestContext, request: messages.Stats, now: int, wall: int) -> None:

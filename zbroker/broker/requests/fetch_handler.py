@@ -392,7 +392,8 @@ def log_stats(partition: Partition, now: int) -> PartitionStats:
     return PartitionStats(
         partition=partition.number, leader_epoch=partition.replica.epoch, log_start_offset=log.start_offset,
         high_watermark=partition.high_watermark, log_end_offset=log.end_offset,
-        flushed_offset=log.flushed_offset, size=log.size, segments=len(log.segments),
+        flushed_offset=log.flushed_offset, size=log.stored_size, segments=len(log.segments),
+        unpacked_size=log.size if log.packer.saved_bytes else 0,
         records_in=meter.records, bytes_in=meter.size, records_rate=meter.records_rate,
         bytes_rate=meter.size_rate, damaged=list(log.damaged), is_emptied=log.removed_until == VOID,
         last_stable_offset=stable if stable < partition.high_watermark else -1,

@@ -65,7 +65,7 @@ SETTINGS_WIDTH = 78
 MOVE_PAUSE_S = 0.5
 """Seconds between two looks at a move."""
 
-_NUMBERS = ("partition", "epoch", "start", "end", "records", "size", "in", "partitions", "replicas")
+_NUMBERS = ("partition", "epoch", "start", "end", "records", "size", "unpacked", "in", "partitions", "replicas")
 
 
 def _read_setting(text: str) -> tuple[str, str]:
@@ -234,6 +234,7 @@ def describe(admin: Admin, name: str, as_json: bool) -> None:
 
 
 _OPTIONAL_COLUMNS: dict[str, Callable[[PartitionDescription], str]] = {
+    "unpacked": lambda part: format_size(part.unpacked_size or 0) if _is_packed(part) else "",
     "not in sync": lambda part: ",".join(part.missing),
     "damaged": lambda part: ", ".join(f"{first}-{end - 1}" for first, end in part.damaged),
     "election": lambda part: "unclean" if part.unclean else "",
@@ -242,6 +243,10 @@ _OPTIONAL_COLUMNS: dict[str, Callable[[PartitionDescription], str]] = {
     "open transaction": lambda part: "" if part.held_back_at is None else f"from {part.held_back_at}",
 }
 """Columns that are left out if they would be empty for every partition."""
+
+
+def _is_packed(part: PartitionDescription) -> bool:
+    return part.unpacked_size not in (None, part.size)
 
 
 def _partition_row(part: PartitionDescription) -> list[str]:
@@ -275,6 +280,8 @@ def _describe_totals(found: TopicDescription) -> str:
     parts = found.partitions
     records = format_count(_count_records(parts), "record")
     size = format_size(sum(part.size or 0 for part in parts))
+    if any(map(_is_packed, parts)):
+        size += f" ({format_size(sum(part.unpacked_size or 0 for part in parts))} unpacked)"
     rate = format_record_rate(sum(part.records_rate or 0 for part in parts))
     copies = int(found.settings.get("replicas", 1))
     silent = sum(part.high_watermark is None for part in parts)

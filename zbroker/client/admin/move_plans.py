@@ -7,6 +7,7 @@ from collections.abc import Iterator, Mapping, Sequence
 
 from msgspec.structs import replace
 
+from zbroker.client.admin.disk_usage import size_of_copy
 from zbroker.client.records import MovePlan, MoveProgress, NodeShare, ServiceDescription
 from zbroker.errors import InvalidRequest
 from zbroker.machines import group_by_host
@@ -47,6 +48,7 @@ class Survey:
             for topic_id, logs in status.logs.items()
             for log in logs
         }
+        self._topics_by_id = {topic.topic_id: topic for topic in self.topics}
         self._sizes: defaultdict[PartitionKey, dict[str, int]] = defaultdict(dict)
         for name, status in statuses.items():
             for topic_id, sizes in status.sizes.items():
@@ -58,8 +60,9 @@ class Survey:
         return (((topic.topic_id, part.partition), part) for topic in self.topics for part in topic.partitions)
 
     def size(self, key: PartitionKey) -> int:
-        """Returns the bytes of a partition's largest replica, or 0 if no node has reported it."""
-        return max(self._sizes[key].values(), default=0)
+        """Returns the bytes on disk of a partition's largest replica, old or new; 0 if no node has reported it."""
+        new = size_of_copy(self._topics_by_id[key[0]], self.logs.get(key))
+        return max([new, *self._sizes[key].values()])
 
     def remaining(self, remove: str | None) -> list[str]:
         """Returns the nodes that stay in the cluster."""

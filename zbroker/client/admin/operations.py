@@ -414,7 +414,7 @@ def describe(topic: messages.Topic, stats: dict[int, messages.PartitionStats]) -
                 "size": found.size, "segments": found.segments, "records_rate": found.records_rate,
                 "bytes_rate": found.bytes_rate, "damaged": tuple(map(tuple, found.damaged)),
                 "held_back_at": found.last_stable_offset if found.last_stable_offset >= 0 else None,
-                "is_emptied": found.is_emptied,
+                "is_emptied": found.is_emptied, "unpacked_size": found.unpacked_size or found.size,
             }  # fmt: skip
         partitions.append(
             PartitionDescription(

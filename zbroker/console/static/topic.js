@@ -12,6 +12,7 @@ import { AlterTopic, DeleteTopic, TopicHealth } from "./topics.js";
 const ROWS_MAX = 200;
 const NO_COLUMNS = [];
 const isFiltered = (query) => query.key || query.contains || query.where;
+const sizes = (one) => (one.unpacked_size === one.size ? size(one.size) : `${size(one.size)} (${size(one.unpacked_size)} unpacked)`);
 const SEEKS = [["newest", "newest"], ["oldest", "oldest"], ["time", "a time"], ["offset", "an offset"]];
 
 // The records of one query: those that the search has found, below those that the tail has brought.
@@ -231,7 +232,7 @@ function PartitionsCard({ name, topic }) {
         ">Start offset": (one) => number(one.start_offset),
         ">High watermark": (one) => number(one.high_watermark),
         ">Rate": (one) => rate(one.records_rate),
-        ">Size": (one) => html`<span class="beside">${size(one.size)}<${Bar} share=${one.size / largest} /></span>`,
+        ">Size": (one) => html`<span class="beside">${sizes(one)}<${Bar} share=${one.size / largest} /></span>`,
       }} />
     <//>
     <${Card} title="Settings">
@@ -260,7 +261,7 @@ export function TopicPage({ query }) {
       </nav>
       ${summary && html`
         <span class="buttons">
-          <small>${count(partitions, "partition")}${summary.size && ` · ${size(summary.size)} · ${rate(summary.rate)}`}</small><${TopicHealth} topic=${summary} />
+          <small>${count(partitions, "partition")}${summary.size && ` · ${sizes(summary)} · ${rate(summary.rate)}`}</small><${TopicHealth} topic=${summary} />
         </span>`}
     </div>
     ${tab === "plot" ? html`<${PlotCard} query=${query} />`

@@ -7,7 +7,7 @@ partition has so many replicas in sync, because until then it would block produc
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Iterable, Mapping
 
 import msgspec
 
@@ -69,6 +69,29 @@ def _check_fsync_change(topic: TopicState, settings: TopicSettings) -> None:
                 "of its unflushed records would go unnoticed; start the nodes that `zbroker cluster status` names, and "
                 "try again",
                 setting="fsync",
+            )
+
+
+def check_room_to_compact(
+    state: ClusterState, records: Iterable[MetadataRecord], lacking_bytes: Mapping[str, Mapping[str, int]]
+) -> None:
+    """Refuses records that turn on compaction for a topic which fits a replica's disk only while it is packed.
+
+    Args:
+        lacking_bytes: each node's `Handshake.lacking_bytes`.
+    """
+    for record in records:
+        if not isinstance(record, TopicAltered) or record.settings.cleanup == "delete":
+            continue
+        topic = state.topics[record.topic_id]
+        nodes = sorted({node for partition in topic.partitions for node in partition.replicas})
+        lacking = {node: lacking_bytes.get(node, {}).get(topic.topic_id, 0) for node in nodes}
+        shortages = [f"{node} lacks {(size >> 20) + 1:,} MiB" for node, size in lacking.items() if size]
+        if shortages and topic.settings.cleanup == "delete":
+            raise InvalidSetting(
+                f"topic {topic.name!r} fits its disks only while it is packed, and compaction would unpack it: "
+                f"{', '.join(shortages)}; free that space, or lower the topic's retention first",
+                setting="cleanup",
             )
 
 

@@ -237,7 +237,8 @@ def collect(broker: Broker, sockets: ZmqListener, links: ZmqPeerTransport) -> No
     partitions = [
         PartitionMetrics(
             partition.topic, number, partition.log.start_offset, partition.high_watermark,
-            partition.log.end_offset, partition.log.size, partition.ingest_meter.records, partition.ingest_meter.size,
+            partition.log.end_offset, partition.log.stored_size,
+            partition.ingest_meter.records, partition.ingest_meter.size,
             partition.leads, 0 if partition.leader is None else len(partition.leader.isr), partition.under_replicated,
             partition.high_watermark - partition.last_stable_offset,
         )
