@@ -4,15 +4,21 @@ from __future__ import annotations
 
 import errno
 import os
+import re
 import subprocess
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
+from support.packing import send_readings
+from support.patience import PATIENCE
 
 from zbroker import Admin, Consumer, Producer, ZBrokerError
+from zbroker.client.admin.operations import ask
+from zbroker.errors import InvalidSetting
 from zbroker.node.disk.disk_reserve import NAME, STEP, DiskReserve
 from zbroker.node.disk.files import RealFiles
+from zbroker.protocol.messages import ValidateTopic, ValidateTopicReply
 from zbroker.testing.nodes import NodeProcess, running_node, wait_for
 
 
@@ -92,6 +98,8 @@ def test_only_a_full_disk_releases_the_reserve(reserve: DiskReserve, tmp_path: P
         ("topics/a/0/checkpoint.tmp", True),
         ("topics/a/0/00000000000000000000.log", False),
         ("topics/a/0/00000000000000000000.log.tmp", True),
+        ("topics/a/0/00000000000000000000.pack.tmp", True),
+        ("topics/a/0/00000000000000000000.plain.tmp", False),
         ("topics/a/0/probe.tmp", False),
         ("metadata/probe.tmp", False),
     ],
@@ -116,6 +124,23 @@ def test_records_never_use_the_reserve(
         with pytest.raises(OSError, match="No space left"):
             files.write(path, 0, [b"x"])
     files.close()
+
+
+def test_packing_takes_its_own_reserve_and_then_half_of_the_other(reserve, tmp_path, monkeypatch):
+    own = DiskReserve(tmp_path, 2 * STEP, "own")
+    own.fill()
+    taken = []
+
+    def full(*_):
+        taken.append((own.missing // STEP, reserve.missing // STEP))
+        raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+
+    monkeypatch.setattr("zbroker._system.files.pwritev", full)
+    files = RealFiles(tmp_path, reserve=reserve, pack_reserve=own)
+    with pytest.raises(OSError, match="No space left"):
+        files.write("00000000000000000000.pack.tmp", 0, [b"x"])
+    files.close()
+    assert taken == [(0, 0), (1, 0), (2, 0), (2, 1), (2, 2)]
 
 
 @pytest.fixture
@@ -148,6 +173,38 @@ def fill_up(node: NodeProcess) -> list[tuple[int, bytes]]:
 def records(node: NodeProcess) -> list[tuple[int, bytes]]:
     with Consumer(node.servers, "t", start="earliest", until_end=True) as consumer:
         return [(record.offset, record.value) for record in consumer]
+
+
+def test_a_full_disk_packs_from_the_reserve_and_then_refuses_compaction(small_disk):
+    def is_packed():
+        part = admin.describe_topic("t").partitions[0]
+        return part.size < part.unpacked_size // 4
+
+    def refusal():
+        try:
+            admin._run(ask(ValidateTopic(name="t", settings={"cleanup": "compact"}, alter=True), ValidateTopicReply))
+        except InvalidSetting as error:
+            return str(error)
+
+    with running_node(small_disk) as node, Admin(node.servers, timeout=20) as admin:
+        # Every key is new, so compaction only keeps the topic from being packed before the disk is full.
+        admin.create_topic("t", segment_size="256KiB", cleanup="compact", min_dirty=100, fsync="never")
+        sent = send_readings(node.servers, "t", 1000, padding=3000)
+        node.stop()
+        with pytest.raises(OSError, match="No space left"):
+            (small_disk / "other").write_bytes(bytes(24 << 20))
+        node.start()
+        admin.alter_topic("t", cleanup="delete")
+        wait_for(is_packed, PATIENCE, "packing")
+        sent += send_readings(node.servers, "t", 300, padding=3000)
+        assert [value for _, value in records(node)] == sent
+
+        assert re.search(r"only while it is packed.*node1 lacks \d MiB", wait_for(refusal, PATIENCE, "the refusal"))
+        with pytest.raises(InvalidSetting):
+            admin.alter_topic("t", cleanup="compact,delete")
+        admin.alter_topic("t", retention="1d")
+        (small_disk / "other").unlink()
+        wait_for(lambda: not refusal(), PATIENCE, "room")
 
 
 @pytest.mark.slow
