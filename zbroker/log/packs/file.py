@@ -18,7 +18,6 @@ from __future__ import annotations
 
 import contextlib
 import errno
-import os
 import struct
 from bisect import bisect_right
 from collections.abc import Iterator
@@ -255,7 +254,7 @@ class PackedFile:
 
     def read_error(self) -> OSError:
         """Returns the error for bytes that an earlier read error has hidden."""
-        return OSError(errno.EIO, os.strerror(errno.EIO), self.path)
+        return OSError(errno.EIO, "Input/output error", self.path)
 
 
 def _checked_body(block: Block, stored: bytes) -> bytes | None:
