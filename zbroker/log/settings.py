@@ -31,6 +31,7 @@ class LogSettings(msgspec.Struct, frozen=True):
         tombstone_grace: a tombstone is removed this long after its first compaction.
         defer_flush: batches whose flush nobody waits for may be flushed later, even with `fsync: always`.
         is_replicated: other nodes have copies, from which records that may be lost here can be copied again.
+        is_restoring: a backup is being restored into the log, as fast as its segments are packed.
         lane: `metadata` for the metadata log.
     """
 
@@ -50,6 +51,7 @@ class LogSettings(msgspec.Struct, frozen=True):
     defer_flush: bool = True
     is_replicated: bool = False
     lane: Lane = "write"
+    is_restoring: bool = False
 
     @property
     def shares_flushes(self) -> bool:

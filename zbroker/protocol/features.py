@@ -143,10 +143,11 @@ ADDED: dict[str, int] = {
     "Speeds": LINKS_LEVEL,
     "ChangeIsr.ineligible": LINKS_LEVEL,
     "PauseCommits": BACKUP_CUTS_LEVEL,
+    "AppendEntriesReply.is_packing": PACKS_LEVEL,
 }
 """The level of everything that was added since: of a struct by its name, and of a field as `Struct.field`."""
 
-FEATURE_LEVEL = max(*ADDED.values(), PACKS_LEVEL)
+FEATURE_LEVEL = max(ADDED.values())
 """The newest feature level that this version understands."""
 
 

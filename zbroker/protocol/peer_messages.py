@@ -371,6 +371,7 @@ class AppendEntriesReply(PeerMessage, tag="append_entries_reply", kw_only=True):
         send_limit: how many bytes of batches the leader may send in this session, from its beginning.
         high_watermark, log_start: the leader's, as the follower knows them.
         read_round: that of the message that is answered.
+        is_packing: a copy or a restore has sealed a segment here, and should wait until that segment is packed.
     """
 
     topic_id: str = METADATA_TOPIC_ID
@@ -387,6 +388,7 @@ class AppendEntriesReply(PeerMessage, tag="append_entries_reply", kw_only=True):
     log_epoch: Epoch = -1
     log_end: Offset = 0
     read_round: Offset = 0
+    is_packing: bool = False
 
 
 BUNDLE_MAX = 64

@@ -50,6 +50,7 @@ class FollowerProgress(msgspec.Struct):
         reply_timeout: how long it may leave something unanswered, ms: twice what its last answer took.
         retry_at: when a waiting follower is tried again. `gap_at`: when it last missed something.
         disk_full: its disk is full.
+        is_packing: its last answer asked for no further copies until it has packed its segments.
         needs_resync: it has to discard what counts as committed, once it is out of the ISR.
         needs_snapshot: its log ends before the leader's begins: it needs what only a snapshot has.
         caught_up_at: when it last had all that the leader had.
@@ -89,6 +90,7 @@ class FollowerProgress(msgspec.Struct):
     retry_at: int = 0
     gap_at: int = -1000
     disk_full: bool = False
+    is_packing: bool = False
     needs_resync: bool = False
     needs_snapshot: bool = False
     caught_up_at: int = 0

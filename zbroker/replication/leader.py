@@ -15,6 +15,7 @@ probing    `ok`                            streaming  sends what follows
 probing    `behind`, `diverged`            probing    probes where the two epoch tables agree, or at the log start
 probing    no answer for `reply_timeout`   probing    probes again
 streaming  `ok`                            streaming  sends on, within the follower's limit and the link's window
+streaming  `ok` with `is_packing`          streaming  copies nothing from packed segments; asks with empty appends
 streaming  `gap`                           probing    a new session, at the follower's end
 streaming  `gap` again at once             waiting    the same after `RETRY_MS`
 streaming  no answer for `reply_timeout`   streaming  an empty append, whose answer is `gap` if something was lost
@@ -45,11 +46,11 @@ follower that is a little slower than the others would never have that.
 
 from __future__ import annotations
 
-from bisect import bisect_left
+from bisect import bisect_left, bisect_right
 from collections import deque
 from collections.abc import Callable, Collection, Mapping
 from itertools import islice
-from operator import itemgetter
+from operator import attrgetter, itemgetter
 
 import msgspec
 
@@ -324,6 +325,7 @@ class Leader:
         if answer.send_limit > follower.send_limit:
             follower.send_limit = answer.send_limit
         follower.acked_log_start = answer.log_start
+        follower.is_packing = answer.is_packing
         follower.release_arrived(self._now)
         caught_up = self._caught_up_offset(follower)
         follower.update_caught_up(self._now, caught_up, self.log.end_offset)
@@ -385,6 +387,7 @@ class Leader:
             elif (
                 follower.acked_high_watermark < min(self.high_watermark, follower.next_offset)
                 or follower.acked_log_start < log_start
+                or follower.is_packing  # the answer that ends the wait may be lost
             ) and now - follower.sent_at >= (
                 follower.reply_timeout if follower.asked_at > follower.heard_at else REMINDER_MS
             ):
@@ -406,6 +409,7 @@ class Leader:
                 and node in self.isr
                 and follower.state == "streaming"
                 and not follower.is_reading
+                and not follower.is_packing
                 and self._caught_up_offset(follower) >= end
                 and follower.acked_log_start >= self._log_start
                 and follower.asked_at <= follower.heard_at
@@ -600,7 +604,7 @@ class Leader:
 
     def _read_catch_up(self, follower: FollowerProgress) -> None:
         """Asks for what a follower that is behind needs next; `on_catch_up_read` sends it."""
-        if follower.next_offset >= self.log.written_offset:
+        if follower.next_offset >= self.log.written_offset or self._waits_for_packing(follower):
             return
         queue = self._copy_queue(follower)
         if not self._admit(follower, queue):
@@ -609,6 +613,22 @@ class Leader:
         follower.is_reading = True
         token = CatchUpRead(follower.node, self.epoch, follower.session)
         self.log.reader.read_for_replica(token, follower.next_offset, follower.link.copy_size)
+
+    def _waits_for_packing(self, follower: FollowerProgress) -> bool:
+        """Returns whether a copy waits until the follower has packed its segments.
+
+        Only batches that are packed here wait, since only they take more room there. So the log's end never waits.
+        """
+        if not follower.is_packing or follower.node in self.isr or follower.node in self.awaited:
+            return False
+        segments = self.log.segments
+        at = bisect_right(segments, follower.next_offset, key=attrgetter("base_offset"))
+        return at > 0 and segments[at - 1].packed_size > 0
+
+    @property
+    def has_packing_follower(self) -> bool:
+        """Whether a follower has segments to pack before a restore goes on."""
+        return any(each.is_packing and each.state == "streaming" for each in self.followers.values())
 
     def _copy_queue(self, follower: FollowerProgress) -> Queue:
         """Returns the queue for a follower's next copy, which is urgent if nothing is committed without it."""

@@ -315,12 +315,17 @@ class Replica:
         if self.leader is not None or (self.follower is not None and self.follower.state == "following"):
             self.is_overruled = False
         self.leader = self.follower = None
+        self.log.packer.is_urgent = False
 
     def _lead(self) -> None:
         leader_and_isr = self.leader_and_isr
         assert leader_and_isr is not None
         self.state = "leading"
         self._rejoin_deadline = None
+        # Only committed segments are packed. With too few replicas in sync, a restarted leader has no other way to
+        # know that, and the follower that it needs could not pack its copy.
+        packed_below = next((each.end_offset for each in reversed(self.log.segments) if each.packed_size), 0)
+        self._high_watermark = max(self._high_watermark, packed_below)
         self.leader = Leader(
             self.log, self.settings, epoch=leader_and_isr.epoch, isr=leader_and_isr.isr,
             metadata_offset=leader_and_isr.metadata_offset, known_high_watermark=self._high_watermark, send=self._send,
@@ -430,7 +435,7 @@ class Replica:
     @property
     def is_idle(self) -> bool:
         """Whether `on_tick` has nothing to do until something else happens, or the log has something `due`."""
-        if self.has_resigned or self.log.kept_tails.ends or not self.log.is_idle:
+        if self.has_resigned or self.log.kept_tails.ends or self.log.packer.is_urgent or not self.log.is_idle:
             return False
         if self.log.resend_search is not None and self.log.resend_search.offset < self.log.end_offset:
             return False

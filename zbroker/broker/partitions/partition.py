@@ -25,10 +25,12 @@ any       log Failed                                 failed    waiting requests:
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from functools import partial
+from math import inf
 from typing import TYPE_CHECKING, Literal, Protocol
 
 from zbroker.broker.cluster.controller_channel import READ_INDEX_MS
-from zbroker.broker.interfaces import ClientTransport, ReportEvent, Respond
+from zbroker.broker.interfaces import ClientTransport, ReportEvent, Respond, Response
 from zbroker.broker.linearizable_reads import CONFIRM_TIMEOUT_MS, LinearizableReads, OnConfirmed
 from zbroker.broker.partitions import fast_path
 from zbroker.broker.partitions.ingest_meter import IngestMeter
@@ -121,6 +123,7 @@ def log_settings(settings: TopicSettings, *, restoring: bool = False) -> LogSett
         min_dirty=settings.min_dirty,
         tombstone_grace=settings.tombstone_grace,
         is_replicated=settings.replicas > 1,
+        is_restoring=restoring,
     )
 
 
@@ -184,7 +187,8 @@ class Partition:
     # CPython gives each object with over 30 attributes a dict of its own, and hundreds of these miss the cache.
     __slots__ = (
         "__weakref__", "_committed", "_linearizable_reads", "_missed_ticks", "_newest_epoch", "_node", "_on_woken",
-        "_stop_deadline", "_ticked_end", "_uncommitted_bytes", "_when_caught_up", "allowance", "checker", "clock",
+        "_restore_replies", "_stop_deadline", "_ticked_end", "_uncommitted_bytes", "_when_caught_up",
+        "allowance", "checker", "clock",
         "cluster_clock", "due", "error", "fetch_purgatory", "ingest_meter", "is_flowing", "is_idle", "is_internal",
         "isr_unconfirmed", "leader", "listener", "log", "lost_from", "memory_quota", "name", "now", "number",
         "pending_reads", "produce_purgatory", "publisher", "recent_keys", "replica", "reporter", "restoring", "schema",
@@ -256,6 +260,8 @@ class Partition:
         self.listener: PartitionListener | None = None
         self.pending_reads = 0
         self.restoring = False
+        self._restore_replies: tuple[tuple[int, Callable[[], None]], ...] = ()
+        """The replies that wait for packing, each with the time at which it is sent anyway."""
         self.schema: TopicSchema | None = None
         self.checker: Checker | None = None
         self.isr_unconfirmed = False
@@ -690,10 +696,39 @@ class Partition:
 
     def _refuse_all(self, error: ZBrokerError) -> None:
         self.produce_purgatory.refuse_all(error)
+        self._send_restore_replies(due_by=inf)
         self.transaction_purgatory.refuse(error)
         self._linearizable_reads.refuse_all(error)
         self.fetch_purgatory.resume_all(error)
         self._count_uncommitted(-self._uncommitted_bytes)
+
+    # Restoring ---
+
+    def respond_once_packed(self, respond: Respond, latest: int, response: Response) -> None:
+        """Answers a restore once all replicas have packed their sealed segments, or at the time `latest`.
+
+        The client sends its next batches only then. A refusal would end a restore that waits longer than its timeout.
+        """
+        if isinstance(response, ZBrokerError):
+            respond(response)
+            return
+        self._restore_replies += ((latest, partial(respond, response)),)
+        self.resume_ticks()
+        self._pace_restore()
+
+    def _pace_restore(self) -> None:
+        log = self.log
+        has_backlog = log.packer.backlog(log.start_offset, log.end_offset) > 0
+        waits = self.leader is not None and (has_backlog or self.leader.has_packing_follower)
+        self._send_restore_replies(due_by=self.now if waits else inf)
+
+    def _send_restore_replies(self, *, due_by: float) -> None:
+        replies = self._restore_replies
+        self._restore_replies = tuple((latest, send) for latest, send in replies if latest > due_by)
+        self.log.packer.is_urgent = bool(self._restore_replies)
+        for latest, send in replies:
+            if latest <= due_by:
+                send()
 
     # Time ---
 
@@ -707,6 +742,8 @@ class Partition:
             self.listener.on_tick(now, wall)
         if self.state in ("open", "stopping") and self.leader is not None:
             self._expire_requests(self.leader, now)
+        if self._restore_replies:
+            self._pace_restore()
         if self._stop_deadline is not None:
             self._close_when_idle()
         self.is_idle = (

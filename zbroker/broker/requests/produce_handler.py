@@ -40,6 +40,7 @@ from zbroker.protocol.batch import (
 from zbroker.protocol.compacted_batch import CHUNK_RECORDS, iter_key_checks, require_keys
 from zbroker.protocol.frames import Frame
 from zbroker.protocol.messages import Acks, DeleteRecords, DeleteRecordsReply, ProduceReply, RestoreRecordsReply
+from zbroker.protocol.packs import may_pack
 from zbroker.protocol.timestamps import check_timestamp_max
 from zbroker.protocol.unreadable import VOID
 from zbroker.replication.leader import Leader
@@ -181,6 +182,8 @@ def restore(
 ) -> Job:
     """Appends those batches of a backup that the log lacks; answers when all that the log has is committed.
 
+    The answer to small batches also waits for packing, for up to half of the time that is left.
+
     Args:
         previous_end_offset: the end of the batches that were sent before these.
         keeps_writers: whether the cluster's feature level allows restored writers.
@@ -219,6 +222,8 @@ def restore(
         )  # fmt: skip
         partition.append_stamped([batch], [header])
     reply = RestoreRecordsReply(partition=partition.number, end_offset=log.end_offset)
+    if any(may_pack(batch, 0, saved) for batch, saved in checked):
+        respond = partial(partition.respond_once_packed, respond, (partition.now + deadline) // 2)
     partition.produce_purgatory.add(respond, reply, log.end_offset, deadline)
     partition.acknowledge()
 
