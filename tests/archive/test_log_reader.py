@@ -4,11 +4,13 @@ from types import SimpleNamespace
 
 import msgspec
 import pytest
+from support.packed_topics import with_packs
 from support.untidy_logs import TIME, same_without_runs, untidy_batches
 
 from zbroker.archive.log_reader import LogReader
 from zbroker.client.periods import Period
-from zbroker.protocol.batch import read_header
+from zbroker.protocol.batch import iter_batches, read_header
+from zbroker.protocol.chunks import single_batches
 
 TOPIC = SimpleNamespace(name="t", settings={"cleanup": "compact"})
 
@@ -19,7 +21,8 @@ def read(batches, first, end, **options):
     def fetch(_topic, _partition, offset, _epoch, **_):
         chunk = b"".join(batch for batch in batches if read_header(batch).next_offset > offset)
         ends = {"next_offset": log_end, "high_watermark": log_end}
-        return SimpleNamespace(batches=chunk, compacted_below=0, tombstones=0, next_epoch=-1, **ends)
+        checked = single_batches(chunk, iter_batches(chunk))
+        return SimpleNamespace(batches=chunk, checked=checked, compacted_below=0, tombstones=0, next_epoch=-1, **ends)
 
     damage = []
     client = SimpleNamespace(read=fetch)
@@ -38,3 +41,16 @@ def test_untidy_and_malformed_batches(seed):
             read(batches, 0, 1000, period=Period(TIME + 1000 * seed, TIME + 90_000)),
         ]
     )
+
+
+@pytest.mark.parametrize("seed", range(17))
+def test_packs_give_the_same_records_and_notes(seed):
+    def in_period(log):
+        records, damage, notes = read(log, 0, 1000, period=period)
+        return [record for record in records if record[3] in period], damage, notes["offset"], notes["removed"]
+
+    batches = untidy_batches(seed)
+    packed = with_packs(batches)
+    period = Period(TIME + 1000 * seed, TIME + 90_000)
+    assert read(packed, 0, 100 + seed) == read(batches, 0, 100 + seed)
+    assert in_period(packed) == in_period(batches)

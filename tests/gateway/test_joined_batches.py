@@ -6,6 +6,7 @@ from contextlib import closing
 import pytest
 from gateway.kafka_clients import batches_in
 from gateway.test_races import gateway_of
+from support.packed_topics import with_packs
 from support.untidy_logs import damaged, same_without_runs, untidy_batches
 
 from zbroker.kafka import gateway, read_ahead, wire
@@ -24,10 +25,12 @@ def serve(client, log):
     def answer(message, *more, **options):
         if not isinstance(message, messages.Fetch):
             return send(message, *more, **options)
-        chunk, offset = b"", message.offset
+        chunk, offset, size = b"", message.offset, 0
         for header, data in log:
             if header.next_offset > offset:
-                if chunk and len(chunk + data) > message.max_bytes:
+                assert message.packs
+                size += header.plain_size
+                if chunk and size > message.max_bytes:
                     break
                 chunk, offset = chunk + data, header.next_offset
         future = asyncio.Future()
@@ -70,4 +73,7 @@ def test_untidy_malformed_and_damaged_batches(node, topic, monkeypatch, wait_ms)
         log = [(read_header(data), data) for data in untidy_batches(seed, count=300)]
         header, data = log[250]
         log[250] = header, damaged(data, seed)
-        assert len(same_without_runs(lambda log=log: asyncio.run(read(node, topic, log, wait_ms)))) > 300
+        found = same_without_runs(lambda log=log: asyncio.run(read(node, topic, log, wait_ms)))
+        assert len(found) > 300
+        log[:250] = [(read_header(data), data) for data in with_packs([data for _, data in log[:250]])]
+        assert asyncio.run(read(node, topic, log, wait_ms)) == found

@@ -22,7 +22,8 @@ from zbroker.errors import (
     ZBrokerError,
 )
 from zbroker.protocol import frames, messages
-from zbroker.protocol.batch import iter_batches, read_header, stamp
+from zbroker.protocol.batch import BatchHeader, iter_batches, read_header, stamp
+from zbroker.protocol.packs import rebuild
 from zbroker.security.keys import find_key
 from zbroker.testing.nodes import free_ports
 
@@ -308,10 +309,9 @@ class FakeBroker:
                 partition = self._partition(request)
                 offset = partition.start if request.at == "earliest" else partition.end
                 if request.at == "time":
-                    for base, _, batch in partition.batches:
-                        if read_header(batch).max_timestamp >= request.timestamp:
-                            offset = base
-                            break
+                    headers = (header for _, _, stored in partition.batches for header in _plain_headers(stored))
+                    later = (header.base_offset for header in headers if header.max_timestamp >= request.timestamp)
+                    offset = next(later, offset)
                 return messages.ListOffsetsReply(
                     offset=offset, high_watermark=partition.end, log_start_offset=partition.start
                 ), None
@@ -378,3 +378,9 @@ class FakeBroker:
             for at, header in iter_batches(batch):
                 found += [record[2] for record in decode_records(batch, at, header) if record]
         return found
+
+
+def _plain_headers(stored: bytes) -> list[BatchHeader]:
+    """Returns the header of a batch, or the headers of the batches in a pack."""
+    header = read_header(stored)
+    return [inner for _, inner in iter_batches(rebuild(stored, 0, header))] if header.is_pack else [header]

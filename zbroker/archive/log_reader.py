@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 
 from zbroker.client.admin.batch_client import BatchClient
@@ -13,7 +13,7 @@ from zbroker.client.periods import ALWAYS, Period
 from zbroker.client.records import Record
 from zbroker.errors import ZBrokerError
 from zbroker.protocol import messages
-from zbroker.protocol.batch import BatchHeader, Buffer, iter_batches
+from zbroker.protocol.batch import BatchHeader
 from zbroker.protocol.chunks import Batch
 from zbroker.protocol.markers import is_blank
 from zbroker.protocol.runs import Run, join_runs
@@ -35,7 +35,7 @@ class LogReader:
 
     Attributes:
         offset: all records before it have been yielded.
-        size: the bytes that they have in the log.
+        size: the bytes that they have in the log, without packing.
         arrival: when the leader got the first of these records, in ms; None before that record.
         stable_end: where the committed records ended at the last fetch.
         damage_end: the offset after the last damaged offset that was skipped, or 0.
@@ -119,7 +119,7 @@ class LogReader:
         """Yields the batches of one fetch. If a batch is malformed, `offset` stays at its beginning."""
         first = self.offset
         self.malformed = None
-        read = partial(self._client.read, self._topic, self._partition, first, self._epoch, size=size)
+        read = partial(self._client.read, self._topic, self._partition, first, self._epoch, size=size, packs=True)
         fetched = read(period=self._period)
         if not fetched.batches and first < min(fetched.compacted_below, fetched.next_offset):
             fetched = read()  # only the batches show what compaction has removed
@@ -129,7 +129,7 @@ class LogReader:
         if fetched.next_offset <= first:
             return
         expected = first
-        for header, batch in self._decode_runs(fetched.batches, first, end):
+        for header, batch in self._decode_runs(fetched.checked, first, end):
             if header.base_offset >= end:
                 break
             self.offset = max(first, header.base_offset)
@@ -141,7 +141,7 @@ class LogReader:
                 records = self._decode(batch, expected)
             else:
                 continue
-            self.size += header.size
+            self.size += header.plain_size
             if records and self.arrival is None:
                 self.arrival = records[0].arrival
             yield records, header.uncompressed_size
@@ -149,24 +149,31 @@ class LogReader:
         self._epoch = fetched.next_epoch if fetched.next_offset <= end else -1
         self._note_removed(expected, self.offset)
 
-    def _decode_runs(self, chunk: Buffer, first: int, end: int) -> Iterator[tuple[BatchHeader, Batch | list[Record]]]:
+    def _decode_runs(
+        self, batches: Sequence[Batch], first: int, end: int
+    ) -> Iterator[tuple[BatchHeader, Batch | list[Record]]]:
         """Yields the records of each run that is wanted as a whole, and all other batches as they are."""
-        for found in join_runs(chunk, iter_batches(chunk)):
+        chunk = batches[0].chunk if batches else b""
+        for found in join_runs(chunk, ((at, header) for _, at, header in batches)):
             if not isinstance(found, Run):
                 yield found.header, found
-            elif records := self._decode_run(found, first, end):
+            elif (records := self._decode_run(found, first, end)) is not None:
                 yield found.header, records
             else:
                 yield from ((batch.header, batch) for batch in found.batches())
 
-    def _decode_run(self, run: Run, first: int, end: int) -> list[Record]:
-        """Returns a run's records if its batches lie between two offsets and begin in the period; else no record."""
+    def _decode_run(self, run: Run, first: int, end: int) -> list[Record] | None:
+        """Returns a run's records, and of a pack only those of the period; None if each batch has to be looked at."""
+        is_pack = run.header.is_pack
         if run.header.base_offset < first or run.header.next_offset > end:
-            return []
-        if self._period != ALWAYS and not all(header.timestamp_of(0) in self._period for header in run.headers):
-            return []
-        columns = run.decode()
-        return [] if columns is None else records_of_run(columns, self._topic.name, self._partition)
+            return None
+        may_skip_batches = self._period != ALWAYS and not is_pack
+        if may_skip_batches and not all(header.timestamp_of(0) in self._period for header in run.headers):
+            return None
+        if (columns := run.decode()) is None:
+            return None
+        records = records_of_run(columns, self._topic.name, self._partition)
+        return self._period.select(records) if is_pack else records
 
     def _decode(self, batch: Batch, end: int) -> list[Record]:
         """Returns a batch's records from `offset` to before `end`, and notes those that compaction has removed."""

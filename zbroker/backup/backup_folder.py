@@ -30,9 +30,10 @@ from zbroker.backup.known_shares import refuse_vanished_share, remember_share
 from zbroker.backup.manifest import Manifest, SavedFile, SavedPartition
 from zbroker.errors import BackupError, CorruptBatch, ZBrokerError
 from zbroker.protocol.batch import iter_batches, read_header
+from zbroker.protocol.packs import without_packs
 
 FILE_SIZE = 128 << 20
-"""Bytes after which a partition's next file is begun."""
+"""Bytes, without packing, after which a partition's next file is begun."""
 BASE_DIGITS = 20
 """Digits of the offset in a file's name."""
 OPEN_MAX = 64
@@ -206,6 +207,7 @@ class BackupFolder:
             present = path.read_bytes() if path.exists() else None
             if present != self._manifest_known:
                 raise BackupError(f"another backup has written to {self.path} meanwhile; run only one at a time")
+            manifest.choose_format()
             data = manifests.encode(manifest)
             temporary = self.path / manifests.UNFINISHED
             temporary.unlink(missing_ok=True)  # it would keep its permissions
@@ -220,8 +222,10 @@ class BackupFolder:
                     _flush_folder(above)
             self._manifest_known = data
 
-    def append(self, partition: SavedPartition, batches: memoryview, records: int, end_offset: int) -> None:
-        """Adds whole batches to a partition's files. They count once the manifest is saved.
+    def append(
+        self, partition: SavedPartition, batches: memoryview, records: int, end_offset: int, saved_by_packs: int = 0
+    ) -> None:
+        """Adds whole batches and packs to a partition's files. They count once the manifest is saved.
 
         A gap in the offsets begins a new file, so every file is a complete log. A last file that is missing or cut
         short gets a successor, too: once it is put back, the backup is whole again.
@@ -234,7 +238,7 @@ class BackupFolder:
             last = partition.files[-1] if partition.files else None
             if (
                 last is None
-                or last.size >= FILE_SIZE
+                or last.plain_size >= FILE_SIZE
                 or not first.continues(last.end_offset)
                 or self._is_damaged(self.path / partition.folder / last.name, last)
             ):
@@ -243,6 +247,7 @@ class BackupFolder:
                 partition.files.append(last)
             self._file(self.path / partition.folder / last.name, last.size).write(batches)
             last.size += len(batches)
+            last.saved_by_packs += saved_by_packs
             last.records += records
             last.end_offset = end_offset
 
@@ -325,9 +330,16 @@ class BackupFolder:
         return [sentence for sentence in found if sentence]
 
     def batches(self, partition: SavedPartition, start: int, size: int) -> Iterator[tuple[memoryview, int]]:
-        """A partition's batches from an offset on, and some before it. Yields and raises as `read` does."""
+        """Yields a partition's batches from an offset on, and some before it, as `read` does. Packs are rebuilt."""
         for file in partition.files_from(start):
-            yield from self.read(partition, file, size)
+            for piece, following in self.read(partition, file, size):
+                if not file.saved_by_packs:
+                    yield piece, following
+                    continue
+                try:
+                    yield from without_packs(piece, start, size)
+                except CorruptBatch as error:
+                    raise BackupError(f"{self.path / partition.folder / file.name} is damaged: {error}") from None
 
     def read(self, partition: SavedPartition, file: SavedFile, size: int) -> Iterator[tuple[memoryview, int]]:
         """Reads and checks a file.
@@ -336,7 +348,7 @@ class BackupFolder:
             size: the largest piece to yield, in bytes. Only a piece of a single batch may be larger.
 
         Yields:
-            Pieces of whole batches, each with the offset after its last batch.
+            Pieces of whole batches and packs, each with the offset after its last batch.
 
         Raises:
             BackupError: the file is missing, cut short, damaged or unreadable. The sentence names it.

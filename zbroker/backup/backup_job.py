@@ -224,7 +224,6 @@ class BackupJob:
     def _save(self, *, prune: bool) -> None:
         if prune:
             self._prune()
-        self._manifest.choose_format()
         self._folder.save(self._manifest)
         self._folder.remove_unlisted(self._manifest)
 

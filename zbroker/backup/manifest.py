@@ -5,7 +5,7 @@ left behind by an interrupted run. This module makes and reads the manifest's by
 
     manifest.json                      the cluster, its topics with settings, their files, groups, queues, users
     lock                               held by the backup or restore that runs; `lock.held` if the disk has no locks
-    topics/NAME-ID/PARTITION/BASE.log  batches back to back, as in a node's segments: `zbroker log show` reads them
+    topics/NAME-ID/PARTITION/BASE.log  batches and packs back to back, as fetched: `zbroker log show` reads them
 
 `ID` is the beginning of the topic's id: a topic that was deleted and made again gets another folder. `BASE` is an
 offset of 20 digits. No batch in the file begins before it.
@@ -26,7 +26,9 @@ UNFINISHED = "manifest.tmp"
 LOCK = "lock"
 LOCK_BY_NAME = "lock.held"
 TOPICS = "topics"
-FORMAT = 6
+FORMAT = 7
+"""That of a backup with packs. An older tool would send them to the nodes, which refuse them."""
+FORMAT_WITHOUT_PACKS = 6
 """That of a backup that omits a transaction. An older tool would restore a part of the transaction."""
 FORMAT_WITHOUT_OMISSIONS = 5
 """That of a backup with Protobuf schemas. An older tool would drop them, and readers would see only bytes."""
@@ -41,13 +43,23 @@ OUTSIDE_CUT = -1
 """The `cut` of a partition that may have a part of a transaction."""
 
 
-class SavedFile(msgspec.Struct):
-    """A file of a partition. Only its first `size` bytes count."""
+class SavedFile(msgspec.Struct, omit_defaults=True):
+    """A file of a partition. Only its first `size` bytes count.
+
+    Attributes:
+        saved_by_packs: how many bytes larger the file would be with the original batches; 0 if it has no pack.
+    """
 
     name: str
     size: int
     records: int
     end_offset: int
+    saved_by_packs: int = 0
+
+    @property
+    def plain_size(self) -> int:
+        """The size of the file's batches once its packs are rebuilt."""
+        return self.size + self.saved_by_packs
 
 
 class SavedPartition(msgspec.Struct):
@@ -182,7 +194,7 @@ class Manifest(msgspec.Struct):
         self.choose_format()
 
     def choose_format(self) -> None:
-        """Takes the oldest format that can have the queues, the schemas, the users and the omitted records."""
+        """Takes the oldest format that can have the queues, the schemas, the users, omitted records and packs."""
         needed = FORMAT_WITHOUT_SCHEMAS if self.queues else FORMAT_WITHOUT_QUEUES
         if any(topic.schema is not None for topic in self.topics):
             needed = FORMAT_WITHOUT_MQTT
@@ -191,6 +203,8 @@ class Manifest(msgspec.Struct):
         if any(topic.protobuf is not None for topic in self.topics):
             needed = FORMAT_WITHOUT_OMISSIONS
         if any(copy.omitted for topic in self.topics for copy in topic.partitions):
+            needed = FORMAT_WITHOUT_PACKS
+        if any(file.saved_by_packs for topic in self.topics for copy in topic.partitions for file in copy.files):
             needed = FORMAT
         if needed != self.format:
             self.format, self.software = needed, __version__

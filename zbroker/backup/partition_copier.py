@@ -185,6 +185,7 @@ class PartitionCopier:
         moved_at = time.monotonic()
         while copy.end_offset < end.offset:
             try:
+                # Without packs: the cut may lie inside a pack.
                 chunk = self._client.read(topic, copy.partition, copy.end_offset, copy.epoch, size=CHUNK)
             except (OffsetOutOfRange, Diverged, DataDamaged, UnknownTopic, TopicChanged):
                 return None
@@ -244,7 +245,7 @@ class PartitionCopier:
         """The next chunk. None if the copy has to go on at another offset, which is set."""
         name, offset = f"{topic.name}/{copy.partition}", copy.end_offset
         try:
-            return self._client.read(topic, copy.partition, offset, copy.epoch, size=CHUNK)
+            return self._client.read(topic, copy.partition, offset, copy.epoch, size=CHUNK, packs=True)
         except OffsetOutOfRange as error:
             if (gap := find_gap(error, offset)) is None:
                 raise _HistoryReplaced(f"its log ends before offset {offset}") from None
@@ -278,10 +279,11 @@ class PartitionCopier:
 
     def _append(self, copy: SavedPartition, chunk: FetchedBatches) -> None:
         size = len(chunk.batches)
+        saved_by_packs = sum(header.plain_size - header.size for _, _, header in chunk.checked if header.is_pack)
         with self.lock:
             if size:
                 copy.leave_cut()
-                self._folder.append(copy, chunk.batches, chunk.records, chunk.next_offset)
+                self._folder.append(copy, chunk.batches, chunk.records, chunk.next_offset, saved_by_packs)
             copy.end_offset, copy.epoch = chunk.next_offset, chunk.next_epoch
             self._report.new_bytes += size
             self._report.new_records += chunk.records
@@ -309,6 +311,7 @@ def _before(chunk: FetchedBatches, end: int) -> FetchedBatches:
     reaches_end = bool(kept) and kept[-1].next_offset >= end
     return chunk._replace(
         batches=chunk.batches[: sum(header.size for header in kept)],
+        checked=chunk.checked[: len(kept)],
         records=sum(header.span for header in kept if not is_blank(header)),
         next_offset=kept[-1].next_offset if reaches_end else end,
         next_epoch=kept[-1].leader_epoch if reaches_end else -1,

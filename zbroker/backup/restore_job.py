@@ -48,8 +48,9 @@ from zbroker.errors import (
 )
 from zbroker.mqtt_shared.routes import STATE_TOPIC
 from zbroker.protocol import messages
-from zbroker.protocol.batch import COMPACTED, encode_batch, iter_batches, stamp
+from zbroker.protocol.batch import COMPACTED, HEADER_SIZE, encode_batch, iter_batches, stamp
 from zbroker.protocol.markers import is_blank
+from zbroker.protocol.packs import SMALL_BYTES
 from zbroker.protocol.restored_writers import as_written
 from zbroker.topics import is_bookkeeping
 from zbroker.units import parse_size
@@ -372,6 +373,10 @@ class _RestoreJob:
         try:
             for piece, _ in self._folder.read(copy, file, PIECE):
                 for _, header in iter_batches(piece):
+                    if header.is_pack:
+                        largest = max(largest, HEADER_SIZE + SMALL_BYTES)
+                        records += len(range(max(header.base_offset, copy.start_offset), header.next_offset))
+                        continue
                     largest = max(largest, header.size, header.uncompressed_length)
                     has_records = not is_blank(header) and not is_omitted(copy, header.base_offset)
                     records += header.span if header.next_offset > copy.start_offset and has_records else 0
@@ -408,7 +413,9 @@ class _RestoreJob:
         apps: AppRestore,
     ) -> None:
         """Fills the topics that were `made`, which are given by their ids in the backup."""
-        self._done_size, self._total_size = 0, sum(plan.topic.bytes for plan in plans)
+        copies = [copy for plan in plans for copy in plan.saved.partitions]
+        self._done_size = 0
+        self._total_size = sum(file.plain_size for copy in copies for file in copy.files_from(copy.start_offset))
         ids = {one.restored_from: one.topic_id for one in (*self._client.metadata().topics, *made.values())}
         size = min(PIECE, self._client.frame_max())
         jobs = [

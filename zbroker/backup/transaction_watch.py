@@ -56,7 +56,7 @@ class TransactionWatch:
     def _may_have_marker(self, topic: messages.Topic, number: int, offset: int, end: int) -> bool:
         while offset < end:
             try:
-                chunk = self._client.read(topic, number, offset, size=CHUNK)
+                chunk = self._client.read(topic, number, offset, size=CHUNK, packs=True)
             except ZBrokerError:
                 return True
             is_held_back = chunk.next_offset <= offset

@@ -103,6 +103,7 @@ class ReadAhead:
             offset=self._read_up_to,
             max_bytes=max_bytes,
             isolation=reader.isolation,
+            packs=True,
         )
         return self._client.send(message, (reader.topic, reader.partition))
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Callable, Iterator
-from itertools import chain, islice
+from itertools import chain, groupby, islice
 from operator import attrgetter, itemgetter
 from typing import Any, NamedTuple
 
@@ -269,6 +269,8 @@ def run_to_kafka(run: Run, codec: int) -> bytearray | None:
         return None
     has_blanks = len(columns.rows) < run.header.span
     if has_blanks or newest - oldest > JOINED_MS_MAX or any(header.stamp_attributes for header in run.headers):
+        if run.header.is_pack:
+            return bytearray().join(_each_time_to_kafka(run.header, columns, codec))
         return bytearray().join(_each_to_kafka(run.headers, columns, codec))
     builder = _new_builder()
     append = builder.append
@@ -290,6 +292,19 @@ def _each_to_kafka(headers: list[BatchHeader], columns: Columns, codec: int) -> 
             builder.append(index, timestamp, row.key, row.value, [*row.headers])
         attributes = APPEND_TIME if header.stamp_attributes & native.APPEND_TIME else 0
         yield _finish(builder, header.base_offset, header.span, header.visible_max_timestamp, attributes, codec)
+
+
+def _each_time_to_kafka(header: BatchHeader, columns: Columns, codec: int) -> Iterator[bytearray]:
+    """Yields a Kafka batch for each series of a pack's records with the same timestamp."""
+    attributes = APPEND_TIME if header.stamp_attributes & native.APPEND_TIME else 0
+    first = 0
+    for timestamp, series in groupby(columns.timestamps):
+        count = len(list(series))
+        builder = _new_builder()
+        for index, row in enumerate(columns.rows[first : first + count]):
+            builder.append(index, timestamp, row.key, row.value, [*row.headers])
+        yield _finish(builder, header.base_offset + first, count, timestamp, attributes, codec)
+        first += count
 
 
 def to_kafka_within(chunk: Buffer, at: int, header: BatchHeader, limit: int, *, reads_zstd: bool) -> bytearray:

@@ -164,6 +164,11 @@ class BatchHeader(msgspec.Struct, frozen=True, gc=False):
         return HEADER_SIZE + max(self.payload_length, self.uncompressed_length)
 
     @property
+    def plain_size(self) -> int:
+        """Bytes of the whole batch, or of the batches for which a pack stands."""
+        return self.uncompressed_size if self.is_pack else self.size
+
+    @property
     def last_sequence(self) -> int:
         """The last record's sequence number."""
         return self.base_sequence + self.span - 1

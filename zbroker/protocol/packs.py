@@ -267,18 +267,34 @@ def read_columns(
         return None
 
 
-def without_packs(chunk: memoryview) -> Iterator[tuple[memoryview, int]]:
-    """Yields a chunk in pieces, with rebuilt batches in the place of packs. Each comes with the offset behind it."""
-    start = following = 0
+def without_packs(chunk: Buffer, start: int, size: int) -> Iterator[tuple[memoryview, int]]:
+    """Yields a chunk in pieces, with rebuilt batches in the place of packs. Each comes with the offset behind it.
+
+    Args:
+        start: batches and packs that end at or before this offset are left out.
+        size: the largest piece, in bytes. Only a piece of a single batch may be larger.
+    """
+    piece, following = bytearray(), 0
+    for part, next_offset in _plain_parts(chunk, start, size):
+        if piece and len(piece) + len(part) > size:
+            yield memoryview(piece), following
+            piece = bytearray()
+        piece += part
+        following = next_offset
+    if piece:
+        yield memoryview(piece), following
+
+
+def _plain_parts(chunk: Buffer, start: int, size: int) -> Iterator[tuple[Buffer, int]]:
     for at, header in iter_batches(chunk):
-        if header.is_pack:
-            if at > start:
-                yield chunk[start:at], following
-            yield memoryview(rebuild(chunk, at, header)), header.next_offset
-            start = at + header.size
-        following = header.next_offset
-    if start < len(chunk):
-        yield chunk[start:], following
+        if header.next_offset <= start:
+            continue
+        if not header.is_pack:
+            yield chunk[at : at + header.size], header.next_offset
+        elif header.plain_size <= size:
+            yield rebuild(chunk, at, header), header.next_offset
+        else:
+            yield from _plain_parts(rebuild(chunk, at, header), start, size)
 
 
 def _read_payload(chunk: Buffer, at: int, header: BatchHeader) -> _Payload:

@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from zbroker.errors import ZBrokerError
+from zbroker.errors import CorruptBatch, ZBrokerError
 from zbroker.protocol.batch import (
     APPEND_TIME,
     COMPRESSION_MASK,
@@ -114,8 +114,11 @@ class Pack(Run, gc=False):
     """A run that arrived as a pack. `positions` and `headers` have only the pack itself."""
 
     def batches(self) -> list[Batch]:
-        """Rebuilds the run's batches. Raises `CorruptBatch` if the pack is malformed."""
-        chunk = rebuild(self.chunk, self.positions[0], self.header)
+        """Rebuilds the run's batches. A malformed pack is returned as one batch, which every decoder refuses."""
+        try:
+            chunk = rebuild(self.chunk, self.positions[0], self.header)
+        except CorruptBatch:
+            return super().batches()
         return single_batches(chunk, iter_batches(chunk))
 
     def decode(self) -> Columns | None:

@@ -1,8 +1,9 @@
-"""A consumer gives the same records, positions and errors, whether it joins small batches to runs or not."""
+"""A consumer gives the same records, positions and errors, from single batches, from runs and from packs."""
 
 import msgspec
 import pytest
 from support.fakebroker import FakeBroker
+from support.packed_topics import with_packs
 from support.patience import PATIENCE
 from support.untidy_logs import TIME, same_without_runs, untidy_batches
 
@@ -34,13 +35,19 @@ def read(broker, options):
                 return found
 
 
-@pytest.mark.parametrize("seed", range(17))
-def test_untidy_and_malformed_batches(seed):
+def read_in_all_ways(batches):
     with FakeBroker({"t": 1}) as broker:
         log = broker.topics["t"][0]
-        for batch in untidy_batches(seed):
+        for batch in batches:
             header = read_header(batch)
             log.batches.append((header.base_offset, header.next_offset, batch))
             log.end, log.epoch = header.next_offset, max(1, header.leader_epoch)
-        found = same_without_runs(lambda: [step for options in OPTIONS for step in read(broker, options)])
+        return [step for options in OPTIONS for step in read(broker, options)]
+
+
+@pytest.mark.parametrize("seed", range(17))
+def test_untidy_and_malformed_batches(seed):
+    batches = untidy_batches(seed)
+    found = same_without_runs(lambda: read_in_all_ways(batches))
     assert len(found) > 300
+    assert read_in_all_ways(with_packs(batches)) == found

@@ -2,6 +2,7 @@
 
 import msgspec
 import pytest
+from support.packed_topics import with_packs
 from support.untidy_logs import MALFORMED, UNTIDY, same_without_runs, untidy_batches
 
 from zbroker import Record
@@ -32,7 +33,10 @@ def copy(batches):
 
 @pytest.mark.parametrize("seed", range(len(UNTIDY)))
 def test_untidy_batches(seed):
-    assert len(same_without_runs(lambda: copy(untidy_batches(seed, UNTIDY)))) > 100
+    batches = untidy_batches(seed, UNTIDY)
+    found = same_without_runs(lambda: copy(batches))
+    assert len(found) > 100
+    assert copy(with_packs(batches)) == found
 
 
 @pytest.mark.parametrize("kind", MALFORMED)

@@ -37,7 +37,7 @@ from zbroker.client.periods import ALWAYS, Period
 from zbroker.client.records import TopicPartition
 from zbroker.errors import Forbidden, NotReady, UnknownQueue, UnknownTopic, ZBrokerError, error_from_code
 from zbroker.protocol import messages
-from zbroker.protocol.chunks import joined
+from zbroker.protocol.chunks import Batch, joined
 from zbroker.protocol.markers import is_blank
 from zbroker.security.read_probes import read_probes, refused_topics
 from zbroker.security.rights import forbidden
@@ -64,6 +64,7 @@ class FetchedBatches(NamedTuple):
         replicated_end: the high watermark, if an open transaction lies before it; else -1.
         compacted_below: each record that compaction has removed was replaced below this offset; 0 from older nodes.
         removed_until: the newest timestamp below `start_offset`, if the leader knows it.
+        checked: the same batches one by one, so that a reader need not check them again.
     """
 
     batches: memoryview
@@ -77,6 +78,7 @@ class FetchedBatches(NamedTuple):
     replicated_end: int = -1
     compacted_below: int = 0
     removed_until: int | None = None
+    checked: Sequence[Batch] = ()
 
 
 class BatchClient(Admin):
@@ -115,7 +117,15 @@ class BatchClient(Admin):
         return min(filter(None, known), default=FRAME_MAX)
 
     def read(
-        self, topic: messages.Topic, partition: int, offset: int, epoch: int = -1, *, size: int, period: Period = ALWAYS
+        self,
+        topic: messages.Topic,
+        partition: int,
+        offset: int,
+        epoch: int = -1,
+        *,
+        size: int,
+        period: Period = ALWAYS,
+        packs: bool = False,
     ) -> FetchedBatches:
         """Returns committed batches, starting at an offset.
 
@@ -123,6 +133,7 @@ class BatchClient(Admin):
             epoch: the leader epoch of the record before the offset; -1 if it is not known.
             size: the approximate number of bytes to read. The first batch is returned even if it is larger.
             period: the leader may pass over offsets without a record of this period. There are no batches then.
+            packs: whether the leader may send packs in the place of small batches.
 
         Raises:
             OffsetOutOfRange: the offset is outside the log.
@@ -132,7 +143,7 @@ class BatchClient(Admin):
             TopicChanged: the topic was deleted, and possibly created again.
         """
         return retry_if_suspended(
-            lambda: self._run(read_batches(topic, partition, offset, epoch, size, period)), self._timeout
+            lambda: self._run(read_batches(topic, partition, offset, epoch, size, period, packs)), self._timeout
         )
 
     def restore(self, topic: messages.Topic, partition: int, batches: bytes | memoryview, after: int) -> int:
@@ -386,7 +397,13 @@ def _tell_all_nodes(requests: Sequence[messages.Request]) -> Operation[None]:
 
 
 def read_batches(
-    topic: messages.Topic, partition: int, offset: int, epoch: int, size: int, period: Period = ALWAYS
+    topic: messages.Topic,
+    partition: int,
+    offset: int,
+    epoch: int,
+    size: int,
+    period: Period = ALWAYS,
+    packs: bool = False,
 ) -> Operation[FetchedBatches]:
     """See `BatchClient.read`."""
     message = messages.Fetch(
@@ -396,11 +413,12 @@ def read_batches(
         offset=offset,
         last_fetched_epoch=epoch,
         max_bytes=size,
+        packs=packs,
     )
     reply, batches = yield from fetch_batches(period.narrow(message))
     records = sum(batch.header.span for batch in batches if not is_blank(batch.header))
     return FetchedBatches(
         joined(batches), records, reply.next_offset, reply.last_fetched_epoch, reply.leader_epoch,
         reply.high_watermark, reply.log_start_offset, reply.tombstones_removed_below, reply.replicated_end,
-        reply.compacted_below, reply.removed_until,
+        reply.compacted_below, reply.removed_until, batches,
     )  # fmt: skip

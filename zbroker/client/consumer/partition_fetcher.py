@@ -504,7 +504,7 @@ class PartitionFetcher:
             topic=self.tp.topic, topic_id=self.topic_id, partition=self.tp.partition,
             offset=max(merger.position, 0), last_fetched_epoch=merger.position_epoch,
             max_bytes=settings.fetch_bytes, max_wait=int(wait * 1000), isolation=settings.isolation,
-            with_epochs=merger.lacks_earlier_epochs,
+            with_epochs=merger.lacks_earlier_epochs, packs=True,
         )  # fmt: skip
         request = self.period.wanted.narrow(request)
         self.request = self._context.network.send(

@@ -278,7 +278,7 @@ class _Fetch:
     def _send(self, part: _Part, max_bytes: int, allowance: Allowance) -> asyncio.Future[Outcome]:
         message = messages.Fetch(
             topic=part.name, topic_id=part.topic_id, partition=part.number, offset=part.offset, max_bytes=max_bytes,
-            isolation=self._isolation,
+            isolation=self._isolation, packs=True,
         )  # fmt: skip
         return self._client.send(message, (part.name, part.number), allowance=allowance)
 

@@ -10,7 +10,7 @@ from zbroker.errors import Forbidden, InvalidApp, InvalidBatch, InvalidRequest
 from zbroker.protocol import messages
 from zbroker.protocol.batch import Buffer, PayloadRecord
 from zbroker.protocol.chunks import Batch, Grouping, checked_fetch, single_batches
-from zbroker.protocol.runs import Run
+from zbroker.protocol.runs import Run, join_runs
 from zbroker.security.read_probes import read_probes, refused_topics
 from zbroker.security.rights import ADMIN, ANONYMOUS, Right, forbidden
 from zbroker.streams.task.scheduler import Scheduler
@@ -50,10 +50,11 @@ class RemotePartition:
     async def fetch_as(
         self, group: Grouping[Fetched], offset: int, epoch: int, size: int, wait_ms: int
     ) -> tuple[messages.FetchReply, list[Fetched]]:
-        """Does what `fetch` does, and returns what a function makes of the batches."""
+        """Does what `fetch` does, and returns what a function makes of the batches. `join_runs` gets packs."""
         message = messages.Fetch(
-            **self._place, offset=offset, last_fetched_epoch=epoch, max_bytes=size, max_wait=wait_ms
-        )
+            **self._place, offset=offset, last_fetched_epoch=epoch, max_bytes=size, max_wait=wait_ms,
+            packs=group is join_runs,
+        )  # fmt: skip
         reply, batches = await checked_fetch(self._scheduler.exchange, message, group)
         return reply, [batch for batch in batches if not batch.header.is_control]
 
