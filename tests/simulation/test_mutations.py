@@ -25,9 +25,12 @@ from zbroker.broker.partitions.partition import Partition
 from zbroker.broker.partitions.watermark_history import PastWatermark, WatermarkHistory
 from zbroker.client.consumer.fetch_merger import FetchMerger
 from zbroker.client.producer.direct_sender import DirectSender
-from zbroker.log import cut_off, file_names, inventory, read_retries
+from zbroker.log import cut_off, durable_file, file_names, inventory, read_retries
 from zbroker.log import recovery as log_recovery
 from zbroker.log.log import Log
+from zbroker.log.packs import forms
+from zbroker.log.packs.forms import PackWriter
+from zbroker.log.packs.packer import Packer
 from zbroker.log.producer_state import ProducerStates
 from zbroker.log.write_requests import Truncate, Write
 from zbroker.metadata import rollback_protection
@@ -396,6 +399,45 @@ def keep_no_tail(patch: Patch) -> None:
     patch.setattr(cut_off, "keep", lambda *_: None)
 
 
+def leave_a_packed_file_unflushed(patch: Patch) -> None:
+    """The table and the heads of a packed file are only in the cache when the plain file goes."""
+    real = PackWriter.finish
+
+    def finish(self: PackWriter, files: Any) -> int:
+        files.flush = lambda _path: None  # each request has its own view of the files
+        return real(self, files)
+
+    patch.setattr(PackWriter, "finish", finish)
+
+
+def remove_a_segment_before_its_pack_has_a_name(patch: Patch) -> None:
+    """The folder is not flushed between the packed file's renaming and the plain file's removal."""
+
+    def remove_replaced(files: Any, path: str) -> None:
+        durable_file.remove(files, path)
+        durable_file.flush_folder(files, file_names.parent(path))
+
+    patch.setattr(durable_file, "remove_replaced", remove_replaced)
+
+
+def pack_a_deleted_segment(patch: Patch) -> None:
+    """Packing goes on although retention deletes the segment."""
+    patch.setattr(Packer, "on_deleting", lambda *_: None)
+
+
+def pack_what_is_not_committed(patch: Patch) -> None:
+    """Every sealed segment is packed."""
+    real = Packer.start
+    patch.setattr(Packer, "start", lambda self, _high_watermark, *more: real(self, 1 << 62, *more))
+
+
+def trust_a_packed_file(patch: Patch) -> None:
+    """A packed file is not read back."""
+    patch.setattr(forms, "PackedFile", type("Trusted", (forms.PackedFile,), {"blocks": lambda *_: []}))
+
+
+CRASHES_IN_PACKING = Profile(about="nodes crash as they pack", weights={"crash_in_packing": 1}, segment_sizes=("2KiB",))
+SLOW_ENCODERS = Profile(about="segments expire while they are packed", weights={"slow_encoder": 1}, ages=True)
 DEPOSED = Profile(about="leaders die and hang", weights={"kill_leader": 5, "freeze": 6, "restart": 3})
 MISTAKES: list[tuple[Callable[[Patch], None], str | Profile, int]] = [
     (forget_votes, "process", 0),
@@ -431,6 +473,11 @@ MISTAKES: list[tuple[Callable[[Patch], None], str | Profile, int]] = [
     (leave_a_new_folder_unflushed, "empty", 0),
     (take_a_read_error_for_a_torn_write, "bad-blocks", 0),
     (keep_no_tail, "dark", 0),
+    (leave_a_packed_file_unflushed, "packs", 0),
+    (remove_a_segment_before_its_pack_has_a_name, CRASHES_IN_PACKING, 0),
+    (pack_a_deleted_segment, SLOW_ENCODERS, 0),
+    (pack_what_is_not_committed, "network", 0),
+    (trust_a_packed_file, "packs", 0),
 ]
 """Each with a profile that meets it, and the seed to begin with: one that noticed when it was looked for."""
 SEEDS = 40

@@ -17,10 +17,12 @@ from typing import Any, NamedTuple
 from support.patience import PATIENCE
 
 from zbroker import Admin, Consumer, Producer, ZBrokerError
-from zbroker.testing.nodes import wait_for
+from zbroker.testing.nodes import ClusterProcesses, wait_for
 from zbroker.testing.simulator.history import History, Poll, Send, check
 
 DELIVERY_TIMEOUT = 60.0
+SEGMENT_SIZE = "4KiB"
+"""For the workload's topics: a segment is sealed and packed after about thirty records."""
 
 
 class Gap(NamedTuple):
@@ -213,6 +215,12 @@ class Workload:
             for thread in self._consumers
             for partition, end in ends.items()
         )
+
+    def read_packed(self, cluster: ClusterProcesses) -> None:
+        """Waits until every node has a packed segment, and starts a consumer that reads from the beginning."""
+        folders = [node.data for node in cluster.nodes.values()]
+        wait_for(lambda: all(any(each.glob("topics/*/*/*.pack")) for each in folders), PATIENCE, "packed segments")
+        self.add(consumers=1)
 
     def check(self) -> None:
         """Stops everything and judges: nothing lost, doubled, reordered, skipped or invented."""

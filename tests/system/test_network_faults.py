@@ -11,7 +11,7 @@ from time import monotonic
 
 import pytest
 from support.tools import missing
-from system.recorded_workload import Workload
+from system.recorded_workload import SEGMENT_SIZE, Workload
 
 from zbroker.testing.lan import Lan, LanCluster, why_not
 from zbroker.testing.nodes import wait_for
@@ -55,7 +55,7 @@ def topic_led_by_controller(cluster: LanCluster, wanted: bool) -> str:
     """A topic of one partition whose leader is the controller, or is not."""
     for number in range(2 * len(NODES)):
         topic = f"t{number}"
-        cluster.admin.create_topic(topic, partitions=1)
+        cluster.admin.create_topic(topic, partitions=1, segment_size=SEGMENT_SIZE)
         cluster.wait_until_healed()
         if (cluster.leader_of(topic) == cluster.controller()) is wanted:
             return topic
@@ -82,6 +82,8 @@ def judge(lan: Lan, cluster: LanCluster, work: Workload) -> None:
     lan.mend()
     cluster.wait_until_healed()
     work.wait_for_more()
+    with lan.inside(CLIENTS[0]):
+        work.read_packed(cluster)
     work.check()
     assert work.not_acknowledged() == []
 

@@ -15,7 +15,7 @@ from threading import Timer
 from time import monotonic
 
 import pytest
-from system.recorded_workload import Workload, working
+from system.recorded_workload import SEGMENT_SIZE, Workload, working
 
 from zbroker.testing.nodes import ClusterProcesses, wait_for
 
@@ -43,8 +43,8 @@ def cluster(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[ClusterP
 
 
 def create(cluster: ClusterProcesses, name: str, partitions: int = 1) -> str:
-    """A topic with a replica on each node, as it is by default."""
-    made = cluster.admin.create_topic(name, partitions=partitions)
+    """Creates a topic with small segments, and a replica on each node."""
+    made = cluster.admin.create_topic(name, partitions=partitions, segment_size=SEGMENT_SIZE)
     assert made.settings["replicas"] == 3
     assert made.settings["min_insync"] == 2
     assert made.settings["fsync"] == "always"
@@ -64,6 +64,7 @@ def topic_led_by_controller(cluster: ClusterProcesses, wanted: bool) -> str:
 def judge(cluster: ClusterProcesses, work: Workload) -> None:
     """The cluster heals, the history is clean, and after an orderly stop all copies are whole and equal."""
     cluster.wait_until_healed()
+    work.read_packed(cluster)
     work.check()
     ends = cluster.admin.offsets(work.topic)
     for name in cluster.nodes:

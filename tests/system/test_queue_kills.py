@@ -22,6 +22,7 @@ import pytest
 from support.patience import PATIENCE
 from system import journaling_worker
 from system.journaling_worker import ATTEMPTS, HAND, LEASE, outcome_of
+from system.recorded_workload import SEGMENT_SIZE
 
 from zbroker import Producer, QueueDescription, ZBrokerError, job_headers
 from zbroker.testing.nodes import ClusterProcesses, wait_for
@@ -178,7 +179,7 @@ class Plant:
 @pytest.fixture
 def plant(tmp_path: Path) -> Iterator[Plant]:
     with ClusterProcesses(tmp_path / "nodes") as cluster, Producer(cluster.servers) as producer:
-        cluster.admin.create_topic(TOPIC, partitions=PARTITIONS)
+        cluster.admin.create_topic(TOPIC, partitions=PARTITIONS, segment_size=SEGMENT_SIZE)
         cluster.admin.declare_queue(QUEUE, TOPIC, attempts=ATTEMPTS, backoff="50ms", lease=f"{LEASE:.0f}s")
         plant = Plant(cluster, producer, tmp_path)
         try:
