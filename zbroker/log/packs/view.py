@@ -11,13 +11,12 @@ and the plain file again.
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any
 
 from zbroker.log import durable_file, file_names
 from zbroker.log.file_names import LOG, packed_path
 from zbroker.log.packs.file import PackedFile
-from zbroker.protocol.batch import Buffer
 
 if TYPE_CHECKING:
     from zbroker.log.storage import Files
@@ -119,39 +118,8 @@ class PackedFiles:
         self._last = None
         self._unreadable.pop(path, None)
 
-    # The other calls reach the stored files unchanged ---
-
-    def write(self, path: str, position: int, buffers: Sequence[Buffer]) -> None:
-        """See `Files`."""
-        self.stored.write(path, position, buffers)
-
-    def write_back(self, path: str, position: int, data: Buffer) -> None:
-        """See `Files`."""
-        self.stored.write_back(path, position, data)
-
-    def flush_folder(self, folder: str) -> None:
-        """See `Files`."""
-        self.stored.flush_folder(folder)
-
-    def flush_together(self, paths: Sequence[str]) -> bool:
-        """See `Files`."""
-        return self.stored.flush_together(paths)
-
-    def truncate(self, path: str, length: int) -> None:
-        """See `Files`."""
-        self.stored.truncate(path, length)
-
-    def make_folder(self, folder: str) -> None:
-        """See `Files`."""
-        self.stored.make_folder(folder)
-
-    def remove_empty_folder(self, folder: str) -> None:
-        """See `Files`."""
-        self.stored.remove_empty_folder(folder)
-
-    def remove_folder(self, folder: str) -> None:
-        """See `Files`."""
-        self.stored.remove_folder(folder)
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self.stored, name)
 
 
 def view_of(files: Files) -> PackedFiles:
