@@ -162,10 +162,12 @@ class PendingFetch:
         end = _readable_end(partition, request.isolation)
         reader = partition.log.reader
         if request.since is None and request.until is None:
-            reader.read(self._on_read, request.offset, request.max_bytes, end, request.isolation)
+            reader.read(self._on_read, request.offset, request.max_bytes, end, request.isolation, packs=request.packs)
         else:
             times = _times(request)
-            reader.read_period(self._on_read, request.offset, request.max_bytes, end, request.isolation, times)
+            reader.read_period(
+                self._on_read, request.offset, request.max_bytes, end, request.isolation, times, packs=request.packs
+            )
 
     def _on_read(self, event: ReadDone) -> None:
         partition = self._partition
