@@ -22,6 +22,10 @@ def main() -> None:
             from zbroker._system.node_signals import EarlySignals
 
             EarlySignals().install()
+        elif sys.argv[1:2] == ["query"]:
+            from zbroker.cli.quick_start import prepare_query
+
+            prepare_query(sys.argv[2:])
 
         gc.disable()  # imports leave no garbage
         from zbroker.cli.root import cli
