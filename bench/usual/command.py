@@ -18,6 +18,7 @@ from bench.harness.session import Plan, Session
 from bench.peers.zb import Checkout, ZBroker
 from bench.report import table
 from bench.report.figures import number
+from bench.usual import sealed
 from bench.usual.cases import CASES, SCENARIO
 from bench.usual.page import lead, with_unit
 from bench.usual.systems import PEERS, own
@@ -56,7 +57,7 @@ def main(argv: Sequence[str]) -> int:
 def summary(results: Results) -> Iterator[str]:
     """Yields each case with every system's median, its spread, and the ratio of zbroker's median to it."""
     for case, metric in dict.fromkeys((row.case, row.metric) for row in results.rows):
-        yield case
+        yield f"{case}: {metric}"
         mine = results.of(SCENARIO, case, metric, "zbroker")
         for row in results.of(SCENARIO, case, metric):
             spread = " to ".join(map(number, row.spread))
@@ -76,9 +77,14 @@ def arguments(argv: Sequence[str]) -> argparse.Namespace:
     parser.add_argument("--runs", type=int, help="3; 1 with --quick")
     parser.add_argument("--quick", action="store_true", help="for development: small and cold; never published")
     parser.add_argument("--json", type=Path, help="where every value goes")
+    parser.add_argument("--sealed", action="store_true", help="the cases of a sensor's sealed segments instead")
     args = parser.parse_args(argv)
-    args.cases = [case for case in CASES if args.case in case.name]
+    if args.sealed and args.against:
+        parser.error("--sealed measures only this checkout")
+    known = sealed.CASES if args.sealed else CASES
+    args.cases = [case for case in known if args.case in case.name]
     if not args.cases:
+        case_names = "; ".join(case.name for case in known)
         parser.error(f"no case has {args.case!r} in its name; there are: {case_names}")
     args.peers = {"all": list(PEERS), "none": []}.get(args.peers, args.peers.split(","))
     if unknown := [name for name in args.peers if name not in PEERS]:
