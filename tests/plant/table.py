@@ -40,7 +40,7 @@ EVENTS = {
     Event.SLOW_MACHINE: "Each flush of the nodes takes 1.2 s. Every few seconds, all nodes or all parts stand still "
     "for 1.2 s. Each part has to advance on every partition meanwhile.",
     Event.UPGRADE: "The nodes are [upgraded](../guides/upgrading.md) one by one from the last release, and then the "
-    "parts.",
+    "parts. Then the upgrade is finished, and the nodes pack the topics.",
 }
 
 

@@ -343,6 +343,28 @@ def test_every_part_advances_on_every_partition_of_slow_machines(plant):
     plant.check(Event.SLOW_MACHINE)
 
 
+def feed_small_batches(plant, round_, parts):
+    for _ in range(60):
+        plant.feed(round_, parts, count=plant.partitions)
+
+
+def pack_behind_the_readers(plant):
+    """Finishes the upgrade, and waits until the nodes have packed a backlog of each reader whose group has offsets."""
+    admin = plant.admin
+    topics = {topic.name: admin.describe_topic(topic.name) for topic in admin.topics()}
+    groups = {group.name for group in admin.groups()}
+    readers = [part for part in plant.readers if part.name in groups]
+    feed_small_batches(plant, Round.MEANWHILE, readers)
+    for part in plant.parts:
+        if part.name in topics:
+            admin.alter_topic(part.name, segment_age="1s")
+    assert not list(plant.folder.rglob("*.pack"))
+    plant.zbroker("cluster", "finish-upgrade")
+    for node, part in itertools.product(plant.nodes, readers):
+        folder = node.data / "topics" / topics[part.name].id
+        wait_for(lambda folder=folder: any(folder.rglob("*.pack")), PATIENCE, f"packs of {part.name}")
+
+
 @pytest.mark.long
 def test_nodes_and_then_parts_are_upgraded_from_the_last_release(plant, tmp_path_factory):
     release = Release(COMMITS[-1], tmp_path_factory.mktemp("release"))
@@ -350,6 +372,7 @@ def test_nodes_and_then_parts_are_upgraded_from_the_last_release(plant, tmp_path
     plant.run_code_in(release.folder)
     plant.open()
     assert all(f"zbroker {version}: starting" in node.said() for node in plant.nodes)
+    feed_small_batches(plant, Round.BEFORE, plant.parts)
     plant.run_code_in(None)
     for node in plant.nodes:
         plant.feed(Round.MEANWHILE)
@@ -359,6 +382,7 @@ def test_nodes_and_then_parts_are_upgraded_from_the_last_release(plant, tmp_path
         assert f"zbroker {__version__}: starting" in node.said()
     plant.run(Round.MEANWHILE)
     plant.stop_parts()
+    pack_behind_the_readers(plant)
     plant.start_parts()
     plant.recover(Event.UPGRADE)
     plant.check(Event.UPGRADE)

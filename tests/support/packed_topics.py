@@ -31,9 +31,10 @@ def with_packs(batches, span=25):
 
 def wait_until_packed(node, topic):
     """Waits until only the active segment of a topic's only partition is plain."""
+    folder = node.data / "topics" / node.admin.describe_topic(topic).id / "0"
 
     def is_packed():
-        suffixes = [path.suffix for path in node.data.glob(f"topics/{topic}-*/0/*")]
+        suffixes = [path.suffix for path in folder.glob("*")]
         return ".pack" in suffixes and suffixes.count(".log") <= 1
 
     wait_for(is_packed, PATIENCE, f"the packing of {topic}")
