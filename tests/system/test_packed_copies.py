@@ -142,12 +142,15 @@ def test_a_move_outlasts_restarts_and_the_loss_of_the_answer_that_ends_a_wait():
         target.kill()
         target.start()
         plant.wait_until_held(target)
-    plant.cluster.run(0.3)
-    send = target.process.send
-    target.process.send = lambda node, lane, frames: lane == "control" and send(node, lane, frames)
-    plant.cluster.run_until(lambda: not plant.log(target).packer.is_urgent, 5, "the backlog is packed")
+    target.encoder_delay = 20 * SECOND
+    plant.cluster.run(15)  # all batches are flushed and acknowledged by then, so the leader awaits no answer
+    target.encoder_delay = ENCODER_DELAY
+    follower = target.broker.replica_manager.find(plant.scenario.topic_id, 0).replica.follower
+    send = follower._send
+    follower._send = lambda answer: answer.is_packing and send(answer)
+    plant.cluster.run_until(lambda: not plant.log(target).packer.is_urgent, 20, "the backlog is packed")
     plant.cluster.run(0.05)
-    del target.process.send
+    follower._send = send
     assert source.broker.replica_manager.find(plant.scenario.topic_id, 0).leader.has_packing_follower
     plant.check(target)
 
