@@ -39,8 +39,12 @@ def test_a_cluster_keeps_its_promises_whatever_happens(profile: str, seed: int, 
 )
 def test_segments_are_packed_and_read_under_every_profile(profile: str) -> None:
     """Some seeds have only large segments, or too few records."""
-    results = (simulate(seed, profile, queues=False) for seed in range(10))
-    assert any({"packs-lossless exchanges", "packs-lossless served"} <= result.checks.keys() for result in results)
+    for seed in range(10):
+        result = simulate(seed, profile, queues=False)
+        assert not result.problems
+        if {"packs-lossless exchanges", "packs-lossless served"} <= result.checks.keys():
+            return
+    pytest.fail("no seed has packed a segment and served a pack")
 
 
 @pytest.mark.slow
