@@ -10,8 +10,8 @@ from log.world import World
 from support.metrics import metrics_of
 from support.packing import is_all_packed, packed_files, read_values, send_readings
 from support.patience import PATIENCE
-from zbroker.cli.root import cli
 
+from zbroker.cli.root import cli
 from zbroker.log.packs.encoder import encode_slice
 from zbroker.log.packs.file import first_border
 from zbroker.node.disk import pack_process
