@@ -117,7 +117,7 @@ def test_a_reader_gets_each_batch_once_from_packs_and_the_batches_between_them()
     for offset in [*range(40)] * 3:
         limit = world.rng.randint(offset + 1, 41)
         done = read_packs(world, offset, world.rng.randint(1, 6000), limit)
-        chunk = b"".join(piece for piece, _ in without_packs(memoryview(done.chunk)))
+        chunk = b"".join(piece for piece, _ in without_packs(done.chunk, 0, 1 << 20))
         batches = [without_flush_mark(chunk[at : at + header.size]) for at, header in iter_batches(chunk)]
         assert offset < done.next_offset <= limit
         assert batches == world.kept(offset, done.next_offset)
