@@ -13,6 +13,7 @@ from typing import Any
 import pytest
 from console.visitors import CUT_OFF, SCREENSHOTS, Person
 from security.lab import Lab
+from support.packing import send_readings
 from support.patience import PATIENCE
 
 from zbroker import Admin, Consumer, Producer
@@ -260,6 +261,15 @@ def test_a_large_value_is_shown_on_request(
     person.sees("…", "dialog pre")
     person.press("Show all")
     person.sees("the end", "dialog pre")
+
+
+def test_a_packed_topic_shows_both_sizes(person, console, node, admin, topic):
+    admin.create_topic(f"{topic}-packed", segment_size="8KiB")
+    send_readings(node.servers, f"{topic}-packed", 100)
+    open_topic(person, console, f"{topic}-packed")
+    person.sees("KiB unpacked)")
+    person.follow("Partitions")
+    person.sees("KiB unpacked)", "table")
 
 
 def test_a_visitor_signs_in_with_a_key_file(person: Person, lab: Lab, shared: ConsoleProcess) -> None:

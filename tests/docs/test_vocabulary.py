@@ -39,6 +39,7 @@ ON_THE_SOURCE = {
     "architecture.md",
     "benchmarks.md",
     "glossary.md",
+    "packs.md",
     "performance.md",
     "replication.md",
     "test-suite.md",
