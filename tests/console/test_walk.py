@@ -263,9 +263,9 @@ def test_a_large_value_is_shown_on_request(
     person.sees("the end", "dialog pre")
 
 
-def test_a_packed_topic_shows_both_sizes(person, console, node, admin, topic):
+def test_a_packed_topic_shows_both_sizes(person, console, servers, admin, topic):
     admin.create_topic(f"{topic}-packed", segment_size="8KiB")
-    send_readings(node.servers, f"{topic}-packed", 100)
+    send_readings(servers, f"{topic}-packed", 100)
     open_topic(person, console, f"{topic}-packed")
     person.sees("KiB unpacked)")
     person.follow("Partitions")

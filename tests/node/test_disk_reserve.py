@@ -189,14 +189,14 @@ def test_a_full_disk_packs_from_the_reserve_and_then_refuses_compaction(small_di
     with running_node(small_disk) as node, Admin(node.servers, timeout=20) as admin:
         # Every key is new, so compaction only keeps the topic from being packed before the disk is full.
         admin.create_topic("t", segment_size="256KiB", cleanup="compact", min_dirty=100, fsync="never")
-        sent = send_readings(node.servers, "t", 1000, padding=3000)
+        sent = send_readings(node.servers, "t", 1500, padding=1500)
         node.stop()
         with pytest.raises(OSError, match="No space left"):
             (small_disk / "other").write_bytes(bytes(24 << 20))
         node.start()
         admin.alter_topic("t", cleanup="delete")
         wait_for(is_packed, PATIENCE, "packing")
-        sent += send_readings(node.servers, "t", 300, padding=3000)
+        sent += send_readings(node.servers, "t", 300, padding=1500)
         assert [value for _, value in records(node)] == sent
 
         assert re.search(r"only while it is packed.*node1 lacks \d MiB", wait_for(refusal, PATIENCE, "the refusal"))
