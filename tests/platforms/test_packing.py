@@ -34,7 +34,8 @@ def test_a_node_packs_and_reports_stored_bytes(tmp_path):
         assert read_values(node.servers, "t") == sent
         (part,) = node.admin.describe_topic("t").partitions
         assert part.size == stored < part.unpacked_size // 2
-        assert [size for name, size in metrics_of(node).items() if "log_size_bytes" in name] == [stored]
+        sizes = wait_for(lambda: [size for name, size in metrics_of(node).items() if "log_size" in name], PATIENCE)
+        assert sizes == [stored]
         described = CliRunner().invoke(cli, ["topic", "describe", "t", "--servers", node.servers]).output
         assert re.search(r"300 records, [\d.]+ KiB \([\d.]+ KiB unpacked\)", described)
         wait_for((node.data / "pack-reserve").exists, PATIENCE, "the reserve")

@@ -65,7 +65,7 @@ def check(world):
 def at_each_step():
     """Yields logs whose newest sealed segment is being packed, each one step further."""
     for steps in itertools.count():
-        world = with_sealed(2)
+        world = with_sealed(2, seed=steps)
         assert start(world)
         if not all(world.storage.step() for _ in range(steps)):
             assert steps > 10
@@ -150,6 +150,7 @@ def test_retention_at_any_step_stops_only_the_packing_of_a_deleted_segment(delet
 
 def test_a_log_that_has_closed_at_any_step_changes_no_file():
     for world in at_each_step():
+        world.storage._rng = world.rng  # the closing may overtake the packer's requests
         world.log.close()
         while not any(isinstance(event, LogClosed) for event in world.events):
             assert world.storage.step()
