@@ -91,8 +91,10 @@ def test_untidy_and_damaged_values_have_the_same_fate(compare, copies, kind):
             ),
             2,
         ),
+        ("create domain d as int not null; create table {t} ({own}, a int, b int, c d)", 0),
+        ("create domain d as int check (value is not null); create table {t} ({own}, a int, b int, c d)", 0),
     ],
-    ids=["defaults", "unique", "self-reference", "identity", "generated", "view", "rule", "trigger"],
+    ids=["defaults", "unique", "self-reference", "identity", "generated", "view", "rule", "trigger", "domain", "check"],
 )
 def test_a_table_treats_its_rows_in_the_same_way(compare, setup, count):
     assert len(compare(setup, as_json({"a": 1, "b": 2}, {"a": 2, "b": 2}))) == count

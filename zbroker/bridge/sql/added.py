@@ -8,6 +8,7 @@ import sqlalchemy as sa
 from sqlalchemy import exc
 
 from zbroker.bridge.sql.database import create_if_missing, lacks_right
+from zbroker.bridge.sql.replica_identity import lacks_identity
 from zbroker.bridge.sql.table import ADDED_NAME, Table
 
 ADDED = sa.Table(
@@ -34,7 +35,7 @@ class AddedColumns:
                 connection.execute(ADDED.insert().from_select(ADDED.c.keys(), ADDED.select().where(sa.false())))
                 connection.execute(ADDED.delete().where(sa.false()))
         except exc.DBAPIError as error:
-            if not lacks_right(error):
+            if not (lacks_right(error) or lacks_identity(error)):
                 raise
         else:
             self._is_stored = True

@@ -12,6 +12,7 @@ from sqlalchemy import exc
 
 from zbroker import Record
 from zbroker.bridge.endpoint import Away, BridgeError, BridgeRun
+from zbroker.bridge.sql.replica_identity import give_identity, identity_advice, lacks_identity
 
 SETUP_ATTEMPTS = 3
 """Failures in a row before the bridge gives up. Somebody else may just have changed the table."""
@@ -122,6 +123,8 @@ class Database:
             return Away(message) if _may_connect_later(error) else BridgeError(message)
         if may_pass(error):
             return Away(message)
+        if lacks_identity(error):
+            return self._count_failure(f"{message}; {identity_advice(error, self._job.settings.table or '')}")
         if of_records and _is_caused_by_a_record(error):
             is_duplicate = (_state_of(error) or _sqlite_name_of(error)) in _DUPLICATE
             return Duplicate(reason_of(error)) if is_duplicate else Refused(reason_of(error))
@@ -159,14 +162,15 @@ def may_pass(error: exc.DBAPIError) -> bool:
 
 def create_if_missing(table: sa.Table, connection: sa.Connection) -> None:
     """Creates a table that all bridges of a database share. Another bridge may create the table at the same time."""
-    if sa.inspect(connection).has_table(table.name):
-        return
-    try:
-        with connection.begin_nested():
-            table.create(connection)
-    except exc.DBAPIError as error:
-        if _state_of(error) not in _NAME_TAKEN:
-            raise
+    if not sa.inspect(connection).has_table(table.name):
+        try:
+            with connection.begin_nested():
+                table.create(connection)
+        except exc.DBAPIError as error:
+            if _state_of(error) not in _NAME_TAKEN:
+                raise
+    if not table.primary_key.columns:
+        give_identity(connection, table.name)
 
 
 def lacks_right(error: exc.DBAPIError) -> bool:

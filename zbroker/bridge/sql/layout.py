@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import warnings
+from collections.abc import Collection
 from dataclasses import dataclass, field, replace
 from typing import Any
 
@@ -44,7 +45,6 @@ _BARE_WORD = re.compile(r"(?!(?:null|true|false|current_time|current_date|curren
 _POSTGRES_TABLE = sa.text("""
     SELECT
         oid,
-        EXISTS (SELECT FROM pg_trigger WHERE tgrelid = pg_class.oid AND NOT tgisinternal) AS has_triggers,
         row_security_active(oid) AS has_policies,
         relkind = 'r' AND NOT relhasrules AS is_ordinary,
         EXISTS (SELECT FROM pg_constraint WHERE conrelid = pg_class.oid AND confrelid = conrelid) AS refers_to_itself,
@@ -54,9 +54,31 @@ _POSTGRES_TABLE = sa.text("""
             WHERE attrelid = pg_class.oid  -- attgenerated exists only from PostgreSQL 12 on
                 AND (attidentity = 'a' OR atthasdef AND to_jsonb(pg_attribute) ->> 'attgenerated' <> '')
         ) AS generated_columns,
+        ARRAY(
+            SELECT CAST(attname AS text)
+            FROM pg_attribute JOIN pg_type ON pg_type.oid = atttypid
+            WHERE attrelid = pg_class.oid AND typtype = 'd'
+        ) AS domain_columns,
         has_any_column_privilege(oid, 'SELECT') AND has_any_column_privilege(oid, 'UPDATE') AS may_update
     FROM pg_class
     WHERE oid = CAST(concat_ws('.', quote_ident(:schema), quote_ident(:name)) AS regclass)
+""")
+# Follows views, rules and partitions to the tables that may get the rows. A foreign table's triggers cannot be seen.
+_POSTGRES_TRIGGERS = sa.text("""
+    WITH RECURSIVE reached (id) AS (
+        SELECT CAST(:table AS oid)
+        UNION
+        SELECT behind.id
+        FROM reached, LATERAL (
+            SELECT inhrelid FROM pg_inherits WHERE inhparent = reached.id
+            UNION ALL
+            SELECT refobjid
+            FROM pg_rewrite JOIN pg_depend ON classid = CAST('pg_rewrite' AS regclass) AND objid = pg_rewrite.oid
+            WHERE ev_class = reached.id AND refclassid = CAST('pg_class' AS regclass)
+        ) AS behind (id)
+    )
+    SELECT EXISTS (SELECT FROM reached JOIN pg_trigger ON tgrelid = id AND NOT tgisinternal)
+        OR EXISTS (SELECT FROM reached JOIN pg_class ON oid = id AND relkind = 'f')
 """)
 # Follows domains and arrays to the type that holds the values. SQLAlchemy drops the digits of a domain's type.
 _POSTGRES_COLUMNS = sa.text("""
@@ -98,10 +120,11 @@ class Layout:
 
     Attributes:
         defaults: the SQL for the default of each column that an update can reset.
-        has_triggers: whether the table has triggers, which see the order in which rows arrive.
+        has_triggers: whether the table or a table behind it has triggers, which see the order in which rows arrive.
         has_policies: whether row-level security applies, which skips the rows that the user may not change.
         may_update: whether the user has the rights to find and update rows.
         copyable: the columns in which PostgreSQL's COPY has the same result as an INSERT for each row.
+        domains: the columns whose types are domains.
     """
 
     columns: dict[str, Column] = field(default_factory=dict)
@@ -110,6 +133,11 @@ class Layout:
     has_policies: bool = False
     may_update: bool = True
     copyable: frozenset[str] = frozenset()
+    domains: frozenset[str] = frozenset()
+
+    def may_copy(self, names: Collection[str]) -> bool:
+        """Returns whether COPY may write rows with these columns. It does not check the domain of an omitted column."""
+        return not self.has_triggers and self.copyable.issuperset(names) and self.domains.issubset(names)
 
 
 def rules_of(dialect: sa.Dialect) -> Rules:
@@ -155,10 +183,11 @@ def _read_postgres(connection: sa.Connection, name: str, schema: str | None, rig
         columns = {name: replace(column, is_writable=True) for name, column in columns.items()}
     return Layout(
         columns,
-        has_triggers=table.has_triggers,
+        has_triggers=connection.execute(_POSTGRES_TRIGGERS, {"table": table.oid}).scalar_one(),
         has_policies=table.has_policies,
         may_update=table.may_update,
         copyable=_copyable(table, columns) if connection.dialect.driver == "psycopg" else frozenset(),
+        domains=frozenset(table.domain_columns),
     )
 
 
@@ -168,7 +197,7 @@ def _copyable(table: Any, columns: dict[str, Column]) -> frozenset[str]:
     COPY ignores rules, refuses views and policies, and runs triggers and checks references only after its last row. It
     overrides generated values. And it sends numbers as text, which matters where the database judges or rounds a float.
     """
-    if not table.is_ordinary or table.has_triggers or table.has_policies or table.refers_to_itself:
+    if not table.is_ordinary or table.has_policies or table.refers_to_itself:
         return frozenset()
     checked = frozenset(
         name for name, one in columns.items() if one.kind not in ("other", "date") and not one.is_single

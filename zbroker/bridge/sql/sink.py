@@ -158,6 +158,9 @@ class SqlSink(Sink):
         with self._database.transaction() as connection:
             exists = self._table.find(connection)
             self._positions.load(connection, self._table.name)
+        if exists and self._database.dialect.name == "postgresql":
+            with self._database.transaction(changes_table=True) as connection:
+                self._table.give_identity_if_own(connection)
         if self._key:
             with self._database.transaction(changes_table=True) as connection:
                 self._filled.prepare(connection)

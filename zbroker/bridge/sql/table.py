@@ -24,6 +24,7 @@ from zbroker.bridge.outbound.newest import Age, Ages, older_and_newer_times
 from zbroker.bridge.sql.database import Refused
 from zbroker.bridge.sql.layout import Layout, read_layout
 from zbroker.bridge.sql.positions import POSITIONS
+from zbroker.bridge.sql.replica_identity import give_identity
 from zbroker.bridge.sql.rows import EPOCH, KEY, OFFSET, PARTITION, ROW, TIMESTAMP, TOPIC, Column, Kind, Row, fold
 
 TYPES: dict[Kind, sa.types.TypeEngine[Any]] = {
@@ -111,11 +112,14 @@ class Table:
 
     def may_get_rows(self, connection: sa.Connection) -> bool:
         """Returns whether a bridge has created the table to keep only the newest version of a window's result."""
+        return self._has_index(connection, TIME_INDEX)
+
+    def _has_index(self, connection: sa.Connection, prefix: str) -> bool:
         schema, name = _split(self.name)
         with warnings.catch_warnings():
             warnings.simplefilter("ignore", exc.SAWarning)  # about indexes that only the database knows
             indexes = sa.inspect(connection).get_indexes(name, schema)
-        return any(str(index["name"]).startswith(TIME_INDEX) for index in indexes)
+        return any(str(index["name"]).startswith(prefix) for index in indexes)
 
     def primary_key(self, connection: sa.Connection) -> list[str]:
         """Returns the columns of the primary key; none if the bridge could not update a row by them."""
@@ -182,8 +186,16 @@ class Table:
             parts.append(f"PRIMARY KEY ({self._list(key)})")
         connection.exec_driver_sql(f"CREATE TABLE {self._sql_name} ({', '.join(parts)})")
         connection.exec_driver_sql(self._index_statement(TIME_INDEX, time))
+        schema, name = _split(self.name)
+        give_identity(connection, name, schema)
         self.exists = True
         self._layout = Layout(dict(columns))
+
+    def give_identity_if_own(self, connection: sa.Connection) -> None:
+        """Gives the table a replica identity if a bridge of any version has created it."""
+        if self._has_index(connection, TIME_INDEX.removesuffix("s")):
+            schema, name = _split(self.name)
+            give_identity(connection, name, schema)
 
     def index_rows(self, connection: sa.Connection) -> None:
         """Creates the index by which a window's result finds its earlier version."""
@@ -220,7 +232,7 @@ class Table:
         """Adds rows. A column that a row lacks gets its default."""
         for names, alike in self._by_columns(rows):
             target = f"{self._sql_name} ({self._list(names)})"
-            if len(alike) >= COPY_ROWS_MIN and self._layout.copyable.issuperset(names):
+            if len(alike) >= COPY_ROWS_MIN and self._layout.may_copy(names):
                 connection.exec_driver_sql(f"COPY {target} FROM STDIN", [tuple(row.values.values()) for row in alike])
             else:
                 marks = ", ".join(itertools.islice(self._placeholders(), len(names)))
@@ -245,6 +257,7 @@ class Table:
             origin: see `Columns.origin`.
         """
         conflicts: dict[Age, Row] = {}
+        places = {id(row): at for at, row in enumerate(rows)}
         self.ages.begin_batch()
 
         def stored_ages(asked: Sequence[Row], names: Sequence[str]) -> list[Age | None]:
@@ -264,18 +277,33 @@ class Table:
             tombstone_ages = [self.ages.of_tombstone(_key_of(row, tombstone_key), row.record) for row in ordered]
             ordered = replacing(ordered, tombstone_ages)
             if set(tombstone_key) <= set(key):  # else an update can change which tombstone deletes a row
-                ordered = _tombstones_first(ordered, tombstone_key)
+                ordered = self._for_triggers(_tombstones_first(ordered, tombstone_key), places)
             for are_tombstones, run in itertools.groupby(ordered, _is_tombstone):
                 if are_tombstones:
                     tombstones = list(run)
                     ages = stored_ages(tombstones, tombstone_key)
                     self._delete(connection, replacing(tombstones, ages), tombstone_key, origin)
                     continue
-                latest = list({_key_of(row, key): row for row in run}.values())
+                latest = self._for_triggers(list({_key_of(row, key): row for row in run}.values()), places)
                 ages = stored_ages(latest, key)
-                self._update(connection, replacing(latest, ages), key, filled)
-                self.insert(connection, [row for row, age in zip(latest, ages, strict=True) if age is None])
+                new = [row for row, age in zip(latest, ages, strict=True) if age is None]
+                self._write(connection, self._for_triggers([*replacing(latest, ages), *new], places), new, key, filled)
         return conflicts
+
+    def _write(
+        self, connection: sa.Connection, rows: list[Row], new: list[Row], key: Sequence[str], filled: Collection[str]
+    ) -> None:
+        """Inserts those of some rows that are `new`, and updates the other rows."""
+        new_ids = set(map(id, new))
+        for are_new, run in itertools.groupby(rows, lambda row: id(row) in new_ids):
+            if are_new:
+                self.insert(connection, list(run))
+            else:
+                self._update(connection, list(run), key, filled)
+
+    def _for_triggers(self, rows: list[Row], places: Mapping[int, int]) -> list[Row]:
+        """Returns rows in the order of their records if a trigger sees them. `places` has that order by `id`."""
+        return sorted(rows, key=lambda row: places[id(row)]) if self._layout.has_triggers else rows
 
     def delete_matching(self, connection: sa.Connection, rows: Sequence[Row]) -> None:
         """Deletes the stored rows that have all values of one of some rows."""
