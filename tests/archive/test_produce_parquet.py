@@ -209,7 +209,7 @@ def test_a_bad_row_is_found_before_anything_is_sent_and_can_be_skipped(topic, fi
         (lambda _: b"<html>", "it looks like a web page"),
         (lambda data: data[:-1], "the file is cut off"),
         (lambda data: data[:20] + data[-20:], "its list of columns is damaged"),
-        (lambda data: data.replace(b"second", b"sekond"), "the part from row 2 on is damaged"),
+        (lambda data: data.replace(b"second", b"sekond"), "the column 'a' of the type string from row 2 on is damaged"),
     ],
 )
 def test_a_damaged_or_wrong_file_sends_nothing(topic, file, spoil, cause):
@@ -221,13 +221,13 @@ def test_a_damaged_or_wrong_file_sends_nothing(topic, file, spoil, cause):
 
 def test_mistakes_name_a_way_out(topic, file, monkeypatch):
     assert "no such file" in load(topic, file, status=1)
+    assert "has no Parquet files" in load(topic, file.parent, status=1)
     pq.write_table(pa.table({"a": [[1]], "t": [datetime(2026, 4, 3)]}), file)
     assert "the fields are 'a', 't'" in load(topic, file, "--key-field", "k", status=1)
     assert "has lists or objects" in load(topic, file, "--key-field", "a", status=1)
     assert "--time-zone" in load(topic, file, "--time-field", "t", status=1)
     assert "needs --csv" in load(topic, file, "--encoding", "utf-8", status=2)
     assert "cannot be used together" in load(topic, file, "--csv", status=2)
-    assert "for each Parquet file" in load(topic, file.parent, status=1)
     assert "--parquet FILE" in topic.load(file.read_bytes(), "--csv", status=1, name=None)
     pq.write_table(pa.table([[1], [2]], names=["a", "a"]), file)
     assert "several columns are called 'a'" in load(topic, file, status=1)

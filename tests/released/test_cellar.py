@@ -78,3 +78,12 @@ def test_a_sensors_segments_are_read_whole_from_any_start_and_are_continued(node
     since, until = cellar.BEGIN + 90_000, cellar.BEGIN + 260_000
     in_period = [(offset, reading) for offset, reading in expected if since <= reading[2] < until]
     assert read(start=("time", since), until=("time", until)) == in_period
+
+
+@pytest.mark.parametrize(
+    ("topic", "corrected"),
+    [("index", '"cask":10'), ("int96", ':00.000000Z"'), ("query", '"door":{"open":true}}')],
+)
+def test_the_rest_of_a_begun_load_has_the_corrected_values(node, folder, topic, corrected):
+    cellar.load(node.servers, topic, folder / "files")
+    assert corrected in stored(node.servers, topic)[-1].value.decode()

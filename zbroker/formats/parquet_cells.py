@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from decimal import Decimal
 from functools import partial
 from itertools import islice
@@ -19,11 +19,14 @@ import msgspec
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from zbroker.formats.record_table import text_of
 from zbroker.formats.rows import Note
 from zbroker.formats.values import UNREADABLE, standard_json
 
 UTC_TIME = "UTC_TIME"
 """The stored type of Spark's times, which are in UTC although Arrow gives them no zone."""
+ZONED_TIME = "ZONED_TIME"
+"""The same for other INT96 times whose zone is only in the file's metadata."""
 
 _DIGITS = {"s": 0, "ms": 3, "us": 6, "ns": 9}
 _INTERVAL = struct.Struct("<III")
@@ -38,11 +41,18 @@ class ParquetColumn:
 
     Attributes:
         stored_types: Parquet's logical type for each leaf of the column, since Arrow's types leave some out.
+        is_text: whether its values become strings.
     """
 
     name: str
     note: Note
     stored_types: tuple[str, ...]
+    is_text: bool = False
+
+    def as_compared(self) -> ParquetColumn:
+        """Returns the conversion that `--once` compares. Stored checksums rest on it, so it must never change."""
+        stored_types = tuple("NONE" if kind == ZONED_TIME else kind for kind in self.stored_types)
+        return replace(self, stored_types=stored_types, is_text=False)
 
     def cells(self, array: Any) -> list[Any]:
         """Returns the values of some of the column's rows."""
@@ -56,7 +66,11 @@ class ParquetColumn:
             return self._convert(array.dictionary_decode(), stored_types)
         if kind.num_fields:
             return self._nested(array, partial(self._convert, stored_types=stored_types))
-        stored_type = next(stored_types)
+        cells = self._leaves(array, next(stored_types))
+        return list(map(_as_text, cells)) if self.is_text else cells
+
+    def _leaves(self, array: Any, stored_type: str) -> list[Any]:
+        kind = array.type
         if pa.types.is_decimal(kind):
             return _each(lambda number: msgspec.Raw(f"{number:f}"), array)
         if pa.types.is_duration(kind):
@@ -66,7 +80,7 @@ class ParquetColumn:
         if pa.types.is_floating(kind):
             array = self._doubles(array)
         elif pa.types.is_temporal(kind):
-            array = self._times(array, is_utc=stored_type == UTC_TIME)
+            array = self._times(array, is_utc=stored_type in (UTC_TIME, ZONED_TIME))
         found: list[Any] = array.to_pylist()
         return found
 
@@ -131,6 +145,11 @@ def cell_text(cell: Any) -> str:
         return cell
     text = msgspec.json.encode(cell).decode()
     return "" if text == "null" else text.strip('"')
+
+
+def _as_text(cell: Any) -> str | None:
+    text = msgspec.json.encode(cell)
+    return None if text == b"null" else text_of(text)
 
 
 def _each(convert: Callable[[Any], Any], array: Any) -> list[Any]:

@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 import os
+import re
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from itertools import islice
 from typing import Any, BinaryIO
 
 import pyarrow as pa
 import pyarrow.parquet as pq
 
-from zbroker.formats.parquet_cells import UTC_TIME, ParquetColumn
+from zbroker.formats.parquet_cells import UTC_TIME, ZONED_TIME, ParquetColumn
+from zbroker.formats.parquet_metadata import leaves_of, range_indexes, variant_columns, zoned_leaves
 from zbroker.formats.parquet_types import HOLDS_JSON
 from zbroker.formats.rows import Note
 
@@ -30,6 +32,11 @@ _OTHER_FORMATS = {
     b"<": "it looks like a web page; download the file again",
 }
 _READ_ERRORS = (pa.ArrowException, OSError, ValueError)
+_DAMAGE = re.compile(r"checksum|corrupt|file size is|deserialize thrift(?!.*size limit)", re.I)
+"""Any other error may also come from an intact file, with a type or a value that Arrow lacks."""
+
+FolderFields = Mapping[str, str | int | None]
+"""The fields that the names of a file's folders give all its rows, such as `site=north`."""
 
 
 class BadParquet(ValueError):
@@ -39,12 +46,17 @@ class BadParquet(ValueError):
 class ParquetFile:
     """An open file, which can be read several times. Raises `BadParquet`.
 
+    Args:
+        first_row: the number of its first row, since the rows of a folder's files are counted together.
+
     Attributes:
-        schema: Arrow's.
+        schema: Arrow's `stored_schema`, followed by columns for the `indexes` and the `folder_fields`.
+        indexes: pandas' named ranges. `lost_indexes` names the ranges that belong to other rows than the file's.
+        variants: the columns of the type VARIANT.
         row_count: of the whole file.
     """
 
-    def __init__(self, source: BinaryIO) -> None:
+    def __init__(self, source: BinaryIO, folder_fields: FolderFields | None = None, first_row: int = 1) -> None:
         _check_ends(source)
         try:
             self._file = pq.ParquetFile(
@@ -61,41 +73,71 @@ class ParquetFile:
         self.row_count: int = self._file.metadata.num_rows
         if repeated := [name for name, count in names.items() if count > 1]:
             raise BadParquet(f"several columns are called {repeated[0]!r}; give each column its own name")
+        self._first_row = first_row
+        self.variants = variant_columns(self._file)
+        self.folder_fields = {name: value for name, value in (folder_fields or {}).items() if name not in names}
+        ranges = {name: ids for name, ids in range_indexes(self.schema).items() if name not in self.folder_fields}
+        self.indexes = {name: ids for name, ids in ranges.items() if len(ids) == self.row_count}
+        self.lost_indexes = [name for name in ranges if name not in self.indexes]
+        self.stored_schema = self.schema
+        for name, array in self._unstored(0, 0).items():
+            self.schema = self.schema.append(pa.field(name, array.type))
 
     def columns(self, note: Note) -> list[ParquetColumn]:
         """Returns a converter for each column."""
         is_from_spark = any(name.startswith(b"org.apache.spark.") for name in self._file.metadata.metadata or ())
-        stored_types = (_stored_type(leaf, is_from_spark=is_from_spark) for leaf in self._file.schema)
+        zoned = zoned_leaves(self._file)
+        stored_types = (
+            _stored_type(leaf, is_from_spark=is_from_spark, is_zoned=number in zoned)
+            for number, leaf in enumerate(self._file.schema)
+        )
         columns = []
         for field in self.schema:
-            own = tuple(islice(stored_types, _leaf_count(field.type)))
+            own = tuple(islice(stored_types, len(leaves_of(field.type)))) or ("NONE",)
             is_json = HOLDS_JSON.items() <= (field.metadata or {}).items() and not pa.types.is_nested(field.type)
             columns.append(ParquetColumn(field.name, note, ("JSON",) if is_json else own))
         return columns
 
     def batches(self) -> Iterator[tuple[range, Any]]:
-        """Yields each batch after the numbers of its rows, which are counted from 1."""
-        first = 1
-        try:
-            for group in range(self._file.num_row_groups):
+        """Yields each batch after the numbers of its rows."""
+        done = 0
+        for group in range(self._file.num_row_groups):
+            try:
                 for batch in self._read(group, self._batch_rows(group)):
-                    batch.validate(full=True)
-                    yield range(first, first + len(batch)), batch
-                    first += len(batch)
-        except _READ_ERRORS as error:
-            raise _unreadable(f"the part from row {first:,} on", error) from None
-        if first <= self.row_count:
-            raise _unreadable(f"the part from row {first:,} on", f"expected {self.row_count:,} rows")
+                    arrays = [*batch.columns, *self._unstored(done, len(batch)).values()]
+                    first = self._first_row + done
+                    yield range(first, first + len(batch)), pa.record_batch(arrays, self.schema.names)
+                    done += len(batch)
+            except _READ_ERRORS as error:
+                raise _unreadable(f"{self._failing_part(group)} from row {done + 1:,} on", error) from None
+        if done < self.row_count:
+            raise _unreadable(f"the part from row {done + 1:,} on", f"expected {self.row_count:,} rows")
 
-    def _read(self, group: int, rows: int) -> Iterator[Any]:
-        return filter(len, self._file.iter_batches(rows, [group], use_threads=False))
+    def _unstored(self, start: int, count: int) -> dict[str, Any]:
+        """Returns some rows of the columns that the file does not store."""
+        indexes = {name: pa.array(ids[start : start + count], pa.int64()) for name, ids in self.indexes.items()}
+        return indexes | {name: pa.repeat(value, count) for name, value in self.folder_fields.items()}
+
+    def _failing_part(self, group: int) -> str:
+        """Names the first column of a row group that cannot be read by itself."""
+        for field in self.stored_schema:
+            try:
+                for _ in self._read(group, BATCH_ROWS, [field.name]):
+                    pass
+            except _READ_ERRORS:
+                return f"the column {field.name!r} of the type {field.type}"
+        return "the part"
+
+    def _read(self, group: int, rows: int, columns: list[str] | None = None) -> Iterator[Any]:
+        for batch in filter(len, self._file.iter_batches(rows, [group], columns, use_threads=False)):
+            batch.validate(full=True)
+            yield batch
 
     def _batch_rows(self, group: int) -> int:
         """Returns how many rows make a batch. The first rows are measured, since a repeated value is stored once."""
         probe = next(self._read(group, PROBED_ROWS), None)
         if probe is None:
             return BATCH_ROWS
-        probe.validate(full=True)
         arrays = [one.dictionary_decode() if pa.types.is_dictionary(one.type) else one for one in probe.columns]
         stored = self._file.metadata.row_group(group)
         stored_bytes: int = stored.total_byte_size // max(1, stored.num_rows)
@@ -103,19 +145,15 @@ class ParquetFile:
         return min(BATCH_ROWS, 1 + BATCH_BYTES // max(1, stored_bytes, probed_bytes))
 
 
-def _stored_type(leaf: Any, *, is_from_spark: bool) -> str:
+def _stored_type(leaf: Any, *, is_from_spark: bool, is_zoned: bool) -> str:
     """Returns the name of a leaf's logical type."""
     if is_from_spark and leaf.physical_type == "INT96":
         return UTC_TIME
+    if is_zoned and leaf.physical_type == "INT96":
+        return ZONED_TIME
     if leaf.converted_type == "INTERVAL":  # pyarrow calls this logical type unknown
         return "INTERVAL"
     return str(leaf.logical_type.type)
-
-
-def _leaf_count(kind: Any) -> int:
-    """Returns how many of Parquet's columns hold a value of one of Arrow's types."""
-    kind = getattr(kind, "storage_type", kind)
-    return sum(_leaf_count(kind.field(at).type) for at in range(kind.num_fields)) or 1
 
 
 def _check_ends(source: BinaryIO) -> None:
@@ -133,6 +171,9 @@ def _check_ends(source: BinaryIO) -> None:
 
 def _unreadable(part: str, cause: object) -> BadParquet:
     detail = " ".join(str(cause).split()).rstrip(".")
-    if isinstance(cause, NotImplementedError):
-        return BadParquet(f"pyarrow {pa.__version__} cannot read {part} ({detail}); try a newer pyarrow")
-    return BadParquet(f"{part} is damaged ({detail}); copy or download the file again")
+    if _DAMAGE.search(detail):
+        return BadParquet(f"{part} is damaged ({detail}); copy or download the file again")
+    return BadParquet(
+        f"pyarrow {pa.__version__} cannot read {part} ({detail}); if the program that wrote the file can read it, save "
+        "it with another type or compression, such as text and zstd, and otherwise copy the file again"
+    )

@@ -1,6 +1,6 @@
 """The rows of a Parquet file as records whose values are JSON objects.
 
-In an export of `consume --parquet`, the records' own columns become keys, times and further parts again.
+In an export of `consume` or `query`, the records' own columns become keys, times and headers again.
 """
 
 from __future__ import annotations
@@ -17,16 +17,17 @@ from zbroker.formats.columns import without_nulls
 from zbroker.formats.message_parts import FRAME_HEADER, frames_column
 from zbroker.formats.parquet_cells import cell_text, to_objects
 from zbroker.formats.parquet_file import BadParquet, ParquetFile
+from zbroker.formats.parquet_metadata import leaves_of
+from zbroker.formats.parquet_query_rows import QUERY_COLUMNS, query_columns, restored_fields, users_headers
 from zbroker.formats.record_json import VALUE
 from zbroker.formats.record_table import OWN_COLUMNS
 from zbroker.formats.row_keys import whole_keys
 from zbroker.formats.row_times import TimeReader
 from zbroker.formats.rows import Note, ReadOptions, Rows, find_field
-from zbroker.formats.values import escaped_text
+from zbroker.formats.values import escaped_text, plain_text
 from zbroker.schemas.fields import schema_fields
 
 _ESCAPED_BYTE = re.compile(rb"\\x([89a-f][0-9a-f])")
-_RENAMED = {f"value.{name}": name for name in (*OWN_COLUMNS, VALUE)}
 _encoder = msgspec.json.Encoder()
 
 Cells = dict[str, list[Any]]
@@ -38,25 +39,35 @@ class ParquetReader:
 
     Args:
         limit: the most bytes of a record.
+        times: the reader of the folder's earlier files, which knows the format of their dates.
 
     Attributes:
         times: reads the rows' times.
     """
 
-    def __init__(self, file: ParquetFile, options: ReadOptions, limit: int, note: Note) -> None:
+    def __init__(
+        self, file: ParquetFile, options: ReadOptions, limit: int, note: Note, times: TimeReader | None = None
+    ) -> None:
         self._file = file
         self._limit = limit
         self._note = note
         self._columns = {column.name: column for column in file.columns(note)}
-        self._own = _own_columns(file.schema)
-        if self._own:
-            key_field = options.key_field or "_key"
-            options = replace(options, key_field=key_field, time_fields=options.time_fields or ("_timestamp",))
+        for name in map(self._find, options.text_fields):
+            self._columns[name] = replace(self._columns[name], is_text=True)
+        self._exported = _own_columns(file.stored_schema)
+        self._queried = query_columns(file.stored_schema)
+        self._own = self._exported | self._queried
+        if "_key" in self._own:
+            options = replace(options, key_field=options.key_field or "_key")
+        if "_timestamp" in self._own:
+            options = replace(options, time_fields=options.time_fields or ("_timestamp",))
         self._options = options
-        self.times = TimeReader(options)
-        self._named = {name: self._find(name) for name in (*options.time_fields, options.key_field) if name}
+        self.times = times or TimeReader(options)
+        self._named = {name: self._find_flat(name) for name in (*options.time_fields, options.key_field) if name}
         """The column that each name in the options means."""
-        spelt = {column: name for name, column in self._named.items()} | (_RENAMED if self._own else {})
+        self._spelt = {column: name for name, column in self._named.items()}
+        reserved = QUERY_COLUMNS if self._queried else (*OWN_COLUMNS, VALUE) if self._exported else ()
+        spelt = self._spelt | {f"value.{name}": name for name in reserved}
         self._fields = {column: spelt.get(column, column) for column in self._columns if column not in self._own}
         """The field that each column becomes."""
         declared = schema_fields(options.schema)
@@ -64,12 +75,20 @@ class ParquetReader:
 
     def _find(self, name: str) -> str:
         try:
-            column = find_field(name, list(self._columns))
+            return find_field(name, list(self._columns))
         except ValueError as problem:
             raise BadParquet(str(problem)) from None
+
+    def _find_flat(self, name: str) -> str:
+        column = self._find(name)
         if pa.types.is_nested(self._file.schema.field(column).type):
             raise BadParquet(f"{name!r} has lists or objects, expected text, numbers or times")
         return column
+
+    def decimals(self) -> list[str]:
+        """Returns the columns whose decimals become numbers."""
+        numbers = (field for field in self._file.schema if not self._columns[field.name].is_text)
+        return [field.name for field in numbers if any(map(pa.types.is_decimal, leaves_of(field.type)))]
 
     def check(self) -> Iterator[Rows]:
         """Reads the whole file, and yields the numbers and problems of its rows. It converts only what it must."""
@@ -94,17 +113,33 @@ class ParquetReader:
         cells = self._cells(batch, list(self._columns))
         objects = to_objects(list(self._fields.values()), [cells[name] for name in self._fields])
         objects = objects or [{} for _ in numbers]
-        content = _encoder.encode_lines(objects)
-        rows = Rows(numbers, content.split(b"\n")[:-1], self._keys(cells))
+        if self._queried:
+            raws, misfits = (cells.get(name, [None] * len(numbers)) for name in ("_raw", "_misfits"))
+            objects = list(map(restored_fields, objects, raws, misfits))
+        lines = _encoder.encode_lines(objects)
+        rows = Rows(numbers, lines.split(b"\n")[:-1], self._keys(cells))
         if self._never_null:
             rows.values = [without_nulls(value, self._never_null) for value in rows.values]
         if self._own:
-            content = _encoder.encode_lines(zip(*cells.values(), strict=True))
             self._restore(rows, objects, cells)
         if self._options.time_fields:
             rows.times = self.times.read_all(self._time_texts(cells), rows.keys, numbers, rows.problems)
         rows.refuse_large("row", self._limit)
-        return rows, content
+        return rows, self._content(batch, cells, lines)
+
+    def _content(self, batch: Any, cells: Cells, lines: bytes) -> bytes:
+        """Returns what `--once` compares: the stored columns as all versions convert them, and the folders' names."""
+        forms = {name: column.as_compared() for name, column in self._columns.items() if name not in self._file.indexes}
+        for name in self._file.folder_fields:
+            forms[name] = replace(forms[name], is_text=True)  # a later folder can turn the numbers into text
+        if forms == self._columns and not self._own:
+            return lines
+        compared = [
+            cells[name] if form == self._columns[name] else form.cells(batch[name]) for name, form in forms.items()
+        ]
+        if self._exported:
+            return _encoder.encode_lines(zip(*compared, strict=True))
+        return _encoder.encode_lines(to_objects([self._spelt.get(name, name) for name in forms], compared))
 
     def _keys(self, cells: Cells) -> Sequence[bytes | None] | None:
         if not self._options.key_field:
@@ -121,21 +156,25 @@ class ParquetReader:
         return list(map(" ".join, zip(*parts, strict=True)))
 
     def _restore(self, rows: Rows, objects: list[dict[str, Any]], cells: Cells) -> None:
-        """Gives an export's rows their values that are no objects, and their further parts."""
+        """Gives an export's rows their values that are no objects, and their headers."""
         values = list(rows.values)
         for at, fields in enumerate(objects):
             whole = cells[VALUE][at] if VALUE in cells else None
             has_fields = any(field is not None for field in fields.values())
             # A map in MessagePack has both. Its fields can be written in the encoding that a schema asks for.
             if whole is not None and not (has_fields and self._options.schema):
-                values[at] = _original_bytes(whole)
+                raw = cells["_raw"][at] if "_raw" in self._queried else None
+                values[at] = raw if raw is not None and plain_text(raw) == whole else _original_bytes(whole)
             elif not has_fields:
                 self._note("some rows have only nulls; they become objects, also if they were exported from tombstones")
         rows.values = values
-        for name in self._own.difference(OWN_COLUMNS, [VALUE]):
+        for name in self._exported.difference(OWN_COLUMNS, [VALUE]):
             for number, parts in zip(rows.lines, cells[name], strict=True):
                 if parts:
                     rows.headers[number] = tuple((FRAME_HEADER, part) for part in parts)
+        if "_headers" in self._queried:
+            found = zip(rows.lines, map(users_headers, cells["_headers"]), strict=True)
+            rows.headers |= {number: headers for number, headers in found if headers}
 
 
 def _own_columns(schema: Any) -> set[str]:

@@ -136,6 +136,7 @@ def _read_input_name(text: str) -> str:
             "--time-zone",
             "--in-order",
             "--encoding",
+            "--text-field",
         ),
         "With --csv": (
             "--delimiter",
@@ -143,7 +144,6 @@ def _read_input_name(text: str) -> str:
             "--header-line",
             "--columns",
             "--skip-rows",
-            "--text-field",
             "--number-field",
         ),
         "Loading an input again": ("--once", "--finished", "--accept-changes"),
@@ -174,7 +174,7 @@ def _read_input_name(text: str) -> str:
     "--parquet",
     metavar="FILE",
     type=click.Path(path_type=Path),
-    help="Read a Parquet file instead of standard input: each row becomes a JSON object.",
+    help="Read a Parquet file, or a folder of such files, instead of standard input: each row becomes a JSON object.",
 )
 @click.option("--record-key", metavar="TEXT", type=ParsedText(_read_record_key), help="Give all records this key.")
 @click.option(

@@ -12,7 +12,7 @@ from zbroker.formats.escapes import unescape
 
 _Command = TypeVar("_Command", bound=Callable[..., Any])
 
-ONLY_FOR_CSV = ("delimiter", "decimal", "header_line", "columns", "skip_rows", "text_fields", "number_fields")
+ONLY_FOR_CSV = ("delimiter", "decimal", "header_line", "columns", "skip_rows", "number_fields")
 ONLY_FOR_TIMES = ("time_format", "time_zone", "in_order")
 
 _DELIMITER_NAMES = {"tab": "\t", "space": " "}
@@ -118,7 +118,11 @@ _OPTIONS = (
         "Blank lines do not count.",
     ),
     click.option(
-        "--text-field", "text_fields", metavar="NAME", multiple=True, help="A column of --csv that stays text."
+        "--text-field",
+        "text_fields",
+        metavar="NAME",
+        multiple=True,
+        help="A column of --csv or --parquet that is stored as text.",
     ),
     click.option(
         "--number-field", "number_fields", metavar="NAME", multiple=True, help="A column of --csv that holds numbers."
@@ -141,6 +145,8 @@ def check_file_options(given: dict[str, Any], *, is_csv: bool, is_jsonl: bool, i
         option = "--" + name.replace("_fields", "_field").replace("_", "-")
         if name in ONLY_FOR_CSV and not is_csv:
             raise click.UsageError(f"{option} needs --csv")
+        if name == "text_fields" and not (is_csv or is_parquet):
+            raise click.UsageError(f"{option} needs --csv or --parquet")
         if name == "encoding" and not (is_csv or is_jsonl):
             raise click.UsageError(f"{option} needs --csv or --jsonl")
         if not (is_csv or is_jsonl or is_parquet):

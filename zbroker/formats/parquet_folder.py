@@ -1,0 +1,58 @@
+"""Lists the part files of a folder of Parquet, with the fields that the names of Hive's folders give them."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+from typing import NamedTuple
+from urllib.parse import unquote
+
+import pyarrow as pa
+import pyarrow.dataset as ds
+
+from zbroker.formats.parquet_file import BadParquet, FolderFields
+
+_INTEGER = re.compile(r"0|-?[1-9][0-9]{0,17}")
+"""An id such as 007 stays text, as in DuckDB."""
+
+
+class Part(NamedTuple):
+    """A file of a folder."""
+
+    path: Path
+    fields: FolderFields
+
+
+def list_parts(folder: Path) -> list[Part]:
+    """Returns a folder's files by name, with 2 before 10. Names that begin with `.` or `_` are left out."""
+    root = folder.resolve()
+    try:
+        # With a schema, pyarrow opens no file. So each file's errors can name that file later.
+        found = ds.dataset(root, schema=pa.schema([]), format="parquet").files
+        paths = sorted((Path(path).relative_to(root) for path in found), key=_natural_order)
+        fields = [_fields_in(path) for path in paths]
+    except (pa.ArrowException, OSError) as error:
+        raise BadParquet(f"the folder cannot be listed ({error})") from None
+    if not paths:
+        raise BadParquet("the folder has no Parquet files; names that begin with . or _ do not count")
+    texts = {name for own in fields for name, value in own.items() if not _is_integer_or_null(value)}
+    return [
+        Part(folder / path, {name: one if one is None or name in texts else int(one) for name, one in own.items()})
+        for path, own in zip(paths, fields, strict=True)
+    ]
+
+
+def _fields_in(path: Path) -> dict[str, str | None]:
+    names = [unquote(name.partition("=")[0]) for name in path.parent.parts if "=" in name]
+    partitioning = ds.HivePartitioning(pa.schema(dict.fromkeys(names, pa.string())))
+    values = ds.get_partition_keys(partitioning.parse(f"/{path.as_posix()}"))
+    return {name: values.get(name) for name in names}
+
+
+def _is_integer_or_null(text: str | None) -> bool:
+    return text is None or bool(_INTEGER.fullmatch(text))
+
+
+def _natural_order(path: Path) -> tuple[list[list[str | int]], str]:
+    pieces = (re.split("([0-9]+)", name) for name in path.parts)
+    return [[int(piece) if at % 2 else piece for at, piece in enumerate(name)] for name in pieces], path.as_posix()

@@ -1,0 +1,77 @@
+"""Makes records again of the rows of `query "select * …" --parquet`. Pure.
+
+The columns decide what a record has, since the query may have added, replaced or excluded some. `_raw` only tells how
+an unchanged field was written: whether it was absent or null, an object or a string, 20 or 20.0.
+"""
+
+from __future__ import annotations
+
+import re
+from contextlib import suppress
+from typing import Any
+
+import msgspec
+import pyarrow as pa
+
+from zbroker.formats.record_json import VALUE, raw_object_of
+from zbroker.formats.record_table import OWN_COLUMNS
+from zbroker.formats.values import UNREADABLE
+
+_ALWAYS_THERE = ("_headers", "_misfits", "_tombstone", "_generation", "_raw_key", "_raw")
+QUERY_COLUMNS = (*OWN_COLUMNS, VALUE, *_ALWAYS_THERE)
+"""The columns that are no fields. A field with such a name has the prefix `value.`."""
+_ZBROKER_HEADERS = ("zbroker.", "zbroker-")
+
+
+def query_columns(schema: Any) -> set[str]:
+    """Returns the columns of a query's rows that are no fields. Any other file has no such columns."""
+    types = dict(zip(schema.names, schema.types, strict=True))
+    # An export of `consume` may have fields with these names, but never with these types.
+    has_bytes = any(types.get(name) in (pa.binary(), pa.large_binary()) for name in ("_raw", "_raw_key"))
+    has_headers = "_headers" in types and pa.types.is_nested(types["_headers"])
+    if "_tombstone" not in types or not (has_bytes or has_headers):
+        return set()
+    # In a join, DuckDB numbers the columns of the later topics.
+    suffixes = ["", *(name.removeprefix("_tombstone") for name in types if re.fullmatch("_tombstone_[0-9]+", name))]
+    own = {name + suffix for name in QUERY_COLUMNS for suffix in suffixes}
+    if pa.types.is_timestamp(types.get("_arrival", pa.null())):
+        own.add("_arrival")
+    if pa.types.is_nested(types.get("_frames", pa.null())):
+        own.add("_frames")
+    return own & types.keys()
+
+
+def restored_fields(cells: dict[str, Any], raw: bytes | None, misfits: str | None) -> dict[str, Any]:
+    """Returns a row's fields as its record had them, as far as the query has left them unchanged."""
+    written = raw_object_of(raw) if raw else None
+    fields = {}
+    for name, cell in cells.items():
+        original = None if written is None else written.get(name)
+        if original is not None and _is_unchanged(cell, original):
+            fields[name] = original
+        elif cell is not None:
+            was_string = original is not None and bytes(original).startswith(b'"')
+            fields[name] = cell if was_string else _object_in(cell)
+    unfit = raw_object_of(misfits.encode()) if misfits else None
+    return fields | {name: value for name, value in (unfit or {}).items() if name not in fields}
+
+
+def users_headers(cell: list[dict[str, Any]] | None) -> tuple[tuple[str, bytes], ...]:
+    """Returns a row's headers without those of zbroker, which refer to the offsets of the old topic."""
+    return tuple((one["name"], one["value"]) for one in cell or () if not one["name"].startswith(_ZBROKER_HEADERS))
+
+
+def _is_unchanged(cell: Any, original: msgspec.Raw) -> bool:
+    try:
+        value = msgspec.json.decode(original)
+    except UNREADABLE:
+        return False
+    return bool(value == cell) and isinstance(value, bool) == isinstance(cell, bool)
+
+
+def _object_in(cell: Any) -> Any:
+    """Returns the object or the list that a query shows as text, or else the cell."""
+    if isinstance(cell, str) and cell.startswith(("{", "[")):
+        with suppress(*UNREADABLE):
+            return msgspec.Raw(msgspec.json.format(cell, indent=-1))
+    return cell
