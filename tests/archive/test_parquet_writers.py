@@ -121,6 +121,7 @@ def test_a_bad_file_or_row_of_a_folder_is_named_before_anything_is_sent(topic, t
 def test_a_single_part_names_only_the_fields_that_it_lacks(topic, tmp_path):
     add_part(part := tmp_path / "site=north/n=1/a", n=[1])
     assert f"lack 'site' from the names of the file's folders; for that, load {tmp_path}\n" in load(topic, part)
+    assert "lack 'site' from" in load(topic, tmp_path / "site=north")
 
 
 def test_decimals_are_numbers_with_a_note_or_text_at_any_depth(topic, file):

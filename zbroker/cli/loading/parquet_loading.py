@@ -94,7 +94,7 @@ class _Load(ExitStack):
         for name in reader.decimals():
             option = f"--text-field {shlex.quote(name)}"
             note(f"the decimals of {name!r} become numbers, which queries read as floats; {option} keeps them exact")
-        folders = [] if is_in_folder else list(takewhile(lambda folder: "=" in folder.name, path.absolute().parents))
+        folders = list(takewhile(lambda folder: "=" in folder.name, path.absolute().parents))
         names = (folder.name.partition("=")[0] for folder in reversed(folders))
         if lacking := ", ".join(repr(name) for name in names if name not in file.schema.names):
             note(
