@@ -73,6 +73,7 @@ def test_every_check_is_made_and_every_outcome_is_met() -> None:
         "committed-on-isr joined",
         "safe-truncation cuts",
         "bytes-kept cuts",
+        "longest-log recoveries",
         "packs-lossless exchanges",
         "packs-lossless served",
         "committed-reads served",
