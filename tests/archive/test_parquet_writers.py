@@ -5,6 +5,7 @@ from datetime import UTC, date, datetime
 from decimal import Decimal
 
 import duckdb
+import msgspec
 import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
@@ -151,6 +152,7 @@ VALUES = [
     b'{"n":"ERR"}',
     b"\xff\0",
     b"21.5\0",
+    msgspec.msgpack.encode({"n": 1, "s": "[2]", "blob": b"\xff", "gap": float("nan")}),
 ]
 
 
@@ -186,6 +188,28 @@ def test_all_columns_of_a_query_give_the_records_again(copy_by):
 def test_a_querys_changes_count(copy_by, columns, changed):
     (record,) = copy_by(f"select {columns} from {{t}} where _offset = 0")
     assert json.loads(record.value) == {"n": 20, "door": {"open": [1.5]}, "_raw": "x"} | changed
+
+
+@pytest.mark.parametrize(
+    ("sql", "value"),
+    [
+        ("* from {t} where _number > 1", VALUES[4]),
+        ("*, 2 * _number as m from {t} where _offset = 4", b'{"_value":21.5,"m":43.0}'),
+        ("* from {t} a, {t} b where a._offset = 4 and b._offset = 4", b'{"_value":21.5,"_value_1":21.5}'),
+        (
+            "* exclude (s) replace (2 as n), 7 as m from {t} where _offset = 5",
+            msgspec.msgpack.encode({"n": 2, "blob": b"\xff", "gap": float("nan"), "m": 7}),
+        ),
+    ],
+    ids=["filtered", "added", "joined", "messagepack"],
+)
+def test_a_querys_changes_count_beside_a_whole_value(copy_by, sql, value):
+    assert [record.value for record in copy_by(f"select {sql}")] == [value]
+
+
+def test_a_tombstones_row_gets_a_note_also_with_an_added_column(topic, file):
+    add_part(file, _tombstone=[True], _raw_key=[b"k"], m=[7])
+    assert "tombstones become objects" in load(topic, file)
 
 
 def test_a_join_has_the_fields_of_both_sides(copy_by):

@@ -18,7 +18,13 @@ from zbroker.formats.message_parts import FRAME_HEADER, frames_column
 from zbroker.formats.parquet_cells import cell_text, to_objects
 from zbroker.formats.parquet_file import BadParquet, ParquetFile
 from zbroker.formats.parquet_metadata import leaves_of
-from zbroker.formats.parquet_query_rows import QUERY_COLUMNS, query_columns, restored_fields, users_headers
+from zbroker.formats.parquet_query_rows import (
+    QUERY_COLUMNS,
+    query_columns,
+    restored_fields,
+    restored_value,
+    users_headers,
+)
 from zbroker.formats.record_json import VALUE
 from zbroker.formats.record_table import OWN_COLUMNS
 from zbroker.formats.row_keys import whole_keys
@@ -158,13 +164,17 @@ class ParquetReader:
     def _restore(self, rows: Rows, objects: list[dict[str, Any]], cells: Cells) -> None:
         """Gives an export's rows their values that are no objects, and their headers."""
         values = list(rows.values)
+        shown = sorted(name for name in self._queried if name.startswith(VALUE))
         for at, fields in enumerate(objects):
             whole = cells[VALUE][at] if VALUE in cells else None
             has_fields = any(field is not None for field in fields.values())
+            if wholes := {name: _whole_value(cells, name, at) for name in shown if cells[name][at] is not None}:
+                values[at] = restored_value(fields, wholes, has_schema=self._options.schema is not None)
             # A map in MessagePack has both. Its fields can be written in the encoding that a schema asks for.
-            if whole is not None and not (has_fields and self._options.schema):
-                raw = cells["_raw"][at] if "_raw" in self._queried else None
-                values[at] = raw if raw is not None and plain_text(raw) == whole else _original_bytes(whole)
+            elif whole is not None and not (has_fields and self._options.schema):
+                values[at] = _original_bytes(whole)
+            elif self._queried and cells["_tombstone"][at]:
+                self._note("the rows of tombstones become objects; `where not _tombstone` leaves them out")
             elif not has_fields:
                 self._note("some rows have only nulls; they become objects, also if they were exported from tombstones")
         rows.values = values
@@ -186,6 +196,14 @@ def _own_columns(schema: Any) -> set[str]:
     if names[-1] == frames_column(names[:-1]) and schema.types[-1] == pa.list_(pa.binary()):
         own.add(names[-1])
     return own
+
+
+def _whole_value(cells: Cells, name: str, at: int) -> bytes:
+    """Returns the value that a query shows in a column such as `_value`: its exact bytes, unless it was changed."""
+    raws = cells.get(name.replace(VALUE, "_raw"))
+    raw = raws[at] if raws else None
+    is_unchanged = isinstance(raw, bytes) and plain_text(raw) == cells[name][at]
+    return _original_bytes(raw if is_unchanged else cells[name][at])
 
 
 def _original_bytes(cell: Any) -> bytes:

@@ -13,9 +13,9 @@ from typing import Any
 import msgspec
 import pyarrow as pa
 
-from zbroker.formats.record_json import VALUE, raw_object_of
+from zbroker.formats.record_json import VALUE, RawFields, raw_object_of
 from zbroker.formats.record_table import OWN_COLUMNS
-from zbroker.formats.values import UNREADABLE
+from zbroker.formats.values import UNREADABLE, plain_text
 
 _ALWAYS_THERE = ("_headers", "_misfits", "_tombstone", "_generation", "_raw_key", "_raw")
 QUERY_COLUMNS = (*OWN_COLUMNS, VALUE, *_ALWAYS_THERE)
@@ -56,6 +56,32 @@ def restored_fields(cells: dict[str, Any], raw: bytes | None, misfits: str | Non
     return fields | {name: value for name, value in (unfit or {}).items() if name not in fields}
 
 
+def restored_value(fields: dict[str, Any], wholes: dict[str, bytes], *, has_schema: bool) -> bytes:
+    """Returns the value of a row that shows a record's whole value, such as a number or a map in MessagePack.
+
+    Args:
+        fields: from `restored_fields`.
+        wholes: the values in `_value`, and in a join's `_value_1` and so on.
+        has_schema: the new topic has a schema, whose encoding is later made from JSON.
+    """
+    maps = {name: raw_object_of(value) for name, value in wholes.items()}
+    plain = {name: _json_or_text(value) for name, value in wholes.items() if maps[name] is None}
+    numbers = {name.replace(VALUE, "_number") for name in plain}
+    fields = plain | {name: field for name, field in fields.items() if name not in numbers}
+    if fields.keys() == plain.keys() == {VALUE}:
+        return wholes[VALUE]
+    text = msgspec.json.encode(fields)
+    written = maps.get(VALUE)
+    if has_schema or written is None:
+        return text
+    if fields == written:
+        return wholes[VALUE]
+    try:
+        return _changed_map(wholes[VALUE], written, fields)
+    except UNREADABLE:  # MessagePack has no integers beyond 64 bits
+        return text
+
+
 def users_headers(cell: list[dict[str, Any]] | None) -> tuple[tuple[str, bytes], ...]:
     """Returns a row's headers without those of zbroker, which refer to the offsets of the old topic."""
     return tuple((one["name"], one["value"]) for one in cell or () if not one["name"].startswith(_ZBROKER_HEADERS))
@@ -67,6 +93,28 @@ def _is_unchanged(cell: Any, original: msgspec.Raw) -> bool:
     except UNREADABLE:
         return False
     return bool(value == cell) and isinstance(value, bool) == isinstance(cell, bool)
+
+
+def _changed_map(value: bytes, written: RawFields, fields: dict[str, Any]) -> bytes:
+    """Returns fields in MessagePack. A field that is still as it was `written` in `value` keeps its type."""
+    originals = msgspec.msgpack.decode(value, type=dict[Any, msgspec.Raw])
+    changed: dict[str, Any] = {}
+    for name, field in fields.items():
+        if name in originals and field == written.get(name):
+            changed[name] = originals[name]
+        elif isinstance(field, float):  # JSON has no NaN
+            changed[name] = field
+        else:
+            changed[name] = msgspec.json.decode(msgspec.json.encode(field))
+    return msgspec.msgpack.encode(changed)
+
+
+def _json_or_text(value: bytes) -> msgspec.Raw | str:
+    text = plain_text(value)
+    try:
+        return msgspec.Raw(msgspec.json.format(text, indent=-1))
+    except UNREADABLE:
+        return text
 
 
 def _object_in(cell: Any) -> Any:
