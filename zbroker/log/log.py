@@ -793,7 +793,9 @@ class Log:
             self.reader.invalidate()
         if error is not None and not isinstance(error, LIMIT_ERRORS):
             return self.fail(error)
-        if error is None and isinstance(request, SaveCleanerState):
+        if error is not None and isinstance(request, Truncate):
+            self.packer.on_truncation_refused(request.segments)
+        elif error is None and isinstance(request, SaveCleanerState):
             self.cleaner.state = request.state
         elif error is None and isinstance(request, KeepTail):
             self.kept_tails.add(request.end, self.cleaner.state)

@@ -127,6 +127,28 @@ def test_damage_is_noted_and_leaves_only_its_segment_plain():
     assert world.names(".tmp") == []
 
 
+def test_damage_in_deleted_records_is_not_reported_again():
+    world = with_sealed(1)
+    world.flip(world.segment(0), 10)
+    world.log.retention.delete_before(None, 1)
+    world.run()
+    pack_all(world)
+    assert world.log.damaged == []
+    assert not world.log.packer.has_work
+
+
+def test_a_segment_that_a_refused_truncation_has_unpacked_is_counted_and_packed_again():
+    world = with_sealed(2)
+    pack_all(world)
+    fail_at(world, "write", "checkpoint.tmp", errno.ENOSPC)
+    world.log.truncate(None, 5)
+    world.run()
+    assert (world.log.end_offset, packed(world)) == (2 * BATCHES + 1, [1])
+    check(world)
+    pack_all(world)
+    assert packed(world) == [0, 1]
+
+
 def test_a_truncation_at_any_step_never_brings_the_old_batches_back():
     for world in at_each_step():
         world.log.truncate(None, BATCHES + 5)

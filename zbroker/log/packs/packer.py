@@ -134,6 +134,14 @@ class Packer:
             if base not in self._staying_plain:
                 self.on_sealed(segment)
 
+    def on_truncation_refused(self, copies: list[Segment]) -> None:
+        """Notes a segment that a truncation has unpacked before it was refused, from the request's segments."""
+        plain = {copy.base_offset for copy in copies if not copy.packed_size}
+        for segment in self._log.segments:
+            if segment.base_offset in plain:
+                segment.packed_size = 0
+        self.on_segments_replaced()
+
     @property
     def has_work(self) -> bool:
         """Whether a segment may have to be packed, now or later."""
@@ -256,7 +264,8 @@ class Packer:
 
     def _on_encoded(self, job: _Job, found: Slice | list[tuple[int, int]]) -> None:
         if not isinstance(found, Slice):
-            self._log.damaged = merge_ranges([*self._log.damaged, *found])
+            undeleted = merge_ranges(found, self._log.start_offset)  # deleting is how damaged records are given up
+            self._log.damaged = merge_ranges([*self._log.damaged, *undeleted])
             self._leave_plain(job)
             return
         job.slices.append(found)
