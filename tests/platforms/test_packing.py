@@ -3,6 +3,7 @@
 import contextlib
 import json
 import re
+import signal
 
 import pytest
 from click.testing import CliRunner
@@ -68,6 +69,16 @@ def test_a_killed_child_is_replaced_and_a_child_ends_with_its_node(process, argu
     assert failures == []
     process._child.stdin.close()
     assert process._child.wait(PATIENCE) == 0
+
+
+@pytest.mark.skipif(not hasattr(signal, "SIGSTOP"), reason="no signal freezes a process here")
+def test_a_frozen_child_is_replaced(process, arguments, monkeypatch):
+    process.encode(*arguments)
+    frozen = process._child
+    frozen.send_signal(signal.SIGSTOP)
+    monkeypatch.setattr(pack_process, "SLICE_TIMEOUT_S", 0.2)
+    assert process.encode(*arguments) == encode_slice(*arguments)
+    assert frozen.returncode == -signal.SIGKILL
 
 
 def test_an_idle_child_is_ended(process, arguments, failures, monkeypatch):

@@ -24,6 +24,8 @@ from zbroker.version import __version__
 
 IDLE_S = 10.0
 """After so long without a slice, the child's memory is given back."""
+SLICE_TIMEOUT_S = 300.0
+"""A child that takes so long for a slice counts as frozen, and is killed. Copies would wait for it for ever."""
 FAILURES_MAX = 2
 """After so many failed children in a row, the node encodes by itself until packing has been idle."""
 
@@ -83,10 +85,15 @@ class PackProcess:
             self._child = start_python(self._arguments, stdin=subprocess.PIPE, stdout=subprocess.PIPE, **OWN_GROUP)
         assert self._child.stdin is not None
         assert self._child.stdout is not None
-        if is_new and self._child.stdout.readline() != _GREETING:
-            raise ChildProcessError(f"{sys.executable} does not start zbroker {__version__}")
-        _send(self._child.stdin, request)
-        return _receive(self._child.stdout)
+        watchdog = threading.Timer(SLICE_TIMEOUT_S, self._child.kill)  # Windows has no timeout for pipes
+        watchdog.start()
+        try:
+            if is_new and self._child.stdout.readline() != _GREETING:
+                raise ChildProcessError(f"{sys.executable} does not start zbroker {__version__}")
+            _send(self._child.stdin, request)
+            return _receive(self._child.stdout)
+        finally:
+            watchdog.cancel()
 
     def _note_use(self) -> None:
         self._was_used.set()
