@@ -234,6 +234,17 @@ def test_a_damaged_journal_is_reported_while_a_log_still_waits_for_its_replay(tm
     folder.close()
 
 
+def test_records_that_are_set_aside_as_packs_are_reported(tmp_path: Path) -> None:
+    folder = DataFolder(tmp_path, "node1")
+    aside = tmp_path / "set-aside/t-0-start-1"
+    aside.mkdir(parents=True)
+    (aside / "00000000000000000040.pack").touch()
+    watch = DiskMonitor(folder)
+    assert wait_for(lambda: watch.set_aside) == [aside.name]
+    watch.close()
+    folder.close()
+
+
 def test_a_new_folder_is_for_its_owner_alone_and_an_old_one_keeps_its_mode(tmp_path: Path) -> None:
     shared = tmp_path / "shared"
     shared.mkdir()

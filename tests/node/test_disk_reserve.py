@@ -175,6 +175,21 @@ def records(node: NodeProcess) -> list[tuple[int, bytes]]:
         return [(record.offset, record.value) for record in consumer]
 
 
+def test_a_full_disk_takes_a_packed_file_that_is_larger_than_the_general_reserve(small_disk):
+    general, own = DiskReserve(small_disk, 4 * STEP), DiskReserve(small_disk, 32 * STEP, "own")
+    general.fill()
+    own.fill()
+    files = RealFiles(small_disk, reserve=general, pack_reserve=own)
+    with pytest.raises(OSError, match="No space left"):
+        files.write("00000000000000000000.log", 0, [bytes(24 << 20)])
+    files.write("00000000000000000000.pack.tmp", 0, [bytes(30 * STEP)])
+    assert (general.missing, own.missing) == (0, 30 * STEP)
+    files.remove("00000000000000000000.log")
+    own.fill()
+    assert own.missing == 0
+    files.close()
+
+
 def test_a_full_disk_packs_from_the_reserve_and_then_refuses_compaction(small_disk):
     def is_packed():
         part = admin.describe_topic("t").partitions[0]
