@@ -20,11 +20,13 @@ from bench.report.figures import TITLES, Figure, mine, peers
 from bench.scenarios import fleet
 from bench.usual import cases as usual_cases
 from bench.usual import page as usual_page
+from bench.usual import sealed as sealed_cases
 from bench.views import page as views_page
 
 RESULTS = ROOT / "bench" / "results"
 PUBLISHED = RESULTS / "published.json"
 USUAL = RESULTS / "usual.json"
+SEALED = RESULTS / "sealed.json"
 PAGES = (ROOT / "README.md", ROOT / "docs/reference/performance.md", ROOT / "docs/reference/benchmarks.md")
 PICTURES = {theme: ROOT / "docs" / f"comparison-{theme}.svg" for theme in chart.THEMES}
 PART = re.compile(r"(<!-- measured: (\w+) -->\n).*?(<!-- end -->)", re.DOTALL)
@@ -65,6 +67,7 @@ def headline(_published: Results) -> str:
     """Returns the README's figures: the main usual jobs, beside the best peers."""
     results = usual_page.publishable(USUAL)
     header, *rows = usual_page.beside_best(results, usual_cases.HEADLINE)
+    rows.append(usual_page.beside_best(_sealed_results(), sealed_cases.READS)[1])
     cores = results.head["machine"]["cores"]
     return f"With default settings, one node and Python clients, on {cores} shared cores:\n\n" + table(header, rows)
 
@@ -81,6 +84,24 @@ def usual_medians(_published: Results) -> str:
     results = usual_page.publishable(USUAL)
     header, *rows = usual_page.medians(results)
     return usual_page.conditions(results) + usual_page.versions(results) + "\n" + table(header, rows)
+
+
+def _sealed_results() -> Results:
+    return usual_page.publishable(SEALED, sealed_cases.CASES, ["kafka"])
+
+
+def sealed_reads(_published: Results) -> str:
+    """Returns the rates at which a sensor's sealed segments are read, beside Kafka."""
+    results = _sealed_results()
+    _, *rows = usual_page.beside_best(results, sealed_cases.READS)
+    rates = table(["job", "zbroker", "peer"], [row[:3] for row in rows])
+    return rates + "\n" + usual_page.conditions(results, sealed_cases.COMMAND)
+
+
+def sealed(published: Results) -> str:
+    """Returns all figures of a sensor's sealed segments."""
+    header, *rows = usual_page.own_figures(_sealed_results(), sealed_cases.OWN)
+    return sealed_reads(published) + "\n" + table(header, rows)
 
 
 def slower(results: Results) -> str:
@@ -186,7 +207,7 @@ def sizing(_published: Results) -> str:
 
 
 WRITERS: dict[str, Callable[[Results], str]] = {
-    **{writer.__name__: writer for writer in (headline, usual, usual_medians)},
+    **{writer.__name__: writer for writer in (headline, usual, usual_medians, sealed_reads, sealed)},
     **{writer.__name__: writer for writer in (slower, conditions, medians, clients, lan, growth, sizing)},
     "losses": lambda _: table(LOSS_HEADER, losses.rows(RESULTS)),
     "queues": lambda _: queues(RESULTS / "queues.json"),

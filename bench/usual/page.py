@@ -1,4 +1,4 @@
-"""The tables of README and docs that are written from `bench/results/usual.json`."""
+"""The tables of README and docs that are written from `bench/results/usual.json` and `sealed.json`."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ from bench.usual.cases import CASES
 from bench.usual.systems import PEERS, READS
 
 
-def publishable(path: Path) -> Results:
+def publishable(path: Path, cases: Iterable[Case] = CASES, peers: Iterable[str] = tuple(PEERS)) -> Results:
     """Returns a file's results; ends the program unless they were measured by the method."""
     results = further.read(path)
     faults = {
         "it is a --quick run": results.head["quick"],
-        "a peer is missing": PEERS.keys() - results.head["versions"].keys(),
-        "a figure is missing": any("zbroker" not in rows_of(results, case) for case in CASES),
+        "a peer is missing": set(peers) - results.head["versions"].keys(),
+        "a figure is missing": any("zbroker" not in rows_of(results, case) for case in cases),
         f"a figure has fewer than {RUNS_MIN} runs": any(len(row.values) < RUNS_MIN for row in results.rows),
     }
     if reasons := [reason for reason, applies in faults.items() if applies]:
@@ -74,11 +74,18 @@ def medians(results: Results) -> list[list[str]]:
     return lines
 
 
-def conditions(results: Results) -> str:
+def own_figures(results: Results, cases: Iterable[Case]) -> list[list[str]]:
+    """Returns a table with its header: a row for each figure of cases without a peer."""
+    names = [case.name for case in cases]
+    rows = [[row.case, row.metric, with_spread(row)] for row in results.rows if row.case in names]
+    return [["case", "figure", "zbroker"], *rows]
+
+
+def conditions(results: Results, command: str = "python -m bench usual") -> str:
     """Returns a sentence on what was run, and where."""
     head, machine = results.head, results.head["machine"]
     return (
-        f"`python -m bench usual` measured commit `{head['commit']}` on {head['date'].split()[0]}: "
+        f"`{command}` measured commit `{head['commit']}` on {head['date'].split()[0]}: "
         f"{machine['cores']} shared cores ({machine['cpu']}), Python {machine['python']}, "
         f"medians of {head['runs']} runs.\n"
     )

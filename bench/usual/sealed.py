@@ -27,6 +27,7 @@ from zbroker.client.admin.batch_client import BatchClient
 from zbroker.protocol.batch import encode_batch, stamped
 from zbroker.streams import App
 
+COMMAND = "python -m bench usual --sealed --peers kafka"
 SIZE_COUNT = 20_000
 BACKLOG_COUNT = 400_000
 """Readings of a backlog. They fit into one segment, so packing begins only when the segment is sealed."""
@@ -218,8 +219,7 @@ READS = (
     cases.case("a sensor's sealed segments through Kafka's protocol", "fetch", read),
 )
 """The cases with a peer. The README shows the first."""
-CASES = (
-    *READS,
+OWN = (
     cases.case("size of a reading", "own", size),
     cases.case("size, 20 producers with uneven times", "own", live_size, reading=workload.reading, producers=20),
     cases.case("size, 200 producers with uneven times", "own", live_size, reading=workload.reading, producers=200),
@@ -229,3 +229,4 @@ CASES = (
     cases.case("a reading in a query", "own", cpu, reader=run_query),
     cases.case("a sensor's acknowledgement", "own", acknowledgements),
 )
+CASES = (*READS, *OWN)

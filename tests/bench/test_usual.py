@@ -11,7 +11,7 @@ from bench.harness.worker import BenchError
 from bench.peers.base import Deployment
 from bench.peers.zb import Checkout
 from bench.report import pages
-from bench.usual import cases, command, page, systems, workload
+from bench.usual import cases, command, page, sealed, systems, workload
 
 LONE, SEND = cases.HEADLINE[:2]
 
@@ -98,8 +98,9 @@ def test_only_a_whole_measurement_is_published(tmp_path, spoil, reason):
 
 @pytest.mark.soak
 @pytest.mark.keyless("the benchmark has no keys")
-def test_every_case_gives_its_figure(tmp_path):
-    assert command.main(["--peers", "none", "--quick", "--json", str(tmp_path / "found.json")]) == 0
+@pytest.mark.parametrize(("options", "expected"), [([], cases.CASES), (["--sealed"], sealed.CASES)])
+def test_every_case_gives_its_figure(tmp_path, options, expected):
+    assert command.main([*options, "--peers", "none", "--quick", "--json", str(tmp_path / "found.json")]) == 0
     found = Results.read(tmp_path / "found.json")
     skipped = {entry["case"] for entry in found.skipped if "PostgreSQL" in entry["why"]}
-    assert {row.case for row in found.rows} == {case.name for case in cases.CASES} - skipped
+    assert {row.case for row in found.rows} == {case.name for case in expected} - skipped
