@@ -75,7 +75,7 @@ class Cluster:
     def committed(self, group: str) -> list[GroupOffset]:
         return [GroupOffset(topic_id="t" * 32, topic="t", offset=self.committed_offset)]
 
-    def read(self, topic: Topic, partition: int, offset: int, epoch: int, *, size: int) -> FetchedBatches:
+    def read(self, topic: Topic, partition: int, offset: int, epoch: int, *, size: int, packs=False) -> FetchedBatches:
         self.reads.append((partition, offset, epoch))
         errors = self.errors.get((partition, offset))
         if errors:
@@ -243,7 +243,7 @@ def test_records_that_were_deleted_up_to_the_middle_of_a_batch_are_no_other_hist
     several = encode_batch([(0, b"k", b"v", ())] * 3, base_timestamp=1, max_timestamp=1)
     stamp(several, base_offset=6, append_time=1, run_time=1, leader_epoch=1)
 
-    def read(topic: Topic, partition: int, offset: int, epoch: int, *, size: int) -> FetchedBatches:
+    def read(topic: Topic, partition: int, offset: int, epoch: int, *, size: int, packs: bool) -> FetchedBatches:
         if offset != 7:
             return Cluster.read(cluster, topic, partition, offset, epoch, size=size)
         return FetchedBatches(memoryview(several), 3, 9, 1, 1, 9, 7, 0)
@@ -303,7 +303,7 @@ def test_no_position_of_an_earlier_run_points_behind_a_shorter_log(ends: bool, s
     cluster.epoch, cluster.end = 2, 2
     first_done = threading.Event()
 
-    def read(topic: Topic, partition: int, *place: int, size: int) -> FetchedBatches:
+    def read(topic: Topic, partition: int, *place: int, size: int, packs: bool) -> FetchedBatches:
         if partition == 1:
             assert first_done.wait(20)
             raise ServersUnreachable("no answer") if ends else BackupError("the disk is full")
