@@ -11,7 +11,7 @@ from zbroker.log.packs.encoder import PACK_BYTES
 from zbroker.protocol.batch import HEADER_SIZE
 from zbroker.testing.nodes import ClusterProcesses, wait_for
 
-VALUES = [b"reading %d" % number for number in range(2000)]
+VALUES = [b"reading %d" % number for number in range(4000)]
 
 
 def is_packed(node):
@@ -20,7 +20,7 @@ def is_packed(node):
 
 def damage_a_pack(cluster):
     """Fills the topic `t`, and damages its leader's first segment once it is packed. Returns that node."""
-    cluster.admin.create_topic("t", segment_size="64KiB")
+    cluster.admin.create_topic("t", segment_size="128KiB")
     with Producer(cluster.servers, batch_bytes=1) as producer:
         for value in VALUES:
             producer.send("t", value)
@@ -43,7 +43,7 @@ def test_a_damaged_pack_is_repaired_from_another_replica(tmp_path):
         wait_for(lambda: is_packed(damaged) and not any(damaged.data.glob("topics/*/0/*.kept")), PATIENCE, "the repair")
     folders = [str(node.data / "topics") for node in cluster.nodes.values()]
     verified = CliRunner().invoke(cli, ["log", "verify", *folders])
-    assert (verified.exit_code, verified.stdout.count("equal: offsets 0 to 1999")) == (0, 3), verified.output
+    assert (verified.exit_code, verified.stdout.count("equal: offsets 0 to 3999")) == (0, 3), verified.output
     assert not (damaged.data / "set-aside").exists()
 
 

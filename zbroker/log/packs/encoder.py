@@ -14,9 +14,9 @@ from zbroker.protocol.batch import BatchHeader, Buffer, iter_batches
 from zbroker.protocol.packs import make_pack, may_pack
 from zbroker.protocol.runs import RUN_MIN
 
-PACK_BYTES = 32 << 10
+PACK_BYTES = 64 << 10
 """The most bytes of batches in a block, unless it has only one batch. One damaged byte makes so much unreadable.
-At half this size, 20 sensors' readings take more than a tenth of their plain size, and readers are slower."""
+At half this size, 200 sensors' readings take more than a tenth of their plain size, and readers are slower."""
 
 _Batches = list[tuple[int, BatchHeader]]
 """Consecutive batches, each with its position in a chunk."""
