@@ -9,6 +9,7 @@ from zbroker.broker.partitions.partition import partition_folder
 from zbroker.log import file_names
 from zbroker.protocol import messages
 from zbroker.protocol.batch import encode_batch, stamp
+from zbroker.testing.simulator.clients import SimulatedProducer
 from zbroker.testing.simulator.timeline import MS, SECOND
 
 pytestmark = pytest.mark.slow
@@ -223,3 +224,16 @@ def test_a_copy_of_plain_segments_does_not_wait_for_packing():
     target = next(machine for machine in plant.cluster.up if machine is not plant.scenario.leader)
     plant.move([target.name])
     plant.cluster.run_until(lambda: plant.scenario.in_sync(target.name), 10, "it has moved")
+
+
+def test_a_follower_that_packs_slowly_catches_up_with_a_busy_topic():
+    scenario = Scenario(segment_size="8KiB", max_batch="1KiB")
+    away = scenario.followers[0]
+    away.kill()
+    scenario.cluster.run_until(lambda: away.name not in scenario.state.isr, 10, "it leaves the ISR")
+    SimulatedProducer("p", scenario.cluster, scenario.history, {"t": 1}, interval=(5 * MS, 20 * MS))
+    log = scenario.leader.broker.replica_manager.find(scenario.topic_id, 0).log
+    scenario.cluster.run_until(lambda: sum(bool(each.packed_size) for each in log.segments) > 4, 20, "packing")
+    away.encoder_delay = 2000 * MS
+    away.start()
+    scenario.cluster.run_until(scenario.in_sync, 20, "it is in sync again")
