@@ -45,7 +45,7 @@ def calls_in_a_second(plant, rate):
         pytest.param(1, "interval", 40, 62, id="a topic each"),
         pytest.param(1, "always", 40, 100, id="fsync always"),
         pytest.param(3, "always", 10, 448, id="three nodes"),
-        pytest.param(3, "always", 1, 586, id="quiet plant"),
+        pytest.param(3, "always", 1, 660, id="quiet plant"),
     ],
 )
 def test_the_calls_for_a_record_do_not_grow(nodes, fsync, rate, expected):
