@@ -19,7 +19,8 @@ from zbroker.log import (
     LogTruncated,
     file_names,
 )
-from zbroker.log.storage import Files, StorageRequest, execute
+from zbroker.log.files import Files
+from zbroker.log.storage import StorageRequest, execute
 from zbroker.log.torn_writes import without_flush_mark
 from zbroker.protocol.batch import HEADER_SIZE, read_header
 from zbroker.testing.simulator.disk import PowerLost

@@ -14,7 +14,8 @@ import pytest
 
 from zbroker._system.sleeps import count_sleeps
 from zbroker.log.file_names import LOG, path
-from zbroker.log.storage import Completion, Files, Lane, StorageRequest
+from zbroker.log.files import Files
+from zbroker.log.storage import Completion, Lane, StorageRequest
 from zbroker.log.torn_writes import without_flush_mark
 from zbroker.log.write_requests import INLINE_MAX, Write
 from zbroker.node.disk.files import RealFiles

@@ -12,6 +12,7 @@ offline. `checkpoint_scheduler`, its file `flushed_ends`, and the `inventory` ar
 `resent_batches` finds out which set-aside batches are not lost.
 `removed_times` and `past_end` read from the batch headers what the log had at earlier times. `time_map` and
 `time_maps` know which parts hold which times, so that the read of a period passes over the others.
+`packs` stores sealed segments of small batches in less space, below all of these.
 """
 
 from zbroker.log.events import (
@@ -27,10 +28,11 @@ from zbroker.log.events import (
     OffsetFound,
     ReadDone,
 )
+from zbroker.log.files import Files
 from zbroker.log.log import Log
 from zbroker.log.producer_state import DuplicateBatch, ProducerStates
 from zbroker.log.settings import LogSettings
-from zbroker.log.storage import Completion, Files, Lane, Storage, StorageRequest, execute
+from zbroker.log.storage import Completion, Lane, Storage, StorageRequest, execute
 from zbroker.log.write_requests import delete_folder
 
 __all__ = [

@@ -11,8 +11,8 @@ from collections.abc import Iterable
 import msgspec
 
 from zbroker.log import durable_file, file_names
+from zbroker.log.files import Files
 from zbroker.log.segment import Segment
-from zbroker.log.storage import Files
 
 MAGIC = b"ZBCP"
 

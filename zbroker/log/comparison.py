@@ -14,8 +14,8 @@ from typing import NamedTuple
 import msgspec
 
 from zbroker.errors import InvalidRecord, UnsupportedAttribute
+from zbroker.log.files import Files
 from zbroker.log.segment import DamagedRange
-from zbroker.log.storage import Files
 from zbroker.log.torn_writes import without_flush_mark
 from zbroker.log.verifier import ScannedBatch, scan_segment
 from zbroker.protocol.batch import COMPACTED, COMPRESSION_MASK, HEADER_SIZE, BatchHeader, decode_records, read_header

@@ -8,9 +8,9 @@ full disk keeps none. Records that may have no other copy go to `set_aside`.
 from __future__ import annotations
 
 from zbroker.log import os_errors
+from zbroker.log.files import Files
 from zbroker.log.packs.view import view_of
 from zbroker.log.segment_copies import SegmentPart, copy_part, log_name
-from zbroker.log.storage import Files
 
 FOLDER = "cut-off"
 TAIL_BYTES_MAX = 16 << 20

@@ -14,10 +14,10 @@ import msgspec
 from zbroker.log import durable_file, file_names, producer_state
 from zbroker.log import index as indexes
 from zbroker.log.cleaner import state as cleaner_state
+from zbroker.log.files import Files
 from zbroker.log.index import Index
 from zbroker.log.producer_state import ProducerSnapshot, ProducerStates
 from zbroker.log.segment import DamagedRange, ScanCursor, Segment, scan
-from zbroker.log.storage import Files
 from zbroker.protocol.batch import BatchHeader
 
 UNSAVED = -2

@@ -13,16 +13,14 @@ from __future__ import annotations
 import contextlib
 import struct
 from collections.abc import Callable
-from typing import TYPE_CHECKING, TypeVar
+from typing import TypeVar
 
 import msgspec
 
 from zbroker.errors import StorageFailed, UnsupportedVersion
 from zbroker.log import file_names, os_errors
+from zbroker.log.files import Files
 from zbroker.protocol.batch import crc32c
-
-if TYPE_CHECKING:
-    from zbroker.log.storage import Files
 
 VERSION = 1
 """The version of these files. Batches have a version of their own."""
@@ -189,7 +187,7 @@ def flush(files: Files, folder: str, path: str) -> None:
         raise mark_flush_failure(files, folder, f"flushing {path}", error) from error
 
 
-def flush_or_refuse(files: Files, folder: str, path: str) -> None:
+def flush_or_refuse(files: Files, folder: str, path: str, *, missing_ok: bool = False) -> None:
     """Flushes a file, in a request that has not changed anything yet.
 
     Raises:
@@ -199,6 +197,8 @@ def flush_or_refuse(files: Files, folder: str, path: str) -> None:
     try:
         files.flush(path)
     except OSError as error:
+        if missing_ok and isinstance(error, FileNotFoundError):
+            return
         if os_errors.may_be_partial(error):
             raise mark_flush_failure(files, folder, f"flushing {path}", error) from error
         raise os_errors.limit_error(path, error) from error

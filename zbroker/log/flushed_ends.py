@@ -23,8 +23,9 @@ from typing import NamedTuple
 
 from zbroker.log import file_names, os_errors
 from zbroker.log.checkpoint import Checkpoint
+from zbroker.log.files import Files
 from zbroker.log.segment import read_leniently
-from zbroker.log.storage import Files, StorageRequest
+from zbroker.log.storage import StorageRequest
 from zbroker.protocol.batch import crc32c
 
 NAME = "flushed-ends"

@@ -5,8 +5,9 @@ from __future__ import annotations
 from zbroker.log import durable_file, file_names
 from zbroker.log.checkpoint import Checkpoint
 from zbroker.log.derived_state import UNSAVED
+from zbroker.log.files import Files
 from zbroker.log.segment import DamagedRange, ScanCursor, Segment, scan
-from zbroker.log.storage import Files, ReadFailed
+from zbroker.log.storage import ReadFailed
 
 
 def forget(files: Files, folder: str, checkpoint: Checkpoint, unreadable: set[str]) -> None:

@@ -16,7 +16,7 @@ from __future__ import annotations
 import contextlib
 
 from zbroker.log import durable_file, file_names, os_errors
-from zbroker.log.storage import Files
+from zbroker.log.files import Files
 
 FOLDER = "inventory"
 """The folder's path in the data folder."""

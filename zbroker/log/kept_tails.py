@@ -12,13 +12,14 @@ from typing import Any, ClassVar
 
 from zbroker.log import file_names, os_errors, set_aside
 from zbroker.log.cleaner.state import CleanerState
+from zbroker.log.files import Files
 from zbroker.log.leader_epochs import LeaderEpochs
 from zbroker.log.lost_offsets import LostOffsets
 from zbroker.log.packs.file import Block, PackedFile
 from zbroker.log.packs.view import view_of
 from zbroker.log.segment import DamagedRange, ScanCursor, Segment, read_leniently, scan_file
 from zbroker.log.segment_copies import copy_part, parts_beyond, uncopied_parts
-from zbroker.log.storage import DiskEvidence, Files, StorageRequest
+from zbroker.log.storage import DiskEvidence, StorageRequest
 from zbroker.protocol.batch import BatchHeader, Buffer, iter_batches, payload_intact
 
 READ_BYTES = 4 << 20

@@ -10,7 +10,7 @@ from __future__ import annotations
 import msgspec
 
 from zbroker.log import durable_file, file_names
-from zbroker.log.storage import Files
+from zbroker.log.files import Files
 
 MAGIC = b"ZBLO"
 LOSS_SHOWN_MS = 24 * 3_600_000

@@ -12,9 +12,9 @@ from operator import attrgetter
 
 from zbroker.log import file_names
 from zbroker.log.derived_state import load_or_build_index
+from zbroker.log.files import Files
 from zbroker.log.index import NEAR_OFFSETS
 from zbroker.log.segment import DamagedRange, ScanCursor, Segment, scan
-from zbroker.log.storage import Files
 from zbroker.protocol.batch import BatchHeader
 from zbroker.protocol.markers import StoredMarker, read_marker
 

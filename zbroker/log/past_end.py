@@ -15,10 +15,10 @@ from collections.abc import Iterator
 from functools import partial
 
 from zbroker.log import file_names
+from zbroker.log.files import Files
 from zbroker.log.index import NEAR_OFFSETS, Index
 from zbroker.log.read_requests import Search, SegmentView, load_index
 from zbroker.log.segment import DamagedRange, ScanCursor, read_leniently, scan, valid_header_at
-from zbroker.log.storage import Files
 from zbroker.protocol.batch import HEADER_SIZE, BatchHeader
 from zbroker.protocol.markers import read_marker
 from zbroker.protocol.timestamps import CLOCK_SET_MS

@@ -16,12 +16,13 @@ from zbroker.errors import DataDamaged, InvalidRecord, UnsupportedAttribute, ZBr
 from zbroker.log import file_names
 from zbroker.log.damage import damaged_error, merge_ranges
 from zbroker.log.derived_state import build_index, iter_headers, load_or_build_index
+from zbroker.log.files import Files
 from zbroker.log.index import Index
 from zbroker.log.outcomes import Outcomes
 from zbroker.log.packs.file import Block, PackedFile
 from zbroker.log.packs.view import view_of
 from zbroker.log.segment import DamagedRange, ScanCursor, Segment, pass_intact, read_leniently, scan, valid_header_at
-from zbroker.log.storage import Files, StorageRequest
+from zbroker.log.storage import StorageRequest
 from zbroker.protocol.batch import (
     APPEND_TIME,
     HEADER_SIZE,

@@ -55,6 +55,7 @@ from zbroker.log.derived_state import (
     rebuild_producers,
     save_index,
 )
+from zbroker.log.files import Files
 from zbroker.log.index import Index
 from zbroker.log.leader_epochs import LeaderEpochs
 from zbroker.log.lost_offsets import LostOffsets
@@ -64,7 +65,7 @@ from zbroker.log.producer_state import ProducerSnapshot, ProducerStates
 from zbroker.log.segment import DamagedRange, ScanCursor, Segment, read_leniently, scan, valid_header_at
 from zbroker.log.segment_copies import SegmentPart, whole_segment
 from zbroker.log.settings import LogSettings
-from zbroker.log.storage import Files, ReadFailed, read_failed, watch_lookups, watch_reads
+from zbroker.log.storage import ReadFailed, read_failed, watch_lookups, watch_reads
 from zbroker.log.torn_writes import ScanStart, flushed_below_hole, has_unwritten_blocks, looks_torn
 from zbroker.protocol.batch import HEADER_SIZE, BatchHeader
 

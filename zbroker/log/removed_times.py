@@ -17,9 +17,10 @@ import msgspec
 from zbroker.errors import ZBrokerError
 from zbroker.log import file_names
 from zbroker.log.derived_state import load_or_build_index
+from zbroker.log.files import Files
 from zbroker.log.index import Index
 from zbroker.log.segment import DamagedRange, ScanCursor, Segment, scan
-from zbroker.log.storage import Files, ReadFailed
+from zbroker.log.storage import ReadFailed
 from zbroker.protocol.batch import BatchHeader, payload_intact
 from zbroker.protocol.compacted_batch import iter_records
 from zbroker.protocol.timestamps import CLOCK_SET_MS

@@ -19,10 +19,11 @@ import msgspec
 from zbroker.errors import InvalidRecord, LimitReached, StorageFailed, UnsupportedAttribute
 from zbroker.log import cut_off, durable_file, file_names, set_aside
 from zbroker.log.derived_state import load_or_build_index
+from zbroker.log.files import Files
 from zbroker.log.packs.view import remove_packed_form
 from zbroker.log.segment import DamagedRange, ScanCursor, Segment, scan, scan_file
 from zbroker.log.segment_copies import SegmentPart, whole_segment
-from zbroker.log.storage import DiskEvidence, Files, StorageRequest
+from zbroker.log.storage import DiskEvidence, StorageRequest
 from zbroker.protocol.batch import BatchHeader, decode_records, payload_intact
 from zbroker.protocol.compacted_batch import stamp_compacted
 from zbroker.protocol.markers import plain_header

@@ -15,9 +15,9 @@ import msgspec
 
 from zbroker.errors import CorruptBatch, InvalidBatch, UnsupportedAttribute, UnsupportedVersion
 from zbroker.log import file_names, unused_space
+from zbroker.log.files import Files
 from zbroker.log.index import Index
 from zbroker.log.packs.view import view_of
-from zbroker.log.storage import Files
 from zbroker.log.unused_space import PAGE
 from zbroker.protocol import batch, first_batch
 from zbroker.protocol.batch import FLUSH_MARK_AT, HEADER_CRC_AT, HEADER_SIZE, MAGIC, BatchHeader, Buffer, crc32c

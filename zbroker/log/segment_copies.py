@@ -5,9 +5,10 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from zbroker.log import durable_file, file_names
+from zbroker.log.files import Files
 from zbroker.log.packs.view import view_of
 from zbroker.log.segment import CHUNK, DamagedRange, ScanCursor, Segment, read_leniently, scan
-from zbroker.log.storage import Files, ReadFailed
+from zbroker.log.storage import ReadFailed
 
 
 class SegmentPart(NamedTuple):

@@ -12,6 +12,7 @@ from itertools import count
 from typing import Any, ClassVar
 
 from zbroker.log import durable_file, file_names, os_errors
+from zbroker.log.files import Files
 from zbroker.log.packs.view import view_of
 from zbroker.log.segment import Segment
 from zbroker.log.segment_copies import (
@@ -23,7 +24,7 @@ from zbroker.log.segment_copies import (
     uncopied_parts,
     write_copy,
 )
-from zbroker.log.storage import DiskEvidence, Files, ReadFailed, StorageRequest, watch_reads
+from zbroker.log.storage import DiskEvidence, ReadFailed, StorageRequest, watch_reads
 
 FOLDER = "set-aside"
 

@@ -22,8 +22,9 @@ import msgspec
 
 from zbroker.errors import ZBrokerError
 from zbroker.log import durable_file, file_names
+from zbroker.log.files import Files
 from zbroker.log.segment import DamagedRange, ScanCursor, Segment, read_leniently, scan, valid_header_at
-from zbroker.log.storage import Files, StorageRequest
+from zbroker.log.storage import StorageRequest
 from zbroker.protocol.batch import APPEND_TIME, HEADER_SIZE, MAX_INT64, BatchHeader, payload_intact
 from zbroker.protocol.chunks import Batch
 from zbroker.protocol.markers import is_blank, plain_header

@@ -21,8 +21,8 @@ from collections.abc import Iterable
 from itertools import pairwise
 
 from zbroker.log import file_names
+from zbroker.log.files import Files
 from zbroker.log.segment import CHUNK, DamagedRange, ScanCursor, read_leniently, scan_file, valid_header_at
-from zbroker.log.storage import Files
 from zbroker.protocol.batch import CRC_AT, FLUSH_MARK_AT, HEADER_SIZE, STAMP_AT, BatchHeader, Buffer, crc32c
 
 SECTOR = 512

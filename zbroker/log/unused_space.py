@@ -15,7 +15,7 @@ from __future__ import annotations
 import errno
 
 from zbroker.log import durable_file, os_errors
-from zbroker.log.storage import Files
+from zbroker.log.files import Files
 
 PAGE = 4096
 """Bytes in a page of a file system's cache."""

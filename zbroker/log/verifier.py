@@ -18,10 +18,10 @@ from zbroker.log import durable_file, file_names, flushed_ends, inventory, leade
 from zbroker.log import index as indexes
 from zbroker.log.checkpoint import Checkpoint
 from zbroker.log.cleaner import state
+from zbroker.log.files import Files
 from zbroker.log.leader_epochs import LeaderEpochs
 from zbroker.log.packs.view import view_of
 from zbroker.log.segment import CHUNK, DamagedRange, ScanCursor, read_leniently, scan_file
-from zbroker.log.storage import Files
 from zbroker.log.torn_writes import has_unwritten_blocks
 from zbroker.protocol.batch import BatchHeader, iter_batches, payload_intact
 from zbroker.protocol.markers import StoredMarker, read_marker

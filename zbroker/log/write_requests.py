@@ -25,6 +25,7 @@ from zbroker.log.derived_state import (
     rebuild_producers,
     save_index,
 )
+from zbroker.log.files import Files
 from zbroker.log.index import Index
 from zbroker.log.leader_epochs import LeaderEpochs
 from zbroker.log.lost_offsets import LostOffsets
@@ -35,7 +36,7 @@ from zbroker.log.removed_times import Removal
 from zbroker.log.segment import DamagedRange, ScanCursor, Segment, scan
 from zbroker.log.segment_copies import parts_beyond, whole_segment
 from zbroker.log.settings import LogSettings
-from zbroker.log.storage import DiskEvidence, Files, Storage, StorageRequest
+from zbroker.log.storage import DiskEvidence, Storage, StorageRequest
 from zbroker.log.torn_writes import with_flush_mark
 from zbroker.protocol.batch import Buffer
 
@@ -129,7 +130,9 @@ class Write(StorageRequest):
         path = file_names.path(self.owner, self.base, file_names.LOG)
         _trim(files, self.owner, self.trim)
         for base in self.flush[:-1]:
-            durable_file.flush_or_refuse(files, self.owner, file_names.path(self.owner, base, file_names.LOG))
+            # Maintenance runs beside this request, and may flush such a segment and delete it.
+            earlier = file_names.path(self.owner, base, file_names.LOG)
+            durable_file.flush_or_refuse(files, self.owner, earlier, missing_ok=True)
         try:
             self._write(files, path)
         except OSError as error:

@@ -32,7 +32,8 @@ import msgspec
 
 from zbroker.errors import DataFolderError, StorageFailed, ZBrokerError
 from zbroker.log import durable_file, file_names
-from zbroker.log.storage import Completion, Files, Storage, StorageRequest
+from zbroker.log.files import Files
+from zbroker.log.storage import Completion, Storage, StorageRequest
 from zbroker.metadata.replace_node_hint import REPLACE_NODE
 from zbroker.protocol.peer_messages import BootstrapCluster, Handshake
 

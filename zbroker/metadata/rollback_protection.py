@@ -32,7 +32,8 @@ import msgspec
 
 from zbroker.errors import DataFolderError, StorageFailed, ZBrokerError
 from zbroker.log import durable_file, os_errors
-from zbroker.log.storage import Completion, Files, Storage, StorageRequest
+from zbroker.log.files import Files
+from zbroker.log.storage import Completion, Storage, StorageRequest
 from zbroker.metadata.bootstrap import FOLDER
 
 NAME = "disk-tokens"

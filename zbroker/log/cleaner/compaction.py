@@ -30,10 +30,11 @@ from zbroker.log import durable_file, file_names
 from zbroker.log.checkpoint import SegmentInfo
 from zbroker.log.cleaner.state import SegmentSwap
 from zbroker.log.derived_state import rebuild_producers
+from zbroker.log.files import Files
 from zbroker.log.index import Index
 from zbroker.log.outcomes import Outcomes
 from zbroker.log.segment import DamagedRange, ScanCursor, Segment, read_leniently, scan, valid_header_at
-from zbroker.log.storage import Files, StorageRequest
+from zbroker.log.storage import StorageRequest
 from zbroker.protocol import compacted_batch, markers
 from zbroker.protocol.batch import HEADER_SIZE, BatchHeader, Buffer, payload_intact, read_header
 

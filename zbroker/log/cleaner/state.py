@@ -11,8 +11,8 @@ import msgspec
 
 from zbroker.log import durable_file, file_names
 from zbroker.log.checkpoint import Checkpoint, SegmentInfo
+from zbroker.log.files import Files
 from zbroker.log.packs.view import remove_packed_form
-from zbroker.log.storage import Files
 
 MAGIC = b"ZBCM"
 HORIZONS_MAX = 16

@@ -19,8 +19,8 @@ from typing import NamedTuple
 import msgspec
 
 from zbroker.log import file_names, inventory
+from zbroker.log.files import Files
 from zbroker.log.segment import read_leniently
-from zbroker.log.storage import Files
 from zbroker.log.torn_writes import SECTOR
 from zbroker.log.unused_space import PAGE, round_up_to_page
 from zbroker.protocol.batch import crc32c

@@ -5,10 +5,10 @@ from __future__ import annotations
 from typing import Any, cast
 
 from zbroker.log import file_names
+from zbroker.log.files import Files
 from zbroker.log.journal import frames
 from zbroker.log.journal.replay import by_segment, fits, unretired
 from zbroker.log.segment import read_leniently
-from zbroker.log.storage import Files
 from zbroker.protocol.batch import read_header
 
 

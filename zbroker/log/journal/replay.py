@@ -10,21 +10,14 @@ from typing import ClassVar
 
 from zbroker.errors import LimitReached, ZBrokerError
 from zbroker.log import cut_off, file_names, inventory, os_errors, set_aside
+from zbroker.log.files import Files
 from zbroker.log.journal import frames
 from zbroker.log.journal.frames import DAMAGE_MARKER, FOLDER, NAME, PATH, REPLAYED, Entry
 from zbroker.log.journal.requests import JournalRequest, flush_segments, remove_journal, side_files
 from zbroker.log.packs.view import view_of
 from zbroker.log.segment import DamagedRange, ScanCursor, read_leniently, scan_file
 from zbroker.log.segment_copies import SegmentPart, flush_names, log_name
-from zbroker.log.storage import (
-    DiskEvidence,
-    Files,
-    ReadFailed,
-    read_failed,
-    watch_lookups,
-    watch_reads,
-    without_bad_blocks,
-)
+from zbroker.log.storage import DiskEvidence, ReadFailed, read_failed, watch_lookups, watch_reads, without_bad_blocks
 from zbroker.log.torn_writes import without_flush_mark
 from zbroker.log.unused_space import PAGE
 from zbroker.protocol.batch import crc32c, iter_batches, read_header

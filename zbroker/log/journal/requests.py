@@ -8,8 +8,9 @@ from typing import ClassVar
 
 from zbroker.errors import LimitReached
 from zbroker.log import durable_file, file_names, inventory, os_errors
+from zbroker.log.files import Files
 from zbroker.log.journal.frames import DAMAGE_MARKER, FOLDER, PATH, PLACEHOLDER, REPLAYED, Entry, blank
-from zbroker.log.storage import DiskEvidence, Files, Lane, StorageRequest
+from zbroker.log.storage import DiskEvidence, Lane, StorageRequest
 from zbroker.log.write_requests import Maintenance, Write
 
 FlushingRequest = Write | Maintenance

@@ -7,9 +7,9 @@ from itertools import groupby
 from typing import NamedTuple
 
 from zbroker.errors import CorruptBatch, InvalidBatch, UnsupportedAttribute
+from zbroker.log.files import Files
 from zbroker.log.packs.file import BLOCK_HEAD_SIZE, Block, Border
 from zbroker.log.segment import CHUNK, ScanCursor, valid_header_at
-from zbroker.log.storage import Files
 from zbroker.protocol.batch import BatchHeader, Buffer, iter_batches
 from zbroker.protocol.packs import make_pack, may_pack
 from zbroker.protocol.runs import RUN_MIN

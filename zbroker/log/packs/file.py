@@ -22,15 +22,13 @@ import struct
 from bisect import bisect_right
 from collections.abc import Iterator
 from functools import cached_property, lru_cache
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from zbroker.errors import CorruptBatch
 from zbroker.log import durable_file, file_names
+from zbroker.log.files import Files
 from zbroker.protocol.batch import Buffer, crc32c, read_header
 from zbroker.protocol.packs import rebuild
-
-if TYPE_CHECKING:
-    from zbroker.log.storage import Files
 
 DAMAGE = b"\xff"
 """What a damaged block reads as. Zeros could pass for a torn write, or for unused space."""

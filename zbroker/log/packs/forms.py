@@ -17,11 +17,12 @@ from zbroker.log import durable_file, file_names, os_errors, set_aside
 from zbroker.log.checkpoint import Checkpoint
 from zbroker.log.damage import damaged_error
 from zbroker.log.file_names import LOG, PACK, packed_path
+from zbroker.log.files import Files
 from zbroker.log.packs.encoder import Slice
 from zbroker.log.packs.file import HEAD_SIZE, Border, PackedFile, encode_head, encode_table, first_border
 from zbroker.log.packs.view import remove_packed_form, view_of
 from zbroker.log.segment import CHUNK, DamagedRange, ScanCursor, Segment, read_leniently, scan_file
-from zbroker.log.storage import Files, ReadFailed, watch_lookups, watch_reads
+from zbroker.log.storage import ReadFailed, watch_lookups, watch_reads
 
 
 class PackWriter:

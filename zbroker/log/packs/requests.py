@@ -5,11 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from zbroker.log import file_names, os_errors
+from zbroker.log.files import Files
 from zbroker.log.packs.encoder import Slice, read_slice
 from zbroker.log.packs.file import Border
 from zbroker.log.packs.forms import PackWriter, exchange
 from zbroker.log.segment import DamagedRange, ScanCursor, Segment, scan
-from zbroker.log.storage import Files, StorageRequest
+from zbroker.log.storage import StorageRequest
 
 Encode = Callable[[bytes, Border, int], Slice | None]
 """Does what `encode_slice` does, perhaps in another process."""

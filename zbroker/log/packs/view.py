@@ -12,14 +12,12 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from zbroker.log import durable_file, file_names
 from zbroker.log.file_names import LOG, packed_path
+from zbroker.log.files import Files
 from zbroker.log.packs.file import PackedFile
-
-if TYPE_CHECKING:
-    from zbroker.log.storage import Files
 
 
 class PackedFiles:

@@ -19,7 +19,8 @@ import msgspec
 
 from zbroker.errors import DataDamaged, DataFolderError, UnsupportedVersion
 from zbroker.log import durable_file, os_errors
-from zbroker.log.storage import Files, StorageRequest
+from zbroker.log.files import Files
+from zbroker.log.storage import StorageRequest
 from zbroker.metadata.records import NodeRegistered, QueueState, SlowPart
 from zbroker.metadata.replace_node_hint import REPLACE_NODE
 from zbroker.metadata.state import ClusterState, TopicState

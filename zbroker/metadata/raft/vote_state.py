@@ -10,7 +10,8 @@ import msgspec
 
 from zbroker.errors import DataFolderError
 from zbroker.log import durable_file, os_errors
-from zbroker.log.storage import Files, StorageRequest
+from zbroker.log.files import Files
+from zbroker.log.storage import StorageRequest
 from zbroker.metadata.replace_node_hint import REPLACE_NODE
 
 MAGIC = b"ZBBA"

@@ -15,7 +15,8 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from typing import Any, cast
 
-from zbroker.log.storage import Completion, Files, StorageRequest, execute
+from zbroker.log.files import Files
+from zbroker.log.storage import Completion, StorageRequest, execute
 from zbroker.log.write_requests import Maintenance
 
 REQUESTS_MAX = 64

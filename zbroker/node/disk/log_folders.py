@@ -16,10 +16,10 @@ from zbroker.broker.partitions.partition import TOPICS_FOLDER
 from zbroker.errors import DataFolderError, ZBrokerError
 from zbroker.log import cut_off, file_names, inventory, set_aside
 from zbroker.log.cleaner.state import segment_paths
+from zbroker.log.files import Files
 from zbroker.log.journal import frames, inspection
 from zbroker.log.packs.view import PackedFiles, view_of
 from zbroker.log.segment import DamagedRange
-from zbroker.log.storage import Files
 from zbroker.log.verifier import scan_segment
 from zbroker.metadata.bootstrap import FOLDER as METADATA
 from zbroker.metadata.raft import snapshot_file

@@ -32,7 +32,8 @@ from queue import SimpleQueue
 from zbroker._system.sleeps import count_sleeps
 from zbroker._system.waiting import Waker
 from zbroker.log import file_names
-from zbroker.log.storage import Completion, Files, Lane, StorageRequest, execute
+from zbroker.log.files import Files
+from zbroker.log.storage import Completion, Lane, StorageRequest, execute
 from zbroker.node.disk import lockstep
 from zbroker.node.disk.file_system_flush import FileSystemFlush
 from zbroker.protocol.batch import Buffer

@@ -11,12 +11,13 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from zbroker.log import durable_file, file_names
+from zbroker.log.files import Files
 from zbroker.log.leader_epochs import MAGIC, decode
 from zbroker.log.packs.requests import ExchangePacked
 from zbroker.log.packs.view import PackedFiles
 from zbroker.log.recovery import RecoveredLog
 from zbroker.log.segment import ScanCursor, scan_file
-from zbroker.log.storage import Completion, Files
+from zbroker.log.storage import Completion
 from zbroker.log.write_requests import (
     DeleteFolder,
     Maintenance,

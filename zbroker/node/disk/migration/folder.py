@@ -24,7 +24,7 @@ from zbroker.broker.partitions.partition import TOPICS_FOLDER
 from zbroker.errors import DataFolderError, InvalidRecord, UnsupportedAttribute
 from zbroker.log import checkpoint, durable_file, file_names, producer_state
 from zbroker.log.cleaner import state as cleaner_state
-from zbroker.log.storage import Files
+from zbroker.log.files import Files
 from zbroker.metadata import bootstrap, rollback_protection
 from zbroker.metadata.bootstrap import FOLDER as METADATA_FOLDER
 from zbroker.metadata.raft import snapshot_file, vote_state

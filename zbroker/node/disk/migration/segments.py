@@ -17,8 +17,8 @@ from zbroker.log.checkpoint import Checkpoint, SegmentInfo
 from zbroker.log.cleaner import state as cleaner_state
 from zbroker.log.damage import merge_ranges
 from zbroker.log.derived_state import UNSAVED
+from zbroker.log.files import Files
 from zbroker.log.segment import CHUNK, DamagedRange, ScanCursor, read_leniently, scan, valid_header_at
-from zbroker.log.storage import Files
 from zbroker.log.torn_writes import has_unwritten_blocks
 from zbroker.metadata.bootstrap import FOLDER as METADATA_FOLDER
 from zbroker.protocol import first_batch
