@@ -7,6 +7,7 @@ from operator import itemgetter
 import psutil
 import pytest
 from console.conftest import console, visitor  # noqa: F401  (fixtures)
+from support.patience import PATIENCE
 from web.test_periods import END, PERIOD, START, YEAR_2036, read_pages, read_period
 
 import zbroker
@@ -16,7 +17,7 @@ from zbroker.client.logger import log
 from zbroker.console.client import ConsoleClient
 from zbroker.console.query import Query
 from zbroker.console.reading import export
-from zbroker.testing.nodes import running_node
+from zbroker.testing.nodes import running_node, wait_for
 
 pytestmark = pytest.mark.keyless("test_rights.py has the logins")
 
@@ -36,6 +37,10 @@ def node(tmp_path_factory):
         with Producer(running.servers) as producer:
             for times in [START, START + 1], *later, [START + 2]:
                 producer.send_many(TOPIC, [VALUE] * len(times), timestamps=times).result()
+        # The node tries to pack each sealed segment. Those reads count too, and so do its child's when that ends.
+        process = psutil.Process(running.pid)
+        wait_for(process.children, PATIENCE, "the packing process")
+        wait_for(lambda: not process.children(), PATIENCE, "the end of the packing process")
         yield running
 
 
