@@ -1,8 +1,8 @@
 """What nodes remember of their clients, and how the console joins it. No node is needed."""
 
-from zbroker.broker.client_activity import WRITERS_MAX, ClientActivity
+from zbroker.broker.client_activity import WRITES_MAX, ClientActivity
 from zbroker.console.users import describe_clients
-from zbroker.protocol.messages import Client, Hello, Produce, Slowed, StatusReply, User
+from zbroker.protocol.messages import Client, ClientWrites, Hello, Produce, Slowed, StatusReply, User
 from zbroker.security.rights import ADMIN
 
 
@@ -10,17 +10,35 @@ def test_a_user_with_ever_new_clients_displaces_only_its_own():
     connected = {b"oven": "10.0.0.7"}
     activity = ClientActivity(lambda: connected)
     activity.on_first_request(b"oven", "oven", Produce())
-    activity.on_write(b"oven", "ovens", 5)
-    for number in range(2 * WRITERS_MAX):
+    activity.on_write(b"oven", "ovens", 1, 5)
+    for number in range(2 * WRITES_MAX):
         connected = {(route := b"%d" % number): "10.0.0.9"}
         activity.on_first_request(route, "busy", Hello(client_id=f"{number}{'x' * 999}"))
-        activity.on_write(route, "noise", 10)
+        activity.on_write(route, "noise", 1, 10)
     found = activity.describe(ADMIN, 25)
-    assert (len(found), max(len(one.name) for one in found), len(activity.known) < 200) == (WRITERS_MAX, 100, True)
+    assert (len(found), max(len(one.name) for one in found), len(activity.known) < 200) == (WRITES_MAX, 100, True)
     assert sum(one.connections for one in found) == 1
     assert activity.describe(User(name="oven"), 25) == [
         Client(user="oven", address="10.0.0.7", wrote_ago=20, topic="ovens")
     ]
+
+
+def test_a_clients_records_are_counted_for_each_topic_also_across_its_connections():
+    activity = ClientActivity(lambda: {b"first": "10.0.0.7", b"second": "10.0.0.7"})
+    for now, (route, topic, records) in enumerate([(b"first", "a", 3), (b"first", "b", 1), (b"second", "a", 4)]):
+        activity.on_first_request(route, "oven", Hello(client_id="oven-1"))
+        activity.on_write(route, topic, records, now)
+        (found,) = activity.describe(ADMIN, 10, with_writes=True)
+    assert (found.topic, found.wrote_ago, found.writes) == ("a", 8, [ClientWrites("b", 1, 9), ClientWrites("a", 7, 8)])
+
+
+def test_a_connection_with_ever_new_topics_takes_bounded_memory_although_nobody_asks():
+    activity = ClientActivity(lambda: {b"busy": "10.0.0.9"})
+    activity.on_first_request(b"busy", "busy", Produce())
+    for number in range(2 * WRITES_MAX + 1):
+        activity.on_write(b"busy", f"topic-{number}", 1, number)
+    assert len(activity._unfiled) <= WRITES_MAX
+    assert len(activity.describe(ADMIN, 0, with_writes=True)[0].writes) == WRITES_MAX
 
 
 def test_the_latest_write_on_any_node_counts_and_nodes_that_cannot_tell_are_named():

@@ -1,7 +1,7 @@
-"""Who is connected to this node, and who has written when: by this a device that has gone silent is found.
+"""Who is connected to this node, and who has written to which topic when.
 
-A client is known by its user, its address and its name, so it is the same after it has connected again. One that has
-written is remembered when it is gone, until the node stops.
+The console finds silent devices with this, and draws writers. A client is known by its user, its address and its name,
+so it is the same after it has connected again. A writer is remembered when it is gone, until the node stops.
 """
 
 from __future__ import annotations
@@ -10,10 +10,12 @@ from collections import Counter, OrderedDict
 from collections.abc import Callable, Mapping
 from typing import NamedTuple
 
-from zbroker.protocol.messages import Client, Hello, User
+import msgspec
 
-WRITERS_MAX = 2000
-"""Past this, the user with the most clients loses the one that wrote longest ago."""
+from zbroker.protocol.messages import Client, ClientWrites, Hello, User
+
+WRITES_MAX = 10_000
+"""Pairs of a client and a topic. Past this, the user with the most pairs loses its longest-silent pair."""
 NAME_MAX = 100
 OWN_SOFTWARE = "zbroker-python "
 CLOSED_KEPT = 100
@@ -26,9 +28,9 @@ class _Identity(NamedTuple):
     name: str
 
 
-class _Write(NamedTuple):
-    at: int
-    topic: str
+class _Writes(msgspec.Struct, gc=False):
+    last_at: int = 0
+    records: int = 0
 
 
 class ClientActivity:
@@ -44,13 +46,14 @@ class ClientActivity:
         self.known: dict[bytes, _Identity] = {}
         self.own: set[bytes] = set()
         self.addresses = addresses
-        self._writes: dict[str, OrderedDict[_Identity, _Write]] = {}
-        self._writers = 0
-        self._newest: dict[bytes, tuple[int, str]] = {}
-        """When and where each connection has last written, if `_writes` lacks that: every batch pays for this."""
+        self._writes: dict[str, OrderedDict[tuple[_Identity, str], _Writes]] = {}
+        """By user, and then by client and topic, with the latest write last."""
+        self._count = 0
+        self._unfiled: dict[tuple[bytes, str], _Writes] = {}
+        """By connection and topic, what `_writes` lacks. Every batch pays for this, so it is kept simple."""
 
     def on_first_request(self, client: bytes, user: str, request: object) -> None:
-        """A connection that is not `known` has spoken."""
+        """Notes a connection that is not `known`, and has sent a request."""
         addresses = self.addresses()
         if len(self.known) > 2 * len(addresses) + CLOSED_KEPT:
             self._file_writes()
@@ -61,9 +64,16 @@ class ClientActivity:
         name = (request.client_id or request.software) if isinstance(request, Hello) else ""
         self.known[client] = _Identity(user, addresses.get(client, ""), name[:NAME_MAX])
 
-    def on_write(self, client: bytes, topic: str, now: int) -> None:
-        """A connection's batch was taken."""
-        self._newest[client] = (now, topic)
+    def on_write(self, client: bytes, topic: str, records: int, now: int) -> None:
+        """Notes that a connection's batch was taken."""
+        try:
+            writes = self._unfiled[client, topic]
+        except KeyError:
+            if len(self._unfiled) >= WRITES_MAX:
+                self._file_writes()
+            writes = self._unfiled[client, topic] = _Writes()
+        writes.last_at = now
+        writes.records += records
 
     def describe_one(self, client: bytes, user: str) -> str:
         """Returns a connection's user, address and name, for people."""
@@ -76,37 +86,41 @@ class ClientActivity:
         return " ".join(words)
 
     def _file_writes(self) -> None:
-        newest, self._newest = self._newest, {}
-        for client, write in sorted(newest.items(), key=lambda item: item[1][0]):
+        unfiled, self._unfiled = self._unfiled, {}
+        for (client, topic), writes in sorted(unfiled.items(), key=lambda item: item[1].last_at):
             if (identity := self.known.get(client)) is not None:
-                self._file_write(identity, _Write(*write))
+                self._file(identity, topic, writes)
 
-    def _file_write(self, identity: _Identity, write: _Write) -> None:
-        if (writes := self._writes.get(identity.user)) is None:
-            writes = self._writes[identity.user] = OrderedDict()
-        if identity not in writes:
-            self._writers += 1
-        writes[identity] = write
-        writes.move_to_end(identity)
-        if self._writers > WRITERS_MAX:
+    def _file(self, identity: _Identity, topic: str, writes: _Writes) -> None:
+        if (own := self._writes.get(identity.user)) is None:
+            own = self._writes[identity.user] = OrderedDict()
+        if earlier := own.pop((identity, topic), None):
+            writes.records += earlier.records
+        else:
+            self._count += 1
+        own[identity, topic] = writes
+        if self._count > WRITES_MAX:
             user = max(self._writes, key=lambda name: len(self._writes[name]))
             self._writes[user].popitem(last=False)
             if not self._writes[user]:
                 del self._writes[user]
-            self._writers -= 1
+            self._count -= 1
 
-    def describe(self, asker: User, now: int) -> list[Client]:
-        """All clients for an administrator; for another user, its own."""
+    def describe(self, asker: User, now: int, *, with_writes: bool = False) -> list[Client]:
+        """Returns all clients for an administrator; for another user, its own."""
         self._file_writes()
         connections = Counter(self.known[route] for route in self.addresses() if route in self.known)
-        writes = {identity: write for own in self._writes.values() for identity, write in own.items()}
-        found = []
-        for identity in {**connections, **writes}:
-            if asker.admin or identity.user == asker.name:
-                one = Client(
-                    user=identity.user, address=identity.address, name=identity.name, connections=connections[identity]
-                )
-                if write := writes.get(identity):
-                    one.wrote_ago, one.topic = now - write.at, write.topic
-                found.append(one)
-        return found
+        found = {identity: _client(identity, count) for identity, count in connections.items()}
+        for own in self._writes.values():
+            for (identity, topic), writes in own.items():
+                if (one := found.get(identity)) is None:
+                    one = found[identity] = _client(identity, 0)
+                one.wrote_ago = now - writes.last_at
+                one.topic = topic
+                if with_writes:
+                    one.writes.append(ClientWrites(topic, writes.records, one.wrote_ago))
+        return [one for one in found.values() if asker.admin or one.user == asker.name]
+
+
+def _client(identity: _Identity, connections: int) -> Client:
+    return Client(user=identity.user, address=identity.address, name=identity.name, connections=connections)

@@ -1519,6 +1519,15 @@ class Status(Message, tag_field="op", tag="status"):
     include_logs: Annotated[bool, Meta(description="asks for the logs of the partitions that it leads, too")] = False
     include_clients: Annotated[bool, Meta(description="asks for `client_list`, too")] = False
     include_sizes: Annotated[bool, Meta(description="asks for `sizes`, too")] = False
+    include_writes: Annotated[bool, Meta(description="asks for the `writes` in `client_list`, too")] = False
+
+
+class ClientWrites(msgspec.Struct):
+    """What a client has written to one topic at one node."""
+
+    topic: Annotated[str, Meta(description="the topic's name")]
+    records: Annotated[int, Meta(description="how many the node has taken since it started")]
+    ago: Annotated[int, Meta(description="ms since the last batch")]
 
 
 class Client(msgspec.Struct, omit_defaults=True, kw_only=True):
@@ -1530,6 +1539,7 @@ class Client(msgspec.Struct, omit_defaults=True, kw_only=True):
     connections: Annotated[int, Meta(description="how many are open")] = 0
     wrote_ago: Annotated[int | None, Meta(description="ms since the node last took a batch of it")] = None
     topic: Annotated[str, Meta(description="the topic of that batch")] = ""
+    writes: Annotated[list[ClientWrites], Meta(description="for each topic; empty from a node before 0.21.0")] = []
 
 
 class Slowed(msgspec.Struct, kw_only=True):

@@ -213,7 +213,7 @@ class AdminHandler:
         )  # fmt: skip
         reply.slowed = self._authorizer.throttle.slowed(to.principal, now)
         if request.include_clients:
-            reply.client_list = self.clients.describe(to.principal, now)
+            reply.client_list = self.clients.describe(to.principal, now, with_writes=request.include_writes)
         for each in partitions if request.include_logs else ():
             if each.leader is not None and each.leader.knows_end and may(to.principal, "read", each.topic):
                 reply.logs.setdefault(each.topic_id, []).append(log_stats(each, now))

@@ -9,11 +9,11 @@ nobody can read to the log's end, and the producer is told to repeat.
 
 from __future__ import annotations
 
+from collections.abc import Generator
 from functools import partial
 
 import msgspec
 
-from zbroker.broker.backlog import Job
 from zbroker.broker.interfaces import RequestContext, Respond, Response
 from zbroker.broker.partitions.intake import Intake
 from zbroker.broker.partitions.partition import Partition
@@ -29,8 +29,11 @@ from zbroker.protocol.messages import ProduceIf, ProduceIfReply, ProduceReply
 
 def produce_if(
     partition: Partition, request: ProduceIf, batch: Frame, deadline: int, channel: RequestChannel, to: RequestContext
-) -> Job:
-    """The steps of one request. No other intake is open during a step, so the log has every batch that came before."""
+) -> Generator[int, None, int]:
+    """Yields the cost of each step of one request, and returns how many records were appended.
+
+    No other intake is open during a step, so the log has every batch that came before.
+    """
 
     def as_own_reply(response: Response) -> Response:
         if isinstance(response, ProduceReply):
@@ -46,11 +49,12 @@ def produce_if(
     if producers.transactions and producers.open_transactions() and _is_new(partition, batch):
         raise NotReady(f"a transaction is open in {partition.name}; try again when it has ended")
     if _condition_holds(partition, request, batch, intake.leader.epoch) or not _is_new(partition, batch):
-        produce(intake, batch, "all", deadline, msgspec.structs.replace(to, screen=as_own_reply), compacts)
+        records = produce(intake, batch, "all", deadline, msgspec.structs.replace(to, screen=as_own_reply), compacts)
         intake.end()
-    else:
-        validate_batch(batch, max_length=partition.settings.max_batch)  # a damaged duplicate may look new
-        _refuse_once_committed(partition, request, deadline, partial(channel.reply, to))
+        return records
+    validate_batch(batch, max_length=partition.settings.max_batch)  # a damaged duplicate may look new
+    _refuse_once_committed(partition, request, deadline, partial(channel.reply, to))
+    return 0
 
 
 def _condition_holds(partition: Partition, request: ProduceIf, batch: Frame, leader_epoch: int) -> bool:

@@ -58,7 +58,7 @@ def produce(
     has_keys: bool = False,
     max_length: int = 0,
     any_sequence: bool = False,
-) -> None:
+) -> int:
     """Checks one batch, and adds it to an intake; answers when it is as safe as asked, and never for `acks` none.
 
     Args:
@@ -66,6 +66,9 @@ def produce(
         has_keys: `check_keys` has passed the batch.
         max_length: most bytes of the batch; 0: the topic's `max_batch`.
         any_sequence: as in `Produce`.
+
+    Returns:
+        How many records were added: none for a duplicate, or for a batch that is out of sequence.
     """
     partition = intake.partition
     settings = partition.settings
@@ -88,6 +91,8 @@ def produce(
     check_timestamp_max(header.max_timestamp)
     if header.producer_id < 0 or _is_next_in_sequence(intake, header, acks, deadline, to, any_sequence):
         intake.add(own, header, acks, deadline, to)
+        return header.span
+    return 0
 
 
 def _is_next_in_sequence(

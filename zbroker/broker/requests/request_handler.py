@@ -16,7 +16,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
-from itertools import chain
 from typing import Any, NamedTuple, NoReturn
 
 from zbroker.broker.backlog import Job
@@ -508,11 +507,12 @@ class RequestHandler:
             return
         try:
             limit = request.kafka_size and self._batch_limit(request, partition)
-            produce(intake, batch, request.acks, now + request.timeout, to, False, limit, request.any_sequence)
+            deadline = now + request.timeout
+            records = produce(intake, batch, request.acks, deadline, to, False, limit, request.any_sequence)
         finally:
             if not self._is_in_turn:  # it has waited for its user's rate
                 self._end_intakes()
-        self._clients.on_write(to.client, partition.topic, now)
+        self._clients.on_write(to.client, partition.topic, records, now)
 
     def _find_intake(self, request: Produce, now: int, wall: int) -> Intake:
         """The intake for the first request of a turn that names a partition in this way."""
@@ -564,9 +564,9 @@ class RequestHandler:
 
         def append() -> None:
             intake = Intake(partition, self._request_channel, wall + partition.now - came, attributes)
-            produce(intake, batch, request.acks, deadline, to, has_keys, limit, request.any_sequence)
+            records = produce(intake, batch, request.acks, deadline, to, has_keys, limit, request.any_sequence)
             intake.end()
-            self._clients.on_write(to.client, partition.topic, partition.now)
+            self._clients.on_write(to.client, partition.topic, records, partition.now)
 
         if request.transaction:
             held = HeldBatch(len(batch), deadline, append, lambda error: self._refuse(to, error, partition.now))
@@ -608,10 +608,14 @@ class RequestHandler:
         self._end_intakes()  # it may have waited for its user's rate, until the middle of a turn
         partition = self._find_partition(request, now)
         check_not_internal(partition.topic)
-        steps = produce_if(partition, request, batch, now + request.timeout, self._request_channel, to)
-        steps = chain(self._schemas.check(to, partition, batch, partition.settings.max_batch), steps)
-        self._add_job(to, partition, len(batch), steps, now, wall, wants_reply=True)
-        self._clients.on_write(to.client, partition.topic, now)
+        checks = self._schemas.check(to, partition, batch, partition.settings.max_batch)
+
+        def steps() -> Job:
+            yield from checks
+            records = yield from produce_if(partition, request, batch, now + request.timeout, self._request_channel, to)
+            self._clients.on_write(to.client, partition.topic, records, partition.now)
+
+        self._add_job(to, partition, len(batch), steps(), now, wall, wants_reply=True)
 
     def _restore_records(self, to: RequestContext, request: RestoreRecords, batch: Frame, now: int, wall: int) -> None:
         partition = self._find_partition(request, now)
