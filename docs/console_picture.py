@@ -1,7 +1,7 @@
-"""Makes the console's pictures for the README and the docs: `python docs/console_picture.py [mesh] [data]`.
+"""Makes the console's pictures for the README and the docs: `python docs/console_picture.py [mesh] [data] [flow]`.
 
 For `mesh`, three real nodes get traffic for a minute, and the controller is killed; the machine has to be idle.
-Needs the extras `web` and `browser`, Chromium, and the font Inter.
+Needs the extras `web`, `browser`, `query` and `sql`, Chromium, and the font Inter.
 """
 
 from __future__ import annotations
@@ -10,7 +10,9 @@ import contextlib
 import itertools
 import json
 import math
+import os
 import random
+import subprocess
 import sys
 import tempfile
 import threading
@@ -18,14 +20,24 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
+import zmq
 from playwright.sync_api import Page
 
 from zbroker import Producer
 from zbroker.testing.console import ConsoleProcess, chromium
-from zbroker.testing.nodes import ClusterProcesses, set_test_key
+from zbroker.testing.nodes import ClusterProcesses, free_ports, set_test_key
 
 TOPICS = {"clicks": (12, 2400), "orders": (9, 180), "payments": (6, 150), "sensors": (9, 900)}
 """Partitions, and records per second."""
+
+SCRAP_SQL = "select _key as press, count(*) as parts from scrap group by all"
+SCRAP_APP = """
+from zbroker.streams import App
+
+app = App("quality")
+app.stream("strokes").filter(lambda stroke: stroke["force"] > 80).to("scrap")
+app.stream("strokes").alarm("force", above=99).to("alarms")
+"""
 
 
 @contextlib.contextmanager
@@ -68,6 +80,55 @@ def fill_ovens(cluster: ClusterProcesses) -> None:
                 producer.send("ovens", json.dumps(value | {"door": {"open": False}}), f"oven-{oven}", timestamp=at)
 
 
+@contextlib.contextmanager
+def plant(folder: Path, cluster: ClusterProcesses) -> Iterator[dict[str, subprocess.Popen[bytes]]]:
+    """Runs presses behind a bridge, 200 meters, and the programs that read both. Yields the programs by name."""
+    meters = [f"meter.{number:03}" for number in range(200)]
+    for name in ("strokes", "scrap", "alarms", *meters):
+        cluster.admin.create_topic(name, 1, fsync="never")
+    cluster.admin.declare_queue("rework", "scrap")
+    (folder / "quality.py").write_text(SCRAP_APP)
+    presses = f"tcp://127.0.0.1:{free_ports(1)}"
+    commands = {
+        "presses": ["bridge", f"sub:{presses}", "topic:strokes"],
+        "quality": ["app", "run", "quality.py"],
+        "wall": ["view", "run", "wall", SCRAP_SQL, "--from", "-8h"],
+        "rework": ["work", "--queue", "rework", "--", "true"],
+        "pager": ["consume", "alarms", "--group", "pager"],
+        "billing": ["bridge", "topic:meter.*", "sql:sqlite:///plant.db", "--table", "meters", "--group", "billing"],
+    }
+    variables = os.environ | {"ZBROKER_SERVERS": cluster.servers, "ZBROKER_STATE_DIR": str(folder / "state")}
+    stop = threading.Event()
+
+    def produce() -> None:
+        with (
+            Producer(cluster.servers, client_id="meter-gateway", serializer="json") as producer,
+            zmq.Context() as context,
+            context.socket(zmq.PUB) as press,
+        ):
+            press.bind(presses)
+            for meter in itertools.cycle(meters):
+                if stop.wait(0.04):
+                    return
+                producer.send(meter, {"kwh": random.randrange(900)})
+                press.send_multipart([b"press-%d" % random.randrange(4), b'{"force": %d}' % random.gauss(62, 14)])
+
+    with contextlib.ExitStack() as stack:
+        programs = {}
+        for name, words in commands.items():
+            command = [sys.executable, "-m", "zbroker", *words]
+            own = variables | {"ZBROKER_SERVICE": name}
+            programs[name] = stack.enter_context(
+                subprocess.Popen(command, cwd=folder, env=own, stdout=subprocess.DEVNULL)
+            )
+            stack.callback(programs[name].kill)
+        thread = threading.Thread(target=produce)
+        thread.start()
+        stack.callback(thread.join)
+        stack.callback(stop.set)
+        yield programs
+
+
 def save(page: Page, name: str) -> None:
     for scheme in ("light", "dark"):
         page.emulate_media(color_scheme=scheme)
@@ -101,9 +162,25 @@ def data(folder: Path, page: Page) -> None:
         save(page, "console-plot")
 
 
+def flow(folder: Path, page: Page) -> None:
+    with (
+        ClusterProcesses(folder, 1) as cluster,
+        plant(folder, cluster) as programs,
+        ConsoleProcess(folder, cluster.servers) as console,
+    ):
+        page.wait_for_timeout(20_000)  # every topic has records, and every reader has committed
+        programs["quality"].terminate()
+        programs["quality"].wait()
+        page.set_viewport_size({"width": 1360, "height": 920})
+        page.goto(console.link().replace("/#", "/flow?part=topic:wall#"))
+        page.locator(".part.app", has_text="stopped").wait_for()
+        page.wait_for_timeout(15_000)  # the rates fall to zero
+        save(page, "console-flow")
+
+
 def main() -> None:
     set_test_key(None)
-    scenes = {"mesh": mesh, "data": data}
+    scenes = {"mesh": mesh, "data": data, "flow": flow}
     for name in sys.argv[1:] or scenes:
         with tempfile.TemporaryDirectory() as folder, chromium() as browser:
             page = browser.new_page(viewport={"width": 1360, "height": 750}, device_scale_factor=1.5)

@@ -1,8 +1,8 @@
 """The console's figures beside their targets, in a real browser on three nodes.
 
-    python -m bench.probes.console [start] [tail] [failover] [idle] [load] [search] [--seconds 10]
+    python -m bench.probes.console [start] [tail] [failover] [idle] [load] [search] [flow] [--seconds 10]
 
-Needs the extras `web` and `browser`, Chromium, and Linux's /proc. All of them take about five minutes.
+Needs the extras `web` and `browser`, Chromium, and Linux's /proc. All of them take about twelve minutes.
 """
 
 from __future__ import annotations
@@ -36,6 +36,11 @@ WATCH = """([selector, text]) => { window.seen = new Promise((resolve) => {
     observer.observe(document.body, { subtree: true, childList: true, characterData: true });
 }) }"""
 """Makes `seen` the time of the first frame in which an element has a text."""
+DRAWN = """async (selector) => {
+    while (!document.querySelector(selector)) await new Promise(requestAnimationFrame);
+    return performance.now();
+}"""
+"""Returns the ms from the page's start to the first frame that has an element."""
 FRAME_GAPS = """async (seconds) => {
     const gaps = [];
     for (let last = performance.now(), end = last + seconds * 1000; last < end; last += gaps.at(-1)) {
@@ -90,10 +95,7 @@ def start(setup: Setup) -> Iterator[Figure]:
             with ConsoleProcess(setup.console.log.parent, setup.cluster.servers) as console:
                 page.goto(console.link(), wait_until="commit")
                 page.locator("body").wait_for(state="attached")
-                drawn = page.evaluate("""async () => {
-                    while (!document.querySelector(".node")) await new Promise(requestAnimationFrame);
-                    return performance.now();
-                }""")
+                drawn = page.evaluate(DRAWN, ".node")
                 seconds = time.monotonic() - began
                 time.sleep(0.5)
                 entries = page.evaluate("performance.getEntries().map((one) => one.toJSON())")
@@ -146,7 +148,7 @@ def idle(setup: Setup) -> Iterator[Figure]:
 
     time.sleep(8)  # leaderships go back, and partitions come to rest
     closed = shares(None)
-    for path in ("/", "/topics", "/topic?name=bench", "/groups", "/cluster"):
+    for path in ("/", "/flow", "/topics", "/topic?name=bench", "/groups", "/cluster"):
         more = max(share - base for share, base in zip(shares(path), closed, strict=True))
         yield Figure(f"idle page {path}: of a core, on the worst node", [more], "%", 0.5)
     setup.show(None)
@@ -208,9 +210,41 @@ def search(setup: Setup) -> Iterator[Figure]:
     yield Figure("million offsets read for that", read, "", 1.3)
 
 
+def flow(setup: Setup) -> Iterator[Figure]:
+    """Measures the page "Flow" with 2,000 topics: ten lines of 200 devices, each line with a gateway and a group."""
+    setup.show(None)
+    admin = setup.cluster.admin
+    for line in "abcdefghij":
+        names = [f"line{line}.{number:03}" for number in range(200)]
+        for name in names:
+            admin.create_topic(name, 1, 1, fsync="never")
+        with Producer(setup.cluster.servers, client_id=f"gateway-{line}") as producer:
+            for name in names:
+                producer.send(name, b"1")
+        admin.reset_group(f"reader-{line}", "latest", names)
+    time.sleep(10)  # the partitions come to rest
+    drawn = []
+    for _ in range(5):
+        setup.page.goto(f"{setup.console.url}/flow", wait_until="commit")
+        drawn.append(setup.page.evaluate(DRAWN, ".part.folded"))
+    yield Figure("2,000 topics: from the link to the flow", drawn, "ms", 2000)
+
+    def share(path: str | None) -> float:
+        """Each page is watched from its opening, for over two of the flow's rounds."""
+        setup.show(None)
+        before, began = sum(setup.cpu_seconds()), time.monotonic()
+        setup.show(path)
+        time.sleep(15 * setup.seconds)
+        return 100 * (sum(setup.cpu_seconds()) - before) / (time.monotonic() - began)
+
+    closed, topics, own = map(share, (None, "/topics", "/flow"))
+    yield Figure("2,000 topics: of a core, all nodes, for the page Topics", [topics - closed], "%")
+    yield Figure("2,000 topics: of a core, all nodes, for the page Flow", [own - closed], "%", topics - closed)
+
+
 def main() -> None:
     """Measures, and prints a line for each figure: median, range and target."""
-    known = {one.__name__: one for one in (start, tail, failover, idle, load, search)}
+    known = {one.__name__: one for one in (start, tail, failover, idle, load, search, flow)}
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("names", nargs="*", default=list(known))
     parser.add_argument("--seconds", type=float, default=10.0, help="how long each idle page is watched")

@@ -11,6 +11,8 @@ module        owns
 `plot_line`   one line of a plot
 `reading`     the fetches of searches, tails and exports
 `plot_reader` the fetches of a plot
+`flow_reader` the requests of the page "Flow", and their pace
+`apps`        the descriptions of apps and views
 `client`      the connections to the cluster
 `search`      which offsets a page of records needs; pure
 `tail`        which new records a page gets, and how often; pure
@@ -18,6 +20,9 @@ module        owns
 `plot`        a field over time, with its peaks, in bounded memory; pure
 `dead_jobs`   a queue's dead jobs with their records
 `users`       users and their clients, from what each node remembers; pure
+`flow`        writers, topics and readers, with their arrows and marks; pure
+`folding`     which parts of the flow share a box; pure
+`progress`    writers' rates, and where topics ended a while ago; pure
 `views`       the cluster as pages get it; pure
 `forms`       a record as text, JSON, MessagePack and hex; pure
 ============= ====================================================================

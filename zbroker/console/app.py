@@ -33,11 +33,13 @@ from zbroker._util.http_hosts import is_known_host
 from zbroker.console import forms, reading
 from zbroker.console.access import Visit, Visits
 from zbroker.console.actions import ACTIONS, Name
+from zbroker.console.apps import reading_apps
 from zbroker.console.client import Clients
 from zbroker.console.feed import Feed, Subscription, problem_of
+from zbroker.console.flow_reader import FlowReader
 from zbroker.console.plot import PlotQuery
 from zbroker.console.query import Query
-from zbroker.console.views import to_json
+from zbroker.console.views import ClusterView, to_json
 from zbroker.errors import (
     ClusterMismatch,
     Forbidden,
@@ -62,7 +64,7 @@ COOKIE_BYTES_MAX = 32 << 10
 SIGN_IN_BYTES_MAX = 4 << 10
 INCOMPLETE = b"this export is incomplete: it was cut off here\n"
 """Behind a proxy that asks by HTTP/1.0, a cut connection looks like the file's end. This line is no JSON on purpose."""
-PAGES = ("/", "/topics", "/topic", "/groups", "/queues", "/services", "/clients", "/cluster")
+PAGES = ("/", "/flow", "/topics", "/topic", "/app", "/view", "/groups", "/queues", "/services", "/clients", "/cluster")
 HEADERS = {
     "content-security-policy": (
         "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; base-uri 'none'; "
@@ -127,6 +129,7 @@ class Console:
             *(Route(path, self._file) for path in (*PAGES, "/static/{name}")),
             Route("/api/session", self._session),
             Route("/api/stream", self._stream),
+            Route("/api/flow", self._flow),
             Route("/api/record", self._record),
             Route("/api/export", self._export),
             Route("/api/sign-in", self._sign_in, methods=["POST"]),
@@ -245,6 +248,14 @@ class Console:
                     )
 
         return LongResponse(visit, feed, {"content-type": "text/event-stream", "x-accel-buffering": "no"})
+
+    async def _flow(self, request: Request) -> Response:
+        visit = self._visit(request)
+        async with self._clients.open(visit.key) as client, reading_apps(client) as apps:
+            reader = FlowReader(client, apps, ClusterView(visit.meter), visit.meter.ends)
+            await reader.look(with_readers=True)
+            await reader.describe_apps()
+        return _json(reader.describe())
 
     async def _record(self, request: Request) -> Response:
         visit, at = self._visit(request), _parameters(request, RecordAddress)

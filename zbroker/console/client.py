@@ -9,6 +9,8 @@ import contextlib
 from collections import Counter
 from collections.abc import AsyncIterator, Iterable
 
+from msgspec.structs import replace
+
 from zbroker.client.admin.operations import Operation, ask, optional_request
 from zbroker.client.records import NodeDescription
 from zbroker.errors import NotReady
@@ -25,14 +27,15 @@ CLIENTS_MAX = 16
 class ConsoleClient(FetchingClient):
     """A client that also lists the connections of each node."""
 
-    async def client_lists(self) -> tuple[bool, dict[str, messages.StatusReply | None]]:
-        """Whether the cluster has keys, and each node's clients; None of a node that does not answer."""
-        return await self._call(_client_lists())
+    async def client_lists(self, *, with_writes: bool = False) -> tuple[bool, dict[str, messages.StatusReply | None]]:
+        """Returns whether the cluster has keys, and each node's clients; None for a node that does not answer."""
+        return await self._call(_client_lists(with_writes))
 
 
-def _client_lists() -> Operation[tuple[bool, dict[str, messages.StatusReply | None]]]:
+def _client_lists(with_writes: bool) -> Operation[tuple[bool, dict[str, messages.StatusReply | None]]]:
     reply = yield from ask(messages.Metadata(topics=[]), messages.MetadataReply)
-    outcomes = yield [optional_request(messages.Status(include_clients=True), node) for node in reply.nodes]
+    status = messages.Status(include_clients=True, include_writes=with_writes)
+    outcomes = yield [optional_request(replace(status), node) for node in reply.nodes]
     statuses = [one if isinstance(one, messages.StatusReply) else None for one in outcomes]
     return bool(reply.user), {node.name: status for node, status in zip(reply.nodes, statuses, strict=True)}
 

@@ -6,7 +6,9 @@ event     data
 cluster   nodes and topics: when a node pushes a change, and with new figures every few seconds
 history   new events of the time line; with `first`, all of them
 groups    the consumer groups
-apps      the stream apps
+apps      the stream apps, or the one that is named
+view      the definition and the progress of the view that is named
+flow      the parts that write, keep and read records, their arrows, and the boxes into which they fold
 queues    the queues, or the one that is named
 dead      that queue's dead jobs, whenever they change
 services  the copies of all services, or of the one that is named
@@ -33,8 +35,10 @@ from typing import Any, Literal
 
 import msgspec
 
-from zbroker.console.client import CLIENT_ID, Clients, ConsoleClient
+from zbroker.console.apps import UnreadableApp, app_names, describe_view, reading_apps
+from zbroker.console.client import Clients, ConsoleClient
 from zbroker.console.dead_jobs import DeadJobs
+from zbroker.console.flow_reader import FlowReader
 from zbroker.console.plot import PlotQuery
 from zbroker.console.plot_reader import PlotReader
 from zbroker.console.query import Query, parse_positions
@@ -44,7 +48,6 @@ from zbroker.console.views import ClusterView, GroupsView, RateMeter, to_json
 from zbroker.errors import (
     ClusterMismatch,
     Forbidden,
-    InvalidApp,
     InvalidRequest,
     KeyRefused,
     OffsetOutOfRange,
@@ -52,24 +55,24 @@ from zbroker.errors import (
 )
 from zbroker.protocol.messages import Topic, User
 from zbroker.serving.reading import TAIL_PARTITIONS_MAX, together
-from zbroker.streams.admin import AppAdmin
-from zbroker.streams.topology import internal_topic, is_app_topic
-from zbroker.streams.worker.registry import REGISTRY
+from zbroker.streams.admin import AppDescription, rules_of_steps
 
 RETRY_S = 1.0
 FORBIDDEN_RETRY_S = 30.0
 """Each refusal is a line in the node's audit log."""
-APPS_PAUSE_S = {"groups": 5.0, "mesh": 30.0, "topics": 60.0}
+APPS_PAUSE_S = {"app": 2.0, "groups": 5.0, "mesh": 30.0, "topics": 60.0}
 GROUPS_EVERY = {"groups": 2, "topics": 8}
 """The pages that show groups, and with which look at the figures they ask for them again."""
 CLIENTS_PAUSE_S = QUEUES_PAUSE_S = 2.0
-SERVICES_PAUSE_S = 2.0
+SERVICES_PAUSE_S = VIEW_PAUSE_S = 2.0
 
 
 class Subscription(msgspec.Struct, frozen=True):
-    """What a page shows. `name` is its topic, group or queue, and `live` asks for the tail."""
+    """What a page shows. `name` is its topic, app, view, group or queue, and `live` asks for the tail."""
 
-    page: Literal["mesh", "topics", "topic", "groups", "queues", "services", "clients", "cluster"]
+    page: Literal[
+        "mesh", "flow", "topics", "topic", "app", "view", "groups", "queues", "services", "clients", "cluster"
+    ]
     name: str = ""
     records: bool = False
     live: bool = False
@@ -79,6 +82,12 @@ class Subscription(msgspec.Struct, frozen=True):
 def problem_of(error: ZBrokerError) -> dict[str, Any]:
     """An error as pages get it."""
     return {"code": error.code, "message": str(error), "outcome_unknown": error.outcome_unknown}
+
+
+def _app_data(app: AppDescription | UnreadableApp) -> dict[str, Any]:
+    if isinstance(app, UnreadableApp):
+        return {"name": app.name, "error": problem_of(app.error)}
+    return msgspec.structs.asdict(app) | {"rules": list(rules_of_steps(app.tasks))}
 
 
 class Feed:
@@ -93,6 +102,7 @@ class Feed:
         write: Callable[[bytes], Awaitable[None]],
     ) -> None:
         self._clients, self._client, self._wanted, self._write = clients, client, wanted, write
+        self._meter = meter
         self._view = ClusterView(meter)
         self._changed = asyncio.Condition()
         self._failing: set[str] = set()
@@ -103,8 +113,12 @@ class Feed:
         """Sends events until it is cancelled. Raises the errors after which its client is of no more use."""
         self._last_id, self._has_page = last_id, bool(last_id)
         sources: dict[str, Callable[[], Awaitable[None]]] = {"changes": self._changes, "figures": self._figures}
-        if self._wanted.page in APPS_PAUSE_S and not self._wanted.name:
+        if self._wanted.page == "flow":
+            sources["figures"] = self._flow
+        if self._wanted.page == "app" or (self._wanted.page in APPS_PAUSE_S and not self._wanted.name):
             sources["apps"] = self._apps
+        if self._wanted.page == "view":
+            sources["view"] = self._one_view
         if self._wanted.page == "clients":
             sources["clients"] = self._users_and_clients
         if self._wanted.page == "queues":
@@ -212,37 +226,35 @@ class Feed:
             await dead.refresh()
             await asyncio.sleep(QUEUES_PAUSE_S)
 
-    # Stream apps ---
+    # Apps, views and the flow ---
 
     def _app_names(self) -> list[str]:
-        topics = (
-            [topic.name for topic in self._view.newest.topics if is_app_topic(topic.name)] if self._view.newest else []
-        )
-        return [name for topic in topics if topic == internal_topic(name := topic.split(".")[1], REGISTRY)]
+        return app_names(self._view.newest.topics) if self._view.newest else []
 
     async def _apps(self) -> None:
-        client = self._client
-        admin = AppAdmin(client.servers, client.timeout, key=client.key, client_id=CLIENT_ID)
-        refused: dict[str, Any] = {}
-
-        def describe(name: str) -> Any:
-            try:
-                return refused.get(name) or admin.describe_app(name)
-            except ZBrokerError as error:
-                found = {"name": name, "error": problem_of(error)}
-                return refused.setdefault(name, found) if isinstance(error, Forbidden) else found
-            except Exception as error:  # an app's user can write anything to its topics, and others need the page
-                sentence = f"the internal topics of app {name} cannot be read ({error}); only the app may write to them"
-                return {"name": name, "error": problem_of(InvalidApp(sentence))}
-
-        try:
+        async with reading_apps(self._client) as reader:
             async with self._changed:
                 await self._changed.wait_for(lambda: self._view.newest)
             while True:
-                await self._emit("apps", [await asyncio.to_thread(describe, name) for name in self._app_names()])
+                names = [self._wanted.name] if self._wanted.page == "app" else self._app_names()
+                await self._emit("apps", [_app_data(await reader.describe(name)) for name in names])
                 await asyncio.sleep(APPS_PAUSE_S[self._wanted.page])
-        finally:
-            await asyncio.to_thread(admin.close)
+
+    async def _one_view(self) -> None:
+        while True:
+            await self._emit("view", describe_view(await self._client.describe_group(self._wanted.name)))
+            await self._works("view")
+            await asyncio.sleep(VIEW_PAUSE_S)
+
+    async def _flow(self) -> None:
+        async def send() -> None:
+            await self._emit("flow", reader.describe())
+            await self._send_cluster()
+            await self._works("figures")
+
+        async with reading_apps(self._client) as apps:
+            reader = FlowReader(self._client, apps, self._view, self._meter.ends)
+            await reader.run(send)
 
     # Records ---
 

@@ -17,6 +17,7 @@ from zbroker.client.catch_up import estimate_catch_up
 from zbroker.client.empty_nodes import rebalance_hint
 from zbroker.client.records import ClusterOverview, GroupDescription, PartitionDescription, TopicDescription
 from zbroker.console.moves import MovesView, describe_share
+from zbroker.console.progress import EndHistory
 from zbroker.mqtt_shared.routes import STATE_TOPIC
 from zbroker.protocol.messages import TopicSchema
 from zbroker.schemas.fields import schema_fields
@@ -53,6 +54,7 @@ class RateMeter:
 
     def __init__(self) -> None:
         self._looks: deque[tuple[float, dict[tuple[str, int], int | None]]] = deque(maxlen=8)
+        self.ends = EndHistory()
 
     def measure(self, found: ClusterOverview, now: float) -> dict[tuple[str, int], PartitionDescription]:
         """All partitions with their rates, by topic id and number."""
@@ -62,7 +64,9 @@ class RateMeter:
         for place, part in logs.items():
             if (earlier := before.get(place)) is not None and part.high_watermark is not None:
                 logs[place] = replace(part, records_rate=max(0, part.high_watermark - earlier) / (now - then))
-        self._looks.append((now, {place: part.high_watermark for place, part in logs.items()}))
+        ends = {place: part.high_watermark for place, part in logs.items()}
+        self._looks.append((now, ends))
+        self.ends.add(ends, now)
         return logs
 
 
@@ -94,13 +98,18 @@ class ClusterView:
         """Seconds until the figures are asked for again: longer in an idle cluster, and in a large one."""
         return (1 if any(part.records_rate for part in self._logs.values()) else 2) + len(self._logs) / 500
 
+    def topics(self) -> list[TopicDescription]:
+        """Returns all topics, with their newest leaders and figures."""
+        assert self.newest is not None
+        return [self._with_figures(topic) for topic in self.newest.topics]
+
     def describe(self, topic_name: str) -> dict[str, Any]:
         """The data of the event `cluster`, with the partitions of one topic."""
         assert self.newest is not None
         cluster, measured = self.newest.cluster, self._measured or self.newest
-        topics = [self._with_figures(topic) for topic in self.newest.topics]
+        topics = self.topics()
         partitions = [part for topic in topics for part in topic.partitions]
-        own = [part for topic in topics if not _is_internal(topic.name) for part in topic.partitions]
+        own = [part for topic in topics if not is_bookkeeping(topic.name) for part in topic.partitions]
         figures = {node.name: node for node in measured.cluster.nodes if node.alive}
         nodes = [
             asdict(
@@ -138,8 +147,8 @@ class ClusterView:
         return replace(topic, partitions=tuple(partitions))
 
 
-def _is_internal(topic: str) -> bool:
-    """Whether its records are the cluster's or an app's bookkeeping, which nobody thinks of as sent."""
+def is_bookkeeping(topic: str) -> bool:
+    """Returns whether a topic's records are the cluster's or an app's bookkeeping, which nobody thinks of as sent."""
     return is_internal(topic) or is_app_topic(topic) or topic == STATE_TOPIC
 
 

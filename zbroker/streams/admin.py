@@ -6,8 +6,9 @@ import contextlib
 import shutil
 import time
 from collections import Counter
+from collections.abc import Iterator, Sequence
 from functools import partial
-from itertools import islice
+from itertools import chain, islice
 from typing import TypeVar
 
 import msgspec
@@ -73,6 +74,8 @@ class TaskDescription(msgspec.Struct, frozen=True):
         window_clocks: each window of the stage, with the clock that it follows: `"key"` or `"shared"`.
         histories: each step that takes records in any order, with the time from which it still takes any record. The
             time is None until the step has used up the app's `history`.
+        pipeline: the pipeline to which the stage belongs.
+        outputs: the topics that the task writes.
     """
 
     stage: str
@@ -95,6 +98,23 @@ class TaskDescription(msgspec.Struct, frozen=True):
     rate: int | None = None
     window_clocks: tuple[tuple[str, str], ...] = ()
     histories: tuple[tuple[str, int | None], ...] = ()
+    pipeline: str = ""
+    outputs: tuple[str, ...] = ()
+
+
+def rules_of_steps(tasks: Sequence[TaskDescription]) -> Iterator[tuple[str, int]]:
+    """Yields for each window and join a sentence on the records that it takes, and since which time, or else 0."""
+    for stage in dict.fromkeys(task.stage for task in tasks):
+        own = [task for task in tasks if task.stage == stage]
+        horizons: dict[str, int] = {}
+        for step, since in chain.from_iterable(task.histories for task in own):
+            horizons[step] = max(horizons.get(step, 0), since or 0)
+        for window, clock in max(task.window_clocks for task in own):
+            if window not in horizons:
+                clocks = "a clock for each key" if clock == "key" else "one clock for all keys"
+                yield f"{stage}: {window} has {clocks}", 0
+        for step, since in horizons.items():
+            yield f"{stage}: {step} takes any record", since
 
 
 class _MayBeUnreadable(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -165,17 +185,20 @@ class AppAdmin(StreamsClient):
             tuple(task): member.client for member in (group.members if group else ()) for task in member.assignment
         }
         stages = _stages(name, registry)
+        pipelines = {stage: pipeline for pipeline, entry in registry.items() for stage in entry.stages}
         inputs: dict[str, messages.Topic] = {}
 
         async def describe_task(scheduler: Scheduler, log: RemotePartition) -> TaskDescription:
             progress, lag = ProgressSummary(), None
             places: list[Place] = []
+            outputs: dict[str, Destination] = {}
             late = failed = tuple[str, ...]()
             clocks: tuple[tuple[str, str], ...] = ()
             histories: tuple[tuple[str, int], ...] = ()
             try:
                 progress = await read_progress_as(log, ProgressSummary)
                 places = [*_decode(log, progress.positions, dict[str, Place], POSITIONS_BYTES_MAX).values()]
+                outputs = _decode(log, progress.outputs, dict[str, Destination], POSITIONS_BYTES_MAX)
                 late = _decode(log, progress.late_topics, tuple[str, ...], TEXT_MAX)
                 failed = _decode(log, progress.error_topics, tuple[str, ...], TEXT_MAX)
                 clocks = _decode(log, progress.window_clocks, tuple[tuple[str, str], ...], TEXT_MAX)
@@ -191,6 +214,8 @@ class AppAdmin(StreamsClient):
                 inputs=tuple(sorted({place.topic for place in places})[:INPUTS_MAX]),
                 late_topics=late, error_topics=failed, rate=progress.rate if worker else 0, window_clocks=clocks,
                 histories=tuple((step, since if since > 0 else None) for step, since in histories),
+                pipeline=pipelines[stages[log.topic.name]],
+                outputs=tuple(sorted({output.topic for output in outputs.values()})[:INPUTS_MAX]),
             )  # fmt: skip
 
         async def describe_tasks(scheduler: Scheduler) -> list[TaskDescription]:

@@ -17,7 +17,7 @@ from zbroker.client.periods import EARLIEST
 from zbroker.formats.times import parse_time
 from zbroker.formats.zones import parse_zone
 from zbroker.protocol.messages import GroupOffset
-from zbroker.protocol.view_notes import NOTE_TAG
+from zbroker.protocol.view_notes import NOTE_TAG, is_view_note
 
 Each = Literal["hour", "day", "week", "month"]
 
@@ -96,8 +96,13 @@ def encode_note(definition: Definition, turn: int, refreshed_at: int, restores: 
 
 def find_note(offsets: Iterable[GroupOffset]) -> Note | None:
     """Returns the newest note among a group's offsets, or None if the group is no view's."""
+    return newest_note(offset.metadata for offset in offsets)
+
+
+def newest_note(metadata: Iterable[str]) -> Note | None:
+    """Returns the newest note among the metadata of some offsets, or None if they have no note."""
     notes = []
-    for offset in offsets:
-        with contextlib.suppress(msgspec.DecodeError):
-            notes.append(msgspec.json.decode(offset.metadata, type=Note))
+    for text in filter(is_view_note, metadata):
+        with contextlib.suppress(msgspec.DecodeError, RecursionError):
+            notes.append(msgspec.json.decode(text, type=Note))
     return max(notes, key=lambda note: (note.turn, note.refreshed_at), default=None)

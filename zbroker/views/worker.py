@@ -16,6 +16,7 @@ from zbroker._util.heap import HeapKeeper
 from zbroker._util.text import format_count
 from zbroker.client.admin.batch_client import StreamsClient
 from zbroker.client.cluster_wait import ClusterWait, is_cluster_away
+from zbroker.client.part_names import VIEW_PREFIX
 from zbroker.client.periods import ALWAYS
 from zbroker.client.producer.producer import Producer
 from zbroker.errors import (
@@ -193,6 +194,7 @@ class Worker:
         return Producer(
             settings.servers,
             key=settings.key,
+            client_id=VIEW_PREFIX + name,
             transactional_id=name,
             transaction_timeout=TRANSACTION_MAX_S,
             request_timeout=settings.timeout,

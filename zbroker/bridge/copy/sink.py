@@ -27,7 +27,13 @@ from zbroker.bridge.copy.labels import SOURCE_HEADER, inherited_headers, label_p
 from zbroker.bridge.copy.misfits import CopyMisfits
 from zbroker.bridge.copy.positions import CopyPosition
 from zbroker.bridge.endpoint import TICK_S, Away, BridgeError, BridgeRun, PositionsMoved, Sink
-from zbroker.bridge.inbound.topic_writer import describe_for_writing, open_producer, open_refused_messages, sink_cluster
+from zbroker.bridge.inbound.topic_writer import (
+    describe_for_writing,
+    open_producer,
+    open_refused_messages,
+    sink_cluster,
+    writer_id,
+)
 from zbroker.bridge.outbound.resuming import find_open_topic
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.admin.partition_history import PartitionHistory, find_topic
@@ -107,7 +113,7 @@ class TopicSink(Sink):
 
     def _open_producer(self) -> None:
         kind = partial(GaplessProducer, late_attempts=self._late_attempts)
-        self._producer = open_producer(self._servers, self._key, name=self._job.name, linger_ms=5, kind=kind)
+        self._producer = open_producer(self._servers, self._key, client_id=writer_id(self._job), linger_ms=5, kind=kind)
         self._upload = Upload(self._producer)
 
     @property

@@ -16,6 +16,7 @@ from zbroker.bridge.set_aside.error_topic import ErrorTopic, Message, bridge_nam
 from zbroker.bridge.set_aside.refused_messages import RefusedMessages
 from zbroker.bridge.settings import BridgeSettings
 from zbroker.client.admin.batch_client import BatchClient
+from zbroker.client.part_names import BridgeWriter
 from zbroker.client.producer.delivery import OnDelivery
 from zbroker.client.producer.producer import BUFFER_BYTES, TIMEOUT_MAX
 from zbroker.client.records import Headers
@@ -31,9 +32,8 @@ from zbroker.errors import (
 from zbroker.security.keys import find_key
 from zbroker.units import parse_size
 
-CLIENT_ID = "zbroker-bridge"
 NAME_MAX = 60
-"""Characters of a bridge's name in its client id, which has at most 255 bytes."""
+"""Characters of a bridge's name, or of its source, in its client id."""
 SWEEP_MIN = 50_000
 WATCH_S = 1.0
 OFFER_S = 0.005
@@ -47,7 +47,7 @@ def open_producer(
     servers: str | None,
     key: str | None,
     *,
-    name: str,
+    client_id: str,
     linger_ms: float,
     max_batch: int = 0,
     max_block: float = TICK_S,
@@ -61,8 +61,17 @@ def open_producer(
         buffer_bytes=max(BUFFER_BYTES, 2 * max_batch),
         delivery_timeout=TIMEOUT_MAX,
         max_block=max_block,
-        client_id=f"{CLIENT_ID} {name[:NAME_MAX]}".rstrip(),
+        client_id=client_id,
     )
+
+
+def writer_id(job: BridgeRun) -> str:
+    """Returns the client id under which a bridge writes. It has no password."""
+    settings = job.settings
+    reads_same_cluster = sink_cluster(settings)[0] == settings.servers
+    group = settings.group if settings.group and reads_same_cluster else ""
+    source = str(settings.source).encode(errors="backslashreplace").decode()
+    return BridgeWriter(job.name[:NAME_MAX], source[:NAME_MAX], group).client_id
 
 
 def sink_cluster(settings: BridgeSettings) -> tuple[str | None, str | None]:
@@ -91,7 +100,7 @@ def open_refused_messages(
 def open_error_topic(job: BridgeRun, topic: TopicDescription, servers: str | None, key: str | None) -> ErrorTopic:
     """Returns the writer for the topic of `--errors-to`."""
     max_batch = parse_size(str(topic.settings["max_batch"]))
-    producer = open_producer(servers, key, name=job.name, linger_ms=5, max_batch=max_batch)
+    producer = open_producer(servers, key, client_id=writer_id(job), linger_ms=5, max_batch=max_batch)
     return ErrorTopic(topic.name, producer, bridge_name(job.settings))
 
 
@@ -135,8 +144,9 @@ class TopicWriter:
         self._watch_at = 0.0
         max_batch = parse_size(str(topic.settings["max_batch"]))
         self._producer = open_producer(
-            settings.servers, settings.key, name=job.name, linger_ms=linger_ms, max_batch=max_batch, max_block=OFFER_S
-        )
+            settings.servers, settings.key, client_id=writer_id(job), linger_ms=linger_ms, max_batch=max_batch,
+            max_block=OFFER_S,
+        )  # fmt: skip
         self._upload = Upload(self._producer)
         self._keeps_messages = errors is not None
         self._refused = open_refused_messages(job, errors, settings.servers, settings.key)

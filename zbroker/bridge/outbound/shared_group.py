@@ -17,8 +17,8 @@ from collections.abc import Iterable, Iterator
 from zbroker import Admin, MemberDescription
 from zbroker.archive.locations import is_s3
 from zbroker.bridge.endpoint import BridgeRun
-from zbroker.bridge.inbound.topic_writer import CLIENT_ID
 from zbroker.bridge.settings import BridgeSettings
+from zbroker.client.part_names import BRIDGE, BRIDGE_READER_PREFIX
 from zbroker.client.topic_patterns import matches
 from zbroker.errors import ZBrokerError
 
@@ -35,8 +35,8 @@ _SQLITE_FILE = re.compile(r"sql:sqlite[+\w]*:///(.*)", re.DOTALL)
 def client_id_of(settings: BridgeSettings) -> str:
     """Returns the name under which a bridge reads. It has no password."""
     if settings.group is None:
-        return CLIENT_ID
-    name = f"{CLIENT_ID} to {_destination(settings)}".encode(errors="backslashreplace")
+        return BRIDGE
+    name = f"{BRIDGE_READER_PREFIX}{_destination(settings)}".encode(errors="backslashreplace")
     if len(name) > CLIENT_ID_MAX:
         digest = hashlib.sha256(name).hexdigest()[:8].encode()
         name = name[: CLIENT_ID_MAX - len(digest)] + digest
@@ -63,7 +63,7 @@ def _destination(settings: BridgeSettings) -> str:
 def rivals(settings: BridgeSettings, members: Iterable[MemberDescription]) -> set[str]:
     """Returns the clients that take partitions of the bridge's source and deliver elsewhere."""
     source = settings.source.address
-    same = (client_id_of(settings), CLIENT_ID)  # older bridges do not name their destination
+    same = (client_id_of(settings), BRIDGE)  # older bridges do not name their destination
 
     def reads_the_source(member: MemberDescription) -> bool:
         topics = [*member.topics, *(tp.topic for tp in member.target)]

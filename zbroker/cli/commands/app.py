@@ -10,8 +10,7 @@ import sys
 import threading
 import time
 import traceback
-from collections.abc import Iterator, Sequence
-from itertools import chain
+from collections.abc import Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -59,7 +58,7 @@ from zbroker.errors import AppFailed, Forbidden, InvalidApp, ZBrokerError
 
 if TYPE_CHECKING:
     from zbroker.streams import App, AppAdmin
-    from zbroker.streams.admin import AppDescription, RetryResult, TaskDescription
+    from zbroker.streams.admin import AppDescription, RetryResult
 
 STOP_TIMEOUT_S = 9.0
 POLL_S = 0.1
@@ -386,6 +385,8 @@ def _watch_app(admin: AppAdmin, name: str, pause: float, as_json: bool) -> None:
 
 
 def _print_app(found: AppDescription) -> None:
+    from zbroker.streams.admin import rules_of_steps
+
     for line in align_facts([("app", found.name), ("workers", escape_text(", ".join(found.workers)) or "none")]):
         click.echo(line)
     rows = [
@@ -399,8 +400,8 @@ def _print_app(found: AppDescription) -> None:
     ]  # fmt: skip
     click.echo()
     print_table(_COLUMNS, rows, numbers=_NUMBERS)
-    for line in _rules_of_steps(found.tasks):
-        click.echo(escape_text(line))
+    for rule, since in rules_of_steps(found.tasks):
+        click.echo(escape_text(f"{rule} since {format_timestamp(since)}" if since else rule))
     for task in found.tasks:
         if task.error:
             verb = "has stopped" if task.stopped else "had this error last"
@@ -515,17 +516,3 @@ def delete(servers: str, timeout: float, name: str, yes: bool) -> None:
         confirm(lambda: f"delete app {name} with its state for good?", yes=yes)
         admin.delete_app(name)
     print_info(f"deleted app {name}")
-
-
-def _rules_of_steps(tasks: Sequence[TaskDescription]) -> Iterator[str]:
-    """Yields for each window and join which records it takes."""
-    for stage in dict.fromkeys(task.stage for task in tasks):
-        own = [task for task in tasks if task.stage == stage]
-        horizons: dict[str, int] = {}
-        for step, since in chain.from_iterable(task.histories for task in own):
-            horizons[step] = max(horizons.get(step, 0), since or 0)
-        for window, clock in max(task.window_clocks for task in own):
-            if window not in horizons:
-                yield f"{stage}: {window} has {'a clock for each key' if clock == 'key' else 'one clock for all keys'}"
-        for step, since in horizons.items():
-            yield f"{stage}: {step} takes any record" + (f" since {format_timestamp(since)}" if since else "")

@@ -1,7 +1,7 @@
 // The cluster: what is wrong and what to do about it, nodes, voters and settings.
 import { html } from "./preact.js";
 import { count, duration, number, size, sum } from "./format.js";
-import { Badge, Card, Change, Empty, Form, Heading, Sentence, Table } from "./parts.js";
+import { Badge, Card, Change, Empty, Finding, Form, Heading, Table } from "./parts.js";
 import { MovesCard, SharesCard } from "./moves.js";
 import { post, state, toast, useFeed } from "./store.js";
 
@@ -51,19 +51,20 @@ function NodeActions({ node: { name, drained, voter } }) {
     </span>`;
 }
 
-export function ClusterPage() {
+export function ClusterPage({ query }) {
   useFeed({ page: "cluster" });
   const { cluster } = state;
   if (!cluster?.measured_at) return html`<${Empty}>Asking the cluster…<//>`;
   const { tone, title, note } = health(cluster);
   const isAdmin = cluster.can_lose != null;
+  const isChosen = ({ code, subject }) => query.finding === `${code} ${subject}`;
+  const findings = [...cluster.findings].sort((a, b) => isChosen(b) - isChosen(a));
   const role = (node) => (node.name === cluster.controller ? "controller" : node.voter ? "voter" : "no vote");
   return html`
     <${Heading} title="Cluster ${cluster.name}"><small class="mono">${cluster.id}</small><//>
     <${Card} title="Health" aside=${html`<${Badge} tone="dot ${tone}">${title}<//>`}>
       <div class="body">
-        ${cluster.findings.map((one) => html`
-          <div class="notice ${one.unhealthy ? "bad" : "warn"}"><${Sentence} text=${one.sentence} />${one.command && html`<pre>${one.command}</pre>`}</div>`)}
+        ${findings.map((one) => html`<${Finding} finding=${one} isChosen=${isChosen(one)} />`)}
         ${!cluster.findings.length && tone !== "good" && html`<p class="notice ${tone}">${note}</p>`}
         <p>${isAdmin
           ? html`The cluster can lose <b>${cluster.can_lose > 0 ? count(cluster.can_lose, "machine") : "no machine"}</b> now: ${cluster.limited_by}.`

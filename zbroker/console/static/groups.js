@@ -1,8 +1,9 @@
-// Consumer groups with their lag, and stream apps with their tasks.
+// Consumer groups with their lag.
 import { html, useRef, useState } from "./preact.js";
-import { count, digits, duration, number, parseTime, rate, size, sum, zone } from "./format.js";
-import { Badge, Bar, Card, Change, Empty, Field, Figure, Form, GroupLink, Heading, Input, List, Problem, Select, Sentence, Table, Time, TopicLink } from "./parts.js";
+import { count, digits, duration, number, parseTime, rate, zone } from "./format.js";
+import { Badge, Bar, Card, Change, Empty, Field, Figure, Form, GroupLink, Heading, Input, List, Select, Table, TopicLink } from "./parts.js";
 import { address, navigate, post, state, toast, useFeed } from "./store.js";
+import { AppCard } from "./apps.js";
 
 const TARGETS = [["earliest", "the oldest record"], ["latest", "the end"], ["time", "a time"], ["offset", "an offset"], ["shift", "back or forward"]];
 const STATES = { stable: ["good", "stable"], assigning: ["warn", "rebalancing"], empty: ["", "empty"] };
@@ -104,53 +105,6 @@ function Group({ group, refresh }) {
     <//>`;
 }
 
-// What an app has left out of its results, with links to the topics that have these records.
-export function SetAside({ app: { name, tasks = [] }, named }) {
-  const part = (kind, field, option) => {
-    const own = tasks.filter((one) => one[kind] > 0);
-    const topics = [...new Set(own.flatMap((one) => one[field] ?? []))];
-    const links = topics.map((topic, at) => html`${at ? ", " : " in "}<a href=${address("/topic", { name: topic })}>${topic}</a>`);
-    return own.length > 0 && html`
-      <span><b>${count(sum(own, (one) => one[kind]), `${kind} record`)}</b>${topics.length ? links : html`; <code>${option}</code> names a topic for them`}</span>`;
-  };
-  const parts = [part("late", "late_topics", "App(history=…, late=…)"), part("failed", "error_topics", "on_error=")].filter(Boolean);
-  const stopped = named && tasks.some((one) => one.stopped);
-  return (parts.length > 0 || stopped) && html`
-    <p class="notice set-aside ${stopped ? "bad" : "warn"}">
-      ${named && html`<span>Stream app <a href="/groups">${name}</a>${stopped && html` is <b>stopped by an error</b>`}</span>`}${parts}
-    </p>`;
-}
-
-function Counted({ value, topics = [] }) {
-  if (!(value > 0)) return number(value);
-  const badge = html`<${Badge} tone="warn">${number(value)}<//>`;
-  return topics.length === 1 ? html`<a href=${address("/topic", { name: topics[0] })} title="In ${topics[0]}">${badge}</a>` : badge;
-}
-
-function App({ app: { name, error, workers, tasks } }) {
-  const title = `Stream app ${name}`;
-  if (error) return html`<${Card} title=${title}><${Problem} error=${error} /><//>`;
-  const taskName = (one) => `${one.stage}/${one.task}`;
-  const [tone, text] = tasks.some((one) => one.stopped) ? ["bad", "stopped by an error"] : workers.length ? ["good", count(workers.length, "worker")] : ["", "not running"];
-  return html`
-    <${Card} title=${title} aside=${html`<${Badge} tone="dot ${tone}">${text}<//>`}>
-      <${SetAside} app=${{ name, tasks }} />
-      ${tasks.map((one) => html`
-        ${one.error && html`<p class="notice ${one.stopped ? "bad" : "warn"}"><b>Latest error of ${taskName(one)}:</b> <${Sentence} text=${one.error} /></p>`}
-        ${one.waiting && html`<p class="notice"><b>${taskName(one)}:</b> <${Sentence} text=${one.waiting} /></p>`}`)}
-      <${Table} rows=${tasks} keyOf=${taskName} empty="The app has no tasks." columns=${{
-        Task: (one) => html`<b>${taskName(one)}</b>`,
-        Worker: (one) => one.worker ?? "–",
-        ">Lag": (one) => number(one.lag),
-        ">Processed": (one) => number(one.processed),
-        ">Late": (one) => html`<${Counted} value=${one.late} topics=${one.late_topics} />`,
-        ">Failed": (one) => html`<${Counted} value=${one.failed} topics=${one.error_topics} />`,
-        ">State": (one) => size(one.state_bytes),
-        Watermark: (one) => (one.watermark ? html`<${Time} ms=${one.watermark} />` : "–"),
-      }} />
-    <//>`;
-}
-
 export function GroupsPage({ query: { name } }) {
   const [round, setRound] = useState(0);
   useFeed({ page: "groups", name }, {}, round);
@@ -173,5 +127,5 @@ export function GroupsPage({ query: { name } }) {
         "Up to date": catchUp,
       }} />
     <//>
-    ${state.apps?.map((app) => html`<${App} key=${app.name} app=${app} />`)}`;
+    ${state.apps?.map((app) => html`<${AppCard} key=${app.name} app=${app} />`)}`;
 }

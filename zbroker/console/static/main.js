@@ -2,17 +2,24 @@
 import { html, render, useEffect, useErrorBoundary, useLayoutEffect, useState } from "./preact.js";
 import { Badge, Field, Form, Problem } from "./parts.js";
 import { get, navigate, post, signedOut, state, update } from "./store.js";
+import { AppPage } from "./apps.js";
 import { ClientsPage } from "./clients.js";
 import { ClusterPage } from "./cluster.js";
+import { FlowPage } from "./flow.js";
 import { GroupsPage } from "./groups.js";
 import { MeshPage } from "./mesh.js";
 import { QueuesPage } from "./queues.js";
 import { ServicesPage } from "./services.js";
 import { TopicPage } from "./topic.js";
 import { TopicsPage } from "./topics.js";
+import { ViewPage } from "./view.js";
 
-const PAGES = { "/": MeshPage, "/topics": TopicsPage, "/topic": TopicPage, "/groups": GroupsPage, "/queues": QueuesPage, "/services": ServicesPage, "/clients": ClientsPage, "/cluster": ClusterPage };
-const MENU = { "/": "Mesh", "/topics": "Topics", "/groups": "Groups", "/queues": "Queues", "/services": "Services", "/clients": "Clients", "/cluster": "Cluster" };
+const PAGES = {
+  "/": MeshPage, "/flow": FlowPage, "/app": AppPage, "/view": ViewPage, "/topics": TopicsPage, "/topic": TopicPage,
+  "/groups": GroupsPage, "/queues": QueuesPage, "/services": ServicesPage, "/clients": ClientsPage, "/cluster": ClusterPage,
+};
+const SECTIONS = { "/app": "/flow", "/view": "/flow", "/topic": "/topics" };
+const MENU = { "/": "Mesh", "/flow": "Flow", "/topics": "Topics", "/groups": "Groups", "/queues": "Queues", "/services": "Services", "/clients": "Clients", "/cluster": "Cluster" };
 
 async function signIn(body) {
   localStorage.setItem("proof", (await post("sign-in", body)).proof);
@@ -73,7 +80,7 @@ function App() {
   useLayoutEffect(() => ["state", "popstate"].forEach((name) => addEventListener(name, () => redraw({}))), []);
   const path = location.pathname in PAGES ? location.pathname : "/";
   const query = Object.fromEntries(new URLSearchParams(location.search));
-  const section = path === "/topic" ? "/topics" : path;
+  const section = SECTIONS[path] ?? path;
   const place = `${path} ${query.name}`;
   const focusMain = () => document.querySelector("main")?.focus({ preventScroll: true });
   useEffect(() => {

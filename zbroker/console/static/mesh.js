@@ -3,7 +3,7 @@ import { html, useLayoutEffect, useRef, useState } from "./preact.js";
 import { count, isInternal, number, rate, size, sum } from "./format.js";
 import { Badge, Card, Check, Empty, Figure, Sparkline, Time, TopicLink, topicColor } from "./parts.js";
 import { state, useFeed } from "./store.js";
-import { SetAside } from "./groups.js";
+import { SetAside } from "./apps.js";
 import { NodeState, health } from "./cluster.js";
 import { describeMoves } from "./moves.js";
 

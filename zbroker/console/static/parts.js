@@ -14,6 +14,15 @@ export const Problem = ({ error, children }) => error && html`
     <${Sentence} text=${error.message} />${error.outcome_unknown && " — it may have taken effect all the same"}${children}
   </p>`;
 
+export const Finding = ({ finding: { unhealthy, sentence, command }, isChosen, children }) => html`
+  <div class="notice ${unhealthy ? "bad" : "warn"}" aria-current=${isChosen ? "true" : null}>
+    <${Sentence} text=${sentence} />${children}${command && html`<pre>${command}</pre>`}
+  </div>`;
+
+// The findings of one app or view.
+export const Findings = ({ kind, subject }) => state.cluster.findings
+  .filter((one) => one.code.startsWith(`${kind}_`) && one.subject === subject).map((one) => html`<${Finding} finding=${one} />`);
+
 export const Heading = ({ title, above, children }) => html`
   <div class="heading"><div>${above}<h1>${title}</h1></div><div class="buttons">${children}</div></div>`;
 
@@ -48,6 +57,7 @@ export function topicColor(name) {
 export const TopicLink = ({ name }) => html`
   <a class="name" href=${address("/topic", { name })}><i class="swatch ${topicColor(name)}" />${name}</a>`;
 export const GroupLink = ({ name }) => html`<a class="name" href=${address("/groups", { name })}><bdi>${name}</bdi></a>`;
+export const AppLink = ({ name }) => html`<a class="name" href=${address("/app", { name })}>${name}</a>`;
 export const List = ({ children }) => (children.length ? html`<span class="list">${children}</span>` : html`<small>–</small>`);
 
 // `columns` maps titles to functions of a row. A title that begins with > is aligned to the right.

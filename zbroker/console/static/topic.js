@@ -1,9 +1,10 @@
 // One topic: its records with search and live tail, its plot, and its partitions.
 import { Component, html, useLayoutEffect, useMemo, useRef, useState } from "./preact.js";
-import { ago, count, digits, exactTime, number, parseTime, rate, shownFilter, size, zone, zonedFilter } from "./format.js";
+import { ago, count, digits, exactTime, isInternal, number, parseTime, rate, shownFilter, size, zone, zonedFilter } from "./format.js";
 import { Badge, Bar, Card, Change, Empty, Field, FilterField, Heading, Input, List, Problem, Select, Table, Time, fieldsOf } from "./parts.js";
 import { address, download, navigate, state, update, useFeed } from "./store.js";
 import { COLUMNS_MAX, Cells, columnsOf } from "./columns.js";
+import { flowAddress } from "./flow.js";
 import { PlotCard } from "./plot.js";
 import { Bytes, ENCODINGS, Produce, RecordDialog, partitionOptions } from "./record.js";
 import { SchemaCard, labelOf } from "./schema.js";
@@ -16,7 +17,7 @@ const sizes = (one) => (one.unpacked_size === one.size ? size(one.size) : `${siz
 const SEEKS = [["newest", "newest"], ["oldest", "oldest"], ["time", "a time"], ["offset", "an offset"]];
 
 // The records of one query: those that the search has found, below those that the tail has brought.
-class Records {
+export class Records {
   constructor(live) {
     Object.assign(this, { live, stopped: false, columns: [] });
     this.begin({ offline: [] }, "");
@@ -150,7 +151,7 @@ function Coverage({ records, ranges, query }) {
 // The address of another tab of the same selection of records.
 const tabOf = ({ name, where, key, encoding, contains, partition }, more) => address("/topic", { name, ...more, where, key, encoding, contains, partition });
 
-function Rows({ rows, columns, query, open, pause }) {
+export function Rows({ rows, columns, query, open, pause }) {
   const title = ({ name, numeric }) => html`
     <span role="columnheader" class=${numeric ? "right" : ""} title=${numeric ? `Plot ${name}` : name}>
       ${numeric ? html`<a href=${tabOf(query, { tab: "plot", field: name })}><bdi>${labelOf(name)}</bdi></a>` : html`<bdi>${labelOf(name)}</bdi>`}
@@ -247,6 +248,7 @@ export function TopicPage({ query }) {
   const partitions = summary?.leaders.length ?? 0;
   return html`
     <${Heading} title=${name} above=${html`<a href="/topics">Topics</a>`}>
+      ${topic && !isInternal(topic) && html`<a class="button" href=${flowAddress(`topic:${name}`)}>Show in the flow</a>`}
       ${topic && !name.startsWith("__") && html`
         <${Change} label="Produce" title="Produce to ${name}" tone="primary"><${Produce} name=${name} partitions=${partitions} /><//>
         <${Change} label="Change" title="Change ${name}"><${AlterTopic} topic=${topic} /><//>

@@ -1,9 +1,10 @@
 // All topics, and the dialogs that create, change and delete one.
 import { html, useState } from "./preact.js";
 import { isInternal, number, rate, size } from "./format.js";
-import { Badge, Card, Change, Check, Empty, Field, Form, GroupLink, Heading, Input, List, Sparkline, Table, TopicLink } from "./parts.js";
+import { AppLink, Badge, Card, Change, Check, Empty, Field, Form, GroupLink, Heading, Input, List, Sparkline, Table, TopicLink } from "./parts.js";
 import { address, navigate, post, state, toast, useFeed } from "./store.js";
 import { offline } from "./cluster.js";
+import { Readers } from "./flow.js";
 
 const COMMON = ["partitions", "replicas", "retention", "cleanup"];
 const EXAMPLES = { retention: "7d, 12h or forever", cleanup: "delete or compact" };
@@ -58,6 +59,7 @@ export function DeleteTopic({ name }) {
   return html`
     <${Form} submit="Delete for good" tone="danger" disabled=${typed !== name} run=${run}>
       <p>This deletes <b>${name}</b> and all its records, on every node. It cannot be undone.</p>
+      <${Readers} topic=${name} />
       <${Field} label="Type the topic's name"><${Input} onInput=${(event) => setTyped(event.target.value)} /><//>
     <//>`;
 }
@@ -72,7 +74,7 @@ export function TopicsPage() {
     ...(state.groups?.groups ?? []).filter((group) => group.topics.includes(topic.name))
       .map(({ name }) => html`<${GroupLink} key=${name} name=${name} />`),
     ...(state.apps ?? []).filter((app) => app.tasks?.some((task) => task.inputs.includes(topic.name)))
-      .map(({ name }) => html`<a class="name" href="/groups">${name} <small>app</small></a>`),
+      .map(({ name }) => html`<span><${AppLink} name=${name} /> <small>app</small></span>`),
   ];
   return html`
     <${Heading} title="Topics">

@@ -12,6 +12,7 @@ from typing import TypeVar
 from zbroker.client.admin.batch_client import StreamsClient
 from zbroker.client.cluster_wait import ClusterWait, is_cluster_away
 from zbroker.client.network.network_client import ReplyOrError
+from zbroker.client.part_names import APP_PREFIX
 from zbroker.errors import InvalidApp, ZBrokerError
 from zbroker.protocol import messages
 from zbroker.streams.worker.host import WAIT_MAX
@@ -65,7 +66,7 @@ class Startup:
     def when_cluster_answers(self, action: Callable[[], T]) -> T | None:
         """Returns an action's result, or None after `stop`. Raises the errors that waiting does not end."""
         settings = self._settings
-        with StreamsClient(settings.servers, key=settings.key, client_id=f"zbroker-app-{self._app}") as client:
+        with StreamsClient(settings.servers, key=settings.key, client_id=APP_PREFIX + self._app) as client:
             while not self._is_stopped:
                 try:
                     if self._is_answered(client):

@@ -19,6 +19,7 @@ from zbroker._util.service_reports import NAME_VARIABLE
 from zbroker.client.admin.batch_client import StreamsClient
 from zbroker.client.consumer.consumer import Consumer
 from zbroker.client.outcomes import OutcomeReports, Totals, reporting_outcomes
+from zbroker.client.part_names import APP_PREFIX
 from zbroker.client.records import APP_NOTE
 from zbroker.protocol.lag import BY_HAND_NOTE
 from zbroker.protocol.messages import PartOutcomes
@@ -110,7 +111,7 @@ class Worker:
         self._logs = [stage.commit_log for pipeline in pipelines for stage in pipeline.stages]
         with contextlib.ExitStack() as resources:
             client = resources.enter_context(
-                StreamsClient(settings.servers, key=settings.key, client_id=f"zbroker-app-{self._app}")
+                StreamsClient(settings.servers, key=settings.key, client_id=APP_PREFIX + self._app)
             )
             self._host = host = ClusterHost(client, task_settings.concurrency)
             resources.callback(host.jobs.close)

@@ -1,0 +1,60 @@
+"""An open page "Flow" costs the nodes no more requests than the page "Topics". `bench.probes.console` has CPU times."""
+
+import asyncio
+from collections import Counter
+
+import pytest
+from support.patience import PATIENCE
+
+from zbroker import Admin
+from zbroker.client.network.network_client import NetworkClient
+from zbroker.console.client import Clients
+from zbroker.console.feed import Feed, Subscription
+from zbroker.console.views import RateMeter
+from zbroker.security.keys import find_key
+from zbroker.testing.nodes import running_node
+
+pytestmark = pytest.mark.slow
+
+
+def requests_a_minute(servers, page, monkeypatch):
+    """Runs a page's feed for ten minutes, in which its pauses take no time. The watch for changes is left out."""
+    requests, pauses, send, sleep = Counter(), [], NetworkClient.send, asyncio.sleep
+
+    def counting(client, address, message, *args, **options):
+        requests[type(message).__name__] += 1
+        return send(client, address, message, *args, **options)
+
+    async def skipping(seconds):
+        pauses.append(seconds)
+        if sum(pauses) >= 600:
+            raise TimeoutError
+        await sleep(0)
+
+    async def discard(_event):
+        pass
+
+    async def run():
+        clients = Clients(servers, PATIENCE)
+        async with clients.open(find_key(None)) as client:
+            feed = Feed(clients, client, RateMeter(), Subscription(page), discard)
+            with monkeypatch.context() as patch:
+                patch.setattr(NetworkClient, "send", counting)
+                patch.setattr(asyncio, "sleep", skipping)
+                with pytest.raises(TimeoutError):
+                    await (feed._flow() if page == "flow" else feed._figures())
+
+    asyncio.run(run())
+    assert requests["DescribeGroup"]
+    return 60 * requests.total() / sum(pauses)
+
+
+@pytest.mark.parametrize("queues", [0, 20])
+def test_the_flow_sends_no_more_requests_than_the_list_of_topics(tmp_path, monkeypatch, queues):
+    with running_node(tmp_path, topics={"fsync": "never"}) as node, Admin(node.servers) as admin:
+        admin.create_topic("jobs")
+        for number in range(queues):
+            admin.declare_queue(f"queue-{number}", "jobs")
+        admin.reset_group("readers", "earliest", ["jobs"])
+        flow, topics = (requests_a_minute(node.servers, page, monkeypatch) for page in ("flow", "topics"))
+    assert flow <= topics

@@ -1,0 +1,130 @@
+"""Gathers the facts of the page "Flow", at no more cost to the nodes than the page "Topics" has.
+
+That page asks for the figures after each pause, for the groups every eighth time, and for the apps once a minute. This
+reader also needs writers and queues, so it waits three pauses, and asks for groups and queues every third time.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+from collections.abc import Awaitable, Callable
+from time import monotonic
+from typing import Any, NamedTuple
+
+from msgspec.structs import replace
+
+from zbroker.client.records import APP_NOTES
+from zbroker.console.apps import AppReader, UnreadableApp, app_names
+from zbroker.console.client import ConsoleClient
+from zbroker.console.flow import AppFacts, Facts, Flow
+from zbroker.console.folding import fold
+from zbroker.console.progress import EndHistory, WriterMeter
+from zbroker.console.views import ClusterView
+from zbroker.errors import ClusterMismatch, KeyRefused, ZBrokerError
+from zbroker.streams.admin import AppDescription
+
+PAUSES = 3
+READERS_EVERY = 3
+APPS_PAUSE_S = 60.0
+FIRST_PAUSE_S = 1.5
+"""A writer has no rate before the second look."""
+
+
+class _DescribedApp(NamedTuple):
+    """`members` are the ids of the app's workers at the time `at`."""
+
+    facts: AppFacts
+    members: tuple[str, ...]
+    at: float
+
+    def is_current(self, members: tuple[str, ...], now: float) -> bool:
+        """Returns whether the description still holds. A new worker ends a task's error only with its first commit."""
+        return members == self.members and now < self.at + APPS_PAUSE_S and not (members and self.facts.error)
+
+
+class FlowReader:
+    """What one page knows of the flow."""
+
+    def __init__(self, client: ConsoleClient, apps: AppReader, view: ClusterView, ends: EndHistory) -> None:
+        self._client = client
+        self._apps = apps
+        self._view = view
+        self._ends = ends
+        self._meter = WriterMeter()
+        self._facts = Facts()
+        self._described: dict[str, _DescribedApp] = {}
+        self._gaps: dict[str, Any] = {}
+        """What the picture may lack, for the page's notices."""
+
+    async def run(self, send: Callable[[], Awaitable[None]]) -> None:
+        """Looks at the cluster until it is cancelled, and calls `send` whenever `describe` has news."""
+        for look in itertools.count():
+            with_readers = look % READERS_EVERY == 0
+            await self.look(with_readers=with_readers)
+            await send()
+            # The picture does not wait for the apps, each of which takes several requests.
+            if with_readers and await self.describe_apps():
+                await send()
+            await asyncio.sleep(self._pause() if look else FIRST_PAUSE_S)
+
+    def _pause(self) -> float:
+        facts = self._facts
+        writes = sum(len(writer.writes) + 1 for writer in facts.writers)
+        return PAUSES * self._view.pause + len(facts.groups) / 20 + len(facts.queues) / 4 + writes / 500
+
+    async def look(self, *, with_readers: bool) -> None:
+        """Asks for the figures and the writers, and `with_readers` also for the groups and the queues."""
+        now = monotonic()
+        found = await self._client.overview(groups=with_readers)
+        self._view.on_figures(found, now)
+        has_keys, statuses = await self._client.client_lists(with_writes=True)
+        writers = self._meter.measure(statuses, monotonic())
+        self._facts = replace(self._facts, topics=self._view.topics(), writers=writers, findings=found.cluster.findings)
+        self._gaps["silent_nodes"] = sorted(node for node, status in statuses.items() if status is None)
+        self._gaps["only_own"] = has_keys and found.cluster.can_lose is None  # only administrators are told that
+        if not with_readers:
+            return
+        # Old lags must not be held against newer ends.
+        self._facts = replace(self._facts, groups=found.groups, earlier_ends=self._ends.earlier(now))
+        self._gaps["readers_missing"] = found.groups_missing
+        try:
+            self._facts = replace(self._facts, queues=await self._client.queues())
+        except (KeyRefused, ClusterMismatch):
+            raise
+        except ZBrokerError:  # one coordinator that is away must not hide the whole picture
+            self._gaps["readers_missing"] = True
+
+    async def describe_apps(self) -> bool:
+        """Describes the apps whose descriptions may be out of date, and returns whether there were any."""
+        members = {group.name: tuple(one.id for one in group.members) for group in self._facts.groups}
+        before = self._described
+        described = {}
+        for name in app_names(self._facts.topics):
+            known = before.get(name)
+            present = members.get(name, ())
+            if known is None or not known.is_current(present, monotonic()):
+                known = _DescribedApp(_facts_of(await self._apps.describe(name), known), present, monotonic())
+            described[name] = known
+        self._described = described
+        return described != before
+
+    def describe(self) -> dict[str, Any]:
+        """Returns the data of the event `flow`."""
+        # A key may see an app's group without the app's internal topics.
+        grouped = [group.name for group in self._facts.groups if any(one.note in APP_NOTES for one in group.offsets)]
+        apps = dict.fromkeys([*app_names(self._facts.topics), *grouped], AppFacts())
+        apps |= {name: known.facts for name, known in self._described.items() if name in apps}
+        flow = Flow(replace(self._facts, apps=apps))
+        return {"parts": [*flow.parts.values()], "arrows": [*flow.arrows.values()], "boxes": fold(flow), **self._gaps}
+
+
+def _facts_of(app: AppDescription | UnreadableApp, known: _DescribedApp | None) -> AppFacts:
+    """Returns what is drawn of an app. An app that cannot be read now keeps its arrows."""
+    if isinstance(app, UnreadableApp):
+        return known.facts._replace(error="") if known else AppFacts()
+    return AppFacts(
+        inputs=sorted({topic for task in app.tasks for topic in task.inputs}),
+        outputs=sorted({topic for task in app.tasks for topic in task.outputs}),
+        error=next((task.error for task in app.tasks if task.stopped), ""),
+    )

@@ -1,0 +1,108 @@
+"""What only two looks at the cluster can tell: where topics ended a while ago, and how fast each client writes.
+
+Pure: the time is an argument, in seconds.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Mapping
+from typing import NamedTuple
+
+import msgspec
+
+from zbroker.protocol.messages import Client, StatusReply
+
+BEHIND_S = 30
+"""A reader is behind if it has not finished what was there so long ago. Most readers commit every 5 s."""
+ENDS_INTERVAL_S = 5
+
+Ends = Mapping[tuple[str, int], int | None]
+"""High watermarks by topic id and partition."""
+
+
+class EndHistory:
+    """The ends of all partitions, as of a few looks."""
+
+    def __init__(self) -> None:
+        self._looks: deque[tuple[float, Ends]] = deque()
+
+    def add(self, ends: Ends, now: float) -> None:
+        """Takes a look, and forgets the looks that `earlier` no longer needs."""
+        if not self._looks or now >= self._looks[-1][0] + ENDS_INTERVAL_S:
+            self._looks.append((now, ends))
+        while len(self._looks) > 1 and self._looks[1][0] <= now - BEHIND_S:
+            self._looks.popleft()
+
+    def earlier(self, now: float) -> Ends:
+        """Returns the newest ends that are at least `BEHIND_S` old, or no ends."""
+        return next((ends for then, ends in reversed(self._looks) if then <= now - BEHIND_S), {})
+
+
+class Writes(NamedTuple):
+    """A client's records a second to one topic, or None if that is not known yet, and the age of its last write."""
+
+    rate: float | None
+    ago: float
+
+
+class Writer(msgspec.Struct):
+    """A client on all nodes together. `writes` is by topic, and is empty if the client has not written."""
+
+    user: str
+    address: str
+    name: str
+    connections: int = 0
+    writes: dict[str, Writes] = {}
+
+
+_Counts = dict[tuple[str, str, str, str], int]
+"""A node's count of records, by a client's user, address and name, and the topic."""
+
+
+class WriterMeter:
+    """Measures writers' rates from the counts of each node."""
+
+    def __init__(self) -> None:
+        self._counts: dict[str, _Counts] = {}
+        self._counted_at = 0.0
+
+    def measure(self, statuses: Mapping[str, StatusReply | None], now: float) -> list[Writer]:
+        """Takes a look, and returns all clients. A status is None if its node has not answered."""
+        writers: dict[tuple[str, str, str], Writer] = {}
+        counts: dict[str, _Counts] = {}
+        seconds = now - self._counted_at
+        for node, status in statuses.items():
+            if status is None:
+                continue
+            own = counts[node] = {}
+            for client in status.client_list or ():
+                identity = (client.user, client.address, client.name)
+                writer = writers.setdefault(identity, Writer(*identity))
+                writer.connections += client.connections
+                for topic, records, ago_ms in _writes_of(client):
+                    rate = None
+                    if records is not None:
+                        own[*identity, topic] = records
+                        if node in self._counts:
+                            # A count that has fallen has begun again, with its node.
+                            before = self._counts[node].get((*identity, topic), 0)
+                            rate = (records - before if records >= before else records) / seconds
+                    _add_writes(writer, topic, Writes(rate, ago_ms / 1000))
+        self._counts = counts
+        self._counted_at = now
+        return list(writers.values())
+
+
+def _writes_of(client: Client) -> list[tuple[str, int | None, int]]:
+    """Returns each topic with its count and its ms since the last write. Older nodes know only the last topic."""
+    if client.writes or client.wrote_ago is None:
+        return [(one.topic, one.records, one.ago) for one in client.writes]
+    return [(client.topic, None, client.wrote_ago)]
+
+
+def _add_writes(writer: Writer, topic: str, writes: Writes) -> None:
+    if other := writer.writes.get(topic):
+        rate = None if other.rate is None or writes.rate is None else other.rate + writes.rate
+        writes = Writes(rate, min(other.ago, writes.ago))
+    writer.writes[topic] = writes
