@@ -171,7 +171,7 @@ def flow(folder: Path, page: Page) -> None:
         page.wait_for_timeout(20_000)  # every topic has records, and every reader has committed
         programs["quality"].terminate()
         programs["quality"].wait()
-        page.set_viewport_size({"width": 1360, "height": 920})
+        page.set_viewport_size({"width": 1360, "height": 790})
         page.goto(console.link().replace("/#", "/flow?part=topic:wall#"))
         page.locator(".part.app", has_text="stopped").wait_for()
         page.wait_for_timeout(15_000)  # the rates fall to zero

@@ -35,7 +35,7 @@ def group(name, *inputs, clients=("a program",), lag=0, note="", epoch=1):
 
 
 def writer(name, *outputs, address="10.0.0.7", connections=1):
-    return Writer("", address, name, connections, dict.fromkeys(outputs, Writes(2.5, 0.1)))
+    return Writer("anonymous", address, name, connections, dict.fromkeys(outputs, Writes(2.5, 0.1)))
 
 
 def queue(name, topic, workers=1, waiting=0):
@@ -88,7 +88,8 @@ def test_each_program_is_one_part_and_internal_topics_are_hidden():
 
 
 def test_a_writer_without_a_client_id_is_called_by_its_user_or_its_address():
-    writers = [Writer(user, "10.0.0.7", "zbroker-producer", 1, {"t": Writes(1, 0)}) for user in ("oven", "admin", "")]
+    users = ("oven", "admin", "anonymous")
+    writers = [Writer(user, "10.0.0.7", "zbroker-producer", 1, {"t": Writes(1, 0)}) for user in users]
     parts = Flow(Facts(topics=topics("t"), writers=writers)).parts.values()
     assert [part.name for part in parts] == ["t", "oven", "10.0.0.7", "10.0.0.7"]
 

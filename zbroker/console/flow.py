@@ -29,7 +29,7 @@ from zbroker.console.forms import visible
 from zbroker.console.progress import BEHIND_S, Ends, Writer
 from zbroker.console.views import is_bookkeeping
 from zbroker.protocol.view_notes import is_view_note
-from zbroker.security.rights import ADMIN
+from zbroker.security.rights import ADMIN, ANONYMOUS
 
 Kind = Literal["writer", "topic", "app", "view", "bridge", "group", "queue"]
 Mark = Literal["", "gone", "stopped", "behind", "problem"]
@@ -263,7 +263,7 @@ class Flow:
         topics = [name for name in writer.writes if name in self._topics]
         if not topics:
             return None
-        place = f"{writer.user} at {writer.address}" if writer.user else writer.address
+        place = writer.address if writer.user == ANONYMOUS.name else f"{writer.user} at {writer.address}"
         bridge = parse_bridge_writer(writer.name)
         if bridge is None:
             part = self._add(f"writer:{place} {writer.name}", "writer", _name_of(writer))
@@ -302,7 +302,7 @@ def _name_of(writer: Writer) -> str:
     """Returns a writer's client id, or what tells the writer from others if nobody has chosen an id."""
     if writer.name not in ("", "zbroker-producer"):
         return writer.name
-    return writer.address if writer.user in ("", ADMIN.name) else writer.user
+    return writer.address if writer.user in (ANONYMOUS.name, ADMIN.name) else writer.user
 
 
 def _is_view(group: GroupDescription) -> bool:
