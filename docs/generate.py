@@ -48,6 +48,7 @@ SHARED = (
     messages.TopicSchema, messages.ProtobufSchema,
     messages.User,
     messages.Client,
+    messages.ClientWrites,
     messages.Slowed,
     messages.ServiceCopy,
     messages.PartOutcomes, messages.KeyOutcomes,
