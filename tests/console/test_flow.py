@@ -13,7 +13,7 @@ from zbroker.client.records import (
     QueueDescription,
     TopicDescription,
 )
-from zbroker.console.flow import AppFacts, Facts, Flow
+from zbroker.console.flow import AppFacts, Facts, Flow, PipelineFacts
 from zbroker.console.folding import UNFOLDED_MAX, fold
 from zbroker.console.progress import BEHIND_S, EndHistory, Writer, WriterMeter, Writes
 from zbroker.protocol.messages import Client, ClientWrites, StatusReply
@@ -95,9 +95,50 @@ def test_a_writer_without_a_client_id_is_called_by_its_user_or_its_address():
 
 
 def test_an_app_keeps_its_arrows_when_the_nodes_have_forgotten_its_writes():
-    flow = Flow(Facts(topics=topics("a", "b"), apps={"loop": AppFacts(["a", "b", "_streams.loop.x"], ["b"])}))
-    assert set(flow.arrows) == {("topic:a", "group:loop"), ("topic:b", "group:loop"), ("group:loop", "topic:b")}
-    assert flow.arrows["group:loop", "topic:b"].rate is None
+    app = AppFacts([PipelineFacts("one", ["a"], ["b"]), PipelineFacts("two", ["b", "_streams.loop.x"], ["b"])])
+    for is_whole, rate in ((False, None), (True, 0)):
+        flow = Flow(Facts(topics=topics("a", "b"), apps={"loop": app}, is_whole=is_whole))
+        assert {ends: arrow.pipelines for ends, arrow in flow.arrows.items()} == {
+            ("topic:a", "group:loop"): ["one"],
+            ("topic:b", "group:loop"): ["two"],
+            ("group:loop", "topic:b"): ["one", "two"],
+        }
+        assert flow.arrows["group:loop", "topic:b"].rate == rate
+        assert ("not written since" in flow.parts["topic:a"].detail) == is_whole
+
+
+def test_a_view_that_the_nodes_do_not_know_has_stopped_unless_it_may_be_hidden_or_is_older():
+    facts = {
+        "topics": topics("t", "dead", "idle", "older"),
+        "groups": [group(name, "t", clients=(), note=VIEW_NOTE) for name in ("dead", "idle", "older")],
+        "writers": [writer("zbroker-view-idle"), writer("zbroker-producer", "older")],
+    }
+    assert marks(**facts, is_whole=True) == {"dead": "stopped"}
+    assert marks(**facts) == {}
+
+
+def test_a_deleted_topic_leaves_its_view_a_view_and_explains_its_apps_mark():
+    facts = Facts(
+        topics=topics("t", "wall"),
+        writers=[writer("zbroker-view-wall", "wall")],
+        groups=[group("stuck", "t", lag=50, note=APP_NOTE), group("edited", "t", note=APP_NOTE)],
+        apps=dict.fromkeys(["stuck", "edited"], AppFacts([PipelineFacts("p", ["t"], ["deleted"])])),
+        findings=[Finding("view_failing", "wall", "", "", True)],
+        earlier_ends={("id-t", 0): END},
+        is_whole=True,
+    )
+    view, stuck, edited = (Flow(facts).parts[f"group:{name}"] for name in ("wall", "stuck", "edited"))
+    assert (view.kind, view.mark, stuck.mark, edited.mark) == ("view", "problem", "behind", "")
+    assert stuck.why.endswith("no longer exist: deleted.")
+
+
+def test_a_bridge_without_a_name_is_only_gone_once_another_bridge_writes_its_topic():
+    writers = [
+        writer("zbroker-bridge from old", "t", connections=0),
+        writer("zbroker-bridge named", "t", connections=0),
+        writer("zbroker-bridge from new", "t"),
+    ]
+    assert marks(topics=topics("t"), writers=writers) == {"old": "gone", "named": "stopped"}
 
 
 def test_parts_that_have_stopped_are_marked_and_a_writer_is_only_gone():
@@ -105,7 +146,7 @@ def test_parts_that_have_stopped_are_marked_and_a_writer_is_only_gone():
         topics=[*topics("t", "wall"), *topics("leaderless", leader=None)],
         writers=[
             writer("import", "t", connections=0),
-            writer("zbroker-bridge from sub:tcp://press:1", "t", connections=0),
+            writer("zbroker-bridge from sub:tcp://press:1", "wall", connections=0),
             writer("zbroker-view-wall", "wall", connections=0),
             writer("zbroker-bridge moved", "t", connections=0),
             writer("zbroker-bridge moved", "t", address="10.0.0.8"),
@@ -196,7 +237,7 @@ def test_devices_fold_with_their_topics_and_their_groups_whatever_their_state():
         topics=topics(*meters, *commands, "orders", "meter.total"),
         writers=[*devices, writer("shop", "orders")],
         groups=[*groups, group("sum", *meters, note=APP_NOTE)],
-        apps={"sum": AppFacts(outputs=["meter.total"])},
+        apps={"sum": AppFacts([PipelineFacts("total", meters, ["meter.total"])])},
     ) == [
         ("group:dev-000", 200),
         ("topic:command.000", 200),

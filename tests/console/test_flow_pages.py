@@ -33,11 +33,12 @@ def test_a_person_finds_out_why_a_number_has_stopped(person, console, servers, a
     page = person.page
     monkeypatch.setenv("ZBROKER_STATE_DIR", str(tmp_path))
     meters = [f"meter-{number:02}" for number in range(20)]
-    for name in ("strokes", "scrap", "counts", "unrelated", *meters):
+    for name in ("strokes", "scrap", "counts", "doors", "open", *meters):
         admin.create_topic(name, retention="forever", retention_size="unlimited")
     app = App("quality", servers, state_dir=tmp_path)
     app.stream("strokes").filter(lambda stroke: stroke["force"] > 80).to("scrap")
     app.stream("scrap").window(tumbling("1h")).aggregate(n=count()).to("counts")
+    app.stream("doors").to("open")
     with contextlib.ExitStack() as stack:
         press = stack.enter_context(Producer(servers, client_id=MARKUP, serializer="json"))
         running = stack.enter_context(contextlib.ExitStack())
@@ -62,7 +63,7 @@ def test_a_person_finds_out_why_a_number_has_stopped(person, console, servers, a
         person.sees(MARKUP, ".part.writer")
         part(person, "topic", "counts").wait_for()
         # The app reads its own output, which is a cycle.
-        wait_for(lambda: page.locator(".picture path").count() == 7, PATIENCE, "all arrows")
+        wait_for(lambda: page.locator(".picture path").count() == 9, PATIENCE, "all arrows")
         person.sees("No part has stopped")
         places = page.locator(".part").evaluate_all(PLACES)
 
@@ -72,7 +73,7 @@ def test_a_person_finds_out_why_a_number_has_stopped(person, console, servers, a
         person.sees(re.compile(r"quality app\s*■ stopped No worker is running"), "[aria-label='Fed by'] tbody tr")
         fed_by = page.locator("[aria-label='Fed by'] tbody .name").all_inner_texts()
         assert fed_by == ["quality", "wall", "scrap", "strokes", MARKUP]
-        assert sorted(page.locator(".part.faded b").all_inner_texts()) == ["counts", "meter-*", "unrelated"]
+        assert sorted(page.locator(".part.faded b").all_inner_texts()) == ["counts", "doors", "meter-*", "open"]
         assert [*page.locator(".part").evaluate_all(PLACES).values()] == [*places.values()]
         assert page.locator("main img, main script").count() == 0
         for width in (360, 1024):
@@ -89,7 +90,14 @@ def test_a_person_finds_out_why_a_number_has_stopped(person, console, servers, a
 
         page.goto(f"{console.url}/topic?name=scrap")
         person.press("Delete")
-        person.sees(re.compile(r"It is read by: (quality app|wall view){2}These depend.*wall topic"), "dialog")
+        person.sees(
+            re.compile(r"written by: quality appIt is read by: (quality app|wall view){2}These depend.*wall topic"),
+            "dialog",
+        )
+
+        view.kill()
+        page.goto(f"{console.url}/view?name=wall")
+        person.sees("stopped It is connected to no node", ".notice")
 
         page.goto(f"{console.url}/view?name=strokes")
         person.sees("strokes", "[role=alert]")

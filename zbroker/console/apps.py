@@ -67,7 +67,9 @@ def describe_view(group: GroupDescription) -> dict[str, Any]:
     """Returns the data of the event `view`. Raises `UnknownGroup` if the group is no view's."""
     note = newest_note(one.note for one in group.offsets)
     if note is None:
-        raise UnknownGroup(f"{group.name} is no view, or you may not read the topics that it reads")
+        raise UnknownGroup(
+            f"{group.name} is no view, or the topics that it reads were deleted, or you may not read them"
+        )
     inputs = [one for one in group.offsets if one.topic != group.name]
     is_known = not group.hides_offsets and all(one.lag is not None for one in inputs)
     return {

@@ -113,7 +113,7 @@ class Feed:
         """Sends events until it is cancelled. Raises the errors after which its client is of no more use."""
         self._last_id, self._has_page = last_id, bool(last_id)
         sources: dict[str, Callable[[], Awaitable[None]]] = {"changes": self._changes, "figures": self._figures}
-        if self._wanted.page == "flow":
+        if self._wanted.page in ("flow", "app", "view"):  # an app's page and a view's page show their part's mark
             sources["figures"] = self._flow
         if self._wanted.page == "app" or (self._wanted.page in APPS_PAUSE_S and not self._wanted.name):
             sources["apps"] = self._apps

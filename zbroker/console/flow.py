@@ -16,7 +16,7 @@ An app, a view and a bridge with a group keep the id of that group, so a part st
 
 from __future__ import annotations
 
-from collections import Counter, defaultdict
+from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Literal, NamedTuple
 
@@ -36,6 +36,7 @@ Mark = Literal["", "gone", "stopped", "behind", "problem"]
 
 ARCHIVE_PREFIX = f"{BRIDGE_READER_PREFIX}parquet:"
 TOPIC_FINDINGS = ("no_leader", "schema_violations")
+NOT_CONNECTED = "It is connected to no node."
 BEHIND = f"It has not finished the records that were waiting {BEHIND_S} s ago."
 
 
@@ -71,6 +72,7 @@ class Arrow(msgspec.Struct, omit_defaults=True):
 
     Attributes:
         wrote_ago: seconds since the source's last write.
+        pipelines: those of an app that read or write the topic. A record goes through only one of them.
     """
 
     source: str
@@ -78,13 +80,21 @@ class Arrow(msgspec.Struct, omit_defaults=True):
     rate: float | None = None
     lag: int | None = None
     wrote_ago: float | None = None
+    pipelines: list[str] = []
+
+
+class PipelineFacts(NamedTuple):
+    """The topics that a pipeline reads and writes."""
+
+    name: str
+    inputs: Sequence[str]
+    outputs: Sequence[str]
 
 
 class AppFacts(NamedTuple):
     """What an app's tasks have committed. `error` is empty unless it has stopped a task."""
 
-    inputs: Sequence[str] = ()
-    outputs: Sequence[str] = ()
+    pipelines: Sequence[PipelineFacts] = ()
     error: str = ""
 
 
@@ -93,6 +103,8 @@ class Facts(msgspec.Struct, frozen=True):
 
     Attributes:
         earlier_ends: where the partitions ended at least `BEHIND_S` ago. Empty until that is known.
+        is_whole: whether the key may see all topics and clients, and all nodes have answered. Only then is it a fact
+            that something is missing.
     """
 
     topics: Sequence[TopicDescription] = ()
@@ -102,6 +114,7 @@ class Facts(msgspec.Struct, frozen=True):
     queues: Sequence[QueueDescription] = ()
     findings: Sequence[Finding] = ()
     earlier_ends: Ends = {}
+    is_whole: bool = False
 
 
 class Flow:
@@ -112,6 +125,8 @@ class Flow:
         self.arrows: dict[tuple[str, str], Arrow] = {}
         self._topics = {topic.name: topic for topic in facts.topics if not is_bookkeeping(topic.name)}
         self._earlier_ends = facts.earlier_ends
+        self._running: set[str] = set()
+        """The ids of the parts that have a connected writer."""
         self._subjects: dict[tuple[str, str], set[str]] = defaultdict(set)
         """The ids of the parts that a finding means, by the kind of finding and its subject."""
         groups = {group.name: group for group in facts.groups}
@@ -124,8 +139,12 @@ class Flow:
         for queue in facts.queues:
             self._add_queue(queue)
         self._add_writers(facts.writers)
+        if facts.is_whole:
+            self._note_missing_writers(facts.writers)
         for group in facts.groups:
             self._mark_if_behind(group)
+        if facts.is_whole:
+            self._note_missing_topics(facts.apps)
         for finding in facts.findings:
             self._add_finding(finding)
 
@@ -151,10 +170,11 @@ class Flow:
 
     def _add_app(self, name: str, app: AppFacts, group: GroupDescription | None) -> None:
         part = self._add(f"group:{name}", "app", name)
-        for topic in self._shown(app.inputs):
-            self._arrow(topic, part.id)
-        for topic in self._shown(app.outputs):
-            self._arrow(part.id, topic)
+        for pipeline in app.pipelines:
+            for topic in self._shown(pipeline.inputs):
+                self._arrow(topic, part.id).pipelines.append(pipeline.name)
+            for topic in self._shown(pipeline.outputs):
+                self._arrow(part.id, topic).pipelines.append(pipeline.name)
         if app.error:
             part.set_mark("stopped", f"An error has stopped it: {visible(app.error)}")
         if group is not None:
@@ -237,22 +257,30 @@ class Flow:
     # Writers ---
 
     def _add_writers(self, writers: Iterable[Writer]) -> None:
-        connections: Counter[str] = Counter()
+        owners: dict[str, Part] = {}
         for writer in writers:
             if (part := self._part_of(writer)) is None:
                 continue
-            connections[part.id] += writer.connections
+            owners[part.id] = part
+            if writer.connections:
+                self._running.add(part.id)
             for name, writes in writer.writes.items():
                 for topic in self._shown([name]):
                     arrow = self._arrow(part.id, topic)
                     if writes.rate is not None:
                         arrow.rate = (arrow.rate or 0.0) + writes.rate
                     arrow.wrote_ago = writes.ago if arrow.wrote_ago is None else min(arrow.wrote_ago, writes.ago)
-        for part in (self.parts[part_id] for part_id, count in connections.items() if not count):
-            if part.kind == "writer":
-                part.set_mark("gone", "It is no longer connected to any node.")
-            elif part.kind == "view" or part.id.startswith("bridge:"):  # the others' groups have members
-                part.set_mark("stopped", "It is no longer connected to any node.")
+        bridges = [(source, topic) for source, topic in self.arrows if self.parts[source].kind == "bridge"]
+        bridged = {topic for bridge, topic in bridges if bridge in self._running}
+        not_replaced = {bridge for bridge, topic in bridges if topic not in bridged}
+        for part in owners.values():
+            if part.id in self._running:
+                part.detail = part.detail or "running"
+            # A bridge without a name becomes another part when its source is changed.
+            elif part.kind == "writer" or (part.id.startswith("unnamed:") and part.id not in not_replaced):
+                part.set_mark("gone", NOT_CONNECTED)
+            elif part.kind == "view" or not part.id.startswith("group:"):  # the others' groups have members
+                part.set_mark("stopped", NOT_CONNECTED)
 
     def _part_of(self, writer: Writer) -> Part | None:
         """Returns the part that a client belongs to. Adds a part for any other client that has written to a topic."""
@@ -260,6 +288,9 @@ class Flow:
             part = self.parts.get(f"group:{writer.name.removeprefix(prefix)}")
             if writer.name.startswith(prefix) and part is not None and part.kind == kind:
                 return part
+        view = writer.name.removeprefix(VIEW_PREFIX)
+        if view != writer.name and view in writer.writes and view in self._topics:
+            return self._add(f"group:{view}", "view", view)  # its offsets were deleted with its inputs, or are hidden
         topics = [name for name in writer.writes if name in self._topics]
         if not topics:
             return None
@@ -277,12 +308,37 @@ class Flow:
             if writer.connections or not part.detail:
                 part.detail = place
         else:
-            part = self._add(f"bridge:{place} {bridge.source}", "bridge", bridge.source or "no name")
+            part = self._add(f"unnamed:{place} {bridge.source}", "bridge", bridge.source or "no name")
             part.detail = place
         # Findings call a bridge without a name by its sink, which reads like a topic's id.
         for subject in [name] if name else self._shown(topics):
             self._subjects["bridge", subject].add(part.id)
         return part
+
+    # What is missing ---
+
+    def _note_missing_writers(self, writers: Iterable[Writer]) -> None:
+        """Adds what follows if the nodes know no writer, as after their restart."""
+        written = {topic for writer in writers for topic in self._shown(writer.writes)}
+        # Views before 0.21.0 write under the default client id.
+        kept = {topic for writer in writers if writer.connections for topic in self._shown(writer.writes)}
+        for part in self.parts.values():
+            if part.kind == "topic" and part.id not in written:
+                part.detail = "not written since its leaders started"
+            elif part.kind == "view" and part.id not in self._running and f"topic:{part.name}" not in kept:
+                part.set_mark("stopped", NOT_CONNECTED)
+        for arrow in self.arrows.values():
+            if arrow.target.startswith("topic:") and arrow.wrote_ago is None:
+                arrow.rate = 0.0
+
+    def _note_missing_topics(self, apps: Mapping[str, AppFacts]) -> None:
+        """Explains an app's mark. A missing topic alone is no mark, since an edited app may no longer use it."""
+        for name, app in apps.items():
+            part = self.parts[f"group:{name}"]
+            used = {topic for pipeline in app.pipelines for topic in (*pipeline.inputs, *pipeline.outputs)}
+            missing = sorted(topic for topic in used - self._topics.keys() if not is_bookkeeping(topic))
+            if part.mark and missing:
+                part.why += f" It has used topics that no longer exist: {visible(', '.join(missing))}."
 
     # Findings ---
 

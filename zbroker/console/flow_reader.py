@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from zbroker.client.records import APP_NOTES
 from zbroker.console.apps import AppReader, UnreadableApp, app_names
 from zbroker.console.client import ConsoleClient
-from zbroker.console.flow import AppFacts, Facts, Flow
+from zbroker.console.flow import AppFacts, Facts, Flow, PipelineFacts
 from zbroker.console.folding import fold
 from zbroker.console.progress import EndHistory, WriterMeter
 from zbroker.console.views import ClusterView
@@ -115,7 +115,8 @@ class FlowReader:
         grouped = [group.name for group in self._facts.groups if any(one.note in APP_NOTES for one in group.offsets)]
         apps = dict.fromkeys([*app_names(self._facts.topics), *grouped], AppFacts())
         apps |= {name: known.facts for name, known in self._described.items() if name in apps}
-        flow = Flow(replace(self._facts, apps=apps))
+        is_whole = not (self._gaps["only_own"] or self._gaps["silent_nodes"])
+        flow = Flow(replace(self._facts, apps=apps, is_whole=is_whole))
         return {"parts": [*flow.parts.values()], "arrows": [*flow.arrows.values()], "boxes": fold(flow), **self._gaps}
 
 
@@ -123,8 +124,10 @@ def _facts_of(app: AppDescription | UnreadableApp, known: _DescribedApp | None) 
     """Returns what is drawn of an app. An app that cannot be read now keeps its arrows."""
     if isinstance(app, UnreadableApp):
         return known.facts._replace(error="") if known else AppFacts()
-    return AppFacts(
-        inputs=sorted({topic for task in app.tasks for topic in task.inputs}),
-        outputs=sorted({topic for task in app.tasks for topic in task.outputs}),
-        error=next((task.error for task in app.tasks if task.stopped), ""),
-    )
+    pipelines = []
+    for name in app.pipelines:
+        tasks = [task for task in app.tasks if task.pipeline == name]
+        inputs = sorted({topic for task in tasks for topic in task.inputs})
+        outputs = sorted({topic for task in tasks for topic in task.outputs})
+        pipelines.append(PipelineFacts(name, inputs, outputs))
+    return AppFacts(pipelines, error=next((task.error for task in app.tasks if task.stopped), ""))

@@ -1,8 +1,9 @@
 // Stream apps: a card for each on the page "Groups", and one app's page with its pipelines.
-import { html } from "./preact.js";
+import { html, useState } from "./preact.js";
 import { count, exactTime, isInternal, number, rate, size, sum } from "./format.js";
-import { AppLink, Badge, Card, Empty, Figure, Findings, Heading, List, Problem, Sentence, Table, Time, TopicLink } from "./parts.js";
+import { AppLink, Badge, Card, Empty, Figure, Heading, List, Problem, Sentence, Table, Time, TopicLink } from "./parts.js";
 import { address, state, useFeed } from "./store.js";
+import { TroubleOf, flowAddress } from "./flow.js";
 
 const taskName = (one) => `${one.stage}/${one.task}`;
 
@@ -72,10 +73,11 @@ function Pipeline({ name, tasks, rules }) {
 }
 
 export function AppPage({ query: { name = "" } }) {
-  useFeed({ page: "app", name });
+  const [flow, setFlow] = useState();
+  useFeed({ page: "app", name }, { flow: setFlow });
   const app = state.apps?.find((one) => one.name === name);
   const heading = html`
-    <${Heading} title=${name} above=${html`<a href=${address("/flow", { part: `group:${name}` })}>Flow</a>`}>
+    <${Heading} title=${name} above=${html`<a href=${flowAddress(`group:${name}`)}>Flow</a>`}>
       <small>stream app</small>${app?.tasks && html`<${AppState} app=${app} />`}
     <//>`;
   if (!app || !state.cluster) return html`${heading}<${Empty}>Asking the cluster…<//>`;
@@ -83,7 +85,7 @@ export function AppPage({ query: { name = "" } }) {
   const { tasks, workers } = app;
   return html`
     ${heading}
-    <${Findings} kind="app" subject=${name} />
+    <${TroubleOf} flow=${flow} name=${name} />
     <${SetAside} app=${app} />
     <dl class="figures">
       <${Figure} label="Workers" note=${html`<bdi>${workers.join(", ")}</bdi>`}>${workers.length}<//>

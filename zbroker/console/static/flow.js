@@ -83,7 +83,18 @@ const findingAddress = ({ code, subject }) => address("/cluster", { finding: `${
 const State = ({ part }) => html`
   <${Mark} mark=${part.mark} />${" "}
   ${part.why && html`<small><${Sentence} text=${part.why} /></small>${" "}`}
-  ${part.findings?.map((one) => html`<a href=${findingAddress(one)}><code>${one.code}</code></a>${" "}`)}`;
+  ${part.findings?.map((one) => html`
+    <small><${Sentence} text=${one.sentence} /></small> <a href=${findingAddress(one)}><code>${one.code}</code></a>${" "}`)}`;
+
+const Trouble = ({ part }) => html`
+  ${part.why && html`<p class="notice ${MARKS[part.mark][0]}"><${Mark} mark=${part.mark} /> <${Sentence} text=${part.why} /></p>`}
+  ${part.findings?.map((one) => html`<${Finding} finding=${one}>${" "}<a href=${findingAddress(one)}>See all findings</a><//>`)}`;
+
+// For the page of an app or a view: what is wrong with it, as the flow shows it.
+export function TroubleOf({ flow, name }) {
+  const part = flow?.parts.find(({ id }) => id === `group:${name}`);
+  return part ? html`<${Trouble} part=${part} />` : null;
+}
 
 // The figure of the arrow by which a part was found.
 function Traffic({ arrow }) {
@@ -113,11 +124,10 @@ function Chosen({ members, traces: [up, down] }) {
     ${members.length > 1 ? html`<${Parts} title="${count(members.length, part.kind)} in this box" parts=${members} />` : html`
       <section class="card body" aria-label="The chosen part">
         <div class="heading">
-          <h2><bdi>${part.name}</bdi> <small>${part.kind} <bdi>${part.detail}</bdi></small> <${Mark} mark=${part.mark} /></h2>
+          <h2><bdi>${part.name}</bdi> <small>${part.kind} <bdi>${part.detail}</bdi></small></h2>
           <${OwnPage} part=${part} />
         </div>
-        ${part.why && html`<p><${Sentence} text=${part.why} /></p>`}
-        ${part.findings?.map((one) => html`<${Finding} finding=${one}>${" "}<a href=${findingAddress(one)}>See all findings</a><//>`)}
+        <${Trouble} part=${part} />
       </section>`}
     <div class="halves">
       <${Parts} title="Fed by" side="output" parts=${up.parts} empty=${isTopic ? "No writer is known. Nodes forget writers when they restart." : "No topic is known to feed it."} />
@@ -151,9 +161,11 @@ export function FlowPage({ query: { part: chosenId } }) {
   const traces = members.length > 0 && [graph.trace(members, "up"), graph.trace(members, "down")];
   const found = text && flow.parts.filter((one) => `${one.name} ${one.detail ?? ""}`.toLowerCase().includes(text.toLowerCase()));
   const troubled = flow.parts.filter((one) => one.mark && one.mark !== "gone");
+  const gone = flow.parts.filter((one) => one.mark === "gone");
   return html`
     <${Heading} title="Flow">
-      <${Input} type="search" aria-label="Find a part" placeholder="Find a part" value=${text} onInput=${(event) => setText(event.target.value)} />
+      <${Input} type="search" aria-label="Find a part" placeholder="Find a part" value=${text} onInput=${(event) => setText(event.target.value)}
+        onKeyDown=${(event) => event.key === "Enter" && found[0] && navigate(flowAddress(worstFirst(found)[0].id))} />
     <//>
     ${found && html`<${Parts} title="Found" parts=${found} empty="No part has such a name." />`}
     <${Card}>
@@ -166,23 +178,28 @@ export function FlowPage({ query: { part: chosenId } }) {
     <${Gaps} flow=${flow} />
     ${chosenId && !traces && html`<p class="notice">The chosen part is not in the picture.</p>`}
     ${traces ? html`<${Chosen} members=${members} traces=${traces} />`
-      : html`<${Parts} title="Needs a look" parts=${troubled} empty="No part has stopped or fallen behind." />`}`;
+      : html`
+        <${Parts} title="Needs a look" parts=${troubled} empty="No part has stopped or fallen behind." />
+        ${gone.length > 0 && html`<${Parts} title="Writers that are gone" parts=${gone} />`}`}`;
 }
 
-// For the dialog that deletes a topic: who reads it, and what depends on those readers.
-export function Readers({ topic }) {
+// For the dialog that deletes a topic: who writes and reads it, and what depends on those readers.
+export function Users({ topic }) {
   const [{ flow, error }, set] = useState({});
   useEffect(() => {
     get("flow").then((flow) => set({ flow }), (error) => set({ error }));
   }, []);
-  if (error) return html`<${Problem} error=${{ message: `its readers are not known: ${error.message}` }} />`;
-  if (!flow) return html`<p role="status">Looking for its readers…</p>`;
+  if (error) return html`<${Problem} error=${{ message: `its writers and readers are not known: ${error.message}` }} />`;
+  if (!flow) return html`<p role="status">Looking for its writers and readers…</p>`;
   const graph = new Graph(flow);
-  const { parts } = graph.trace(graph.membersOf(`topic:${topic}`), "down");
+  const own = graph.membersOf(`topic:${topic}`);
+  const { parts } = graph.trace(own, "down");
+  const writers = graph.trace(own, "up").parts.filter((one) => one.steps === 1 && one.mark !== "gone");
   const listed = (label, some) => some.length > 0 && html`
     <p>${label} <${List}>${some.map((one) => html`<${PartLink} key=${one.id} part=${one} />`)}<//></p>`;
   return html`
-    <div class="notice ${parts.length ? "warn" : ""} readers" role="status">
+    <div class="notice ${parts.length || writers.length ? "warn" : ""} users" role="status">
+      ${listed("It is written by:", writers)}
       ${!parts.length && html`<p>No group, app, view or queue is known to read it.</p>`}
       ${listed("It is read by:", parts.filter((one) => one.steps === 1))}
       ${listed("These depend on its readers:", parts.filter((one) => one.steps > 1))}

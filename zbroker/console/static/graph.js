@@ -58,14 +58,21 @@ export class Graph {
   }
 
   // All that feeds some parts, or all that depends on them, the nearest first. Each has the arrow by which it was found.
+  // The way through an app stays within a pipeline.
   trace(starts, direction) {
     const [arrowsAt, end] = direction === "up" ? [this.into, "source"] : [this.outOf, "target"];
     const reached = new Map(starts.map((part) => [part.id, { ...part, steps: 0 }]));
-    const arrows = new Set();
-    for (const { id, steps } of reached.values()) { // a Map's iterator also visits what is added meanwhile
-      for (const arrow of arrowsAt.get(id) ?? []) {
-        arrows.add(arrow);
-        if (!reached.has(arrow[end])) reached.set(arrow[end], { ...this.parts.get(arrow[end]), steps: steps + 1, arrow });
+    const arrows = new Map(starts.flatMap(({ id }) => arrowsAt.get(id) ?? []).map((arrow) => [arrow, 1]));
+    const passed = new Set(); // the parts whose arrows have all been followed
+    for (const [arrow, steps] of arrows) { // a Map's iterator also visits what is added meanwhile
+      const part = this.parts.get(arrow[end]);
+      if (!reached.has(part.id)) reached.set(part.id, { ...part, steps, arrow });
+      if (passed.has(part.id)) continue;
+      const pipelines = part.kind === "app" && arrow.pipelines;
+      if (!pipelines) passed.add(part.id);
+      for (const next of arrowsAt.get(part.id) ?? []) {
+        const isOnTheWay = !pipelines || !next.pipelines || next.pipelines.some((one) => pipelines.includes(one));
+        if (isOnTheWay && !arrows.has(next)) arrows.set(next, steps + 1);
       }
     }
     return { parts: [...reached.values()].filter(({ steps }) => steps > 0), arrows };

@@ -19,10 +19,6 @@ export const Finding = ({ finding: { unhealthy, sentence, command }, isChosen, c
     <${Sentence} text=${sentence} />${children}${command && html`<pre>${command}</pre>`}
   </div>`;
 
-// The findings of one app or view.
-export const Findings = ({ kind, subject }) => state.cluster.findings
-  .filter((one) => one.code.startsWith(`${kind}_`) && one.subject === subject).map((one) => html`<${Finding} finding=${one} />`);
-
 export const Heading = ({ title, above, children }) => html`
   <div class="heading"><div>${above}<h1>${title}</h1></div><div class="buttons">${children}</div></div>`;
 

@@ -4,7 +4,7 @@ import { isInternal, number, rate, size } from "./format.js";
 import { AppLink, Badge, Card, Change, Check, Empty, Field, Form, GroupLink, Heading, Input, List, Sparkline, Table, TopicLink } from "./parts.js";
 import { address, navigate, post, state, toast, useFeed } from "./store.js";
 import { offline } from "./cluster.js";
-import { Readers } from "./flow.js";
+import { Users } from "./flow.js";
 
 const COMMON = ["partitions", "replicas", "retention", "cleanup"];
 const EXAMPLES = { retention: "7d, 12h or forever", cleanup: "delete or compact" };
@@ -59,7 +59,7 @@ export function DeleteTopic({ name }) {
   return html`
     <${Form} submit="Delete for good" tone="danger" disabled=${typed !== name} run=${run}>
       <p>This deletes <b>${name}</b> and all its records, on every node. It cannot be undone.</p>
-      <${Readers} topic=${name} />
+      <${Users} topic=${name} />
       <${Field} label="Type the topic's name"><${Input} onInput=${(event) => setTyped(event.target.value)} /><//>
     <//>`;
 }

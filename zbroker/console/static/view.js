@@ -1,9 +1,9 @@
 // One view: its SQL, its last refresh, and the rows that have changed last.
 import { html, useMemo, useState } from "./preact.js";
 import { ago, exactTime, number } from "./format.js";
-import { Card, Empty, Figure, Findings, Heading, List, Problem, TopicLink } from "./parts.js";
+import { Card, Empty, Figure, Heading, List, Problem, TopicLink } from "./parts.js";
 import { state, useFeed } from "./store.js";
-import { flowAddress } from "./flow.js";
+import { TroubleOf, flowAddress } from "./flow.js";
 import { RecordDialog } from "./record.js";
 import { Records, Rows } from "./topic.js";
 
@@ -25,7 +25,6 @@ function Definition({ name, view }) {
   const topics = (names) => html`<${List}>${names.map((one) => html`<${TopicLink} key=${one} name=${one} />`)}<//>`;
   const options = optionsOf(view.definition);
   return html`
-    <${Findings} kind="view" subject=${name} />
     <dl class="figures">
       <${Figure} label="Last refresh" note=${view.refreshed_at && exactTime(view.refreshed_at)}>${view.refreshed_at ? ago(view.refreshed_at) : "never"}<//>
       <${Figure} label="Lag" note="records">${number(view.lag)}<//>
@@ -40,12 +39,14 @@ function Definition({ name, view }) {
 
 export function ViewPage({ query: { name = "" } }) {
   const [view, setView] = useState();
+  const [flow, setFlow] = useState();
   const [opened, open] = useState();
-  const records = useMemo(() => Object.assign(new Records(true), { view: setView }), []);
+  const records = useMemo(() => Object.assign(new Records(true), { view: setView, flow: setFlow }), []);
   useFeed({ page: "view", name, records: true, live: true }, records);
   const rows = presentRows(records.rows);
   return html`
     <${Heading} title=${name} above=${html`<a href=${flowAddress(`group:${name}`)}>Flow</a>`}><small>view</small><//>
+    <${TroubleOf} flow=${flow} name=${name} />
     <${Problem} error=${state.problems.view} />
     ${view && state.cluster ? html`<${Definition} name=${name} view=${view} />` : !state.problems.view && html`<${Empty}>Asking the cluster…<//>`}
     ${view && html`
