@@ -41,6 +41,17 @@ def test_a_connection_with_ever_new_topics_takes_bounded_memory_although_nobody_
     assert len(activity.describe(ADMIN, 0, with_writes=True)[0].writes) == WRITES_MAX
 
 
+def test_many_users_lose_their_oldest_topics_evenly():
+    routes = {b"%d" % number: "10.0.0.9" for number in range(WRITES_MAX // 2)}
+    activity = ClientActivity(lambda: routes)
+    for route in routes:
+        activity.on_first_request(route, route.decode(), Produce())
+        for now, topic in enumerate("abc"):
+            activity.on_write(route, topic, 1, now)
+    found = activity.describe(ADMIN, 5, with_writes=True)
+    assert [[one.topic for one in client.writes] for client in found] == [["b", "c"]] * len(routes)
+
+
 def test_the_latest_write_on_any_node_counts_and_nodes_that_cannot_tell_are_named():
     def status(ago, topic, connections):
         client = Client(user="oven", address="10.0.0.7", connections=connections, wrote_ago=ago, topic=topic)

@@ -1,6 +1,9 @@
 """What the page "Flow" draws from given facts, and which parts fold. No node is needed."""
 
+import itertools
+
 import pytest
+from msgspec.structs import replace
 
 from zbroker.client.part_names import BridgeWriter, parse_bridge_writer
 from zbroker.client.records import (
@@ -14,7 +17,7 @@ from zbroker.client.records import (
     TopicDescription,
 )
 from zbroker.console.flow import AppFacts, Facts, Flow, PipelineFacts
-from zbroker.console.folding import UNFOLDED_MAX, fold
+from zbroker.console.folding import DRAWN_MAX, UNFOLDED_MAX, fold
 from zbroker.console.progress import BEHIND_S, EndHistory, Writer, WriterMeter, Writes
 from zbroker.protocol.messages import Client, ClientWrites, StatusReply
 from zbroker.views.definition import Definition, encode_note
@@ -104,7 +107,7 @@ def test_an_app_keeps_its_arrows_when_the_nodes_have_forgotten_its_writes():
             ("group:loop", "topic:b"): ["one", "two"],
         }
         assert flow.arrows["group:loop", "topic:b"].rate == rate
-        assert ("not written since" in flow.parts["topic:a"].detail) == is_whole
+        assert ("no write is known" in flow.parts["topic:a"].detail) == is_whole
 
 
 def test_a_view_that_the_nodes_do_not_know_has_stopped_unless_it_may_be_hidden_or_is_older():
@@ -134,11 +137,11 @@ def test_a_deleted_topic_leaves_its_view_a_view_and_explains_its_apps_mark():
 
 def test_a_bridge_without_a_name_is_only_gone_once_another_bridge_writes_its_topic():
     writers = [
-        writer("zbroker-bridge from old", "t", connections=0),
+        writer("zbroker-bridge from pull:old", "t", connections=0),
         writer("zbroker-bridge named", "t", connections=0),
-        writer("zbroker-bridge from new", "t"),
+        writer("zbroker-bridge from pull:new", "t"),
     ]
-    assert marks(topics=topics("t"), writers=writers) == {"old": "gone", "named": "stopped"}
+    assert marks(topics=topics("t"), writers=writers) == {"pull:old": "gone", "named": "stopped"}
 
 
 def test_parts_that_have_stopped_are_marked_and_a_writer_is_only_gone():
@@ -179,6 +182,25 @@ def test_a_reader_is_behind_only_if_it_has_not_finished_what_waited_a_while_ago(
     assert marks(**facts, earlier_ends={("id of a deleted topic", 0): END}) == {}
 
 
+def test_old_offsets_and_old_counts_mark_nothing():
+    moved = group("moved", "old", "new")
+    old, new = moved.offsets
+    moved = replace(moved, offsets=(replace(old, offset=0, lag=END), replace(new, member="a program")))
+    stale = replace(queue("stale", "old", workers=0, waiting=50), incomplete=True)
+    ends = {("id-old", 0): END, ("id-new", 0): END}
+    assert marks(topics=topics("old", "new"), groups=[moved], queues=[stale], earlier_ends=ends) == {}
+
+
+def test_an_app_without_a_group_has_stopped_unless_the_group_may_be_hidden():
+    assert marks(apps={"reset": AppFacts()}, is_whole=True) == {"reset": "stopped"}
+    assert marks(apps={"reset": AppFacts()}) == {}
+
+
+def test_a_running_bridge_does_not_hide_another_of_its_name():
+    writers = [writer("zbroker-bridge feed", "a"), writer("zbroker-bridge feed", "b", address="x", connections=0)]
+    assert marks(topics=topics("a", "b"), writers=writers) == {"feed": "stopped"}
+
+
 def test_a_finding_belongs_to_the_part_of_its_kind_and_name():
     subjects = {
         "app_failing": "same",
@@ -214,7 +236,8 @@ def test_a_finding_belongs_to_the_part_of_its_kind_and_name():
 
 
 @pytest.mark.parametrize(
-    "bridge", [BridgeWriter(), BridgeWriter("hall 1"), BridgeWriter(source="mqtt://a/b c"), BridgeWriter(group="g")]
+    "bridge",
+    [BridgeWriter(), BridgeWriter("orders from shop"), BridgeWriter(source="mqtt://a/b c"), BridgeWriter(group="g")],
 )
 def test_a_bridge_is_recognised_by_its_client_id(bridge):
     assert parse_bridge_writer(bridge.client_id) == bridge
@@ -252,6 +275,13 @@ def test_topics_with_unlike_names_fold_if_they_are_many_and_have_the_same_reader
     assert boxes(topics=topics(*rooms), writers=[writer("gateway", *rooms)]) == [("topic:a-room", 12)]
     assert boxes(topics=topics(*rooms), writers=[writer(name, name) for name in rooms]) == []
     assert boxes(topics=topics(*rooms[:UNFOLDED_MAX])) == []
+
+
+def test_a_picture_stays_small_however_unlike_its_parts_are():
+    names = ["".join(letters) for letters in itertools.product("abcdefghijklm", repeat=3)]
+    facts = {"topics": topics(*names), "writers": [writer(name, name) for name in names], "apps": {"sum": AppFacts()}}
+    assert len(names) > DRAWN_MAX
+    assert boxes(**facts) == [("topic:aaa", len(names)), ("writer:10.0.0.7 aaa", len(names))]
 
 
 def test_views_and_apps_that_do_different_work_never_fold():

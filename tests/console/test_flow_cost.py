@@ -1,6 +1,7 @@
 """An open page "Flow" costs the nodes no more requests than the page "Topics". `bench.probes.console` has CPU times."""
 
 import asyncio
+import contextlib
 from collections import Counter
 
 import pytest
@@ -8,9 +9,11 @@ from support.patience import PATIENCE
 
 from zbroker import Admin
 from zbroker.client.network.network_client import NetworkClient
+from zbroker.console.apps import reading_apps
 from zbroker.console.client import Clients
 from zbroker.console.feed import Feed, Subscription
-from zbroker.console.views import RateMeter
+from zbroker.console.flow_reader import FlowReader
+from zbroker.console.views import ClusterView, RateMeter
 from zbroker.security.keys import find_key
 from zbroker.testing.nodes import running_node
 
@@ -58,3 +61,16 @@ def test_the_flow_sends_no_more_requests_than_the_list_of_topics(tmp_path, monke
         admin.reset_group("readers", "earliest", ["jobs"])
         flow, topics = (requests_a_minute(node.servers, page, monkeypatch) for page in ("flow", "topics"))
     assert flow <= topics
+
+
+def test_a_queue_that_does_not_answer_holds_up_no_picture(servers, topic, monkeypatch):
+    async def look():
+        async with Clients(servers, PATIENCE).open(find_key(None)) as client, reading_apps(client) as apps:
+            monkeypatch.setattr(client, "queues", asyncio.Event().wait)
+            meter = RateMeter()
+            with contextlib.closing(FlowReader(client, apps, ClusterView(meter), meter.ends)) as reader:
+                await reader.look(with_readers=True)
+                return reader.describe()
+
+    found = asyncio.run(look())
+    assert ([part.name for part in found["parts"]], found["readers_missing"]) == ([topic], True)

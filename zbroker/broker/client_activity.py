@@ -6,6 +6,7 @@ so it is the same after it has connected again. A writer is remembered when it i
 
 from __future__ import annotations
 
+import heapq
 from collections import Counter, OrderedDict
 from collections.abc import Callable, Mapping
 from typing import NamedTuple
@@ -90,6 +91,8 @@ class ClientActivity:
         for (client, topic), writes in sorted(unfiled.items(), key=lambda item: item[1].last_at):
             if (identity := self.known.get(client)) is not None:
                 self._file(identity, topic, writes)
+        if self._count > WRITES_MAX:
+            self._forget_surplus()
 
     def _file(self, identity: _Identity, topic: str, writes: _Writes) -> None:
         if (own := self._writes.get(identity.user)) is None:
@@ -99,12 +102,19 @@ class ClientActivity:
         else:
             self._count += 1
         own[identity, topic] = writes
-        if self._count > WRITES_MAX:
-            user = max(self._writes, key=lambda name: len(self._writes[name]))
-            self._writes[user].popitem(last=False)
-            if not self._writes[user]:
+
+    def _forget_surplus(self) -> None:
+        largest_first = [(-len(own), user) for user, own in self._writes.items()]
+        heapq.heapify(largest_first)
+        for _ in range(self._count - WRITES_MAX):
+            _, user = heapq.heappop(largest_first)
+            own = self._writes[user]
+            own.popitem(last=False)
+            if own:
+                heapq.heappush(largest_first, (-len(own), user))
+            else:
                 del self._writes[user]
-            self._count -= 1
+        self._count = WRITES_MAX
 
     def describe(self, asker: User, now: int, *, with_writes: bool = False) -> list[Client]:
         """Returns all clients for an administrator; for another user, its own."""

@@ -12,7 +12,9 @@ BRIDGE = "zbroker-bridge"
 BRIDGE_READER_PREFIX = f"{BRIDGE} to "
 """The id of a group's member goes on with the bridge's sink."""
 
-_BRIDGE_WRITER = re.compile(rf"{BRIDGE}(?: (?!from |of group )(.*?))?(?: from (.+)| of group (.+))?", re.DOTALL)
+_BRIDGE_WRITER = re.compile(
+    rf"{BRIDGE}(?: from (?P<source>\w+:.+)|(?: (?P<name>.+?))??(?: of group (?P<group>.+))?)", re.DOTALL
+)
 
 
 class BridgeWriter(NamedTuple):
@@ -49,4 +51,4 @@ class BridgeWriter(NamedTuple):
 def parse_bridge_writer(client_id: str) -> BridgeWriter | None:
     """Returns the bridge that writes under a client id, or None if the id is no bridge's."""
     found = _BRIDGE_WRITER.fullmatch(client_id)
-    return BridgeWriter(*found.groups("")) if found else None
+    return BridgeWriter(**found.groupdict("")) if found else None

@@ -253,8 +253,8 @@ class Console:
         visit = self._visit(request)
         async with self._clients.open(visit.key) as client, reading_apps(client) as apps:
             reader = FlowReader(client, apps, ClusterView(visit.meter), visit.meter.ends)
-            await reader.look(with_readers=True)
-            await reader.describe_apps()
+            with contextlib.closing(reader):
+                await reader.look(with_readers=True)
         return _json(reader.describe())
 
     async def _record(self, request: Request) -> Response:

@@ -4,15 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Iterable
+from collections.abc import AsyncIterator
 from typing import Any, NamedTuple
 
-from zbroker.client.records import GroupDescription, TopicDescription
+from zbroker.client.records import GroupDescription
 from zbroker.console.client import CLIENT_ID, ConsoleClient
 from zbroker.errors import Forbidden, InvalidApp, UnknownGroup, ZBrokerError
 from zbroker.streams.admin import AppAdmin, AppDescription
-from zbroker.streams.topology import internal_topic, is_app_topic
-from zbroker.streams.worker.registry import REGISTRY
 from zbroker.views.definition import newest_note
 
 
@@ -21,12 +19,6 @@ class UnreadableApp(NamedTuple):
 
     name: str
     error: ZBrokerError
-
-
-def app_names(topics: Iterable[TopicDescription]) -> list[str]:
-    """Returns the apps whose lists of pipelines are among some topics."""
-    names = [topic.name for topic in topics if is_app_topic(topic.name)]
-    return [app for name in names if name == internal_topic(app := name.split(".")[1], REGISTRY)]
 
 
 class AppReader:

@@ -28,6 +28,7 @@ A page that comes back with an id as `Last-Event-ID` keeps its records, and its 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import itertools
 from collections.abc import Awaitable, Callable
 from time import monotonic
@@ -35,7 +36,7 @@ from typing import Any, Literal
 
 import msgspec
 
-from zbroker.console.apps import UnreadableApp, app_names, describe_view, reading_apps
+from zbroker.console.apps import UnreadableApp, describe_view, reading_apps
 from zbroker.console.client import Clients, ConsoleClient
 from zbroker.console.dead_jobs import DeadJobs
 from zbroker.console.flow_reader import FlowReader
@@ -55,7 +56,7 @@ from zbroker.errors import (
 )
 from zbroker.protocol.messages import Topic, User
 from zbroker.serving.reading import TAIL_PARTITIONS_MAX, together
-from zbroker.streams.admin import AppDescription, rules_of_steps
+from zbroker.streams.admin import AppDescription, app_names, rules_of_steps
 
 RETRY_S = 1.0
 FORBIDDEN_RETRY_S = 30.0
@@ -254,7 +255,8 @@ class Feed:
 
         async with reading_apps(self._client) as apps:
             reader = FlowReader(self._client, apps, self._view, self._meter.ends)
-            await reader.run(send)
+            with contextlib.closing(reader):
+                await reader.run(send)
 
     # Records ---
 

@@ -103,8 +103,8 @@ class Facts(msgspec.Struct, frozen=True):
 
     Attributes:
         earlier_ends: where the partitions ended at least `BEHIND_S` ago. Empty until that is known.
-        is_whole: whether the key may see all topics and clients, and all nodes have answered. Only then is it a fact
-            that something is missing.
+        is_whole: whether the key may see everything, and all nodes and coordinators have answered. Only then is it a
+            fact that something is missing.
     """
 
     topics: Sequence[TopicDescription] = ()
@@ -125,6 +125,7 @@ class Flow:
         self.arrows: dict[tuple[str, str], Arrow] = {}
         self._topics = {topic.name: topic for topic in facts.topics if not is_bookkeeping(topic.name)}
         self._earlier_ends = facts.earlier_ends
+        self._is_whole = facts.is_whole
         self._running: set[str] = set()
         """The ids of the parts that have a connected writer."""
         self._subjects: dict[tuple[str, str], set[str]] = defaultdict(set)
@@ -180,8 +181,9 @@ class Flow:
         if group is not None:
             part.detail = format_count(len(group.members), "worker")
             self._add_lags(part, group.offsets)
-            if not group.members:
-                part.set_mark("stopped", "No worker is running.")
+        has_stopped = self._is_whole if group is None else not group.members
+        if has_stopped:
+            part.set_mark("stopped", "No worker is running.")
 
     def _add_group(self, group: GroupDescription) -> None:
         offsets = self._inputs(group)
@@ -221,7 +223,9 @@ class Flow:
         # An archive commits only when it writes a file.
         if part is None or any(member.client.startswith(ARCHIVE_PREFIX) for member in group.members):
             return
-        for one in self._inputs(group):
+        inputs = self._inputs(group)
+        # A group keeps its offsets in a topic that its members no longer read.
+        for one in [one for one in inputs if one.member] or inputs:
             if one.lag is None or one.high_watermark is None:
                 continue
             earlier_end = self._earlier_ends.get((self._topics[one.topic].id, one.partition)) or 0
@@ -235,6 +239,8 @@ class Flow:
         part.detail = format_count(queue.workers, "worker")
         for topic in self._shown(queue.topics):
             self._arrow(topic, part.id).rate = self.parts[topic].rate
+        if queue.incomplete:
+            return
         if queue.waiting and not queue.workers:
             part.set_mark("stopped", "Jobs wait, and no worker is running.")
         arrived = self._arrived_lately(queue.topics)
@@ -304,7 +310,7 @@ class Flow:
         if bridge.group and (part := self.parts.get(f"group:{bridge.group}")) and part.kind in ("group", "bridge"):
             part.kind = "bridge"
         elif name:  # a service's bridge may move to another machine
-            part = self._add(f"bridge:{name}", "bridge", name)
+            part = self._add(f"bridge:{name} {min(topics)}", "bridge", name)
             if writer.connections or not part.detail:
                 part.detail = place
         else:
@@ -324,7 +330,7 @@ class Flow:
         kept = {topic for writer in writers if writer.connections for topic in self._shown(writer.writes)}
         for part in self.parts.values():
             if part.kind == "topic" and part.id not in written:
-                part.detail = "not written since its leaders started"
+                part.detail = "no write is known since its leaders started"
             elif part.kind == "view" and part.id not in self._running and f"topic:{part.name}" not in kept:
                 part.set_mark("stopped", NOT_CONNECTED)
         for arrow in self.arrows.values():

@@ -15,20 +15,22 @@ from typing import Any, NamedTuple
 from msgspec.structs import replace
 
 from zbroker.client.records import APP_NOTES
-from zbroker.console.apps import AppReader, UnreadableApp, app_names
+from zbroker.console.apps import AppReader, UnreadableApp
 from zbroker.console.client import ConsoleClient
 from zbroker.console.flow import AppFacts, Facts, Flow, PipelineFacts
 from zbroker.console.folding import fold
 from zbroker.console.progress import EndHistory, WriterMeter
 from zbroker.console.views import ClusterView
-from zbroker.errors import ClusterMismatch, KeyRefused, ZBrokerError
-from zbroker.streams.admin import AppDescription
+from zbroker.errors import ZBrokerError
+from zbroker.streams.admin import AppDescription, app_names
 
 PAUSES = 3
 READERS_EVERY = 3
 APPS_PAUSE_S = 60.0
 FIRST_PAUSE_S = 1.5
 """A writer has no rate before the second look."""
+DETAILS_WAIT_S = 0.5
+"""Queues and apps that take longer are drawn with the next look."""
 
 
 class _DescribedApp(NamedTuple):
@@ -44,7 +46,7 @@ class _DescribedApp(NamedTuple):
 
 
 class FlowReader:
-    """What one page knows of the flow."""
+    """What one page knows of the flow. It has to be closed."""
 
     def __init__(self, client: ConsoleClient, apps: AppReader, view: ClusterView, ends: EndHistory) -> None:
         self._client = client
@@ -54,60 +56,64 @@ class FlowReader:
         self._meter = WriterMeter()
         self._facts = Facts()
         self._described: dict[str, _DescribedApp] = {}
-        self._gaps: dict[str, Any] = {}
-        """What the picture may lack, for the page's notices."""
+        self._details: asyncio.Task[None] | None = None
+        self._silent_nodes: list[str] = []
+        self._only_own = self._groups_missing = self._queues_missing = False
 
     async def run(self, send: Callable[[], Awaitable[None]]) -> None:
         """Looks at the cluster until it is cancelled, and calls `send` whenever `describe` has news."""
         for look in itertools.count():
-            with_readers = look % READERS_EVERY == 0
-            await self.look(with_readers=with_readers)
+            await self.look(with_readers=look % READERS_EVERY == 0)
             await send()
-            # The picture does not wait for the apps, each of which takes several requests.
-            if with_readers and await self.describe_apps():
-                await send()
             await asyncio.sleep(self._pause() if look else FIRST_PAUSE_S)
+
+    def close(self) -> None:
+        """Gives up the requests that are under way."""
+        if self._details is not None:
+            self._details.cancel()
 
     def _pause(self) -> float:
         facts = self._facts
-        writes = sum(len(writer.writes) + 1 for writer in facts.writers)
-        return PAUSES * self._view.pause + len(facts.groups) / 20 + len(facts.queues) / 4 + writes / 500
+        writes = sum(len(writer.writes) for writer in facts.writers)
+        return PAUSES * self._view.pause + len(facts.groups) / 20 + len(facts.queues) / 4 + writes / 1000
 
     async def look(self, *, with_readers: bool) -> None:
-        """Asks for the figures and the writers, and `with_readers` also for the groups and the queues."""
+        """Asks for the figures and the writers, and `with_readers` also for the groups, the queues and the apps."""
         now = monotonic()
         found = await self._client.overview(groups=with_readers)
         self._view.on_figures(found, now)
         has_keys, statuses = await self._client.client_lists(with_writes=True)
         writers = self._meter.measure(statuses, monotonic())
         self._facts = replace(self._facts, topics=self._view.topics(), writers=writers, findings=found.cluster.findings)
-        self._gaps["silent_nodes"] = sorted(node for node, status in statuses.items() if status is None)
-        self._gaps["only_own"] = has_keys and found.cluster.can_lose is None  # only administrators are told that
+        self._silent_nodes = sorted(node for node, status in statuses.items() if status is None)
+        self._only_own = has_keys and found.cluster.can_lose is None  # only administrators are told that
         if not with_readers:
             return
         # Old lags must not be held against newer ends.
         self._facts = replace(self._facts, groups=found.groups, earlier_ends=self._ends.earlier(now))
-        self._gaps["readers_missing"] = found.groups_missing
-        try:
-            self._facts = replace(self._facts, queues=await self._client.queues())
-        except (KeyRefused, ClusterMismatch):
-            raise
-        except ZBrokerError:  # one coordinator that is away must not hide the whole picture
-            self._gaps["readers_missing"] = True
+        self._groups_missing = found.groups_missing
+        if self._details is not None and self._details.done():
+            self._details.result()
+        if self._details is None or self._details.done():
+            self._details = asyncio.create_task(self._look_at_details())
+        await asyncio.wait([self._details], timeout=DETAILS_WAIT_S)
 
-    async def describe_apps(self) -> bool:
-        """Describes the apps whose descriptions may be out of date, and returns whether there were any."""
+    async def _look_at_details(self) -> None:
+        """Asks for the queues and the apps. These requests wait for a node that is away, so they run in a task."""
+        self._queues_missing = True
+        try:
+            queues = await self._client.queues()
+            self._queues_missing = False
+        except ZBrokerError:
+            queues = [replace(queue, incomplete=True) for queue in self._facts.queues]
+        self._facts = replace(self._facts, queues=queues)
         members = {group.name: tuple(one.id for one in group.members) for group in self._facts.groups}
-        before = self._described
-        described = {}
         for name in app_names(self._facts.topics):
-            known = before.get(name)
+            known = self._described.get(name)
             present = members.get(name, ())
             if known is None or not known.is_current(present, monotonic()):
-                known = _DescribedApp(_facts_of(await self._apps.describe(name), known), present, monotonic())
-            described[name] = known
-        self._described = described
-        return described != before
+                facts = _facts_of(await self._apps.describe(name), known)
+                self._described[name] = _DescribedApp(facts, present, monotonic())
 
     def describe(self) -> dict[str, Any]:
         """Returns the data of the event `flow`."""
@@ -115,9 +121,16 @@ class FlowReader:
         grouped = [group.name for group in self._facts.groups if any(one.note in APP_NOTES for one in group.offsets)]
         apps = dict.fromkeys([*app_names(self._facts.topics), *grouped], AppFacts())
         apps |= {name: known.facts for name, known in self._described.items() if name in apps}
-        is_whole = not (self._gaps["only_own"] or self._gaps["silent_nodes"])
+        is_whole = not (self._only_own or self._silent_nodes or self._groups_missing)
         flow = Flow(replace(self._facts, apps=apps, is_whole=is_whole))
-        return {"parts": [*flow.parts.values()], "arrows": [*flow.arrows.values()], "boxes": fold(flow), **self._gaps}
+        return {
+            "parts": [*flow.parts.values()],
+            "arrows": [*flow.arrows.values()],
+            "boxes": fold(flow),
+            "silent_nodes": self._silent_nodes,
+            "only_own": self._only_own,
+            "readers_missing": self._groups_missing or self._queues_missing,
+        }
 
 
 def _facts_of(app: AppDescription | UnreadableApp, known: _DescribedApp | None) -> AppFacts:

@@ -13,6 +13,8 @@ from collections.abc import Hashable, Iterable, Mapping
 from zbroker.console.flow import Flow, Part
 
 UNFOLDED_MAX = 8
+DRAWN_MAX = 500
+"""Boxes and lines together. A browser takes too long to lay out more, and nobody could read them."""
 
 _FIRST_WORD = re.compile(r"[^\W\d_]*")
 
@@ -46,7 +48,21 @@ def fold(flow: Flow) -> list[list[str]]:
         outputs = frozenset(box_of.get(topic, topic) for topic in targets[part.id])
         return part.kind, inputs, outputs
 
-    return topic_boxes + _boxes({part.id: other_key(part) for part in flow.parts.values() if part.kind != "topic"})
+    other_boxes = _boxes({part.id: other_key(part) for part in flow.parts.values() if part.kind != "topic"})
+    return _within_limit(flow, topic_boxes + other_boxes)
+
+
+def _within_limit(flow: Flow, boxes: list[list[str]]) -> list[list[str]]:
+    """Puts all parts of the kind with the most boxes into one box, until the picture is small enough."""
+    while True:
+        box_of = {part_id: part_id for part_id in flow.parts} | {part_id: box[0] for box in boxes for part_id in box}
+        lines = {(box_of[source], box_of[target]) for source, target in flow.arrows}
+        kinds = Counter(flow.parts[box].kind for box in sorted(set(box_of.values())))
+        if kinds.total() + len(lines) <= DRAWN_MAX:
+            return boxes
+        kind = max(kinds, key=kinds.__getitem__)
+        boxes = [box for box in boxes if flow.parts[box[0]].kind != kind]
+        boxes.append(sorted(part.id for part in flow.parts.values() if part.kind == kind))
 
 
 def _families(parts: Iterable[Part]) -> dict[str, Hashable]:

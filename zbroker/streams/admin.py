@@ -6,7 +6,7 @@ import contextlib
 import shutil
 import time
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from functools import partial
 from itertools import chain, islice
 from typing import TypeVar
@@ -14,7 +14,7 @@ from typing import TypeVar
 import msgspec
 
 from zbroker.client.admin.batch_client import StreamsClient
-from zbroker.client.records import APP_NOTES, GroupDescription
+from zbroker.client.records import APP_NOTES, GroupDescription, TopicDescription
 from zbroker.errors import (
     ClientClosed,
     InvalidApp,
@@ -102,6 +102,12 @@ class TaskDescription(msgspec.Struct, frozen=True):
     outputs: tuple[str, ...] = ()
 
 
+def app_names(topics: Iterable[TopicDescription]) -> list[str]:
+    """Returns the apps whose lists of pipelines are among some topics."""
+    names = [topic.name for topic in topics if is_app_topic(topic.name)]
+    return [app for name in names if name == internal_topic(app := name.split(".")[1], REGISTRY)]
+
+
 def rules_of_steps(tasks: Sequence[TaskDescription]) -> Iterator[tuple[str, int]]:
     """Yields for each window and join a sentence on the records that it takes, and since which time, or else 0."""
     for stage in dict.fromkeys(task.stage for task in tasks):
@@ -164,9 +170,7 @@ class AppAdmin(StreamsClient):
 
     def apps(self) -> list[AppSummary]:
         """Returns all apps, sorted by name. An app that cannot be read is listed with its `error`."""
-        topics = [topic.name for topic in self.topics() if is_app_topic(topic.name)]
-        names = [name for topic in topics if topic == internal_topic(name := topic.split(".")[1], REGISTRY)]
-        return [self._summary(name) for name in names]
+        return [self._summary(name) for name in app_names(self.topics())]
 
     def _summary(self, name: str) -> AppSummary:
         workers: tuple[str, ...] = ()

@@ -71,7 +71,9 @@ def writer_id(job: BridgeRun) -> str:
     reads_same_cluster = sink_cluster(settings)[0] == settings.servers
     group = settings.group if settings.group and reads_same_cluster else ""
     source = str(settings.source).encode(errors="backslashreplace").decode()
-    return BridgeWriter(job.name[:NAME_MAX], source[:NAME_MAX], group).client_id
+    if len(source) > NAME_MAX:  # long addresses may differ only at their ends
+        source = f"{source[: NAME_MAX // 2]}…{source[-NAME_MAX // 2 :]}"
+    return BridgeWriter(job.name[:NAME_MAX], source, group).client_id
 
 
 def sink_cluster(settings: BridgeSettings) -> tuple[str | None, str | None]:
