@@ -63,8 +63,15 @@ def add_seconds_option(parser: argparse.ArgumentParser, default: int) -> None:
     parser.add_argument("--seconds", type=seconds, default=default, help=f"of each run; more than {SKIP_S}")
 
 
-def run(probe: str, *, nodes: int, rate: int, seconds: int) -> Run:
-    """Sends `rate` records a second to a topic with a replica on each node. `probe`: `module:function`, or empty."""
+def run(probe: str, *, nodes: int, rate: int, seconds: int, usual: bool = False) -> Run:
+    """Sends `rate` records a second to a topic with a replica on each node.
+
+    Args:
+        probe: `module:function`, or empty.
+        usual: the topic and the producer have default settings. Otherwise no record waits for a flush or lingers.
+    """
+    settings: dict[str, Any] = {} if usual else {"fsync": "interval" if nodes == 1 else "never"}
+    load_args = {"rate": rate, "seconds": seconds, "size": 100, "usual": int(usual)}
     with tempfile.TemporaryDirectory(prefix="bench-") as folder, contextlib.ExitStack() as stack:
 
         def start(kind: str, name: str, **args: Any) -> Worker:
@@ -80,9 +87,9 @@ def run(probe: str, *, nodes: int, rate: int, seconds: int) -> Run:
         servers = ",".join(addresses.values())
         with Admin(servers, timeout=60, key="") as admin:
             wait_for(lambda: sum(node.alive for node in admin.cluster().nodes) == nodes, 60, "all nodes")
-            topic = admin.create_topic("t", partitions=1, replicas=nodes, fsync="interval" if nodes == 1 else "never")
+            topic = admin.create_topic("t", partitions=1, replicas=nodes, **settings)
         for name in ("consumer", "producer"):
-            workers[name] = start(name, name, servers=servers, rate=rate, seconds=seconds, size=100).ready().go()
+            workers[name] = start(name, name, servers=servers, **load_args).ready().go()
 
         replicas = dict(zip(("leader", "follower"), topic.partitions[0].replicas, strict=False))
         names = {"producer": "producer", **replicas, "consumer": "consumer"}
@@ -132,7 +139,8 @@ def producer(args: load.LoadArgs) -> dict[str, Any]:
         client.send("t", value)
         values.append(value)
 
-    with Producer(args.servers, linger_ms=0, key="") as client:
+    options: dict[str, Any] = {} if args.usual else {"linger_ms": 0}
+    with Producer(args.servers, key="", **options) as client:
         client.send("t", load.warm_value(args)).result(30)
         load.wait_for_start()
         load.paced(args, send, time.sleep)

@@ -1,11 +1,12 @@
 """Where the time of a record goes that travels alone: from when it was due until the consumer's application has it.
 
-    python -m bench.probes.stages [--nodes 1 3] [--runs 3] [--seconds 6] [--json FILE]
+    python -m bench.probes.stages [--nodes 1 3 | --usual] [--runs 3] [--seconds 6] [--json FILE]
 
 Nodes, a producer and a consumer are processes in which a few calls are wrapped so that they note the monotonic clock,
 which all processes share. A stage is the time from one mark to the next one of the kind that follows; to note a mark
 costs about a microsecond. This looks inside zbroker, as its users do not: the marks are this version's. Latencies as
-users meet them are the scenario `latency`'s.
+users meet them are the scenario `latency`'s. `--usual` takes the way of `python -m bench usual`: one node and default
+settings, so that each record waits for a flush.
 """
 
 from __future__ import annotations
@@ -25,6 +26,7 @@ from typing import Any
 from bench.harness import interpreter, load
 from bench.harness.results import head
 from bench.probes import probed
+from bench.usual.cases import LONE_RATE
 from zbroker import Producer, __version__
 
 TO_THE_LEADER = (
@@ -54,6 +56,17 @@ STAGES = {
     ),
 }
 """By the number of nodes: the process and mark that end a stage, and the stage in words."""
+USUAL_STAGES = (
+    *TO_THE_LEADER,
+    ("leader appending", "the leader checks the batch and gives it its offset"),
+    ("leader submitting", "the log notes the batch, and makes a request for the disk"),
+    ("leader executing", "a storage thread wakes up"),
+    ("leader flushing", "that thread writes the batch"),
+    ("leader flushed", "the flush"),
+    ("leader completing", "the reactor wakes up"),
+    ("leader published", "the leader commits the batch"),
+    *TO_THE_CONSUMER,
+)
 
 
 def probe(kind: str) -> Callable[[], Any]:
@@ -73,12 +86,20 @@ def probe(kind: str) -> Callable[[], Any]:
     if kind == "node":
         from zbroker.broker.broker import Broker
         from zbroker.broker.cluster.peer_connections import PeerConnections
+        from zbroker.broker.partitions.intake import Intake
         from zbroker.broker.requests.request_handler import RequestHandler
+        from zbroker.node.disk import storage
         from zbroker.node.disk.files import RealFiles
         from zbroker.node.listeners.zeromq import ZmqListener
 
         note("received", RequestHandler, "_handle_produce", lambda *_: True)
         note("writing", RealFiles, "write", lambda _, path, *__: path.endswith(".log"))
+        note("appending", Intake, "end", lambda _: True)
+        note("submitting", storage.ThreadedStorage, "submit", lambda _, request: request.lane == "write")
+        note("executing", storage, "execute", lambda _, request: request.lane == "write")
+        note("flushing", RealFiles, "flush", lambda _, path: path.endswith(".log"))
+        note("flushed", storage.ThreadedStorage, "_complete", lambda _, done: done[0].request.lane == "write")
+        note("completing", storage.ThreadedStorage, "completions", lambda _: True)
         note("replicating", PeerConnections, "send", lambda _, __, ___, batches=(): batches)
         note("replicated", Broker, "on_peer_message", lambda _, frames, *__: len(frames) > 2)
         note("answering", PeerConnections, "send", lambda _, __, message, *___: hasattr(message, "written"))
@@ -97,12 +118,18 @@ def probe(kind: str) -> Callable[[], Any]:
     return lambda: marks
 
 
-def measure(nodes: int, seconds: int) -> dict[str, list[int]]:
+def way_and_rate(nodes: int, *, usual: bool) -> tuple[tuple[tuple[str, str], ...], int]:
+    """Returns the stages of a run, and its records a second."""
+    return (USUAL_STAGES, LONE_RATE) if usual else (STAGES[nodes], probed.RATES[nodes])
+
+
+def measure(nodes: int, seconds: int, *, usual: bool = False) -> dict[str, list[int]]:
     """One run: the nanoseconds that each record took for each stage, by its mark, and for the whole way."""
-    run = probed.run("bench.probes.stages:probe", nodes=nodes, rate=probed.RATES[nodes], seconds=seconds)
+    way, rate = way_and_rate(nodes, usual=usual)
+    run = probed.run("bench.probes.stages:probe", nodes=nodes, rate=rate, seconds=seconds, usual=usual)
     marks = {f"{role} {name}": times for role, each in run.processes.items() for name, times in each.noted.items()}
     marks["consumer arrived"] = run.arrived
-    names = [name for name, _ in STAGES[nodes]]
+    names = [name for name, _ in way]
     found: dict[str, list[int]] = defaultdict(list)
     for due, arrived in zip(run.due, run.arrived, strict=True):
         found["whole"].append(arrived - due)
@@ -123,17 +150,20 @@ def _way(due: int, marks: list[list[int]]) -> Iterator[int]:
 def main() -> int:
     """Measures, prints a table, and keeps it."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--nodes", type=int, nargs="+", choices=STAGES, default=list(STAGES))
+    kinds = parser.add_mutually_exclusive_group()
+    kinds.add_argument("--nodes", type=int, nargs="+", choices=STAGES, default=list(STAGES))
+    kinds.add_argument("--usual", action="store_true", help="one node and default settings")
     parser.add_argument("--runs", type=int, default=3)
     probed.add_seconds_option(parser, 6)
     parser.add_argument("--json", type=Path)
     args = parser.parse_args()
     begins = head(["python", "-m", "bench.probes.stages", *sys.argv[1:]], {"zbroker": __version__}, runs=args.runs)
     rows = []
-    for nodes in args.nodes:
-        runs, rate = [measure(nodes, args.seconds) for _ in range(args.runs)], probed.RATES[nodes]
+    for nodes in [1] if args.usual else args.nodes:
+        way, rate = way_and_rate(nodes, usual=args.usual)
+        runs = [measure(nodes, args.seconds, usual=args.usual) for _ in range(args.runs)]
         print(f"\n     p50      p90     nodes: {nodes}, records a second: {rate}")
-        for name, what in (*STAGES[nodes], ("whole", "whole")):
+        for name, what in (*way, ("whole", "whole")):
             p50, p90 = (
                 round(statistics.median(load.percentiles(run[name])[share] for run in runs) * 1000)
                 for share in ("p50", "p90")

@@ -19,10 +19,11 @@ def test_a_run_in_which_no_second_counts_is_refused(capsys: pytest.CaptureFixtur
 
 @pytest.mark.soak
 @pytest.mark.processes
-@pytest.mark.parametrize("nodes", [1, 3])
-def test_every_stage_is_found(nodes: int) -> None:
-    found = stages.measure(nodes, seconds=4)
-    assert all(len(found[name]) > len(found["whole"]) / 2 for name, _ in stages.STAGES[nodes])
+@pytest.mark.parametrize(("nodes", "usual"), [(1, False), (3, False), (1, True)])
+def test_every_stage_is_found(nodes: int, usual: bool) -> None:
+    found = stages.measure(nodes, seconds=4, usual=usual)
+    way, _ = stages.way_and_rate(nodes, usual=usual)
+    assert all(len(found[name]) > len(found["whole"]) / 2 for name, _ in way)
 
 
 @pytest.mark.soak
