@@ -1,8 +1,11 @@
 """Encodes a batch's payload from columns: all values, all keys, all headers.
 
-The result equals that of `batch.encode_batch` for the same records. Where all values have the same length and there are
-no keys and headers, as with measured data, this costs little more than copying: only the value differs from record to
-record, so that `bytes.join` can put the bytes between two values.
+The result equals that of `batch.encode_batch` for the same records, but no object is made for a record. MessagePack
+puts an array's elements behind its head, so one flat list of cells, with a raw head for each record, has the same bytes
+as a list of records.
+
+Where all values have the same length and there are no keys and headers, as with measured data, this costs little more
+than copying: only the value differs from record to record, so that `bytes.join` can put the bytes between two values.
 """
 
 from __future__ import annotations
@@ -14,12 +17,15 @@ from operator import sub
 
 import msgspec
 
-from zbroker.protocol.batch import HEADER_SIZE, Headers, PayloadRecord, array_head
+from zbroker.protocol.batch import HEADER_SIZE, Headers, array_head
 
 RUN_LENGTH_MIN = 8
 """Average number of records in a run from which on `bytes.join` is faster."""
 
 _RECORD = b"\x94"
+_RECORD_HEAD = msgspec.Raw(_RECORD)
+_CELLS = 5
+"""Cells of a record: the head of its array, its timestamp's delta, its key, its value and its headers."""
 _NIL = b"\xc0"
 _NO_HEADERS = b"\x90"
 _HEADER_ROOM = bytes(HEADER_SIZE)
@@ -79,17 +85,30 @@ def encode_columns(
     deltas = TimestampRuns(runs.starts, [time - base for time in runs.times])
     if same_length and keys is None and headers is None and len(runs.starts) * RUN_LENGTH_MIN <= count:
         return _join_values(values, deltas)  # type: ignore[arg-type]
+    cells: list[object] = [_RECORD_HEAD, 0, None, None, []] * count
+    cells[1::_CELLS] = deltas.expand(count)
+    if keys is not None:
+        cells[2::_CELLS] = keys
+    cells[3::_CELLS] = values
+    if headers is not None:
+        cells[4::_CELLS] = _header_cells(headers)
+    return _encode_cells(cells, count, size_hint)
+
+
+def _header_cells(headers: Sequence[Headers]) -> Sequence[Headers | msgspec.Raw]:
+    """Returns the column of headers. Headers that all records share are encoded once."""
+    first = headers[0]
+    if first is headers[-1] and headers.count(first) == len(headers):
+        return [msgspec.Raw(_encode(first))] * len(headers)
+    return headers
+
+
+def _encode_cells(cells: list[object], count: int, size_hint: int) -> bytearray:
+    """Encodes the cells of `count` records, and replaces the head of their array with that of the records' array."""
+    start = _HEADER_ROOM + array_head(count)
     payload = bytearray(HEADER_SIZE + size_hint)
-    rows = list(
-        map(
-            PayloadRecord,
-            deltas.expand(count),
-            repeat(None) if keys is None else keys,
-            values,
-            repeat(()) if headers is None else headers,
-        )
-    )  # fmt: skip
-    _encode_into(rows, payload, HEADER_SIZE)
+    _encode_into(cells, payload, len(start) - len(array_head(len(cells))))
+    payload[: len(start)] = start
     return payload
 
 
