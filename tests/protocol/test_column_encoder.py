@@ -9,6 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from zbroker.protocol import column_encoder
 from zbroker.protocol.batch import HEADER_SIZE, encode_batch, finish_batch, validate_batch
 from zbroker.protocol.column_encoder import RUN_LENGTH_MIN, TimestampRuns, encode_columns
 
@@ -73,3 +74,21 @@ def test_long_values_of_one_length(length: int) -> None:
 @pytest.mark.parametrize("count", [RUN_LENGTH_MIN, 15, 16, 65_535, 65_536])
 def test_every_size_of_array(count: int) -> None:
     same([b"x"] * count, None, None, [(0, 1000)], same_length=True)
+
+
+@pytest.mark.parametrize("count", [1, 3, 4, 15, 16, 13_107, 13_108, 65_535, 65_536])
+def test_every_size_of_array_of_cells(count: int) -> None:
+    same([b"x"] * count, [b"k"] * count, None, [(0, 1000)], same_length=False)
+
+
+@pytest.mark.parametrize("middle", [(("h", b"1"),), (("h", b"2"),), ()])
+def test_headers_that_the_first_and_the_last_record_share(middle: Any) -> None:
+    shared = (("h", b"1"),)
+    same([b"x"] * 3, None, [shared, middle, shared], [(0, 1000)], same_length=False)
+
+
+def test_no_object_is_made_for_a_record(monkeypatch: pytest.MonkeyPatch) -> None:
+    encoded: list[Any] = []
+    monkeypatch.setattr(column_encoder, "_encode_into", lambda cells, *_: encoded.extend(cells))
+    encode_columns([b"x"] * 100, [b"k"] * 100, [(("h", b"1"),)] * 100, TimestampRuns([0], [1000]))
+    assert len(set(map(id, encoded))) == 5

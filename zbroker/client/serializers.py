@@ -60,17 +60,26 @@ def _to_encodable(value: Any) -> Any:
     raise TypeError(f"a {type(value).__name__} is unsupported; {advice}")
 
 
+def builtin_encoder(choice: Serializer) -> Callable[[Any], bytes] | None:
+    """Returns msgspec's function for `"msgpack"` or `"json"`, without the handling of None and of errors; else None."""
+    if choice == "msgpack":
+        return msgspec.msgpack.Encoder(enc_hook=_to_encodable).encode
+    if choice == "json":
+        return msgspec.json.Encoder(enc_hook=_to_encodable).encode
+    return None
+
+
+def not_serializable(what: str, error: Exception) -> SerializationError:
+    """Returns the error for a key or a value on which the serializer has failed."""
+    return SerializationError(f"the {what} cannot be serialized: {type(error).__name__}: {error}")
+
+
 def make_serializer(choice: Serializer, what: str) -> ToBytes | None:
     """The function behind a `serializer` argument; None if `to_bytes` is enough."""
     if choice is None:
         return None
-    if choice == "msgpack":
-        encode: Callable[[Any], bytes | str] = msgspec.msgpack.Encoder(enc_hook=_to_encodable).encode
-    elif choice == "json":
-        encode = msgspec.json.Encoder(enc_hook=_to_encodable).encode
-    elif callable(choice):
-        encode = choice
-    else:
+    encode = builtin_encoder(choice) or choice
+    if not callable(encode):
         raise InvalidRequest(f'a serializer is "msgpack", "json" or a function, not {choice!r}')
 
     def serialize(value: Any) -> bytes | None:
@@ -79,7 +88,7 @@ def make_serializer(choice: Serializer, what: str) -> ToBytes | None:
         try:
             encoded = encode(value)
         except Exception as error:
-            raise SerializationError(f"the {what} cannot be serialized: {type(error).__name__}: {error}") from error
+            raise not_serializable(what, error) from error
         return encoded if type(encoded) is bytes else to_bytes(encoded, f"serialized {what}")
 
     return serialize
@@ -110,7 +119,8 @@ def checked_headers(headers: Any) -> Headers:
     """Checks headers, and returns them as (str, bytes or None) pairs. A dict's items keep their order."""
     if not headers:
         return ()
-    pairs: Iterable[Any] = headers.items() if isinstance(headers, dict) else headers
+    # `isinstance` is slow to say no.
+    pairs: Iterable[Any] = headers.items() if type(headers) is not list and isinstance(headers, dict) else headers
     checked: list[tuple[str, bytes | None]] = []
     try:
         for name, content in pairs:

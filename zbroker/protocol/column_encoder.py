@@ -14,6 +14,7 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Sequence
 from itertools import chain, repeat
 from operator import sub
+from typing import TypeVar
 
 import msgspec
 
@@ -21,6 +22,8 @@ from zbroker.protocol.batch import HEADER_SIZE, Headers, array_head
 
 RUN_LENGTH_MIN = 8
 """Average number of records in a run from which on `bytes.join` is faster."""
+
+_Item = TypeVar("_Item")
 
 _RECORD = b"\x94"
 _RECORD_HEAD = msgspec.Raw(_RECORD)
@@ -44,10 +47,7 @@ class TimestampRuns(msgspec.Struct, gc=False):
     @classmethod
     def of(cls, marks: dict[int, int], count: int) -> TimestampRuns:
         """Returns the runs of the first `count` records. `marks` has the runs' timestamps by their starts."""
-        starts, times = list(marks), list(marks.values())
-        end = bisect_left(starts, count)
-        del starts[end:], times[end:]
-        return cls(starts, times)
+        return cls(*runs_of(marks, count))
 
     def at(self, index: int) -> int:
         """Returns the timestamp of the record at an index."""
@@ -55,10 +55,23 @@ class TimestampRuns(msgspec.Struct, gc=False):
 
     def expand(self, count: int) -> Iterable[int]:
         """Returns a timestamp for each of the batch's `count` records."""
-        if len(self.times) == count:
-            return self.times
-        lengths = map(sub, [*self.starts[1:], count], self.starts)
-        return chain.from_iterable(map(repeat, self.times, lengths))
+        return expand_runs(self.starts, self.times, count)
+
+
+def runs_of(marks: dict[int, _Item], count: int) -> tuple[list[int], list[_Item]]:
+    """Returns the starts and the items of the runs of the first `count` records. `marks` has the items by start."""
+    starts, items = list(marks), list(marks.values())
+    end = bisect_left(starts, count)
+    del starts[end:], items[end:]
+    return starts, items
+
+
+def expand_runs(starts: Sequence[int], items: Sequence[_Item], count: int) -> Iterable[_Item]:
+    """Returns the item of each of `count` records. The first run starts at 0."""
+    if len(items) == count:
+        return items
+    lengths = map(sub, [*starts[1:], count], starts)
+    return chain.from_iterable(map(repeat, items, lengths))
 
 
 def encode_columns(

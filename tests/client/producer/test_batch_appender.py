@@ -5,12 +5,15 @@ from __future__ import annotations
 import contextlib
 import gc
 import itertools
+import json
+import math
 import random
 import sys
 import threading
 import weakref
 from collections.abc import Callable, Iterator
 from datetime import UTC, datetime
+from decimal import Decimal
 from time import monotonic
 from types import FrameType
 from typing import Any
@@ -82,9 +85,9 @@ def append(accumulator: Accumulator, value: bytes | None, **options: Any) -> Del
     )  # fmt: skip
 
 
-def a_producer(clock: Clock, **options: Any) -> Producer:
+def a_producer(clock: Clock, serializer: Any = None, **options: Any) -> Producer:
     """A producer without a thread, over a buffer whose topic `t` has one partition."""
-    producer = Producer()
+    producer = Producer(serializer=serializer)
     producer._connection.start = lambda: None  # type: ignore[method-assign]
     producer._accumulator = accumulator = an_accumulator(clock, **options)
     producer._appenders, producer._topics = (
@@ -166,8 +169,7 @@ def test_a_pen_puts_in_whatever_it_is_given(given_to: list[Any]) -> None:
 def test_records_are_the_same_with_and_without_the_lock(serializer, batch_bytes, topic, monkeypatch) -> None:
     def outcome() -> list[Any]:
         rng, told = random.Random(1), []
-        producer = a_producer(Clock(), batch_bytes=batch_bytes)
-        producer._serialize = make_serializer(serializer, "value")
+        producer = a_producer(Clock(), serializer, batch_bytes=batch_bytes)
         producer._accumulator.set_partitions("t", 3, LIMIT)
         for number in range(600):
             producer.send(
@@ -193,14 +195,83 @@ def test_records_are_the_same_with_and_without_the_lock(serializer, batch_bytes,
 
 
 def test_the_usual_send_takes_no_lock() -> None:
-    producer = a_producer(Clock())
-    producer._serialize = make_serializer("json", "value")
+    producer = a_producer(Clock(), "json")
     producer.send("t", {"celsius": 180}, key="oven-1")
     producer._accumulator.lock = None
     delivery = producer.send("t", {"celsius": 181}, key="oven-1", timestamp=1_600_000_000_000, on_delivery=void2)
     assert content(delivery._batch, delivery._index) == (b'{"celsius":181}', b"oven-1", ())
     delivery = producer.send("t", 182, partition=0, headers={"unit": "C"})
+    delivery._batch.seal()
     assert content(delivery._batch, delivery._index) == (b"182", None, (("unit", b"C"),))
+
+
+def calls_of(send: Callable[[], Any]) -> list[str]:
+    """The Python functions that a send calls once its batch is warm, and `crc32`."""
+    calls = []
+
+    def note(frame: FrameType, event: str, function: Any) -> None:
+        if event == "call" and "zbroker" in frame.f_globals["__name__"]:
+            calls.append(frame.f_code.co_name)
+        elif event == "c_call" and function.__name__ == "crc32":
+            calls.append("crc32")
+
+    for _ in range(EXACT_CLOCK_RECORDS + 1):
+        send()
+    gc.disable()
+    sys.setprofile(note)
+    try:
+        send()
+    finally:
+        sys.setprofile(None)
+        gc.enable()
+    return calls
+
+
+@pytest.mark.parametrize("serializer", ["json", "msgpack"])
+@pytest.mark.parametrize(
+    ("partitions", "options", "expected"),
+    [
+        (1, {}, ["send", "append"]),
+        (3, {}, ["send", "crc32", "append"]),
+        (3, {"partition": 2}, ["send", "append"]),
+        (1, {"headers": [("unit", b"C")]}, ["send", "checked_headers", "append"]),
+    ],
+)
+def test_the_usual_send_makes_few_calls(serializer, partitions, options, expected) -> None:
+    producer = a_producer(Clock(), serializer)
+    producer._accumulator.set_partitions("t", partitions, LIMIT)
+    assert calls_of(lambda: producer.send("t", {"celsius": 180}, key="oven-1", **options)) == expected
+
+
+@pytest.mark.parametrize("serializer", ["json", "msgpack", json.dumps, lambda value: value])
+@pytest.mark.parametrize(
+    "value", [None, 0, "", b"x", math.nan, 1 << 70, {1: 2}, {(1, 2): 3}, "\ud800", {"a": {object}}, Decimal("1.0")]
+)
+def test_a_send_has_the_bytes_or_the_error_of_its_serializer(serializer, value) -> None:
+    def outcome(serialize: Callable[[Any], Any]) -> Any:
+        try:
+            return serialize(value)
+        except SerializationError as error:
+            return str(error), type(error.__cause__)
+
+    producer = a_producer(Clock(), serializer)
+    producer.send("t", None)
+    sent = outcome(lambda value: producer.send("t", value)._batch.values[1])
+    assert sent == outcome(make_serializer(serializer, "value"))
+
+
+def test_headers_are_noted_only_where_they_change() -> None:
+    producer = a_producer(Clock())
+    one, other = (("h", b"1"),), (("h", b"22"),)
+    for headers in (one, list(one), dict(one), None, [], other):
+        batch = producer.send("t", b"", headers=headers)._batch
+    producer.send_many("t", [b"", b""], headers=other)
+    producer.send_many("t", [b""])
+    producer.send("t", b"", headers=one)
+    assert batch.header_marks == {0: one, 3: (), 5: other, 8: (), 9: one}
+    assert sealed(producer._accumulator) == [batch]
+    assert batch.headers == [one, one, one, (), (), other, other, other, (), one]
+    assert batch.size == sum(accumulating.record_size(b"", None, headers) for headers in batch.headers)
 
 
 def test_headers_are_copied_and_count_towards_the_size_of_a_record() -> None:

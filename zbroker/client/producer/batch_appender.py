@@ -88,18 +88,19 @@ class BatchAppender:
     """
 
     __slots__ = (
-        "_batch", "_callbacks", "_headers", "_index", "_keys", "_last_headers", "_last_headers_size", "_length",
-        "_marks", "_next_check", "_size", "_token", "_values",
+        "_batch", "_callbacks", "_header_marks", "_headers", "_index", "_keys", "_length", "_marks", "_next_check",
+        "_overhead", "_size", "_token", "_values",
     )  # fmt: skip
 
     def __init__(self, batch: ProducerBatch) -> None:
         self._batch = batch
         self._values = batch.values
         self._keys = batch.keys
-        self._headers = batch.headers
-        self._last_headers: Headers = ()
-        """Records with equal headers share this tuple, which spares the garbage collector."""
-        self._last_headers_size = 0
+        self._header_marks: dict[int, Headers] = {0: ()}
+        self._headers: Headers = ()
+        """The headers of the last record."""
+        self._overhead = RECORD_OVERHEAD
+        """Bytes that a record with these headers takes in addition to its key and value."""
         self._marks = batch.timestamp_marks
         self._callbacks = batch.callbacks
         self._index = 0
@@ -120,17 +121,10 @@ class BatchAppender:
             raise BatchEnded from None
         batch = self._batch
         index = self._index
-        if headers:
-            if headers != self._last_headers:
-                self._last_headers = headers
-                self._last_headers_size = headers_size(headers)
-            self._size += self._last_headers_size
-            column = self._headers
-            if column is None or len(column) < index:
-                column = self._padded_headers()
-            column.append(self._last_headers)
+        if headers is not self._headers and headers != self._headers:
+            self._mark_headers(headers)
         added = len(value) if key is None else len(value) + len(key)
-        size = self._size = self._size + (added + RECORD_OVERHEAD)
+        size = self._size = self._size + (added + self._overhead)
         if size >= self._next_check:
             self._check_size()
             if timestamp is None:
@@ -161,12 +155,11 @@ class BatchAppender:
         self._token = True
         return Delivery(batch, index)
 
-    def _padded_headers(self) -> list[Headers]:
-        """Returns the column of headers, with an entry for each record so far."""
-        if self._headers is None:
-            self._headers = self._batch.headers = [()] * self._index  # complete at once, as the batch may be sealed
-        self._headers += [()] * (self._index - len(self._headers))
-        return self._headers
+    def _mark_headers(self, headers: Headers) -> None:
+        """Gives these headers to the records from the next one on."""
+        self._headers = self._header_marks[self._index] = headers
+        self._overhead = RECORD_OVERHEAD + headers_size(headers)
+        self._batch.header_marks = self._header_marks
 
     def _check_size(self) -> None:
         """Raises `BatchEnded` if the new record does not fit. Otherwise sets the size at which to check again."""
@@ -204,8 +197,8 @@ class BatchAppender:
             self._keys = batch.keys = [None] * index
         if self._keys is not None:
             self._keys += [None] * count if records.keys is None else records.keys
-        if records.headers:
-            self._padded_headers().extend(repeat(records.headers, count))
+        if records.headers != self._headers:
+            self._mark_headers(records.headers)
         self._values.extend(records.values)
         if batch.sealed:
             raise BatchEnded(Delivery(batch, index))

@@ -36,7 +36,7 @@ from zbroker.client.latch import Latch, check_timeout, wait_timed_out
 from zbroker.client.records import Headers, RecordMetadata
 from zbroker.errors import WaitTimedOut, ZBrokerError, clone_error
 from zbroker.protocol.batch import NO_PRODUCER, decode_records, finish_batch, read_header
-from zbroker.protocol.column_encoder import TimestampRuns, encode_columns
+from zbroker.protocol.column_encoder import TimestampRuns, encode_columns, expand_runs, runs_of
 
 OnDelivery = Callable[[RecordMetadata | None, ZBrokerError | None], Any]
 Appender = Callable[[bytes, bytes | None, int | None, OnDelivery | None, Headers], "Delivery"]
@@ -109,10 +109,10 @@ class ProducerBatch:
     __slots__ = (
         "__weakref__", "append_time", "appender", "attempts", "base_offset", "callbacks",
         "chosen_partitions", "clock_ms", "coarse_clock", "count", "deadline", "done", "due_at", "durability", "encoded",
-        "epoch", "error", "expedited", "headers", "keys", "latch", "listeners", "max_bytes", "maybe_appended",
-        "mixed_lengths", "moved_to", "must_check", "next_tick", "opened_at", "owner", "partition", "reserved_bytes",
-        "sealed", "send_order", "sequence", "size", "timestamp_marks", "timestamp_runs", "topic", "unreported",
-        "values", "wall_clock",
+        "epoch", "error", "expedited", "header_marks", "headers", "keys", "latch", "listeners", "max_bytes",
+        "maybe_appended", "mixed_lengths", "moved_to", "must_check", "next_tick", "opened_at", "owner", "partition",
+        "reserved_bytes", "sealed", "send_order", "sequence", "size", "timestamp_marks", "timestamp_runs", "topic",
+        "unreported", "values", "wall_clock",
     )  # fmt: skip
 
     def __init__(
@@ -132,8 +132,10 @@ class ProducerBatch:
         self.values: list[bytes | None] = []
         self.keys: list[bytes | None] | None = None
         """At least one per value, once any record has a key."""
+        self.header_marks: dict[int, Headers] | None = None
+        """By ascending index from 0, the headers of the records from that index on, once any record has headers."""
         self.headers: list[Headers] | None = None
-        """The same for headers. While the batch is open, the list ends at the last record with headers."""
+        """`header_marks` of the sealed batch, with an entry for each value."""
         self.mixed_lengths = False
         """Whether the values differ in length, or some are None."""
         self.timestamp_marks: dict[int, int] = {}
@@ -225,10 +227,8 @@ class ProducerBatch:
         self.timestamp_runs = TimestampRuns.of(self.timestamp_marks.copy(), count)
         self.callbacks = self.callbacks.copy()
         self.callbacks.pop(count, None)
-        if self.headers is not None:
-            headers = self.headers[:count]
-            headers += [()] * (count - len(headers))
-            self.headers = headers
+        if self.header_marks is not None:
+            self.headers = list(expand_runs(*runs_of(self.header_marks.copy(), count), count))
         self.appender = None
 
     def select(self, partition: int, indexes: Sequence[int]) -> ProducerBatch:
@@ -257,7 +257,7 @@ class ProducerBatch:
         """
         count, runs = self.count, self.timestamp_runs
         payload = encode_columns(
-            self.values, self.keys and self.keys[:count], self.headers and self.headers[:count], runs,
+            self.values, self.keys and self.keys[:count], self.headers, runs,
             same_length=not self.mixed_lengths, size_hint=self.size,
         )  # fmt: skip
         self.encoded = finish_batch(
@@ -287,7 +287,7 @@ class ProducerBatch:
     def drop_records(self) -> None:
         """Frees the records, which are encoded or no longer needed."""
         self.values = []
-        self.keys = self.headers = None
+        self.keys = self.headers = self.header_marks = None
         self.timestamp_marks = {}
 
     def timestamps(self) -> Iterable[int]:

@@ -48,7 +48,14 @@ from zbroker.client.producer.producer_loop import ProducerLoop
 from zbroker.client.producer.sender import SenderSettings
 from zbroker.client.producer.transaction import Transaction, Transactions, split_arguments
 from zbroker.client.records import Record
-from zbroker.client.serializers import Serializer, checked_headers, make_serializer, to_bytes
+from zbroker.client.serializers import (
+    Serializer,
+    builtin_encoder,
+    checked_headers,
+    make_serializer,
+    not_serializable,
+    to_bytes,
+)
 from zbroker.client.waiter import run, thread_waiter
 from zbroker.errors import BufferFull, InvalidRequest, InvalidTopic, WaitTimedOut, ZBrokerError
 from zbroker.protocol.batch import MAX_UNCOMPRESSED
@@ -178,6 +185,7 @@ class Producer(BaseClient):
             batch_bytes = min(batch_bytes, buffer_bytes)
             record_max = MAX_UNCOMPRESSED  # or `send` would wait for the topic's `max_batch`
         self._serialize = make_serializer(serializer, "value")
+        self._encode = builtin_encoder(serializer)
         self._serialize_key = make_serializer(key_serializer, "key")
         key_file = find_key(key)
         addresses = parse_server_argument(servers, key_file)
@@ -271,31 +279,38 @@ class Producer(BaseClient):
             SerializationError: the key or the value cannot be encoded.
             ClientClosed: the producer was closed, or the process has forked.
         """
-        if self._serialize is not None:
+        if self._serialize is None:
+            if type(value) is not bytes:
+                value = to_bytes(value)
+        elif (encode := self._encode) is not None and value is not None:
+            try:
+                value = encode(value)  # the same as `_serialize`, but saves a call
+            except Exception as error:
+                raise not_serializable("value", error) from error
+        else:
             serialize = self._serialize  # Python calls a local faster than an instance's attribute
             value = serialize(value)
-        elif type(value) is not bytes:
-            value = to_bytes(value)
         if key is not None:
             if self._serialize_key is not None:
                 key = self._serialize_key(key)
-            elif (key_type := type(key)) is not bytes:
+            elif type(key) is str:
                 try:
-                    key = key.encode() if key_type is str else to_bytes(key, "key")  # saves a call
+                    key = key.encode()  # saves a call
                 except UnicodeEncodeError:
                     key = to_bytes(key, "key")  # raises the error that names the key
+            elif type(key) is not bytes:
+                key = to_bytes(key, "key")
         if timestamp is not None:
             timestamp = checked_timestamp(timestamp)
-        if headers:
-            headers = checked_headers(headers)
+        headers = checked_headers(headers) if headers else ()
         if value is not None:
             try:
                 if partition is None:
                     if key is None:
                         return self._appenders[topic](value, key, timestamp, on_delivery, headers)
                     batches = self._topics[topic]
-                    append = batches.appenders[crc32(key) % batches.partition_count]
-                    return append(value, key, timestamp, on_delivery, headers)
+                    index = 0 if batches.partition_count == 1 else crc32(key) % batches.partition_count
+                    return batches.appenders[index](value, key, timestamp, on_delivery, headers)
                 batches = self._topics[topic]
                 if type(partition) is int and partition >= 0 and batches.partitions_known:
                     return batches.appenders[partition](value, key, timestamp, on_delivery, headers)
@@ -309,7 +324,7 @@ class Producer(BaseClient):
         partition = check_destination(topic, partition)
         self._start()
         return self._accumulator.append(
-            topic, value, key, partition, timestamp, headers or (), on_delivery, block=self._max_block
+            topic, value, key, partition, timestamp, headers, on_delivery, block=self._max_block
         )
 
     def send_many(
