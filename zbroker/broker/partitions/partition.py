@@ -533,6 +533,8 @@ class Partition:
             self._count_uncommitted(size)
         elif not fast_path.append(self.replica, self.publisher, batches[0], headers[0], write_now):
             self._count_uncommitted(size)
+        elif self.fetch_purgatory.waiting:
+            self._resume_fetches(batches)
         self.ingest_meter.records += log.end_offset - headers[0].base_offset
         self.ingest_meter.size += size
         if log.written_offset == log.end_offset:
@@ -551,7 +553,7 @@ class Partition:
             written = min(written, self.leader.sent_below)  # only a late answer slows a writer to the link's speed
         self.produce_purgatory.complete(written, log.flushed_offset, self._committed, commits_are_flushed)
 
-    def _on_committed(self, leader: Leader, stable: int) -> None:
+    def _on_committed(self, leader: Leader) -> None:
         """Pushes what is new and resumes fetches, after the high watermark or the last stable offset has moved."""
         self._committed = leader.high_watermark
         batches = []
@@ -564,7 +566,13 @@ class Partition:
         if (batches or self.log.producers.transactions) and not self.restoring:
             self.publisher.publish(self.replica, batches)
         if self.fetch_purgatory.waiting:
-            self.fetch_purgatory.complete(stable, leader.high_watermark)
+            self.acknowledge()  # first, since answering a fetch takes longer
+            self._resume_fetches(batches)
+
+    def _resume_fetches(self, committed: Sequence[Buffer]) -> None:
+        """Resumes the fetches that have a record now. Only a read can hide what a transaction has written."""
+        batches = () if self.log.producers.transactions else committed
+        self.fetch_purgatory.complete(self.last_stable_offset, self.high_watermark, batches)
 
     def beacon(self) -> bool:
         """Tells subscribers where the partition ends, so that a dropped tail is noticed; whether there are any."""
@@ -684,7 +692,7 @@ class Partition:
         leader = self.leader
         if leader is not None:
             if leader.high_watermark > self._committed or (has_moved and self.serves):
-                self._on_committed(leader, stable)
+                self._on_committed(leader)
             if self.produce_purgatory.awaiting_commit or self.produce_purgatory.awaiting_write:
                 self.acknowledge()
             if self._linearizable_reads.pending:

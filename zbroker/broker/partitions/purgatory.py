@@ -7,7 +7,7 @@ Owns their order and their deadlines. Never decides what is safe: it is told off
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from itertools import filterfalse
 from operator import itemgetter
 
@@ -16,6 +16,7 @@ import msgspec
 from zbroker.broker.interfaces import RequestContext, Respond, Response, WaitingProducer
 from zbroker.broker.quotas import MemoryQuota
 from zbroker.errors import ZBrokerError
+from zbroker.protocol.batch import Buffer
 from zbroker.protocol.messages import ProduceReply, RestoreRecordsReply
 
 AnswerProducers = Callable[[list[WaitingProducer], Response], None]
@@ -177,6 +178,8 @@ class FetchPurgatory:
     def __init__(self) -> None:
         self.waiting: list[tuple[int, int, bool, Callable[[ZBrokerError | None], None]]] = []
         """Deadline, offset, whether it reads what is not stable, and what resumes the fetch."""
+        self.committed: Sequence[Buffer] = ()
+        """The batches whose commit is resuming fetches. They are not kept, so no change of the log can outdate them."""
 
     @property
     def due(self) -> int | None:
@@ -187,9 +190,15 @@ class FetchPurgatory:
         """A fetch waits for the record at an offset."""
         self.waiting.append((deadline, offset, uncommitted, resume))
 
-    def complete(self, stable: int, high_watermark: int) -> None:
-        """The last stable offset or the high watermark moved: resumes the fetches that there is a record for."""
+    def complete(self, stable: int, high_watermark: int, batches: Sequence[Buffer]) -> None:
+        """The last stable offset or the high watermark moved: resumes the fetches that there is a record for.
+
+        Args:
+            batches: those that have just been committed, if every reader may have them as they are.
+        """
+        self.committed = batches
         self._resume_where(lambda _, offset, uncommitted: offset < (high_watermark if uncommitted else stable))
+        self.committed = ()
 
     def expire(self, now: int) -> None:
         """Resumes the fetches whose time is up."""

@@ -7,7 +7,7 @@ offset, and that is what every reply calls `high_watermark`.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 
 from zbroker.broker.interfaces import Respond, Response
@@ -17,7 +17,7 @@ from zbroker.broker.quotas import FetchQuota
 from zbroker.errors import DataDamaged, Diverged, NotReady, OffsetOutOfRange, StaleEpoch, ZBrokerError
 from zbroker.log.events import OffsetFound, ReadDone
 from zbroker.log.lost_offsets import LostOffsets
-from zbroker.protocol.batch import MAX_INT64, Buffer, iter_batches
+from zbroker.protocol.batch import MAX_INT64, Buffer, iter_batches, read_header
 from zbroker.protocol.markers import is_blank
 from zbroker.protocol.messages import Fetch, FetchReply, Isolation, ListOffsets, ListOffsetsReply, PartitionStats
 from zbroker.protocol.unreadable import VOID
@@ -158,6 +158,10 @@ class PendingFetch:
             self._respond(error)
             self._quota.release(self._client, request.max_bytes)
             return
+        batches = partition.fetch_purgatory.committed
+        if _are_answer(batches, request):
+            self._on_read(ReadDone(None, request.offset, read_header(batches[-1]).next_offset, b"".join(batches)))
+            return
         partition.pending_reads += 1
         end = _readable_end(partition, request.isolation)
         reader = partition.log.reader
@@ -201,6 +205,13 @@ class PendingFetch:
         if self._request.with_epochs:
             reply.epochs = log.epochs.of_records(log.start_offset, self._request.offset)[-EARLIER_EPOCHS_MAX:]
         self._respond(reply, chunk)
+
+
+def _are_answer(batches: Sequence[Buffer], request: Fetch) -> bool:
+    """Returns whether batches begin at a fetch's offset and fit its reply, so that the log need not be read."""
+    if not batches or read_header(batches[0]).base_offset != request.offset:
+        return False
+    return sum(map(len, batches)) <= request.max_bytes
 
 
 def _times(request: Fetch) -> range:
