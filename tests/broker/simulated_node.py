@@ -37,6 +37,9 @@ class StubClientTransport:
     def reply(self, to: RequestContext, message: Reply, body: Buffer | None = None) -> None:
         self.replies.setdefault((to.client, to.id), []).append((message, bytes(body or b"")))
 
+    def send_acknowledgements(self) -> None:
+        pass
+
     def publish(self, subject: bytes, head: Push | ClusterChange, batch: Buffer | None = None) -> None:
         if isinstance(head, Push):
             copied = Push(

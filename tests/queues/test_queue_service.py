@@ -116,6 +116,29 @@ def test_a_request_that_waits_is_not_in_flight_and_gets_a_new_record_without_a_t
     assert [job.value for job in node.answer(number).jobs] == [b"v"]
 
 
+def test_a_new_job_is_leased_without_a_read_and_after_its_producer_is_acknowledged(node, monkeypatch):
+    counts(node)
+    number = node.send(Work(queue="q", worker_id="a", number=1, max_jobs=1, max_wait=300))
+    node.tick(1)
+    node.tick(1)
+    node.produce(b"first")  # so that both logs have their files
+    acknowledged = [job.receipt for job in node.answer(number).jobs]
+    work(node, "a", 2, ack=acknowledged)
+    number = node.send(Work(queue="q", worker_id="a", number=3, max_jobs=1, max_wait=300))
+    steps, submit = [], node.storage.submit
+    produced = node.send(Produce(topic="t"), batch([b"second"]))
+
+    def note(request):
+        steps.append(type(request).__name__)
+        submit(request)
+
+    monkeypatch.setattr(node.storage, "submit", note)
+    monkeypatch.setattr(node.transport, "send_acknowledgements", lambda: steps.append(node.answer(produced)))
+    node.run()
+    assert [job.value for job in node.answer(number).jobs] == [b"second"]
+    assert steps == [node.answer(produced), "Write"]
+
+
 def test_a_node_that_stops_answers_the_requests_that_wait(node):
     counts(node)
     number = node.send(Work(queue="q", worker_id="a", number=1, max_jobs=1, max_wait=300))

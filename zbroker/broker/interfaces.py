@@ -76,6 +76,9 @@ class ClientTransport(Protocol):
     def reply(self, to: RequestContext, message: Reply, body: Buffer | None = None) -> None:
         """Sends a reply, and a chunk of batches behind it; the body must not change afterwards."""
 
+    def send_acknowledgements(self) -> None:
+        """Sends the replies to producers now, if they are held in order to leave together."""
+
     def publish(self, subject: bytes, head: Push | ClusterChange, batch: Buffer | None = None) -> None:
         """Pushes to subscribers; the batch must not change afterwards."""
 

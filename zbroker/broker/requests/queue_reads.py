@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 from msgspec.structs import replace
 
 from zbroker.broker.cluster.peer_connections import PeerConnections
-from zbroker.broker.interfaces import Respond, Response
+from zbroker.broker.interfaces import ClientTransport, Respond, Response
 from zbroker.broker.partitions.replica_manager import ReplicaManager
 from zbroker.broker.requests.fetch_handler import PendingFetch, check_end_known, list_offsets
 from zbroker.errors import NotLeader, ZBrokerError
@@ -53,8 +53,11 @@ class _Peek(PendingFetch):
 class QueueReads:
     """See the module."""
 
-    def __init__(self, node: str, peers: PeerConnections, replica_manager: ReplicaManager) -> None:
+    def __init__(
+        self, node: str, peers: PeerConnections, replica_manager: ReplicaManager, transport: ClientTransport
+    ) -> None:
         self._node, self._peers, self._replica_manager = node, peers, replica_manager
+        self._transport = transport
         self._number = 0
         self._pending: dict[int, tuple[str, OnAnswer, int]] = {}
 
@@ -70,6 +73,7 @@ class QueueReads:
         partition = self._replica_manager.find(request.topic_id or "", request.partition)
 
         def respond(response: Response, body: Buffer | None = None) -> None:
+            self._transport.send_acknowledgements()  # or the producer of a job would wait while it is leased
             on_answer(response, body or b"", now if partition is None else partition.now)
 
         self._serve(node, request, confirm, respond, now)

@@ -648,6 +648,9 @@ class Process:
         key = self.cluster.clients[client].key
         return not key or self.broker.authorizer.allows_subscription(key, subject, self.now)
 
+    def send_acknowledgements(self) -> None:
+        """`Transport.send_acknowledgements`: none is held."""
+
     def has_subscribers(self, subject: bytes) -> bool:
         """`Transport.has_subscribers`."""
         return any(subject.startswith(wanted) for subjects in self.subscribers.values() for wanted in subjects)
