@@ -7,6 +7,8 @@ from broker.simulated_node import batch, rows
 from broker.test_transactional_partition import Node
 from msgspec.structs import replace
 
+from zbroker.broker.partitions.partition import ANSWERED_BYTES_MAX
+from zbroker.log import file_names
 from zbroker.log.read_requests import Read
 from zbroker.protocol.messages import Fetch, Produce
 
@@ -61,6 +63,21 @@ def test_the_producer_is_answered_before_the_fetch(node):
     assert [number for _, number in node.transport.replies][-2:] == [sent, waiting]
 
 
+def test_the_producer_is_answered_first_also_if_its_batch_is_committed_ahead(monkeypatch):
+    def write_now(folder, base, position, data):
+        node.disk.write(file_names.path(folder, base, file_names.LOG), position, [data])
+        written.append(data)
+        return True
+
+    node, written = Node(fsync="never"), []
+    node.produce(b"a")  # so that the log has its files
+    monkeypatch.setattr(node.storage, "write_now", write_now)
+    waiting = wait_at(node, 1)
+    sent = send(node, b"b")
+    assert len(written) == 1
+    assert [number for _, number in node.transport.replies][-2:] == [sent, waiting]
+
+
 def test_a_commit_that_is_larger_than_the_fetch_is_read(node, reads):
     send(node, b"a")
     waiting = wait_at(node, 1, max_bytes=1500)
@@ -69,6 +86,14 @@ def test_a_commit_that_is_larger_than_the_fetch_is_read(node, reads):
     node.check_idle()
     assert rows(node.chunk(waiting)) == [(1, bytes(1000))]
     assert reads == [1]
+
+
+def test_a_large_commit_is_read_although_it_fits_the_fetch(node, reads):
+    waiting = wait_at(node, 0)
+    send(node, bytes(ANSWERED_BYTES_MAX))
+    node.check_idle()
+    assert rows(node.chunk(waiting)) == [(0, bytes(ANSWERED_BYTES_MAX))]
+    assert reads == [0]
 
 
 def test_a_commit_that_begins_before_the_fetch_is_read(node):

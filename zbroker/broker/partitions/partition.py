@@ -70,7 +70,7 @@ from zbroker.log.settings import LogSettings
 from zbroker.log.storage import Completion, Storage
 from zbroker.log.write_requests import Write
 from zbroker.metadata.cluster_clock import ClusterClock
-from zbroker.protocol.batch import APPEND_TIME, BatchHeader, Buffer, stamped
+from zbroker.protocol.batch import APPEND_TIME, BatchHeader, Buffer, read_header, stamped
 from zbroker.protocol.frames import Frame, to_error_reply
 from zbroker.protocol.messages import TopicSchema
 from zbroker.protocol.peer_messages import AppendEntries, AppendEntriesReply
@@ -86,6 +86,8 @@ State = Literal["open", "stopping", "closing", "closed", "deleting", "deleted", 
 
 TOPICS_FOLDER = "topics"
 """Where the topics' logs are, under the data folder."""
+ANSWERED_BYTES_MAX = 64 << 10
+"""Waiting fetches read a larger commit from the log, so that threads and not the reactor copy it for each of them."""
 STOP_MS = 5000
 """How long a partition that stops waits for pending records: followers may be gone for good."""
 ISR_LAG_SESSIONS = 1.5
@@ -534,6 +536,7 @@ class Partition:
         elif not fast_path.append(self.replica, self.publisher, batches[0], headers[0], write_now):
             self._count_uncommitted(size)
         elif self.fetch_purgatory.waiting:
+            self._committed = leader.high_watermark
             self._resume_fetches(batches)
         self.ingest_meter.records += log.end_offset - headers[0].base_offset
         self.ingest_meter.size += size
@@ -566,13 +569,19 @@ class Partition:
         if (batches or self.log.producers.transactions) and not self.restoring:
             self.publisher.publish(self.replica, batches)
         if self.fetch_purgatory.waiting:
-            self.acknowledge()  # first, since answering a fetch takes longer
             self._resume_fetches(batches)
 
     def _resume_fetches(self, committed: Sequence[Buffer]) -> None:
-        """Resumes the fetches that have a record now. Only a read can hide what a transaction has written."""
-        batches = () if self.log.producers.transactions else committed
+        """Resumes the fetches that have a record now, after the producers, whose answers take less time."""
+        self.acknowledge()
+        batches = committed if self._may_answer_fetches(committed) else ()
         self.fetch_purgatory.complete(self.last_stable_offset, self.high_watermark, batches)
+
+    def _may_answer_fetches(self, committed: Sequence[Buffer]) -> bool:
+        """Returns whether fetches may get just committed batches as they are. Only a read hides aborted records."""
+        if self.log.producers.transactions or sum(map(len, committed)) > ANSWERED_BYTES_MAX:
+            return False
+        return not any(read_header(batch).is_transactional for batch in committed)
 
     def beacon(self) -> bool:
         """Tells subscribers where the partition ends, so that a dropped tail is noticed; whether there are any."""
