@@ -12,7 +12,7 @@ from mqtt import memory_cluster, packets
 from mqtt.harness import Client
 
 from zbroker.mqtt.store.pauses import OMITTED_MAX, PAUSE_S, TRIAL_PAUSES, Pauses
-from zbroker.mqtt.store.writer import ANSWER_S, Writer
+from zbroker.mqtt.store.writer import Writer
 from zbroker.protocol import messages
 from zbroker.testing.simulator.timeline import MS, SECOND
 
@@ -130,33 +130,6 @@ def test_pauses_that_save_nothing_are_left_out_until_the_next_trial(rig):
     trial = [False] * (TRIAL_PAUSES // 4)
     expected = trial + [True] * (OMITTED_MAX // 4) + trial + [True]
     assert [reports_without_a_pause(rig, device) for _ in expected] == expected
-
-
-def device_without_pauses(rig):
-    (device,) = new_devices(rig, 1)
-    assert any(reports_without_a_pause(rig, device) for _ in range(10))
-    rig.run(0.1)
-    return device
-
-
-def test_values_in_a_row_cost_one_fetch(rig):
-    device = device_without_pauses(rig)
-    rig.cluster.requests.clear()
-    device.report(5)
-    rig.run(0.05)
-    kinds = [type(one) for one in rig.cluster.requests if getattr(one, "topic", "") == "mqtt"]
-    assert kinds == 5 * [messages.Produce] + [messages.Fetch]
-
-
-def test_a_record_of_another_writer_does_not_wait_for_a_pause_that_is_left_out(rig):
-    lamp = rig.connect("lamp")
-    lamp.subscribe("lamp")
-    device = device_without_pauses(rig)
-    device.report(1)
-    rig.run(0.003)
-    rig.cluster.produce("mqtt", [(b"lamp", b"on", ())])
-    rig.run(ANSWER_S + 0.003)
-    assert [packet.payload for packet in lamp.take()] == [b"on"]
 
 
 def test_a_shared_batch_brings_the_pauses_back(rig):

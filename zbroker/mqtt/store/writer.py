@@ -26,8 +26,6 @@ BATCH_OVERHEAD = HEADER_SIZE + 5
 PRODUCE_TIMEOUT_MS = 3000
 STALL_S = 1.0
 """A batch that takes longer may make clients give up their connections."""
-ANSWER_S = 0.002
-"""How long a writer that leaves out a pause stays busy. If a message follows by then, the follower saves a fetch."""
 
 
 class Write(msgspec.Struct, eq=False):
@@ -88,8 +86,9 @@ class Writer:
         self._claim = claim
         self._sequence = sequence
         self._waiting: deque[Write] = deque()
+        self._has_work = Signal(self._host)
         self._pause_end: float | None = None
-        self._changed = Signal(self._host)
+        self._pause_changed = Signal(self._host)
         self._sent_at = inf
         self._stalled_at = -inf
 
@@ -107,13 +106,13 @@ class Writer:
         """Has a record written."""
         if not self._waiting:
             self.is_busy = True
-            self._changed.notify()
+            self._has_work.notify()
         self._waiting.append(write)
 
     def skip_pause(self) -> None:
         """Has the waiting records written as soon as no batch is under way."""
         self.is_urgent = True
-        self._changed.notify()
+        self._pause_changed.notify()
 
     async def fence(self) -> None:
         """Writes a batch without a record. No batch of a predecessor, or of an earlier sequence, can follow it."""
@@ -134,36 +133,32 @@ class Writer:
             if not self._waiting:
                 self.is_busy = False
                 self.on_idle()
-            await self._changed.until(self._waiting.__len__)
+            await self._has_work.until(self._waiting.__len__)
             writes, is_full = self._take_batch()
             pauses.on_batch(self._host.clock(), len(writes), was_held=was_held)
             is_lone = len(writes) == 1 and not self.is_urgent
             self.is_urgent = False
             await self._write(writes)
-            was_held = False
-            if is_full or self.is_urgent:
-                continue
-            # A record that came during the write is no answer to it, so more records may follow.
-            if pauses.may_omit and not self._waiting:
-                await self._pause_until(self._host.clock() + ANSWER_S, self._waiting.__len__)
-                continue
             if is_lone and not self._waiting:
                 self.is_busy = False
                 self.on_idle()
-            await self._pause_until(pauses.end, lambda: self.is_urgent)
-            was_held = bool(self._waiting) and not self.is_urgent
+            was_held = False
+            # A record that came during the write is no answer to it, so more records may follow.
+            if not is_full and not self.is_urgent and (self._waiting or not pauses.may_omit):
+                await self._pause_until(pauses.end)
+                was_held = bool(self._waiting) and not self.is_urgent
 
-    async def _pause_until(self, end: float, is_over: Callable[[], object]) -> None:
-        """Waits until a time, or until a condition holds."""
+    async def _pause_until(self, end: float) -> None:
+        """Waits until a time, or until `skip_pause` is called."""
         if (seconds := end - self._host.clock()) > 0:
             self._pause_end = end
             self._host.call_later(seconds, partial(self._on_pause_over, end))
-            await self._changed.until(lambda: is_over() or self._pause_end is None)
+            await self._pause_changed.until(lambda: self.is_urgent or self._pause_end is None)
 
     def _on_pause_over(self, end: float) -> None:
         if end == self._pause_end:  # the timer of a skipped pause must not end a later pause
             self._pause_end = None
-            self._changed.notify()
+            self._pause_changed.notify()
 
     def _take_batch(self) -> tuple[list[Write], bool]:
         """Returns the records of the next batch, and whether others had to stay behind."""
