@@ -57,6 +57,7 @@ class FlowReader:
         self._facts = Facts()
         self._described: dict[str, _DescribedApp] = {}
         self._details: asyncio.Task[None] | None = None
+        self._app_names: list[str] = []
         self._silent_nodes: list[str] = []
         self._only_own = self._groups_missing = self._queues_missing = False
 
@@ -92,6 +93,7 @@ class FlowReader:
         # Old lags must not be held against newer ends.
         self._facts = replace(self._facts, groups=found.groups, earlier_ends=self._ends.earlier(now))
         self._groups_missing = found.groups_missing
+        self._app_names = app_names(found.topics)  # with the groups, or a new app would seem to have no worker
         if self._details is not None and self._details.done():
             self._details.result()
         if self._details is None or self._details.done():
@@ -108,7 +110,7 @@ class FlowReader:
             queues = [replace(queue, incomplete=True) for queue in self._facts.queues]
         self._facts = replace(self._facts, queues=queues)
         members = {group.name: tuple(one.id for one in group.members) for group in self._facts.groups}
-        for name in app_names(self._facts.topics):
+        for name in self._app_names:
             known = self._described.get(name)
             present = members.get(name, ())
             if known is None or not known.is_current(present, monotonic()):
@@ -119,7 +121,7 @@ class FlowReader:
         """Returns the data of the event `flow`."""
         # A key may see an app's group without the app's internal topics.
         grouped = [group.name for group in self._facts.groups if any(one.note in APP_NOTES for one in group.offsets)]
-        apps = dict.fromkeys([*app_names(self._facts.topics), *grouped], AppFacts())
+        apps = dict.fromkeys([*self._app_names, *grouped], AppFacts())
         apps |= {name: known.facts for name, known in self._described.items() if name in apps}
         is_whole = not (self._only_own or self._silent_nodes or self._groups_missing)
         flow = Flow(replace(self._facts, apps=apps, is_whole=is_whole))

@@ -1,4 +1,4 @@
-"""An open page "Flow" costs the nodes no more requests than the page "Topics". `bench.probes.console` has CPU times."""
+"""How the page "Flow" gathers its facts: with no more requests than the page "Topics", and without waiting long."""
 
 import asyncio
 import contextlib
@@ -61,6 +61,22 @@ def test_the_flow_sends_no_more_requests_than_the_list_of_topics(tmp_path, monke
         admin.reset_group("readers", "earliest", ["jobs"])
         flow, topics = (requests_a_minute(node.servers, page, monkeypatch) for page in ("flow", "topics"))
     assert flow <= topics
+
+
+def test_a_new_app_is_drawn_only_with_its_group_so_it_does_not_seem_stopped(tmp_path):
+    async def look(node):
+        async with Clients(node.servers, PATIENCE).open(find_key(None)) as client, reading_apps(client) as apps:
+            meter, found = RateMeter(), []
+            with contextlib.closing(FlowReader(client, apps, ClusterView(meter), meter.ends)) as reader:
+                await reader.look(with_readers=True)
+                await client.create_topic("_streams.new.pipelines")
+                for with_readers in (False, True):
+                    await reader.look(with_readers=with_readers)
+                    found.append([part.name for part in reader.describe()["parts"]])
+            return found
+
+    with running_node(tmp_path) as node:
+        assert asyncio.run(look(node)) == [[], ["new"]]
 
 
 def test_a_queue_that_does_not_answer_holds_up_no_picture(servers, topic, monkeypatch):
