@@ -15,7 +15,7 @@ from zbroker.metadata.raft.snapshot_manager import SnapshotSettings
 
 LIMITS = {
     "zbroker.broker.client_activity.CLOSED_KEPT": 5,
-    "zbroker.broker.client_activity.WRITERS_MAX": 10,
+    "zbroker.broker.client_activity.WRITES_MAX": 10,
     "zbroker.broker.first_release.CLOSED_KEPT": 5,
     "zbroker.broker.partitions.watermark_history.GAP_FRACTION": 1,
     "zbroker.broker.partitions.watermark_history.NEW_MARKS_MIN": 2,
