@@ -24,7 +24,7 @@ LIMITS = {
     "zbroker.client.producer.producer_loop.FORGOTTEN_MAX": 5,
     "zbroker.groups.expiry.EXPIRED_MAX": 2,
     "zbroker.log.cut_off.TAILS_MAX": 1,
-    "zbroker.log.producer_state.ProducerStates.ROLLBACK_MAX": 4,
+    "zbroker.log.producer_state.ProducerStates.ROLLBACK_MAX": 2,
     "zbroker.log.producer_state.ProducerStates.TRANSACTION_CHANGES_MAX": 8,
     "zbroker.log.reader.INDEXES_LOADED": 1,
     "zbroker.log.reader.POSITIONS_REMEMBERED": 2,
