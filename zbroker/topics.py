@@ -55,6 +55,9 @@ QUEUES_TOPIC = "__queues"
 TRANSACTIONS_TOPIC = "__transactions"
 """The internal topic that stores transactional ids and their transactions."""
 
+NO_LIMIT = {"retention": "forever", "retention_size": "unlimited"}
+"""The settings that can be without a limit, and the word that says so."""
+
 NAME_MAX = 249
 _NAME = re.compile(rf"[A-Za-z0-9._-]{{1,{NAME_MAX}}}", re.ASCII)
 _WHOLE = re.compile(r"[0-9]{1,18}", re.ASCII)
@@ -193,6 +196,24 @@ def check_not_internal(name: str) -> None:
     """
     if is_internal(name):
         raise InvalidTopic(f"topic {name!r} is the system's own: it can be read, and nothing else")
+
+
+def no_limit_word(name: str) -> str:
+    """Returns the text for a setting to which a program has given None.
+
+    >>> no_limit_word("retention"), no_limit_word("retention_size")
+    ('forever', 'unlimited')
+
+    Raises:
+        InvalidSetting: the setting is unknown, or cannot be without a limit.
+    """
+    if name in NO_LIMIT:
+        return NO_LIMIT[name]
+    if name not in SETTINGS:
+        raise InvalidSetting(f"unknown setting {name!r}{did_you_mean(name, SETTINGS)}", setting=name)
+    raise InvalidSetting(
+        f"{name}: found None, expected a value: only {' and '.join(NO_LIMIT)} can be without a limit", setting=name
+    )
 
 
 def parse_settings(pairs: Mapping[str, int | str]) -> dict[str, SettingValue]:
@@ -437,11 +458,11 @@ SETTINGS: dict[str, Setting] = {
         description="how often to flush if `fsync` is `interval`",
     ),
     "retention": Setting(
-        *duration(1, 100 * 365 * DAY, "forever"),
+        *duration(1, 100 * 365 * DAY, NO_LIMIT["retention"]),
         description="how long records are kept, or up to a quarter longer; only time while the cluster runs counts",
     ),
     "retention_size": Setting(
-        *_size(0, 1 << 60, "unlimited"),
+        *_size(0, 1 << 60, NO_LIMIT["retention_size"]),
         description="how many bytes of a partition are kept, counted unpacked, and up to one segment more",
     ),
     "segment_size": Setting(

@@ -76,6 +76,15 @@ def test_records_survive_both_ways(rows, codec):
     assert found == rows
 
 
+def test_a_client_that_ignores_the_flag_for_append_times_gets_the_append_time():
+    """kafka-go adds each record's delta to the batch's base timestamp, whatever the attributes say."""
+    data = native.encode_batch([(0, None, b"a", ()), (7, None, b"b", ())], base_timestamp=5, max_timestamp=12)
+    native.stamp(data, base_offset=0, append_time=NOW, run_time=0, leader_epoch=0, stamp_attributes=native.APPEND_TIME)
+    back = to_native(records.to_kafka(data, 0, native.read_header(data)))
+    header = native.read_header(back)
+    assert [header.base_timestamp + row[0] for row in native.decode_records(back, 0, header)] == [NOW, NOW]
+
+
 def test_a_record_without_a_timestamp_gets_the_gateways_time():
     assert native.read_header(to_native(batch(b"", base_timestamp=-1))).base_timestamp == NOW
 

@@ -244,12 +244,13 @@ def to_kafka(chunk: Buffer, at: int, header: BatchHeader, codec: int = codecs.NO
     if not header.max_timestamp and is_blank(header):
         return control_batch(header.next_offset - 1)
     builder = _new_builder()
-    append, base = builder.append, header.base_timestamp
+    # Some clients ignore the flag for append times, so each record gets the time that consumers are to see.
+    append, timestamp_of = builder.append, header.timestamp_of
     try:
         for first, rows in Batch(chunk, at, header).decode_slices(_decode_stored):
             for index, row in enumerate(rows, first - header.base_offset):
                 if row is not None:
-                    append(index, base + row.timestamp_delta, row.key, row.value, row.headers)
+                    append(index, timestamp_of(row.timestamp_delta), row.key, row.value, row.headers)
     except (OverflowError, *native.DECODE_ERRORS) as error:
         raise native.malformed_records(header, error) from None
     attributes = APPEND_TIME if header.stamp_attributes & native.APPEND_TIME else 0

@@ -38,6 +38,23 @@ def test_each_name_is_created_once_with_the_settings(admin):
     assert admin.create_topics([]) == []
 
 
+@pytest.mark.parametrize(("setting", "word"), [("retention", "forever"), ("retention_size", "unlimited")])
+def test_none_means_no_limit(admin, setting, word):
+    limits = {"retention": "1d", "retention_size": "1GiB"}
+    admin.create_topic(f"altered-{setting}", **limits)
+    assert admin.create_topic(f"created-{setting}", **{setting: None}).settings[setting] == word
+    assert admin.alter_topic(f"altered-{setting}", **{setting: None}).settings[setting] == word
+
+
+@pytest.mark.parametrize(
+    ("setting", "error"),
+    [("max_batch", "found None, .* only retention and retention_size"), ("retenton", "did you mean 'retention'")],
+)
+def test_none_is_refused_for_other_settings(admin, setting, error):
+    with pytest.raises(InvalidSetting, match=error):
+        admin.create_topic("refused", **{setting: None})
+
+
 def test_a_refused_name_does_not_keep_the_others_from_being_created(admin):
     admin.create_topic("some-2")
     with pytest.raises(InvalidTopic, match=r"^3 of 5 topics were created, but not 'some 1' and 1 more: "):

@@ -182,7 +182,8 @@ class Admin(BaseAdmin):
         """Creates a topic. Omitted settings get their defaults from the cluster's configuration.
 
         Args:
-            **settings: topic settings, such as `fsync="never"` or `retention="7d"`. None means no limit.
+            **settings: topic settings, such as `fsync="never"` or `retention="7d"`. For `retention` and
+                `retention_size`, None means no limit.
 
         Raises:
             TopicExists: a topic with this name already exists.

@@ -37,7 +37,7 @@ from zbroker.errors import (
 )
 from zbroker.protocol import messages
 from zbroker.security.rights import Right, forbidden
-from zbroker.topics import is_internal
+from zbroker.topics import is_internal, no_limit_word
 from zbroker.units import Address
 
 Result = TypeVar("Result")
@@ -76,13 +76,13 @@ def new_request_id() -> str:
 
 
 def encode_settings(settings: dict[str, Any]) -> dict[str, str | int]:
-    """Settings as they are sent; None (no limit) is sent as a word."""
+    """Returns settings as they are sent. None (no limit) becomes the setting's own word for it."""
     found: dict[str, str | int] = {}
     for name, value in settings.items():
-        if value is None:
-            value = "unlimited"
         if name == "exist_ok":
             raise InvalidRequest("exist_ok is no setting; it is an argument of create_topics([name], exist_ok=True)")
+        if value is None:
+            value = no_limit_word(name)
         if isinstance(value, bool) or not isinstance(value, str | int):
             raise InvalidRequest(f"setting {name} is a number or text, not {value!r}")
         found[name] = value
