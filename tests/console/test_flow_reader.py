@@ -90,3 +90,20 @@ def test_a_queue_that_does_not_answer_holds_up_no_picture(servers, topic, monkey
 
     found = asyncio.run(look())
     assert ([part.name for part in found["parts"]], found["readers_missing"]) == ([topic], True)
+
+
+def test_the_picture_says_when_an_app_has_not_been_described_yet(tmp_path, monkeypatch):
+    async def look(node):
+        async with Clients(node.servers, PATIENCE).open(find_key(None)) as client, reading_apps(client) as apps:
+            monkeypatch.setattr(apps, "describe", lambda name: asyncio.Event().wait())
+            meter, found = RateMeter(), []
+            with contextlib.closing(FlowReader(client, apps, ClusterView(meter), meter.ends)) as reader:
+                await reader.look(with_readers=True)
+                found.append(reader.describe()["apps_missing"])
+                await client.create_topic("_streams.slow.pipelines")
+                await reader.look(with_readers=True)
+                found.append(reader.describe()["apps_missing"])
+            return found
+
+    with running_node(tmp_path) as node:
+        assert asyncio.run(look(node)) == [False, True]

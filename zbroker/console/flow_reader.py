@@ -132,6 +132,7 @@ class FlowReader:
             "silent_nodes": self._silent_nodes,
             "only_own": self._only_own,
             "readers_missing": self._groups_missing or self._queues_missing,
+            "apps_missing": any(name not in self._described for name in self._app_names),
         }
 
 

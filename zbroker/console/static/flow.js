@@ -206,6 +206,7 @@ export function Users({ topic }) {
       <small>
         Readers without a group are not known.
         ${flow.readers_missing && " A coordinator does not answer, so other readers may be missing too."}
+        ${flow.apps_missing && " Some apps have not been described yet, so an app that writes it may be missing."}
         ${flow.only_own && " You see only the readers on which you have a right."}
       </small>
     </div>`;
