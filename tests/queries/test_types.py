@@ -87,6 +87,23 @@ def test_only_pitfalls_get_a_note(sql, expected, ask):
 
 
 @pytest.mark.parametrize(
+    ("cast", "time", "is_noted"),
+    [
+        ("seen::date", "2026-07-01T23:30:00.000000Z", True),
+        ("date(seen)", "2026-07-01T12:00:00Z", True),
+        ("try_cast(seen as timestamp)", "2026-01-01T23:30:00+01:00", True),
+        ("seen::timestamptz::date", "2026-07-01T23:30:00Z", False),
+        ("seen::date", "2026-07-01T23:30:00+01:00", False),
+        ("seen::date", "2026-07-01 23:30:00", False),
+        ("seen::date", "2026-07-01", False),
+    ],
+)
+def test_a_cast_that_ignores_another_zone_gets_a_note(cast, time, is_noted, ask):
+    _, notes = ask(f"select {cast} from t", f"('{time}', null)", {"seen": "text"})
+    assert ("write seen::timestamptz::" in notes, bool(notes)) == (is_noted, is_noted)
+
+
+@pytest.mark.parametrize(
     ("stored", "declared", "values", "expected"),
     [
         ("integer", "double", """(0, null), (null, '{"v":2.5,"w":NaN}')""", [(0, None), (2.5, '{"w":NaN}')]),

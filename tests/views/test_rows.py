@@ -202,6 +202,44 @@ def test_an_empty_topic_makes_a_view_wait_and_say_so(site):
     assert site.rows() == [{"n": 3}]
 
 
+def test_a_field_that_was_always_null_is_a_column_of_nulls(site):
+    site.create(cleanup="compact")
+    sql = "select count(*) filter (Shipped is null) as open, max(shipped::timestamptz) > '2026-01-01' as recent from T"
+    site.send({"n": 1, "shipped": None})
+    running = site.start(sql)
+    assert_follows(site, running, sql)
+    assert site.rows() == [{"open": 1, "recent": None}]
+    assert "shipped" not in site.query("from T")[0]
+    with pytest.raises(InvalidRequest, match='"shiped" not found'):
+        site.query("select shipped, shiped from T")
+    site.send({"n": 1, "shipped": "2026-03-01T10:00:00Z"})
+    assert_follows(site, running, sql)
+    assert (site.rows(), running.log) == ([{"open": 0, "recent": True}], ["up to date, after writing 1 change"])
+
+
+@pytest.mark.parametrize(
+    "sql",
+    [
+        "select sum(euros) as net from T o where not exists (from U r where r.id = o.id)",
+        "select sum(euros) as net from T where id not in (select refunded from U)",
+        "select sum(euros - coalesce(back, 0)) as net from T left join U using (id)",
+        """select sum(euros) as gross, gross - coalesce(sum(r.back), 0) as net from T o left join U r on r.id = o.id
+        where current_date > '2020-01-01'""",
+    ],
+)
+def test_an_empty_topic_beside_others_is_a_table_without_rows(site, sql):
+    site.create(cleanup="compact")
+    site.create("U", cleanup="compact")
+    site.send({"id": 1, "euros": 12})
+    running = site.start(sql)
+    assert_follows(site, running, sql)
+    assert site.rows()[0]["net"] == 12
+    assert f"{site.u} has no records yet" in running.said
+    site.send({"id": 1, "refunded": 1, "back": 12}, to="U")
+    assert_follows(site, running, sql)
+    assert not site.rows()[0]["net"]
+
+
 @pytest.mark.parametrize(
     "sql", ["selec n from T", "select m from T", "select n from Tx", "select n + 'a'::text from T"]
 )

@@ -79,6 +79,7 @@ class Converter:
         has_removable_rows: whether a record was a row that a later record may remove.
         is_table, has_updates: whether a record was from `.to_table()`, and whether a record was an update from `.to()`.
         foreign_format: the format that the first values seem to have, if readers do not take it apart.
+        null_fields: the fields that were null before they had a column. A field gets its column with its first value.
     """
 
     def __init__(
@@ -99,6 +100,7 @@ class Converter:
         self.is_table = False
         self.has_updates = False
         self.foreign_format: ForeignFormat | None = None
+        self.null_fields: set[str] = set()
         self._has_sample = False
         self._add_columns = add_columns
         self._declared = declared
@@ -106,8 +108,6 @@ class Converter:
         self._protobuf = schema if is_protobuf(schema) else None
         self._schema = None if self._protobuf else schema
         """What still applies to the values that `_decode` passes on."""
-        self._null_fields: set[str] = set()
-        """Fields that have no column because they were always null."""
         self._compile()
 
     def tables(self, records: Sequence[Record], generation: int) -> Iterator[pa.Table]:
@@ -129,7 +129,7 @@ class Converter:
 
     def _compile(self) -> None:
         types = {column.field: _FAST_TYPES[column.type] for column in self.layout.columns}
-        types = dict.fromkeys(sorted(self._null_fields)) | types
+        types = dict.fromkeys(sorted(self.null_fields)) | types
         plain = [name for name in types if name not in (*OWN_COLUMNS, VALUE) and not _REFUSED_BY_MSGSPEC.search(name)]
         self._attributes = {field: f"f{number}" for number, field in enumerate(plain)}
         row_type = msgspec.defstruct(
@@ -172,8 +172,8 @@ class Converter:
         for field, raw in fields_of(record, self._schema, flatten=False).items():
             if (text := bytes(raw)) != _NULL:
                 fields[field] = text
-            elif len(self._null_fields) < COLUMNS_MAX:
-                self._null_fields.add(field)
+            elif len(self.null_fields) < COLUMNS_MAX:
+                self.null_fields.add(field)
         return fields
 
     def _learn_fields(self, slow: Mapping[int, Fields]) -> None:
@@ -187,7 +187,7 @@ class Converter:
         if (samples and len(known) < COLUMNS_MAX) or not self.layout.arrival:
             types = {field: choose_type(values, self._declared.get(field)) for field, values in samples.items()}
             self.layout = self._add_columns(types)
-        if samples or not self._null_fields <= self._attributes.keys():
+        if samples or not self.null_fields <= self._attributes.keys():
             self._compile()
 
     def _field_columns(

@@ -17,7 +17,8 @@ from zbroker.errors import InvalidRequest
 from zbroker.queries.catalog import Catalog, View, corrected_view
 from zbroker.queries.exact_types import Choice, ExactTypes, Source
 from zbroker.queries.expressions import Expressions
-from zbroker.queries.sql_errors import first_line
+from zbroker.queries.null_columns import find_null_columns, with_null_columns
+from zbroker.queries.sql_errors import first_line, may_lack_column
 from zbroker.queries.statement import Node, TablePath
 from zbroker.queries.topic_table import TopicTable
 from zbroker.queries.views import of_period
@@ -66,10 +67,38 @@ class Binder:
         self._catalog = catalog
         self._expressions = expressions
         self._paths = paths
-        self._inputs = inputs
+        self._inputs = dict(inputs)
         self._created: tuple[_Corrections, Choice] | None = None
 
     def bind(self, sql: str, nodes: Sequence[Node], parameters: Any) -> duckdb.DuckDBPyRelation:
+        """Returns the query's result.
+
+        Only a query that fails without them gets the columns that have no value yet. So they change neither
+        `select *`, nor a query in which their names mean something else.
+        """
+        try:
+            return self._bind_with_types(sql, nodes, parameters)
+        except duckdb.BinderException as error:
+            if not may_lack_column(error) or not self._add_null_columns(nodes):
+                raise
+            try:
+                return self._bind_with_types(sql, nodes, parameters)
+            except _UNSUITABLE as second:
+                # An error about a null's type would mislead, since the first value ends it.
+                raise (second if may_lack_column(second) else error) from None
+
+    def _add_null_columns(self, nodes: Sequence[Node]) -> bool:
+        """Adds the named columns that have no value yet, and returns whether there are any."""
+        found = find_null_columns(nodes, {topic: one.table for topic, one in self._inputs.items()}, self._expressions)
+        for topic, names in found.items():
+            known = self._inputs[topic]
+            self._inputs[topic] = known._replace(rows=with_null_columns(known.rows, names))
+            if not known.table.layout.columns and not known.table.null_fields:
+                self.notes.append(f"{topic} has no records yet, and is taken to have the columns {', '.join(names)}")
+        self._created = None
+        return bool(found)
+
+    def _bind_with_types(self, sql: str, nodes: Sequence[Node], parameters: Any) -> duckdb.DuckDBPyRelation:
         """Returns the query's result. If no types suit the query, raises the error of the preferred types."""
 
         def bind(attempt: _Attempt) -> duckdb.DuckDBPyRelation:

@@ -14,7 +14,7 @@ from zbroker.formats.record_json import VALUE
 from zbroker.queries.corrections import NUMBER, has_column, number_in
 from zbroker.queries.expressions import Expressions, arguments_of, column_named, column_of, function_of
 from zbroker.queries.joins import names_of_others
-from zbroker.queries.statement import Node, nodes_in
+from zbroker.queries.statement import Node, literal, nodes_in
 
 SAMPLE_VALUES = 200
 """Text counts as numbers if half of its first values, up to so many, are numbers."""
@@ -26,6 +26,8 @@ _EQUALITIES = ("COMPARE_EQUAL", "COMPARE_NOTEQUAL")
 _FRACTIONS = ("DOUBLE", "FLOAT")
 _TEXTS = ("varchar", "text", "string")
 _TIME = re.compile(r"\d{4}-\d\d-\d\d([ T])\d\d")
+_ZONED_TIME = re.compile(r"\d{4}-\d\d-\d\d[ T][\d:.]+(Z|[-+][\d:]+)")
+_WITHOUT_ZONE = ("date", "timestamp", "datetime")
 _DATE = re.compile(r"(?:(?P<year>\d{4})|\d\d?)(?P<mark>[-./])\d\d?(?P=mark)(?(year)\d\d?|\d{4})(?!\d)")
 _WINTER_AND_SUMMER = "(select now() - to_months(months::integer) as moment from range(0, 12, 3) months(months))"
 
@@ -49,7 +51,7 @@ class Pitfalls:
 
     def notes(self) -> list[str]:
         """Returns a note for each pitfall."""
-        about_texts = [*self._text_orders(), *self._text_times(), *self._whole_texts()]
+        about_texts = [*self._text_orders(), *self._text_times(), *self._ignored_zones(), *self._whole_texts()]
         return list(dict.fromkeys([*about_texts, *self._divisions(), *self._buckets()]))
 
     def compared_doubles(self, view: str, layout: Layout) -> list[Node]:
@@ -136,6 +138,22 @@ class Pitfalls:
                 text = self._expressions.text(operand)
                 cast = f"strptime({text}, FORMAT)" if ends_with_year else f"{text}::timestamptz"
                 yield f"{text} is text, so its dates are compared letter by letter; write _timestamp, or {cast}"
+
+    def _ignored_zones(self) -> Iterator[str]:
+        """Yields a note for each text whose times are cast without their zone, if the query has another zone."""
+        for node in self._nodes:
+            wanted = node.get("type_expr", {}).get("type_name", "").lower()
+            if node.get("class") != "CAST" or wanted not in _WITHOUT_ZONE:
+                continue
+            times = list(filter(_ZONED_TIME.fullmatch, self._samples(node["child"], "VARCHAR", "text", "json")))
+            cells = f"(select unnest([{', '.join(map(literal, times))}]) as cell)"
+            differs = "try_cast(cell as timestamp) <> try_cast(cell as timestamptz)::timestamp"
+            if times and self._expressions.value(f"select bool_or({differs}) from {cells}", []):
+                text = self._expressions.text(node["child"])
+                yield (
+                    f"{text} is text with a zone, as in {times[0]}, and a cast to {wanted} ignores that zone; "
+                    f"for the query's time zone, write {text}::timestamptz::{wanted}"
+                )
 
     def _whole_texts(self) -> Iterator[str]:
         compared = [[node["left"], node["right"]] for node in self._nodes if node.get("type") in _EQUALITIES]

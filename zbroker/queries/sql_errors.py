@@ -20,6 +20,8 @@ LINES_MAX = 8
 _FAILED_CALL = re.compile(r"""(?:argument types '|function call ")"?(.+?)"?\(""")
 _FAILED_COMPARISON = re.compile(r"Cannot (compare|mix) values")
 _FAILED_FIELD = re.compile(r"Cannot extract field '(.+?)' from expression")
+_MISSING_COLUMN = re.compile("[Cc]olumn|Referenced table")
+"""In a correlated subquery, DuckDB goes on to look for a missing column in the outer query, and misses the table."""
 _COMPARISONS = ("COMPARISON", "BETWEEN", "OPERATOR", "CASE")
 _ODD_TABLE = re.compile(
     r"(?:\b(?:from|join|describe|summarize|pivot)\s|,)\s*((?:[\w.]*-|(?:[\w.]*\.)?\d)[\w.-]*)", re.I
@@ -36,6 +38,11 @@ _LIKE_A_TIME = r"\d[-./]\d\d?[-./]\d|\d:\d\d"
 def first_line(error: Exception) -> str:
     """Returns the line of an error that says what is wrong."""
     return str(error).partition("\n")[0]
+
+
+def may_lack_column(error: Exception) -> bool:
+    """Returns whether an error's cause may be a column that does not exist."""
+    return _MISSING_COLUMN.search(first_line(error)) is not None
 
 
 def message_of(error: duckdb.Error, hints: Sequence[str] = ()) -> str:

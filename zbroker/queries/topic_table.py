@@ -92,6 +92,7 @@ class TopicTable:
         is_table: whether the topic has records from `.to_table()`.
         has_updates: whether the temporary files have an update from `.to()`.
         foreign_format: the format that their values seem to have, if readers do not take it apart.
+        null_fields: the fields that were null in those values, and so may have no column.
         declared: the types in the topic's present schema.
         retyped: those of the declared types that differ from their columns' types.
         corrections: the type to which each declared field with misfits is converted.
@@ -118,6 +119,7 @@ class TopicTable:
     is_table: bool = False
     has_updates: bool = False
     foreign_format: ForeignFormat | None = None
+    null_fields: set[str] = field(default_factory=set)
     declared: dict[str, ColumnType] = field(default_factory=dict)
     retyped: dict[str, ColumnType] = field(default_factory=dict)
     corrections: dict[str, ColumnType] = field(default_factory=dict)
@@ -448,12 +450,14 @@ class TableLoader:
         table.is_table = converter.is_table
         table.has_updates = converter.has_updates
         table.foreign_format = converter.foreign_format
+        table.null_fields = converter.null_fields
         with_misfits = set(converter.misfits)
         if self._selection.since is not None or self._selection.until is not None:
             learner = Converter(table.layout, table.add_columns, declared, raw=False, schema=topic.schema)
             assert self._client is not None
             learn_newest_fields(self._client, histories, learner)
             with_misfits.update(learner.misfits)
+            table.null_fields |= learner.null_fields
             table.is_table |= learner.is_table
         table.correct_types(
             lambda column, is_changed: (

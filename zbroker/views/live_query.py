@@ -19,6 +19,7 @@ from zbroker.queries.expressions import Expressions
 from zbroker.queries.names import check_syntax, explaining_columns, topics_by_path, unknown_topic
 from zbroker.queries.scope import Scope
 from zbroker.queries.session import explaining_errors
+from zbroker.queries.sql_errors import may_lack_column
 from zbroker.queries.statement import TablePath, identifier, may_use, syntax_nodes, uses_positions
 from zbroker.queries.views import time_literal, with_arrival_if_named
 from zbroker.queries.zone_names import set_named_zone
@@ -27,8 +28,6 @@ from zbroker.views.feeds import Feeds
 from zbroker.views.topic_copy import TopicCopy
 
 _LIMITS = "_timestamp >= getvariable('zbroker since') and _timestamp < getvariable('zbroker until')"
-_LACKS_COLUMN = re.compile("column|Referenced table")
-"""In a correlated subquery, DuckDB goes on to look for a missing column in the outer query, and misses the table."""
 _TIME_MAX = 10**15
 """In ms. No record's timestamp is as far from 1970."""
 
@@ -144,7 +143,7 @@ class LiveQuery:
                 self._result = self._bind(copies, limited, has_notes=shape != self._shape)
             except InvalidRequest as error:
                 empty = [name for name, copy in copies.items() if not copy.table.layout.columns]
-                if empty and _LACKS_COLUMN.search(str(error)):
+                if empty and may_lack_column(error):
                     raise InputIsEmpty(f"waiting for the first records of {', '.join(empty)}") from error
                 raise
             self._shape = shape

@@ -134,6 +134,7 @@ class TopicCopy:
         table.has_removable_rows |= converter.has_removable_rows
         table.is_table |= converter.is_table
         table.foreign_format = table.foreign_format or converter.foreign_format
+        table.null_fields |= converter.null_fields
         table.correct_types(lambda column, _is_changed: column.name in self.misfits)
         self._add_columns()
         spans = self._spans
