@@ -7,12 +7,14 @@ from types import SimpleNamespace
 import pytest
 
 from zbroker import Producer
+from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.producer.partitioner import partition_of
 from zbroker.client.records import Record
 from zbroker.formats.times import now_ms
 from zbroker.protocol.messages import Finding, MetadataReply, Partition, Topic
 from zbroker.serving.positions import Position
 from zbroker.serving.spans import Entry, Span
+from zbroker.views.findings import Reporter, Trouble
 from zbroker.web.availability import has_outage
 from zbroker.web.bookmarks import Progress
 from zbroker.web.last_values import Newest
@@ -108,6 +110,18 @@ def test_a_stream_behind_an_open_transaction_is_not_current(caller, servers, top
             caller.post(topic, "held", partition=0)
             assert any(stream.next().data["reason"] == "catching_up" for _ in range(8))
         assert values_before(stream, lambda event: event.name == "status" and event.data["current"]) == ["open", "held"]
+
+
+@pytest.mark.parametrize(("is_warning", "reason"), [(False, "unavailable"), (True, None)])
+def test_a_stream_of_a_failing_view_is_not_current(caller, servers, topic, is_warning, reason):
+    with BatchClient(servers) as client:
+        reporter = Reporter(client)
+        reporter.report({topic: Trouble("a typo", (topic,), is_warning)}, 0)
+        with caller.follow(topic, status="true") as stream:
+            assert any(stream.next().data["reason"] == reason for _ in range(3))
+            assert stream.next().data["reason"] == reason
+            reporter.report({}, 0)
+            assert any(stream.next().data["current"] for _ in range(8))
 
 
 def test_the_id_of_a_waiting_stream_continues_at_the_time_of_its_request(caller, topic):

@@ -321,6 +321,9 @@ class MetadataReply(Message, tag_field="op", tag="metadata"):
     is_admin: Annotated[
         bool | None, Meta(description="with keys: whether the user is an administrator; nil from older nodes")
     ] = None
+    failing_views: Annotated[
+        list[str], Meta(description="with the findings: the views that do not follow their input, if the user may read")
+    ] = []
 
 
 # Producing ---

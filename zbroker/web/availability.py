@@ -44,6 +44,7 @@ class Check(NamedTuple):
 
     reason: Reason | None
     ends: dict[tuple[str, int], int]
+    failing_views: Sequence[str] = ()
 
 
 class Availability:
@@ -89,7 +90,7 @@ class Availability:
                 await for_each(partitions, find_end)
         except (TimeoutError, ZBrokerError):
             return Check("unreachable" if cluster is None else "unavailable", {})
-        return Check(None, ends)
+        return Check(None, ends, cluster.failing_views)
 
     async def _describe(self) -> MetadataReply:
         return await self._client.run(ask(Metadata(topics=[], include_findings=True), MetadataReply))

@@ -156,11 +156,12 @@ class Stream:
         was_open = self._is_open
         topics = [topic for topic in self._login.topics.values() if matches(self._names, topic.name)]
         readers = [lane.cursor.reader for lane in self._lanes.values()]
-        reason, ends = await self._login.availability.check([(reader.topic, reader.partition) for reader in readers])
+        partitions = [(reader.topic, reader.partition) for reader in readers]
+        reason, ends, failing_views = await self._login.availability.check(partitions)
         if reason is not None:
             return reason
         is_missing = any(not is_pattern(name) and name not in self._login.topics for name in self._names)
-        if is_missing or any(topic.restoring for topic in topics):
+        if is_missing or any(topic.restoring or topic.name in failing_views for topic in topics):
             return "unavailable"
         if not was_open:
             return "catching_up"

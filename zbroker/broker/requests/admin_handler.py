@@ -306,6 +306,8 @@ class AdminHandler:
             reply.settings = {f"topics.{name}": value for name, value in (state.topic_defaults or {}).items()}
         findings = self._health.findings() if request.include_findings else []
         reply.has_unhealthy_finding = any(finding.unhealthy for finding in findings)
+        failing = [finding.subject for finding in findings if finding.code == "view_failing" and finding.unhealthy]
+        reply.failing_views = [name for name in failing if may(user, "read", name)]
         if request.include_findings and user.admin:  # findings name topics
             reply.findings = findings
             reply.can_lose, reply.limited_by = self._health.tolerance()
