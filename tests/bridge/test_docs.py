@@ -72,6 +72,12 @@ class Reader:
             assert process.poll() is None, log.read_text()
         return log
 
+    def kill(self, log):
+        """Kills the command for which `type` has returned a file."""
+        process = self._started[int(log.stem)]
+        os.killpg(process.pid, signal.SIGKILL)
+        process.wait()
+
     def close(self):
         for process in self._started:
             if process.poll() is None:

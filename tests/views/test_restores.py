@@ -11,6 +11,7 @@ from views.test_periods import DAILY, send_days, totals
 
 from zbroker.backup import backup, restore
 from zbroker.testing.nodes import wait_for
+from zbroker.views.feeds import Feeds
 
 RESTORED = "was restored from a backup"
 
@@ -145,6 +146,20 @@ def test_an_added_archive_supplies_what_the_backup_lacks(site, back_up, put_back
     put_back("T")
     assert RESTORED in site.refresh(DAILY, each="day", archive=str(archive.root))
     assert totals(site) == [2, 1]
+
+
+def test_a_worker_creates_no_topic_that_would_block_the_restore(site, back_up, tmp_path, monkeypatch):
+    site.create(retention="forever")
+    send(site, -3)
+    running = site.start(DAILY)
+    running.settle()
+    back_up()
+    monkeypatch.setattr(Feeds, "read", lambda *_: None)  # the worker has not noticed yet that its input is gone
+    for topic in (site.t, site.v):
+        site.admin.delete_topic(topic)
+    running.until(lambda: running.worker.errors or site.v in [topic.name for topic in site.admin.topics()])
+    restore(site.servers, tmp_path / "saved", [site.t, site.v])
+    assert totals(site) == [1]
 
 
 def test_a_new_view_says_nothing_of_an_earlier_restore(site, back_up, put_back):

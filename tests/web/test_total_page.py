@@ -22,14 +22,13 @@ def test_the_page_follows_the_total(browser, node, tmp_path):
     assert f'view run total "{SQL}"' in guide
     with Sent(node.servers) as sent:
         sent.create("sales", 1, retention="forever")
-        with (
-            ViewProcess(tmp_path, node.servers, {"total": {"sql": SQL}}) as worker,
-            WebProcess(tmp_path, node.servers, "--static", TOTAL) as web,
-            browser.new_context() as context,
-        ):
-            assert worker.rows("total") == []
+        with WebProcess(tmp_path, node.servers, "--static", TOTAL) as web, browser.new_context() as context:
             page = context.new_page()
-            page.goto(web.url)
-            for euros, shown in [(12, "1 sales, 12 €"), (30, "2 sales, 42 €")]:
-                sent.send("sales", "north", {"euros": euros})
-                page.get_by_text(shown).wait_for(timeout=PATIENCE * 1000)
+            with page.expect_response(lambda response: "/events" in response.url and response.status == 404):
+                page.goto(web.url)
+            with ViewProcess(tmp_path, node.servers, {"total": {"sql": SQL}}):
+                for euros, shown in [(12, "1 sales, 12 €"), (30, "2 sales, 42 €")]:
+                    sent.send("sales", "north", {"euros": euros})
+                    page.get_by_text(shown).wait_for(timeout=PATIENCE * 1000)
+            node.admin.delete_topic("total")
+            page.get_by_text("No sales yet").wait_for(timeout=PATIENCE * 1000)

@@ -46,6 +46,10 @@ REPLACE_UPDATES = (KEYS, TOTALS, WINDOWS)
 """The kinds of table in which a record without an id is replaced."""
 UPDATE_HEADER = "zbroker.update"
 """Marks an update of a total that `.to()` has written. Readers show each update, since it has no row id."""
+VIEW_HEADER = "zbroker.view"
+"""Has the layout of a view's row. If the record's timestamp cannot be the row's time, a space and that time follow."""
+NO_PERIODS = "all"
+"""The layout of each view without `--each`. Such a view has no final rows, so any edit can replace them all."""
 NULL_KEY = "\uffffnull".encode()
 """The key of the group that nulls form. A compacted topic needs a key, and Unicode keeps U+FFFF out of texts."""
 FAILED_HEADER = "zbroker.error"

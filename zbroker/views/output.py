@@ -19,17 +19,23 @@ from zbroker.client.admin.partition_history import PartitionHistory, find_topic
 from zbroker.client.periods import EARLIEST, LATEST, Period
 from zbroker.client.producer.producer import Producer
 from zbroker.client.records import Record
-from zbroker.errors import InvalidRequest, NotReady, TopicExists, UnknownTopic, ZBrokerError
-from zbroker.formats.row_versions import KEYS, ROW_HEADER, TABLE_HEADER, key_row, replaces_header
+from zbroker.errors import InvalidRequest, NotReady, TopicExists, ZBrokerError
+from zbroker.formats.row_versions import (
+    KEYS,
+    NO_PERIODS,
+    ROW_HEADER,
+    TABLE_HEADER,
+    VIEW_HEADER,
+    key_row,
+    replaces_header,
+)
 from zbroker.protocol import messages
 from zbroker.protocol.timestamps import LIKELY_SECONDS, TIMESTAMP_MAX
 from zbroker.queries.json_rows import with_quoted_nan
 from zbroker.queries.statement import literal
 from zbroker.views.cache import Cache
-from zbroker.views.result import NO_PERIODS, within
+from zbroker.views.result import within
 
-VIEW_HEADER = "zbroker.view"
-"""Has the row's `Rows.layout`. If the record's timestamp cannot be the row's time, a space and that time follow."""
 TRANSACTION_MAX_S = 120.0
 ROWS_AT_ONCE = 10_000
 SETTLE_POLL_S = 0.02
@@ -51,9 +57,7 @@ _Change = tuple[str, int, str | None, str]
 
 
 def create_topic(client: BatchClient, name: str) -> messages.Topic:
-    """Returns a view's topic, which is created if it is missing."""
-    with contextlib.suppress(UnknownTopic):
-        return find_topic(client, name)
+    """Creates a view's topic unless another worker was faster, and returns the topic."""
     with contextlib.suppress(TopicExists):
         client.create_topic(name, 1, cleanup="compact", timestamp="create")
     return find_topic(client, name)

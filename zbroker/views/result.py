@@ -8,7 +8,7 @@ import duckdb
 
 from zbroker.client.periods import Period
 from zbroker.errors import InvalidRequest
-from zbroker.formats.row_versions import NULL_KEY
+from zbroker.formats.row_versions import NO_PERIODS, NULL_KEY
 from zbroker.queries.json_rows import distinct_names, json_cells, json_row
 from zbroker.queries.statement import literal
 from zbroker.views.definition import Definition, digest_of
@@ -16,8 +16,6 @@ from zbroker.views.definition import Definition, digest_of
 ROWS_MAX = 1_000_000
 ONLY_KEY = "all"
 """The key of a view with one row."""
-NO_PERIODS = "all"
-"""The `layout` of each view without `--each`. Such a view has no final rows, so any edit can replace them all."""
 _HOUR = "time_bucket(interval 1 hour, _timestamp, timestamptz '2026-01-01')"
 """`date_trunc` would merge the hour that is repeated in autumn."""
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import math
 import time
 from collections.abc import Callable
@@ -16,6 +17,7 @@ from zbroker.client.periods import ALWAYS, EARLIEST, Period
 from zbroker.client.producer.producer import Producer
 from zbroker.errors import InvalidRequest, MessageTooLarge, TopicChanged, UnknownTopic
 from zbroker.formats.times import now_ms
+from zbroker.protocol import messages
 from zbroker.queries.expressions import may_read_clock
 from zbroker.queries.json_rows import distinct_names
 from zbroker.queries.session import explaining_errors
@@ -307,6 +309,17 @@ class View:
                 self.close()
         self._looked_at = time.monotonic()
 
+    def _find_or_create_topic(self) -> messages.Topic:
+        """Returns the view's topic. Raises `UnknownTopic` or `TopicChanged` if the topic is gone with an input."""
+        client = self._feeds.client
+        with contextlib.suppress(UnknownTopic):
+            return find_topic(client, self.name)
+        # The copies outlive a lost cluster, and a topic in the new cluster would block its restore.
+        for feed in self.query.feeds:
+            if find_topic(client, feed.topic.name).topic_id != feed.topic.topic_id:
+                raise TopicChanged(f"topic {feed.topic.name!r} was replaced")
+        return create_topic(client, self.name)
+
     def _take_over(self, rows: Rows, since: int) -> Output:
         """Returns the output, after fencing the earlier worker if that has not been done yet."""
         if self._output is not None and self._output.layout == rows.layout:
@@ -314,7 +327,7 @@ class View:
         self.close()
         self._look()
         client = self._feeds.client
-        topic = create_topic(client, self.name)
+        topic = self._find_or_create_topic()
         rules.check_output(topic, self._definition)
         client.check_write_right(self.name)
         output = Output(self._feeds.cache, self.query.connection, client, topic, rows.layout)
@@ -359,7 +372,7 @@ class View:
             rows = self._bind()
         except InputIsEmpty as empty:
             if not self.is_waiting:
-                create_topic(self._feeds.client, self.name)  # its readers can start meanwhile
+                self._find_or_create_topic()  # its readers can start meanwhile
                 self._messages.say(str(empty))
             self.is_waiting = self.is_current = True
             return

@@ -5,6 +5,7 @@ import json
 import random
 import re
 import shlex
+import shutil
 from datetime import date, datetime
 from decimal import Decimal
 from pathlib import Path
@@ -17,8 +18,10 @@ from gateway.programs import java
 from support.bridges import Postgres, query, values
 from support.patience import PATIENCE
 from support.tools import need
+from support.views import rows_of
 
 import zbroker
+from zbroker.backup import backup, restore
 from zbroker.testing.nodes import free_ports, running_node, wait_for
 
 PAGE = "docs/guides/debezium.md"
@@ -89,6 +92,19 @@ def assert_becomes_equal(source, copy, table, columns):
         wait_for(lambda: copied(copy, table, columns) == expected, RECOVERY_S)
     assert copied(copy, table, columns) == expected
     assert query(copy, f"select count(*) from {table}") == [(len(expected),)]
+
+
+def assert_view_becomes_equal(source, node):
+    daily = "select (ordered at time zone 'Europe/Berlin')::date::text, sum(amount)::float8 from orders group by 1"
+    expected = set(query(source, daily))
+
+    def shown():
+        with contextlib.suppress(zbroker.UnknownTopic):
+            return {(row["day"], row["revenue"]) for row in rows_of(node.servers, "daily")}
+
+    with contextlib.suppress(TimeoutError):
+        wait_for(lambda: shown() == expected, RECOVERY_S)
+    assert shown() == expected
 
 
 def has_stored_end_of_snapshot(node):
@@ -178,3 +194,21 @@ def test_the_copy_equals_postgresql_through_a_crash_of_the_node(tmp_path):
         queried = zbroker.query(newest, servers=node.servers, timeout=PATIENCE).fetchall()
         assert queried == query(source, "select id, amount, status from orders order by id")
         assert "warning: offset" not in "".join(path.read_text() for path in tmp_path.glob("*.log"))
+
+        # The guide's view, through the loss of the node's data and a restore.
+        reader.type(session(PAGE, "view run")[0][0])
+        assert_view_becomes_equal(source, node)
+        backup(node.servers, tmp_path / "saved")
+        change_orders(source, seed=5)
+        assert_view_becomes_equal(source, node)
+        reader.kill(log)
+        node.kill()
+        shutil.rmtree(node.data)
+        node.start(PATIENCE)
+        restore(node.servers, tmp_path / "saved")
+        change_orders(source, seed=6)
+        log = reader.type(start_worker)
+        wait_for(lambda: "Kafka Connect started" in log.read_text(), RECOVERY_S, "Connect to start")
+        for command in session(PAGE, "/offsets")[0]:
+            reader.type(command)
+        assert_view_becomes_equal(source, node)

@@ -24,8 +24,11 @@ def find_open_topic(client: Admin, name: str) -> messages.Topic:
     return topic
 
 
-def resume(job: BridgeRun, source: PartitionHistory, positions: Iterable[Position]) -> int | None:
+def resume(job: BridgeRun, source: PartitionHistory, positions: Iterable[Position], advice: str = "") -> int | None:
     """Returns the first offset that the sink lacks, or None if it has no position. See `find_resumption`.
+
+    Args:
+        advice: ends the warning that the sink has records which the source has lost.
 
     Raises:
         BridgeError: the offset cannot be known, and `--on-diverged` does not choose another.
@@ -48,7 +51,7 @@ def resume(job: BridgeRun, source: PartitionHistory, positions: Iterable[Positio
     if found.lost is not None:
         # A restore also leaves out records below the backup's end, such as results that their app computes again.
         is_restore = last.topic_id != source.topic.topic_id or found.lost is Verdict.NOT_RESTORED
-        job.warn(describe_loss(job, source, found.offset, is_restore=is_restore))
+        job.warn(describe_loss(job, source, found.offset, is_restore=is_restore) + advice)
     elif _is_unverified_restore(source, last):
         job.warn(
             f"{place} was restored, and neither it nor the bridge's position says where the backup ended; the bridge "

@@ -39,6 +39,7 @@ POSITIONS = sa.Table(
     sa.Column("fingerprint", sa.Text),
 )
 ADD_FINGERPRINT = f"ALTER TABLE {POSITIONS.name} ADD COLUMN fingerprint TEXT"
+REFILL = f"to refill the table, stop the bridge, drop the table and delete its rows in {POSITIONS.name}"
 
 Place = tuple[str, int]
 """A topic's id, and a partition."""
@@ -107,6 +108,32 @@ class Positions:
         }
         self.exist = bool(self._loaded)
 
+    def lost_from(self, tp: TopicPartition, lineage: Lineage) -> int | None:
+        """Returns the offset from which the table may have records that a restore has lost; None if it has none."""
+        known = {one.topic_id: one for one in self._loaded_of(tp)}
+        if not any(lineage.has_lost(one.topic_id, one.offset - 1) for one in known.values()):
+            return None
+        return max((min(known[one].offset, end) for one, end in lineage.shared_ends.items() if one in known), default=0)
+
+    def remove(self, connection: sa.Connection, tp: TopicPartition) -> None:
+        """Deletes a partition's loaded positions, or raises `PositionsMoved` if another bridge was faster."""
+        place = {"table_name": self._stored_name, "topic": tp.topic, "partition_number": tp.partition}
+        for position in self._loaded_of(tp):
+            unchanged = POSITIONS.delete().filter_by(**place, topic_id=position.topic_id, next_offset=position.offset)
+            if connection.execute(unchanged).rowcount != 1:
+                raise PositionsMoved
+
+    def forget(self, tp: TopicPartition) -> None:
+        """Takes note that the transaction of `remove` is committed."""
+        for position in self._loaded_of(tp):
+            del self._loaded[position.topic_id, tp.partition]
+            if all(topic_id != position.topic_id for topic_id, _ in self._loaded):
+                del self._topic_names[position.topic_id]
+
+    def _loaded_of(self, tp: TopicPartition) -> list[Position]:
+        """Returns the loaded positions in a partition of all topics that have had its name."""
+        return [one for (topic_id, number), one in self._loaded.items() if (self._topic_names[topic_id], number) == tp]
+
     def starts(self, partitions: Sequence[TopicPartition]) -> dict[TopicPartition, int | Literal["earliest"]]:
         """Returns where to read on.
 
@@ -121,7 +148,8 @@ class Positions:
             stored = self._stored[tp] = {place[0]: self._loaded[place] for place in places if place in self._loaded}
             if stored:
                 history = PartitionHistory(self._admin, topics[tp.topic], tp.partition)
-                offset = resume(self._job, history, [furthest(stored, lineage)])
+                advice = f"; {REFILL}" if self._job.settings.upsert_key else ""
+                offset = resume(self._job, history, [furthest(stored, lineage)], advice)
                 assert offset is not None
                 starts[tp] = offset
             elif self._job.settings.start in (None, "earliest"):

@@ -33,6 +33,7 @@ from zbroker.bridge.sql.filled import FilledColumns
 from zbroker.bridge.sql.layout import rules_of
 from zbroker.bridge.sql.positions import POSITIONS, Positions
 from zbroker.bridge.sql.removals import Removals
+from zbroker.bridge.sql.restored_views import RestoredViews
 from zbroker.bridge.sql.row_versions import RowVersions
 from zbroker.bridge.sql.rows import (
     ROW,
@@ -105,6 +106,7 @@ class SqlSink(Sink):
         self._table = Table(job.settings.table, self._database.dialect, Ages(admin))
         self._positions = retried or Positions(job, admin)
         self._stale_rows = StaleRows(job, admin, self._positions)
+        self._restored_views = RestoredViews(job, admin, self._database, self._table, self._positions)
         self._is_retry = retried is not None
         self._filled = FilledColumns(job, self._table)
         self._added = AddedColumns(self._table)
@@ -170,6 +172,8 @@ class SqlSink(Sink):
                 f"there is no table {self._table.name!r}, but a position for it, so it gets only later records; "
                 f"to get all, stop the bridge, drop the table and delete its rows in {POSITIONS.name}",
             )
+        if not self._is_retry:
+            self._restored_views.rewind(partitions)
         starts = self._positions.starts(partitions)
         if self._key and not self._is_retry:
             self._stale_rows.check_starts(partitions)

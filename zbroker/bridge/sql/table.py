@@ -18,7 +18,7 @@ import sqlalchemy as sa
 from msgspec.structs import replace
 from sqlalchemy import exc
 
-from zbroker import Record
+from zbroker import Record, TopicPartition
 from zbroker.bridge.endpoint import BridgeError
 from zbroker.bridge.outbound.newest import Age, Ages, older_and_newer_times
 from zbroker.bridge.sql.database import Refused
@@ -69,6 +69,11 @@ class Table:
     @property
     def columns(self) -> dict[str, Column]:
         return self._layout.columns
+
+    @property
+    def has_row_ids(self) -> bool:
+        """Whether the table has the column `ROW`."""
+        return ROW in map(fold, self.columns)
 
     @property
     def full_name(self) -> str:
@@ -167,7 +172,7 @@ class Table:
         marks = self._placeholders()
         place = f"{PARTITION}, {OFFSET}, {KEY}"
         rows = f"FROM {self._sql_name} WHERE {KEY} IS NOT NULL"
-        if ROW in map(fold, self.columns):
+        if self.has_row_ids:
             rows += f" AND {ROW} IS NULL"
         of_keys = f"{rows} AND {KEY} IN ({', '.join(next(marks) for _ in keys)})" if keys else rows
         listed = f"FROM {VERSIONS_NAME} WHERE is_present AND table_name = {next(marks)} AND topic = {next(marks)}"
@@ -178,6 +183,15 @@ class Table:
         return unlisted, (*keys, self.full_name, topic)
 
     # Changing ---
+
+    def delete_from(self, connection: sa.Connection, tp: TopicPartition, offset: int, *, with_topic: bool) -> int:
+        """Deletes the rows of a partition's records from an offset on, and returns their number."""
+        place = f"CAST({PARTITION} AS BIGINT) = {tp.partition} AND CAST({OFFSET} AS BIGINT) >= {offset}"
+        statement = f"DELETE FROM {self._sql_name} WHERE {place}"
+        if not with_topic:
+            return connection.exec_driver_sql(statement).rowcount
+        statement += f" AND {TOPIC} = {next(self._placeholders())}"
+        return connection.exec_driver_sql(statement, (tp.topic,)).rowcount
 
     def create(self, connection: sa.Connection, columns: Mapping[str, Column], key: Sequence[str], time: str) -> None:
         """Creates the table, with a primary key if `key` names columns, and with an index on the column `time`."""

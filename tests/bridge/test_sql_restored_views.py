@@ -1,0 +1,66 @@
+"""After a restore, the table of a view equals the view again."""
+
+import pytest
+from support.bridges import query
+from support.views import Site
+
+from zbroker.backup import backup, restore
+
+BY_STATUS = "select status, count(*) as n from T group by all"
+DAILY = "select status, _timestamp::date as day, count(*) as n from T group by all"
+
+
+@pytest.fixture
+def shop(servers, admin, name, tmp_path, monkeypatch):
+    monkeypatch.setenv("ZBROKER_STATE_DIR", str(tmp_path / "state"))
+    with Site(servers, admin, name) as shop:
+        yield shop
+
+
+def change(shop, sql=BY_STATUS, each=None, **statuses):
+    with shop.afresh() as other:
+        for key, status in statuses.items():
+            other.send({"status": status}, key=key)
+    shop.refresh(sql, each=each)
+
+
+def put_back(shop, folder):
+    for topic in (shop.t, shop.v):
+        shop.admin.delete_topic(topic)
+    restore(shop.servers, folder, [shop.t, shop.v])
+
+
+def copy(shop, run, url, *options, source="V"):
+    """Returns the table's rows after a bridge has run, and the bridge's log."""
+    ends = f"topic:{shop.named(source)}", f"sql:{url}"
+    status, said = run(*ends, "--table", shop.v, "--group", f"{shop.v}db", "--until-end", *options)
+    assert status == 0, said
+    return sorted(query(url, f"select status, n from {shop.v}")), said
+
+
+@pytest.mark.parametrize(("options", "source"), [((), "V"), (("--upsert",), "V"), (("--upsert",), "V*")])
+def test_rows_that_were_added_changed_or_deleted_after_the_backup_go_back(shop, run, url, tmp_path, options, source):
+    shop.create(cleanup="compact")
+    change(shop, a="paid", b="sent", c="kept")
+    backup(shop.servers, tmp_path / "saved", [f"{shop.t}*"])
+    saved = [("kept", 1), ("paid", 1), ("sent", 1)]
+    for lost in ("open", "void"):  # the second restore also takes back what was written after the first
+        change(shop, b="paid", d=lost)
+        assert copy(shop, run, url, *options, source=source)[0] == sorted([("kept", 1), ("paid", 2), (lost, 1)])
+        put_back(shop, tmp_path / "saved")
+        rows, said = copy(shop, run, url, *options, source=source)
+        assert (rows, said.count("warning")) == (saved, 1)
+        assert "loses 2 rows" in said
+        assert "warning" not in copy(shop, run, url, *options, source=source)[1]
+
+
+def test_the_rows_of_periods_stay_since_the_table_may_be_their_last_copy(shop, run, url, tmp_path):
+    shop.create()
+    change(shop, DAILY, "day", a="paid")
+    backup(shop.servers, tmp_path / "saved", [f"{shop.t}*"])
+    change(shop, DAILY, "day", b="open")
+    before, _ = copy(shop, run, url, "--upsert")
+    put_back(shop, tmp_path / "saved")
+    rows, said = copy(shop, run, url, "--upsert")
+    assert rows == before == [("open", 1), ("paid", 1)]
+    assert "to refill the table" in said
