@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from datetime import datetime
+from datetime import UTC, datetime
 
 import pytest
 from support.views import TODAY
@@ -59,6 +59,18 @@ def test_a_late_record_costs_one_run_and_no_record_costs_nothing(site, computed)
     assert site.records()[-1].timestamp == TODAY - 3 * DAY
 
 
+def test_a_busy_present_period_does_not_starve_a_late_record(site, monkeypatch):
+    site.create()
+    send_days(site, -3)
+    running = site.start(DAILY, each="day")
+    running.settle()
+    monkeypatch.setattr(view, "SLICE_S", 0.001)  # as if each run took longer than a turn
+    send_days(site, -3)
+    site.send({"n": 5})
+    running.worker.step()
+    assert totals(site) == [2, 5]
+
+
 def test_totals_outlast_their_records_and_late_records_for_them_are_logged(site):
     site.create()
     send_days(site, -3, -2, -2, -1)
@@ -67,12 +79,26 @@ def test_totals_outlast_their_records_and_late_records_for_them_are_logged(site)
     site.admin.delete_records(site.t, 0, 2)
     send_days(site, -3, -2, -1)
     running.settle()
-    assert (totals(site), running.worker.troubles) == ([1, 2, 2], {})
-    assert "ignored 2 late records" in running.said
+    trouble = running.trouble(site.v)
+    assert (totals(site), trouble.is_warning, running.said.count(trouble.cause)) == ([1, 2, 2], True, 1)
+    days = [datetime.fromtimestamp((TODAY + day * DAY) / 1000, UTC).date() for day in (-3, -2)]
+    assert f"ignored 2 late records of {site.t} ({days[0]} 12:00 to {days[1]} 12:00; a)" in trouble.cause
     send_days(site, -2)
     assert "ignored 1 late record " in site.refresh(DAILY, each="day")
     assert "ignored" not in site.refresh(DAILY, each="day")
     assert totals(site) == [1, 2, 2]
+
+
+def test_records_that_were_counted_are_not_late_when_their_period_becomes_final(site):
+    site.create()
+    send_days(site, -4)
+    running = site.start(DAILY, each="day")
+    running.settle()
+    send_days(site, -3, -3, -3, -1)
+    running.settle()
+    site.admin.delete_records(site.t, 0, 2)
+    running.settle()
+    assert (totals(site), running.worker.troubles, len(running.log)) == ([1, 3, 1], {}, 1)
 
 
 def test_records_that_expired_unread_are_a_warning(site):

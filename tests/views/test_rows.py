@@ -151,6 +151,20 @@ def test_rows_follow_deleted_records_and_a_topic_that_was_created_again(site):
     assert site.rows() == [{"k": "b", "n": 1}]
 
 
+def test_rows_stay_if_a_new_retention_deletes_records_before_the_worker_has_seen_it(site, monkeypatch):
+    site.create(retention="forever")
+    site.send({"n": 1}, {"n": 2})
+    running = site.start(COUNTS)
+    running.settle()
+    monkeypatch.setattr(feeds, "LOOK_S", 3600)
+    site.admin.alter_topic(site.t, retention="1d")
+    site.admin.delete_records(site.t, 0, 1)
+    running.worker._feeds.expect_news(site.t)
+    running.worker.step()
+    assert "totals would shrink" in str(running.worker.errors[site.v])
+    assert site.rows() == [{"k": "a", "n": 2}]
+
+
 def test_from_limits_logs_but_not_tables_and_the_copy_is_trimmed(site, monkeypatch):
     monkeypatch.setattr(feeds, "CHECKPOINT_S", 0)
     site.create()

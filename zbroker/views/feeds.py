@@ -10,6 +10,8 @@ import time
 from collections.abc import Callable, Iterable
 from functools import partial
 
+import msgspec
+
 from zbroker.archive.folders import archived_topics
 from zbroker.client.admin import operations
 from zbroker.client.admin.batch_client import StreamsClient
@@ -89,6 +91,8 @@ class Feeds:
             before = feed.positions, feed.starts
             self._read_at[feed] = now  # first, so that news during the read is not lost
             feed.read()
+            if feed.starts != before[1]:  # whether rows may follow depends on the settings that deleted the records
+                feed.topic = msgspec.structs.replace(feed.topic, settings=self._describe(feed.topic.name).settings)
         except BaseException:
             self._read_at.pop(feed, None)
             self._described_at.pop(feed, None)

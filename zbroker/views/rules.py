@@ -59,8 +59,9 @@ def check_options(definition: Definition) -> None:
         )
     if "_timestamp" not in definition.sql.casefold():
         raise InvalidRequest(
-            "--each splits the records by _timestamp, which the SQL does not read; group by _timestamp, after giving "
-            "the records their own time with `zbroker produce --time-field`, or drop --each"
+            "--each splits the records by _timestamp, which the SQL does not read; group by _timestamp, or drop "
+            "--each. To make a field the timestamp, load files with `zbroker produce --time-field`, or copy the topic "
+            "with a stream app: app.stream(TOPIC, time=FIELD).to(NEW_TOPIC)"
         )
     if definition.has_moving_start and _reach(definition) <= _needed(definition):
         raise InvalidRequest(f"--from {definition.start} does not cover {_describe_need(definition)}; reach further")

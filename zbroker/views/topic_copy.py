@@ -30,6 +30,7 @@ from zbroker.queries.views import (
 )
 from zbroker.views.cache import Cache
 from zbroker.views.calendar import STEP_MS
+from zbroker.views.late_records import KEY_LENGTH_SHOWN, KEYS_SHOWN, LateRecords
 
 Span = tuple[int, int]
 """The oldest and the newest timestamp of some records within one quarter of an hour, and so within one period."""
@@ -154,19 +155,22 @@ class TopicCopy:
 
     def count_values(self, column: str) -> int:
         """Returns how many records have a value in a column."""
-        return self._count(f"{identifier(column)} is not null")
+        return int(self._connection.execute(f"select count({identifier(column)}) from {self._name}").fetchall()[0][0])
 
-    def count_older(self, timestamp: int, starts: Mapping[int, int]) -> int:
-        """Returns how many records, from an offset of each partition on, are older than a time."""
+    def find_older(self, timestamp: int, starts: Mapping[int, int]) -> LateRecords | None:
+        """Returns the records, from an offset of each partition on, that are older than a time; None without any."""
         new = " or ".join(f"(_partition = {number} and _offset >= {offset})" for number, offset in starts.items())
-        return self._count(f"_timestamp < {time_literal(timestamp)} and _offset >= {min(starts.values())} and ({new})")
+        [(number, oldest, newest, keys)] = self._connection.execute(f"""
+            select count(*), epoch_ms(min(_timestamp)), epoch_ms(max(_timestamp)),
+                min(distinct left(_key, {KEY_LENGTH_SHOWN}), {KEYS_SHOWN + 1})
+            from {self._name}
+            where _timestamp < {time_literal(timestamp)} and _offset >= {min(starts.values())} and ({new})
+        """).fetchall()
+        return LateRecords(number, oldest, newest, keys or []) if number else None
 
     def drop(self) -> None:
         """Frees the table."""
         self._connection.execute(f"drop table {self._name}")
-
-    def _count(self, condition: str) -> int:
-        return int(self._connection.execute(f"select count(*) from {self._name} where {condition}").fetchall()[0][0])
 
     def _add_columns(self) -> None:
         for column in self.table.layout.schema(raw=True):

@@ -11,7 +11,6 @@ from typing import NamedTuple
 import duckdb
 
 from zbroker._util.log_limits import LogLimiter
-from zbroker._util.text import format_count
 from zbroker.client.admin.partition_history import find_topic
 from zbroker.client.periods import ALWAYS, EARLIEST, Period
 from zbroker.client.producer.producer import Producer
@@ -29,6 +28,7 @@ from zbroker.views.default_key import grouped_columns
 from zbroker.views.definition import Definition
 from zbroker.views.feed import SLICE_S, Feed
 from zbroker.views.feeds import LOOK_S, Feeds
+from zbroker.views.late_records import LateRecords
 from zbroker.views.live_query import InputIsEmpty, LiveQuery
 from zbroker.views.output import Output, create_topic
 from zbroker.views.progress import Offsets, Progress, Topics, offsets_of
@@ -95,12 +95,16 @@ class View:
         """Offsets that are done once some periods are."""
         self._unread_while_replaced: Offsets = {}
         self._counted: Offsets = {}
-        """Late records below these offsets have been logged."""
-        self._has_late_records = False
+        """The records below these offsets are in the rows, or have been counted as late."""
+        self._may_have_late_records = False
+        self._has_unreported_records = False
+        self._late: dict[str, LateRecords] = {}
+        """By topic, since the last day without a late record."""
         self._late_log = LogLimiter(RECHECK_S)
         self._difference: str | None = None
         self._strays: dict[Period, str] = {}
-        self._loss = (-math.inf, "")
+        self._losses: dict[str, tuple[float, str]] = {}
+        """For records that expired unread, and for late records: when the view last found any, and its sentence."""
         self._written_before = 0
 
     @property
@@ -111,9 +115,7 @@ class View:
     @property
     def doubt(self) -> str:
         """Why rows may be wrong although the view follows its input; empty if there is no such reason."""
-        lost_at, loss = self._loss
-        recent_loss = loss if time.monotonic() < lost_at + LOSS_SHOWN_S else ""
-        return self._difference or next(iter(self._strays.values()), recent_loss)
+        return self._difference or next(iter(self._strays.values()), "; ".join(self._recent_losses().values()))
 
     @property
     def written(self) -> int:
@@ -141,9 +143,8 @@ class View:
             self._progress.look()
             self.is_proven |= self._progress.is_stored
             self.query.open()
-        sources = [rules.source_of(feed.topic, is_archived=bool(feed.archive)) for feed in self.query.feeds]
         try:
-            rules.check_sources(self.name, definition, sources)
+            sources = self._check_sources()
             self._progress.check_group(self.query.inputs)
         except InvalidRequest:
             self.query.close()  # the next attempt looks the topics up again
@@ -167,6 +168,7 @@ class View:
         try:
             if time.monotonic() >= self._looked_at + LOOK_S or self._progress.is_taken:
                 self._look()
+            self._check_sources()  # a new retention may have deleted records since the plan
             self._take_changes()
             complete = self.query.complete()
             if complete == ALWAYS:
@@ -194,6 +196,11 @@ class View:
 
     # What has changed ---
 
+    def _check_sources(self) -> list[rules.Source]:
+        sources = [rules.source_of(feed.topic, is_archived=bool(feed.archive)) for feed in self.query.feeds]
+        rules.check_sources(self.name, self._definition, sources)
+        return sources
+
     def _new_schedule(self) -> Schedule:
         if self._calendar is not None:
             return Schedule(self._calendar.period_at, self._definition.margin)
@@ -214,7 +221,7 @@ class View:
         for feed, reader in self.query.inputs.values():
             if feed in split:
                 for oldest, newest in sorted(reader.spans.values(), reverse=True):
-                    self._has_late_records |= oldest < open_from
+                    self._may_have_late_records |= oldest < open_from
                     self._schedule.touch(oldest, newest)
             elif reader.spans or reader.is_reset:
                 self._schedule.touch_all()
@@ -265,23 +272,34 @@ class View:
                     f"records of {name} expired or passed --from before the view had counted them, so rows before "
                     f"{self._calendar.describe(open_from)} may be incomplete; the view was last up to date at {first}"
                 )
-                self._loss = (time.monotonic(), loss)
-        if self._has_late_records and self._late_log.admits(now=time.monotonic()):
-            self._has_late_records = False
+                self._losses["expired"] = (time.monotonic(), loss)
+        if self._may_have_late_records:
+            self._may_have_late_records = False
             for feed in self._split_feeds():
-                self._log_late_records(feed, open_from)
+                self._count_late_records(feed, open_from)
+        if self._has_unreported_records and self._late_log.admits(now=time.monotonic()):
+            self._has_unreported_records = False
+            ignored = " and ".join(late.describe(name, self._calendar.describe) for name, late in self._late.items())
+            self._losses["late"] = (
+                time.monotonic(),
+                f"ignored {ignored}, because the rows before {self._calendar.describe(open_from)} are final",
+            )
 
-    def _log_late_records(self, feed: Feed, open_from: int) -> None:
-        assert self._calendar is not None
+    def _count_late_records(self, feed: Feed, open_from: int) -> None:
         assert feed.copy is not None
         ends = offsets_of([feed])
         starts = {place[2]: self._counted.get(place, end) for place, end in ends.items()}
         self._counted |= ends
-        if count := feed.copy.count_older(open_from, starts):
-            self._messages.warn(
-                f"ignored {format_count(count, 'late record')} of {feed.topic.name}, because the rows before "
-                f"{self._calendar.describe(open_from)} are final"
-            )
+        if (late := feed.copy.find_older(open_from, starts)) is None:
+            return
+        if "late" not in self._recent_losses() and not self._has_unreported_records:
+            self._late.clear()
+        earlier = self._late.get(feed.topic.name)
+        self._late[feed.topic.name] = late if earlier is None else earlier.plus(late)
+        self._has_unreported_records = True
+
+    def _recent_losses(self) -> dict[str, str]:
+        return {kind: text for kind, (at, text) in self._losses.items() if time.monotonic() < at + LOSS_SHOWN_S}
 
     # Who writes the topic ---
 
@@ -416,9 +434,10 @@ class View:
 
     def _run_periods(self, rows: Rows, complete: Period) -> None:
         deadline = time.monotonic() + SLICE_S
-        for period in self._schedule.ready(now_ms(), complete, time.monotonic()):
+        for runs, period in enumerate(self._schedule.ready(now_ms(), complete, time.monotonic())):
             began = time.monotonic()
-            if began > deadline:
+            # The present period comes first and may be due in every turn, so it must not use up the turn.
+            if runs >= 2 and began > deadline:
                 return
             try:
                 self._compute(rows, period)
@@ -506,6 +525,9 @@ class View:
             self._written_before = self.written
         starts = offsets_of(self.query.feeds, at_start=True)  # a topic may have been replaced meanwhile
         progress.done = {place: done.get(place, start) for place, start in starts.items()}
+        # Records that are in the rows are not late when their period becomes final.
+        ends = offsets_of(self.query.feeds)
+        self._counted = {place: max(self._counted.get(place, end), progress.done[place]) for place, end in ends.items()}
         if time.monotonic() >= progress.commit_at() or progress.final_rows.is_behind(self._split_feeds()):
             self._look()  # a commit would overwrite a newer worker's note
             if output is self._output:
