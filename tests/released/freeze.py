@@ -22,6 +22,7 @@ WRITERS = {
     "kiln": "node/disk/reports_file.py",
     "dairy": "streams/tables.py",
     "cellar": "cli/loading/parquet_loading.py",
+    "orchard": "views",
 }
 """The programs that leave files, each with the newest package or module that a release needs to run it."""
 

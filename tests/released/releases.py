@@ -19,6 +19,8 @@ SEVENTH = "abe1519"
 EIGHTH = "64ce33d"
 NINTH = "2dcfcbe"
 TENTH = "da8c413"
+ELEVENTH = "357d5fc"
+"""Only what it has added is frozen: packs, views and their names."""
 COMMITS = (FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH, SEVENTH, EIGHTH, NINTH, TENTH)
 HERE = Path(__file__).parent
 

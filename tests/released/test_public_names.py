@@ -6,7 +6,7 @@ import subprocess
 import sys
 
 import pytest
-from released.releases import COMMITS, FIRST, HERE
+from released.releases import COMMITS, ELEVENTH, FIRST, HERE
 
 pytestmark = [pytest.mark.slow, pytest.mark.smoke]
 
@@ -56,7 +56,7 @@ def today():
     return parse(done.stdout)
 
 
-@pytest.mark.parametrize("commit", COMMITS)
+@pytest.mark.parametrize("commit", [*COMMITS, ELEVENTH])
 def test_everything_of_a_release_is_still_there(commit, today):
     released = parse((HERE / f"data/public-{commit}.txt").read_text())
     if commit == FIRST:
