@@ -42,12 +42,12 @@ def copy(shop, run, url, *options, source="V"):
 def test_rows_that_were_added_changed_or_deleted_after_the_backup_go_back(shop, run, url, tmp_path, options, source):
     shop.create(cleanup="compact")
     change(shop, a="paid", b="sent", c="kept")
-    backup(shop.servers, tmp_path / "saved", [f"{shop.t}*"])
     saved = [("kept", 1), ("paid", 1), ("sent", 1)]
-    for lost in ("open", "void"):  # the second restore also takes back what was written after the first
+    for lost in ("open", "void"):
+        backup(shop.servers, tmp_path / lost, [f"{shop.t}*"])
         change(shop, b="paid", d=lost)
         assert copy(shop, run, url, *options, source=source)[0] == sorted([("kept", 1), ("paid", 2), (lost, 1)])
-        put_back(shop, tmp_path / "saved")
+        put_back(shop, tmp_path / lost)
         rows, said = copy(shop, run, url, *options, source=source)
         assert (rows, said.count("warning")) == (saved, 1)
         assert "loses 2 rows" in said
@@ -63,4 +63,21 @@ def test_the_rows_of_periods_stay_since_the_table_may_be_their_last_copy(shop, r
     put_back(shop, tmp_path / "saved")
     rows, said = copy(shop, run, url, "--upsert")
     assert rows == before == [("open", 1), ("paid", 1)]
+    assert "to refill the table" in said
+
+
+def test_no_row_is_deleted_if_another_topic_of_the_same_name_has_filled_the_table(shop, run, url, tmp_path):
+    shop.create(cleanup="compact")
+    change(shop, a="first", b="second", c="third")
+    copy(shop, run, url, "--upsert")
+    for topic in (shop.t, shop.v):  # the new view stands for that of another cluster
+        shop.admin.delete_topic(topic)
+    shop.create(cleanup="compact")
+    change(shop, a="paid")
+    backup(shop.servers, tmp_path / "saved", [f"{shop.t}*"])
+    change(shop, b="open")
+    before, _ = copy(shop, run, url, "--upsert")
+    put_back(shop, tmp_path / "saved")
+    rows, said = copy(shop, run, url, "--upsert")
+    assert (len(rows), rows) == (5, before)
     assert "to refill the table" in said

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 from datetime import UTC, datetime
-from decimal import Decimal
 
 import duckdb
 import pyarrow.parquet as pq
@@ -64,13 +63,6 @@ def ask(connection, sql, parameters=None, rows=ROWS):
     [
         ("select n, c from t", [(3, 1.0), (-7, 2.5)]),
         ("select c from t where n = 3", [(1.0,)]),
-        ("select sum(n * '1.10'::decimal(18, 2)) from t where n = 3", [(Decimal("3.30"),)]),
-        (
-            "select (n + 1) * price * 0.5 from t, (select 1.1::numeric(4, 2) as price) where n = 3",
-            [(Decimal("2.200"),)],
-        ),
-        ("select n - try_cast(s as decimal(18, 2)) from t where n = 3", [(Decimal("0.50"),)]),
-        ("select c * s::decimal(18, 2) from t where n = 3", [(2.5,)]),
         ("select sum(n), max(n) - min(n), avg(n), list(n) from t", [(-4, 10, -2.0, [3, -7])]),
         ("select n, n / 2, ms * 0 from t where n > 2.5", [(3, 1.5, 0.0)]),
         ("select coalesce(n - lag(n) over (order by n), 0) from t", [(0,), (10,)]),

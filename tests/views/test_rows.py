@@ -219,11 +219,12 @@ def test_an_empty_topic_makes_a_view_wait_and_say_so(site):
 def test_a_field_that_was_always_null_is_a_column_of_nulls(site):
     site.create(cleanup="compact")
     sql = "select count(*) filter (Shipped is null) as open, max(shipped::timestamptz) > '2026-01-01' as recent from T"
-    site.send({"n": 1, "shipped": None})
+    site.send({"n": 1, "shipped": None, "endedAt": None})
     running = site.start(sql)
     assert_follows(site, running, sql)
     assert site.rows() == [{"open": 1, "recent": None}]
     assert "shipped" not in site.query("from T")[0]
+    assert site.query("select endedAt from T") == [{"endedAt": None}]
     with pytest.raises(InvalidRequest, match='"shiped" not found'):
         site.query("select shipped, shiped from T")
     site.send({"n": 1, "shipped": "2026-03-01T10:00:00Z"})
@@ -236,7 +237,8 @@ def test_a_field_that_was_always_null_is_a_column_of_nulls(site):
     [
         "select sum(euros) as net from T o where not exists (from U r where r.id = o.id)",
         "select sum(euros) as net from T where id not in (select refunded from U)",
-        "select sum(euros - coalesce(back, 0)) as net from T left join U using (id)",
+        "select sum(euros - coalesce(U.back, 0)) as net from T left join U using (id)",
+        "select sum(euros) as net from (select id, euros from T union all select id, -back as euros from U)",
         """select sum(euros) as gross, gross - coalesce(sum(r.back), 0) as net from T o left join U r on r.id = o.id
         where current_date > '2020-01-01'""",
     ],
@@ -252,6 +254,14 @@ def test_an_empty_topic_beside_others_is_a_table_without_rows(site, sql):
     site.send({"id": 1, "refunded": 1, "back": 12}, to="U")
     assert_follows(site, running, sql)
     assert not site.rows()[0]["net"]
+
+
+def test_an_empty_topic_does_not_hide_a_typo_in_the_name_of_another_topics_column(site):
+    site.create(cleanup="compact")
+    site.create("U", cleanup="compact")
+    site.send({"id": 1, "euros": 12})
+    with pytest.raises(InvalidRequest, match='"euors" not found'):
+        site.query("select sum(euors) from T left join U using (id)")
 
 
 @pytest.mark.parametrize(

@@ -17,7 +17,7 @@ from zbroker.errors import InvalidRequest
 from zbroker.queries.catalog import Catalog, View, corrected_view
 from zbroker.queries.exact_types import Choice, ExactTypes, Source
 from zbroker.queries.expressions import Expressions
-from zbroker.queries.null_columns import find_null_columns, with_null_columns
+from zbroker.queries.null_columns import find_null_columns, is_empty, with_null_columns
 from zbroker.queries.sql_errors import first_line, may_lack_column
 from zbroker.queries.statement import Node, TablePath
 from zbroker.queries.topic_table import TopicTable
@@ -73,8 +73,8 @@ class Binder:
     def bind(self, sql: str, nodes: Sequence[Node], parameters: Any) -> duckdb.DuckDBPyRelation:
         """Returns the query's result.
 
-        Only a query that fails without them gets the columns that have no value yet. So they change neither
-        `select *`, nor a query in which their names mean something else.
+        Only a query that fails without them gets the columns that have no value yet. So they change no query
+        that was valid before.
         """
         try:
             return self._bind_with_types(sql, nodes, parameters)
@@ -84,8 +84,9 @@ class Binder:
             try:
                 return self._bind_with_types(sql, nodes, parameters)
             except _UNSUITABLE as second:
-                # An error about a null's type would mislead, since the first value ends it.
-                raise (second if may_lack_column(second) else error) from None
+                # A view waits for an empty topic's types if the error is about a column.
+                has_empty = any(is_empty(one.table) for one in self._inputs.values())
+                raise (error if has_empty and not may_lack_column(second) else second) from None
 
     def _add_null_columns(self, nodes: Sequence[Node]) -> bool:
         """Adds the named columns that have no value yet, and returns whether there are any."""
@@ -93,7 +94,7 @@ class Binder:
         for topic, names in found.items():
             known = self._inputs[topic]
             self._inputs[topic] = known._replace(rows=with_null_columns(known.rows, names))
-            if not known.table.layout.columns and not known.table.null_fields:
+            if is_empty(known.table):
                 self.notes.append(f"{topic} has no records yet, and is taken to have the columns {', '.join(names)}")
         self._created = None
         return bool(found)

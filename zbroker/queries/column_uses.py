@@ -112,8 +112,6 @@ class ColumnUses:
         self.shown |= self._columns_in(node.get("select_list", ()))
         if id(node) in self._printed or re.fullmatch(_SHOWS_TYPE[self._change], function_of(node)):
             self.shown |= self._columns_in(_operands(node))
-        if self._is_decimal_product(node):
-            self.shown |= self._columns_in(arguments_of(node))
         for name in self._columns if node.get("ref_type") == "NATURAL" else node.get("using_columns", ()):
             self._check_common_type([column_named(name)], is_result=False)
         for united in _united(node):
@@ -133,8 +131,6 @@ class ColumnUses:
     def _roles(self, node: Node) -> _Roles:
         kind = node.get("class")
         if kind in (None, "STAR") or node["type"] in _TESTS or id(node) in self._printed:
-            return _Roles()
-        if self._is_decimal_product(node):
             return _Roles()
         if function_of(node):
             return self._roles_in_call(function_of(node), arguments_of(node))
@@ -165,22 +161,6 @@ class ColumnUses:
         if name in _COUNTS or re.fullmatch(f"{_SAME_RESULT[self._change]}|{_SHOWS_TYPE[self._change]}", name):
             return _Roles()
         return _Roles(dependent=arguments)
-
-    def _is_decimal_product(self, node: Node) -> bool:
-        return function_of(node) == "*" and self._is_meant_exact(node)
-
-    def _is_meant_exact(self, expression: Node) -> bool:
-        """Returns whether an expression has a cast to DECIMAL. Beside a double, that decimal would be rounded."""
-        waiting = [expression] if self._change == "whole" else []
-        seen: set[str] = set()
-        while waiting:
-            parts = list(nodes_in(waiting.pop()))
-            if any(_is_cast(part, "DECIMAL") for part in parts):
-                return True
-            names = set(map(column_of, parts)) - seen
-            seen |= names
-            waiting += [meant for name in names for meant in self._aliases.get(name, ())]
-        return False
 
     def _sources(self, expressions: Iterable[Node]) -> Iterator[Node]:
         """Yields the names, constants and other expressions from which some expressions take their types."""
@@ -217,8 +197,6 @@ class ColumnUses:
         if isinstance(constant, str) and kind != "NUMERIC":  # it is cast to the column's type, and '2.5' would be 3
             return self._is_same_time(constant) if self._change == "time" else constant.isdecimal()
         if self._change == "time" and column_of(source) in self._columns:
-            return True
-        if self._is_meant_exact(source):
             return True
         types = self._types_of(source)
         if not types:  # an alias is judged by its own sources

@@ -52,7 +52,7 @@ class Pitfalls:
     def notes(self) -> list[str]:
         """Returns a note for each pitfall."""
         about_texts = [*self._text_orders(), *self._text_times(), *self._ignored_zones(), *self._whole_texts()]
-        return list(dict.fromkeys([*about_texts, *self._divisions(), *self._buckets()]))
+        return list(dict.fromkeys([*about_texts, *self._divisions(), *self._rounded_decimals(), *self._buckets()]))
 
     def compared_doubles(self, view: str, layout: Layout) -> list[Node]:
         """Returns a view's doubles whose order decides something without a test for NaN: columns, and casts of text."""
@@ -224,6 +224,24 @@ class Pitfalls:
             if any(self._has_type(part, "DOUBLE") for part in (node, *arguments_of(node))):
                 left, right = map(self._expressions.text, arguments_of(node))
                 yield f"{left} // {right} is not rounded, because it divides doubles; write trunc({left} / {right})"
+
+    def _rounded_decimals(self) -> Iterator[str]:
+        """Yields a note for whole numbers that turn a cast to DECIMAL into a double, since they are doubles here."""
+        for node in self._nodes:
+            operands = arguments_of(node) if function_of(node) in ("*", "+", "-") else []
+            decimals = [one for one in operands if self._is_cast_to_decimal(self._expanded(one))]
+            for operand in operands if decimals else ():
+                cells = self._samples(operand, "DOUBLE", "double")
+                if cells and all(cell.endswith(".0") for cell in cells):
+                    text = self._expressions.text(operand)
+                    yield (
+                        f"{text} is a double here, so its result with a decimal is not exact; "
+                        f"if it has only whole numbers, write {text}::bigint"
+                    )
+
+    def _is_cast_to_decimal(self, expression: Node) -> bool:
+        has_cast = any(part.get("type_expr", {}).get("type_name") == "DECIMAL" for part in nodes_in(expression))
+        return has_cast and any(str(self._type(expression, view)).startswith("DECIMAL") for view in self._views)
 
     def _buckets(self) -> Iterator[str]:
         for node in self._nodes:

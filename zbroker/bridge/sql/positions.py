@@ -109,11 +109,13 @@ class Positions:
         self.exist = bool(self._loaded)
 
     def lost_from(self, tp: TopicPartition, lineage: Lineage) -> int | None:
-        """Returns the offset from which the table may have records that a restore has lost; None if it has none."""
-        known = {one.topic_id: one for one in self._loaded_of(tp)}
-        if not any(lineage.has_lost(one.topic_id, one.offset - 1) for one in known.values()):
-            return None
-        return max((min(known[one].offset, end) for one, end in lineage.shared_ends.items() if one in known), default=0)
+        """Returns the offset from which the table has records that a restore has lost.
+
+        Returns None if it has none, or if an unrelated topic of the same name has filled the table too.
+        """
+        ends = [(one.offset, lineage.shared_ends.get(one.topic_id)) for one in self._loaded_of(tp)]
+        lost = [end for offset, end in ends if end is not None and offset > end]
+        return None if any(end is None for _, end in ends) else min(lost, default=None)
 
     def remove(self, connection: sa.Connection, tp: TopicPartition) -> None:
         """Deletes a partition's loaded positions, or raises `PositionsMoved` if another bridge was faster."""
