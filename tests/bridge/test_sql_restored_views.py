@@ -1,10 +1,14 @@
-"""After a restore, the table of a view equals the view again."""
+"""The table of a view equals the view, also after a restore of the cluster or of the database."""
+
+from decimal import Decimal
 
 import pytest
-from support.bridges import query
+from support.bridges import query, row_count
+from support.patience import PATIENCE
 from support.views import Site
 
 from zbroker.backup import backup, restore
+from zbroker.testing.nodes import wait_for
 
 BY_STATUS = "select status, count(*) as n from T group by all"
 DAILY = "select status, _timestamp::date as day, count(*) as n from T group by all"
@@ -81,3 +85,28 @@ def test_no_row_is_deleted_if_another_topic_of_the_same_name_has_filled_the_tabl
     rows, said = copy(shop, run, url, "--upsert")
     assert (len(rows), rows) == (5, before)
     assert "to refill the table" in said
+
+
+@pytest.mark.slow
+def test_an_idle_bridge_notices_that_the_database_was_restored(shop, bridge, url):
+    def rows():
+        return row_count(url, shop.v) and query(url, f"select status, n from {shop.v}")
+
+    shop.create(cleanup="compact")
+    change(shop, a="paid")
+    change(shop, b="paid")
+    bridge(f"topic:{shop.v}", f"sql:{url}", "--table", shop.v, "--group", f"{shop.v}db", "--upsert").ready()
+    wait_for(lambda: rows() == [("paid", 2)], PATIENCE)
+    query(url, f"update {shop.v} set n = 1, _offset = 0")
+    query(url, f"update zbroker_positions set next_offset = 1 where table_name = '{shop.v}'")
+    wait_for(lambda: rows() == [("paid", 2)], PATIENCE)
+
+
+@pytest.mark.tools
+def test_a_views_decimals_get_an_exact_column(shop, run, postgres_url):
+    shop.create(cleanup="compact")
+    for status, euros in (("open", "0.10"), ("paid", "0.20")):
+        shop.send({"status": status, "euros": euros}, key=status)
+    shop.refresh("select status, sum(euros::decimal(18, 2)) as n from T group by all")
+    copy(shop, run, postgres_url, "--upsert")
+    assert query(postgres_url, f"select sum(n) from {shop.v}") == [(Decimal("0.3"),)]

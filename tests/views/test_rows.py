@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pytest
+from support.command_line import CommandLine
 from support.rows import START, replacing, send_result
 
 from zbroker import InvalidRequest, UnknownTopic
@@ -377,6 +378,14 @@ def test_a_view_beside_others_returns_when_the_newer_worker_has_gone(site):
     site.send({})
     running.settle()
     assert site.rows() == [{"k": "a", "n": 2}]
+
+
+def test_deleting_an_input_does_not_take_the_view_for_an_archive(site):
+    site.create(retention="forever")
+    site.send({"n": 1})
+    site.refresh(COUNTS)
+    site.send({"n": 2})
+    assert "warning" not in CommandLine()("topic", "delete", site.t, "--yes", "--servers", site.servers)
 
 
 def test_what_belongs_to_others_is_refused(site):

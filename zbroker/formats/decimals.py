@@ -11,7 +11,7 @@ import msgspec
 from zbroker.client.records import Headers
 
 DECIMALS_HEADER = "zbroker.decimals"
-"""The names of a row's fields that are decimals, as a JSON list."""
+"""The names of a row's fields that are decimals, as a JSON list. A view writes their values as JSON numbers."""
 
 _DECIMAL = re.compile(r"-?(?:0|[1-9][0-9]*)(?:\.[0-9]+)?(?:E[-+][0-9]{1,3})?")
 
@@ -35,8 +35,12 @@ def decimal_headers(row: Any) -> Headers:
         }
     if Decimal not in map(type, fields.values()):
         return ()
-    names = [str(name) for name, value in fields.items() if type(value) is Decimal]
-    return ((DECIMALS_HEADER, msgspec.json.encode(names)),)
+    return headers_for_fields([str(name) for name, value in fields.items() if type(value) is Decimal])
+
+
+def headers_for_fields(names: list[str]) -> Headers:
+    """Returns the header that declares some fields as decimals, or no header without such fields."""
+    return ((DECIMALS_HEADER, msgspec.json.encode(names)),) if names else ()
 
 
 def decimal_fields(headers: Headers) -> list[str]:

@@ -18,7 +18,7 @@ from zbroker.client.admin.log_ends import list_ends
 from zbroker.client.admin.partition_history import PartitionHistory, find_topic
 from zbroker.client.periods import EARLIEST, LATEST, Period
 from zbroker.client.producer.producer import Producer
-from zbroker.client.records import Record
+from zbroker.client.records import Headers, Record
 from zbroker.errors import InvalidRequest, NotReady, TopicExists, ZBrokerError
 from zbroker.formats.row_versions import (
     KEYS,
@@ -119,8 +119,8 @@ class Output:
         with contextlib.suppress(duckdb.Error):
             self._connection.execute(f"drop table {self._shown}; drop table {self._loaded}")
 
-    def write(self, table: str, period: Period, open_from: int) -> None:
-        """Makes a period's rows equal those in a temporary table, in one transaction."""
+    def write(self, table: str, period: Period, open_from: int, headers: Headers) -> None:
+        """Makes a period's rows equal those in a temporary table, in one transaction. New rows also get `headers`."""
         if period.since < self._known_from:
             self._read_back_to(min(open_from, period.since), open_from)
         connection = self._connection
@@ -131,7 +131,7 @@ class Output:
             full join (from {self._shown} where {within(period)}) old using (key)
             where new.hash is distinct from old.hash
         """)
-        if self._send(f"select key, time, value, {literal(self.layout)} from changes order by time, key"):
+        if self._send(f"select key, time, value, {literal(self.layout)} from changes order by time, key", headers):
             connection.execute(f"""
                 delete from {self._shown} where {within(period)} and key in (select key from changes);
                 insert into {self._shown} select key, time, hash, null from changes where value is not null
@@ -258,7 +258,7 @@ class Output:
             truncate {self._loaded}
         """)
 
-    def _send(self, changes: str) -> int:
+    def _send(self, changes: str, further: Headers = ()) -> int:
         """Writes the changes that a query selects in one transaction, and returns their number."""
         assert self._producer is not None
         self._connection.execute(changes)
@@ -276,7 +276,7 @@ class Output:
                     value and with_quoted_nan(value),
                     key,
                     timestamp=timestamp,
-                    headers=(*headers, (VIEW_HEADER, mark.encode())),
+                    headers=(*headers, (VIEW_HEADER, mark.encode()), *(further if value else ())),
                 )
                 count += 1
         self.written += count

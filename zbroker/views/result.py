@@ -27,12 +27,14 @@ class Rows(NamedTuple):
         key_fields: the columns that identify a row.
         time_field: the column that assigns a row to its period.
         layout: is equal for two definitions if they give the same thing the same key and period.
+        decimals: the columns of the type DECIMAL.
     """
 
     relation: duckdb.DuckDBPyRelation
     key_fields: list[str]
     time_field: str
     layout: str
+    decimals: list[str]
 
 
 def rows_of(result: duckdb.DuckDBPyRelation, definition: Definition, grouped: list[str]) -> Rows:
@@ -55,7 +57,8 @@ def rows_of(result: duckdb.DuckDBPyRelation, definition: Definition, grouped: li
     elif keys:
         key = f"json_array({', '.join(cells[name] for name in keys)})::varchar"
     value = json_row(result, drops_zero_fractions=True)
-    return Rows(result.project(f"{key} as key, {time} as time, {value} as value"), keys, time_field, layout)
+    decimals = [name for name, kind in zip(names, result.types, strict=True) if kind.id == "decimal"]
+    return Rows(result.project(f"{key} as key, {time} as time, {value} as value"), keys, time_field, layout, decimals)
 
 
 def _column(field: str, names: list[str]) -> str:

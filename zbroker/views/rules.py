@@ -93,7 +93,8 @@ def _check_expiry(definition: Definition, source: Source) -> None:
     if not definition.each and not definition.has_moving_start:
         raise InvalidRequest(
             f"the records of {topic} expire, so totals would shrink; add --each to keep each period's rows, or a "
-            f"--from such as -1h for the recent records only, or {keep}"
+            f"--from such as -1h for the recent records only, or {keep}. If each record replaces its key's earlier "
+            "record, as a database's rows do, set cleanup=compact instead"
         )
     if source.retention is None:
         return

@@ -15,6 +15,7 @@ from zbroker.client.admin.partition_history import find_topic
 from zbroker.client.periods import ALWAYS, EARLIEST, Period
 from zbroker.client.producer.producer import Producer
 from zbroker.errors import InvalidRequest, MessageTooLarge, TopicChanged, UnknownTopic
+from zbroker.formats.decimals import headers_for_fields
 from zbroker.formats.times import now_ms
 from zbroker.protocol import messages
 from zbroker.queries.expressions import may_read_clock
@@ -479,7 +480,7 @@ class View:
         with explaining_errors():
             output = self._take_over(rows, period.since)
             try:
-                output.write("fresh", period, self._final_before())
+                output.write("fresh", period, self._final_before(), headers_for_fields(rows.decimals))
             except MessageTooLarge:
                 raise  # the transaction was aborted
             except BaseException:

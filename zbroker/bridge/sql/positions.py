@@ -174,6 +174,23 @@ class Positions:
         own = (topic, settings.errors_to, own_topic(settings))  # a retry has its position in the topic for errors
         return any(name not in own for name in self._topic_names.values())
 
+    def have_gone_back(self, connection: sa.Connection) -> bool:
+        """Returns whether the database has an earlier position than this bridge knows, as after its restore.
+
+        A position that is missing or cannot be read does not count, since the restore may still be under way.
+        """
+        columns = POSITIONS.c
+        query = sa.select(columns.topic_id, columns.partition_number, columns.next_offset)
+        try:
+            with connection.begin_nested():
+                rows = connection.execute(query.where(columns.table_name == self._stored_name)).all()
+        except exc.DBAPIError as error:
+            if error.connection_invalidated:
+                raise
+            return False
+        known = {(one.topic_id, tp[1]): one.offset for tp, stored in self._stored.items() for one in stored.values()}
+        return any(offset < known.get((topic_id, number), 0) for topic_id, number, offset in rows)
+
     def move(self, connection: sa.Connection, records: Sequence[Record]) -> None:
         """Moves the positions past the records, or raises `PositionsMoved` if another bridge was faster."""
         runs: dict[tuple[str, int, str], list[Record]] = {}

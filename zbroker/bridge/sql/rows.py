@@ -283,8 +283,8 @@ class Columns:
         if field == VALUE and (cause := why_no_message(row.record.value or b"", self._schema_of(row.record.topic))):
             raise Misfit(cause)
         kind = _KINDS.get(type(fields[field]), "text")
-        is_decimal = field in decimal_fields(row.record.headers) and decimal_in(fields[field]) is not None
-        if is_decimal and rules.has_long_numbers:
+        is_number = kind == "float" or decimal_in(fields[field]) is not None
+        if is_number and rules.has_long_numbers and field in decimal_fields(row.record.headers):
             kind = "number"
         elif declared := self._types_of(row.record.topic).get(field):
             kind = _SCHEMA_KINDS.get(declared, "text")

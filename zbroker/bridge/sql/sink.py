@@ -22,7 +22,7 @@ import sqlalchemy as sa
 from sqlalchemy import exc
 
 from zbroker import Record, TopicPartition
-from zbroker.bridge.endpoint import TICK_S, Away, BridgeRun, PositionsMoved, Sink
+from zbroker.bridge.endpoint import TICK_S, Away, BridgeError, BridgeRun, PositionsMoved, Sink
 from zbroker.bridge.outbound.newest import Ages
 from zbroker.bridge.set_aside.own_topic import use_own_topic
 from zbroker.bridge.sql.added import AddedColumns
@@ -62,7 +62,10 @@ from zbroker.schemas.foreign_values import ADVICE, JSON_NULL, NULL_ADVICE, looks
 COLUMNS_TRUSTED_S = 1.0
 """Older columns are read again before a record is found not to fit, since the owner may have changed them."""
 COLUMNS_KEPT_S = 10.0
-"""Older columns are read again in any case, since a changed type or a new trigger need not cause an error."""
+"""Older columns are read again in any case, since a changed type or a new trigger need not cause an error.
+
+An idle bridge reads its positions as often.
+"""
 CHANGE_PAUSE_S = 3.0
 """The time that readers have to themselves after a change of the table has waited for its lock in vain."""
 ERROR_TOPIC_WAIT_S = 0.5
@@ -124,6 +127,7 @@ class SqlSink(Sink):
         """None if the database has to be asked."""
         self._read_at = -inf
         self._change_at = -inf
+        self._compare_at = monotonic() + COLUMNS_KEPT_S
         self._limit: int | None = None
         """The most rows in a transaction, from a refusal to the end of the backlog."""
         self._refused: dict[Place, str] = {}
@@ -181,6 +185,15 @@ class SqlSink(Sink):
 
     def on_source_rewritten(self) -> None:
         self._table.ages.forget_tombstones()
+
+    def idle(self) -> None:
+        """Notices a restored database, as a write would. A quiet topic's table would otherwise stay behind."""
+        if monotonic() < self._compare_at:
+            return
+        self._compare_at = monotonic() + COLUMNS_KEPT_S
+        with suppress(Away, BridgeError), self._database.transaction() as connection:  # a write reports an outage
+            if self._positions.have_gone_back(connection):
+                raise PositionsMoved
 
     def write(self, records: Sequence[Record]) -> int:
         if self._errors is not None and not self._errors.wait(TICK_S):

@@ -51,6 +51,7 @@ from zbroker.cli.terminal import (
 from zbroker.client.reachability import down_nodes
 from zbroker.errors import InvalidRequest, InvalidSetting, UnknownTopic
 from zbroker.formats.times import Start
+from zbroker.protocol.view_notes import is_view_note
 
 if TYPE_CHECKING:
     from zbroker import Admin
@@ -453,7 +454,8 @@ def _warn_of_unarchived(admin: Admin, name: str) -> None:
     is_unknown = overview.groups_missing
     for group in overview.groups or ():
         is_of_a_load = group.name.startswith("once:")  # `produce --once` keeps its position there, and reads nothing
-        if is_of_a_load or any(" to parquet:" not in member.client for member in group.members):
+        is_of_a_view = any(is_view_note(one.note) for one in group.offsets)
+        if is_of_a_load or is_of_a_view or any(" to parquet:" not in member.client for member in group.members):
             continue
         lags = [one.lag for one in group.offsets if one.topic == name and (one.offset is not None or one.lag)]
         is_unknown |= None in lags
