@@ -322,7 +322,8 @@ class MetadataReply(Message, tag_field="op", tag="metadata"):
         bool | None, Meta(description="with keys: whether the user is an administrator; nil from older nodes")
     ] = None
     failing_views: Annotated[
-        list[str], Meta(description="with the findings: the views that do not follow their input, if the user may read")
+        list[str],
+        Meta(description="with the findings, from 0.22.0 on: the readable views that do not follow their input"),
     ] = []
 
 
