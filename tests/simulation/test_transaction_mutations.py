@@ -111,7 +111,7 @@ def compact_aborted_records_into_plain_ones(patch: Patch) -> None:
 
 
 def expire_what_is_open(patch: Patch) -> None:
-    wrap(patch, Retention, "delete_old_segments", lambda real, *args: real(*args[:4]))
+    wrap(patch, Retention, "next_move", lambda real, *args: real(*args[:4]))
 
 
 # Late messages ---
