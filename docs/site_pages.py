@@ -27,7 +27,7 @@ def site_path(path: Path) -> str:
     if path.is_relative_to(ROOT / "docs") and path.suffix != ".py":
         return path.relative_to(ROOT / "docs").as_posix()
     name = path.relative_to(ROOT).as_posix().removesuffix(".md")
-    return f"repository/{name}.md"
+    return f"repository/{name}.md".replace("/.", "/")  # Zensical leaves out hidden folders and files
 
 
 def markdown_of(path: Path) -> str:
