@@ -157,13 +157,15 @@ def test_follow_prints_each_new_result_into_a_pipe(site, start):
     site.send({"name": "old"}, to="U", at=TODAY - DAY)
     sql = site.named("select max(n) as top, (select count(*) from U) as names from T")
     process, said = start("query", sql, "--from", "-1h", "--follow", "--json")
-    wait_until(lambda: "waiting for the first records" in said())
-    for n, count in ((1, 1), (0, 1), (1.5, 2)):
+    wait_until(lambda: "top" in said())
+    for n, count in ((1, 2), (0, 2), (1.5, 3)):
         site.send({"n": n})
         wait_until(lambda count=count: said().count("top") == count)
     process.send_signal(signal.SIGINT)
     assert process.wait(PATIENCE) == 0
-    assert said().splitlines()[1:] == ['{"top":1,"names":0}', "", '{"top":1.5,"names":0}']
+    note, *results = said().splitlines()
+    assert "has no records yet" in note
+    assert results == ['{"top":null,"names":0}', "", '{"top":1,"names":0}', "", '{"top":1.5,"names":0}']
 
 
 def test_follow_redraws_a_terminal(site):
