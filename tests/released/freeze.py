@@ -1,4 +1,4 @@
-"""Writes the files in `data/` for one released commit, with that commit's own code. They never change afterwards.
+"""Writes the files in `data/` for the newest release, with that commit's own code. They never change afterwards.
 
 PYTHONPATH=tests python -m released.freeze COMMIT
 """
@@ -12,19 +12,10 @@ from pathlib import Path
 
 from released.releases import HERE, Release
 
-WRITERS = {
-    "shop": "streams",
-    "depot": "transactions",
-    "bakery": "notify",
-    "mill": "deploy",
-    "garage": "mqtt",
-    "fleet": "streams/operators/key_windows.py",
-    "kiln": "node/disk/reports_file.py",
-    "dairy": "streams/tables.py",
-    "cellar": "cli/loading/parquet_loading.py",
-    "orchard": "views",
-}
-"""The programs that leave files, each with the newest package or module that a release needs to run it."""
+LISTS = ("wire", "public", "modules", "pickles", "answers")
+"""The programs `list_NAME.py`, whose output is kept."""
+WRITERS = ("shop", "depot", "bakery", "mill", "garage", "kiln", "dairy", "market")
+"""The programs that leave files. `fleet`, `cellar` and `orchard` rely on the one release that each was written for."""
 
 
 def anonymous(member: tarfile.TarInfo) -> tarfile.TarInfo:
@@ -35,13 +26,15 @@ def anonymous(member: tarfile.TarInfo) -> tarfile.TarInfo:
 
 def freeze(commit: str, folder: Path) -> None:
     release = Release(commit, folder)
-    for name in ("wire", "public"):
-        (HERE / f"data/{name}-{commit}.txt").write_text(release.python(HERE / f"programs/list_{name}.py").stdout)
-    for program, package in WRITERS.items():
-        is_frozen = (HERE / f"data/{program}-{commit}.tar.gz").exists()
-        if (folder / "zbroker" / package).exists() and not is_frozen:
+    for name in LISTS:
+        file = HERE / f"data/{name}-{commit}.txt"
+        if not file.exists():
+            file.write_text(release.python(HERE / f"programs/list_{name}.py").stdout)
+    for program in WRITERS:
+        file = HERE / f"data/{program}-{commit}.tar.gz"
+        if not file.exists():
             release.python(HERE / f"programs/{program}.py", folder / program)
-            with tarfile.open(HERE / f"data/{program}-{commit}.tar.gz", "w:gz") as archive:
+            with tarfile.open(file, "w:gz") as archive:
                 archive.add(folder / program, ".", filter=anonymous)
 
 

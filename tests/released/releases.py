@@ -21,7 +21,9 @@ NINTH = "2dcfcbe"
 TENTH = "da8c413"
 ELEVENTH = "357d5fc"
 """Only what it has added is frozen: packs, views and their names."""
-COMMITS = (FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH, SEVENTH, EIGHTH, NINTH, TENTH)
+TWELFTH = "80a94cd"
+"""Version 0.22.0, the last release whose packages all stood at the top of `zbroker/`."""
+COMMITS = (FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH, SEVENTH, EIGHTH, NINTH, TENTH, TWELFTH)
 HERE = Path(__file__).parent
 
 

@@ -8,7 +8,7 @@ import shutil
 import pytest
 from backup.sales import Sales
 from released.programs import shop
-from released.releases import EIGHTH, FIFTH, FOURTH, HERE, NINTH, SECOND, SEVENTH, SIXTH, TENTH, THIRD
+from released.releases import EIGHTH, FIFTH, FOURTH, HERE, NINTH, SECOND, SEVENTH, SIXTH, TENTH, THIRD, TWELFTH
 
 from zbroker import Admin, Producer
 from zbroker.backup import backup, restore
@@ -23,7 +23,18 @@ pytestmark = [
 
 
 @pytest.fixture(
-    params=[SECOND, THIRD, pytest.param(FOURTH, marks=pytest.mark.long), FIFTH, SIXTH, SEVENTH, EIGHTH, NINTH, TENTH]
+    params=[
+        SECOND,
+        THIRD,
+        pytest.param(FOURTH, marks=pytest.mark.long),
+        FIFTH,
+        SIXTH,
+        SEVENTH,
+        EIGHTH,
+        NINTH,
+        TENTH,
+        TWELFTH,
+    ]
 )
 def expected(request, tmp_path):
     shutil.unpack_archive(HERE / f"data/shop-{request.param}.tar.gz", tmp_path)

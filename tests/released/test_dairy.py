@@ -14,7 +14,7 @@ import pytest
 from released.clocks import node_at
 from released.programs import dairy
 from released.programs.dairy import BEGIN, HOUR, MINUTE, STOPPED_AT, order
-from released.releases import HERE, TENTH
+from released.releases import HERE, TENTH, TWELFTH
 from support.bridges import stored, values
 from support.patience import PATIENCE
 
@@ -33,9 +33,14 @@ NEW_ORDERS = [order(8, "ash", 256, -48), order(9, "fir", 3, 58), order(10, "ash"
 """The first order belongs to a window that the release has closed."""
 
 
+@pytest.fixture(params=[TENTH, pytest.param(TWELFTH, marks=pytest.mark.long)])
+def commit(request):
+    return request.param
+
+
 @pytest.fixture(params=["data", "backup"])
-def servers(request, tmp_path):
-    shutil.unpack_archive(HERE / f"data/dairy-{TENTH}.tar.gz", tmp_path)
+def servers(request, commit, tmp_path):
+    shutil.unpack_archive(HERE / f"data/dairy-{commit}.tar.gz", tmp_path)
     if request.param == "backup":
         shutil.rmtree(tmp_path / "data")
         shutil.rmtree(tmp_path / "state")

@@ -9,7 +9,7 @@ import msgpack
 import msgspec
 import pytest
 from released.programs.samples import with_defaults
-from released.releases import EIGHTH, FIFTH, FIRST, FOURTH, HERE, NINTH, SECOND, SEVENTH, SIXTH, TENTH, THIRD
+from released.releases import EIGHTH, FIFTH, FIRST, FOURTH, HERE, NINTH, SECOND, SEVENTH, SIXTH, TENTH, THIRD, TWELFTH
 
 from zbroker.broker.first_release import FIELDS, FirstReleaseClients
 from zbroker.broker.interfaces import RequestContext
@@ -123,6 +123,11 @@ def test_a_message_of_the_ninth_release_is_read_and_written_alike(one):
 
 @each(TENTH, *DECODERS, "part")
 def test_a_message_of_the_tenth_release_is_read_and_written_alike(one):
+    assert_read_and_written_alike(one)
+
+
+@each(TWELFTH, *DECODERS, "part")
+def test_a_message_of_the_twelfth_release_is_read_and_written_alike(one):
     assert_read_and_written_alike(one)
 
 
